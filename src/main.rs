@@ -16,6 +16,8 @@ use holdfast::config::{
 use holdfast::metrics::{return_expired_memory, use_huge_pages};
 use holdfast::server::{self, ServerError};
 use holdfast::{cli, telemetry};
+use rustix::fs::Mode;
+use rustix::process::umask;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -38,13 +40,12 @@ struct Arguments {
 
 const HELP: &str = "\
 Without a command it runs a server, by default a cluster of one on 127.0.0.1:2379 in default.holdfast/.
+Commands find the cluster by --endpoints or ETCDCTL_ENDPOINTS, and read etcdctl's other variables too.
 
 Examples:
   holdfast demo                          a temporary cluster to watch in a browser
   holdfast lock deploy -- ./deploy.sh    run a command while holding a lock
-  holdfast COMMAND --help                flags, variables and more examples
-
-Commands find the cluster by --endpoints or ETCDCTL_ENDPOINTS, and read etcdctl's other variables too.";
+  holdfast COMMAND --help                flags, variables and more examples";
 
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "only one value exists")]
@@ -252,6 +253,9 @@ fn exit_with_error(reason: impl std::fmt::Display) -> ExitCode {
 
 fn serve(config: Config) -> ExitCode {
     hide_sync_program();
+    // The server restricts the umask, and a restart must begin with the operator's again. Only setting it reveals it.
+    let inherited_umask = umask(Mode::RWXG | Mode::RWXO);
+    umask(inherited_umask);
     if let Err(error) = telemetry::init(&config.log, Arc::new(SystemClock::new())) {
         return exit_with_error(error);
     }
@@ -290,6 +294,7 @@ fn serve(config: Config) -> ExitCode {
         }
         Err(ServerError::Restart) => {
             telemetry::drain();
+            umask(inherited_umask);
             let error = re_exec();
             tracing::error!(%error, "automatic restart failed; start this member again");
             exit_after_log(ServerError::Restart)

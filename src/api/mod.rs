@@ -56,6 +56,7 @@ use self::grpc::dispatch::{Dispatch, GatedCall, Services};
 use self::grpc::gate::{Gate, GateState};
 use self::grpc::reflection::Reflection;
 use self::grpc::request_memory::RequestLimits;
+use self::holdfast::session::MovableStreams;
 use self::http::cors::Origins;
 use self::http::gateway::Gateway;
 use self::http::{hosts, origin, routes, ui, unread_body};
@@ -104,6 +105,7 @@ pub struct Api {
     timings: Arc<Timings>,
     send_times: Arc<SendTimes>,
     queues: QueueServices,
+    pub(crate) movable: Arc<MovableStreams>,
     options: Options,
 }
 
@@ -112,7 +114,8 @@ impl Api {
         let calls = Arc::new(CallMetrics::new(node.clock().clone(), options.extensive_metrics));
         let timings = Arc::new(Timings::new(node.clock().clone()));
         let queues = QueueServices::new(node.clone(), options.lock_rules);
-        Api { node, calls, timings, send_times: Arc::default(), queues, options }
+        let movable = Arc::new(MovableStreams::new(node.session_move_requests().clone()));
+        Api { node, calls, timings, send_times: Arc::default(), queues, movable, options }
     }
 
     /// All services of the client port, for a server that supports HTTP/1.1 and HTTP/2.
@@ -142,6 +145,8 @@ impl Api {
                 (http, own) = (http.merge(ui::entrance()), own.merge(ui::routes()));
             }
         }
+        let own = http::identity::check(self.node.clone(), own);
+        let http = http::identity::check(self.node.clone(), http);
         let own = unread_body::discard(origin::restrict(&self.options.cors, own));
         let http = unread_body::discard(http.fallback(grpc::gate::unknown));
         let http = http::cors::allow(self.options.cors.clone(), http).merge(own);
@@ -223,6 +228,10 @@ macro_rules! client_services {
                 mut request: Request<Body>,
             ) -> Result<GatedCall, Box<Request<Body>>> {
                 if let Some(refusal) = grpc::identity::refusal(&self.node, request.headers()) {
+                    if !grpc::request_head::is_grpc(request.headers()) {
+                        // The routes of plain HTTP have their own form of this refusal.
+                        return Err(Box::new(request));
+                    }
                     return Ok(GatedCall::Refused(Some(refusal.into_http())));
                 }
                 grpc::heartbeat::Heartbeat::offer(&self.node, &mut request);
@@ -241,11 +250,13 @@ macro_rules! client_services {
 
 client_services! {
     kv: KvServer<etcd::kv::KvService> = |api| etcd::kv::KvService::new(api.node.clone(), api.timings.clone());
-    watch: WatchServer<etcd::watch::WatchService> = watch_service;
+    watch: WatchServer<etcd::watch::GuardedWatchService> =
+        |api| etcd::watch::GuardedWatchService { service: watch_service(api), node: api.node.clone() };
     lock: LockServer<etcd::lock::LockService> = |api| etcd::lock::LockService::new(api.queues.clone());
     election: ElectionServer<etcd::election::ElectionService> =
         |api| etcd::election::ElectionService::new(api.queues.clone());
-    locks: LocksServer<holdfast::locks::LocksService> = |api| holdfast::locks::LocksService::new(api.queues.clone());
+    locks: LocksServer<holdfast::locks::LocksService> =
+        |api| holdfast::locks::LocksService::new(api.queues.clone()).with_movable(api.movable.clone());
     elections: ElectionsServer<holdfast::elections::ElectionsService> =
         |api| holdfast::elections::ElectionsService::new(api.queues.clone());
     journal: JournalServer<holdfast::journal::JournalService> =

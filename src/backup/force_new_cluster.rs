@@ -74,6 +74,17 @@ pub async fn force(member: &NewMember) -> Result<Option<RestoredMember>, ForceEr
     Ok(Some(restored_member))
 }
 
+/// Keeps the flag from acting on the data that a replaced or restored member is about to have. It was left in the
+/// settings from an earlier emergency, and would split that member from its cluster at a later start.
+///
+/// # Errors
+///
+/// If a disk operation fails.
+pub(crate) fn disarm(data_dir: &Path) -> Result<(), ForceError> {
+    let created = create_dir_durably(&OsVfs, &data_dir.join(OLD_DATA_DIR));
+    created.map_err(|source| ForceError::Io { path: data_dir.to_owned(), source })
+}
+
 /// Completes the move of an earlier start, if there is one.
 ///
 /// # Errors

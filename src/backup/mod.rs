@@ -12,6 +12,7 @@
 pub mod archive;
 pub mod bolt;
 pub mod compare;
+mod dropped_runs;
 pub mod etcd;
 pub mod force_new_cluster;
 pub mod format;

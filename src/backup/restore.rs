@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::archive::{Archive, ArchiveError};
+use super::dropped_runs::DroppedRuns;
 use super::format::Header;
 use super::new_cluster::{NewMember, RestoredMember, finish};
 use super::summary::{Pairs, StateSummary, Summarizer};
@@ -91,6 +92,17 @@ pub fn restore(
     member: &NewMember,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
+    restore_with_report(file, check_hash, rebase, member, progress).map(|(restored, _)| restored)
+}
+
+/// As [`restore`], and also returns the records of runs that were omitted with their leases.
+pub(crate) fn restore_with_report(
+    file: &Path,
+    check_hash: bool,
+    rebase: RestoreRebase,
+    member: &NewMember,
+    progress: &mut dyn FnMut(u64),
+) -> Result<(Restored, DroppedRuns), RestoreError> {
     restore_from(file, check_hash, rebase, member, progress)
         .map_err(|failure| failure.with_path(file))
 }
@@ -101,7 +113,7 @@ fn restore_from(
     rebase: RestoreRebase,
     member: &NewMember,
     progress: &mut dyn FnMut(u64),
-) -> Result<Restored, Failure> {
+) -> Result<(Restored, DroppedRuns), Failure> {
     // Opened first, so that an invalid file leaves no directory behind.
     let mut archive = Archive::open(file, check_hash)?;
     let mut leased_keys = None;
@@ -137,7 +149,9 @@ fn restore_from(
     check_revision(&header, summary.revision - rebase.bump_revision)?;
     let restored_member = finish(builder, member, summary, &archive, rebase)?;
     let (is_from_etcd, hash_checked) = (archive.is_from_etcd(), archive.is_hash_checked());
-    Ok(Restored { restored_member, header, is_from_etcd, hash_checked, orphans: archive.orphans() })
+    let orphans = archive.orphans();
+    let dropped_runs = DroppedRuns::among(leased_keys.iter().flat_map(LeasedKeys::keys));
+    Ok((Restored { restored_member, header, is_from_etcd, hash_checked, orphans }, dropped_runs))
 }
 
 /// Copies a state into a data directory in batches.

@@ -1,12 +1,13 @@
 //! What one connection occupies, apart from large messages.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 
+use super::sessions::AccountSessions;
 use super::{Backlog, Budget, Level, lock};
 
 /// Set in `Account::charged` once the connection is closed. In one atomic with the sum, so that each change
@@ -31,6 +32,7 @@ pub struct Account {
     pub(super) open_calls: AtomicUsize,
     pub(super) uses_locks: AtomicBool,
     pub(super) backlog: Arc<Backlog>,
+    pub(super) sessions: Mutex<AccountSessions>,
     /// The task that serves the connection.
     task: AtomicWaker,
 }
@@ -52,6 +54,7 @@ impl Account {
             open_calls: AtomicUsize::new(0),
             uses_locks: AtomicBool::new(false),
             backlog,
+            sessions: Mutex::default(),
             task: AtomicWaker::new(),
         });
         accounts.open.insert(account.id, Arc::downgrade(&account));
@@ -98,7 +101,9 @@ impl Account {
     pub(super) fn weight(&self) -> usize {
         let factor = if self.open_calls.load(Relaxed) == 0 { 2 } else { 1 };
         let divisor = if self.uses_locks.load(Relaxed) { LOCK_USER_DIVISOR } else { 1 };
-        self.charged_bytes() * factor / divisor
+        // What the pool covers would free nothing for other clients.
+        let session_bytes = lock(&self.sessions).open_bytes();
+        self.charged_bytes().saturating_sub(session_bytes) * factor / divisor
     }
 
     pub(super) fn add(&self, bytes: usize) {
@@ -171,7 +176,7 @@ impl Charge {
     /// Adds `bytes` if all charges then stay within `level`. Returns whether it did.
     pub fn grow_within(&mut self, level: Level, bytes: usize) -> bool {
         let fits = self.account.as_ref().is_none_or(|account| {
-            account.budget.charged_bytes.load(Relaxed) + bytes <= account.budget.bytes_at(level)
+            account.budget.counted_bytes() + bytes <= account.budget.bytes_at(level)
         });
         if fits {
             self.resize(self.bytes + bytes);

@@ -12,6 +12,10 @@ const READ_BUFFER_BYTES: usize = 16 << 10;
 pub(super) const FRAME_BYTES: usize = 256;
 /// What a connection buffers below the library while its socket is full.
 const BLOCKED_BYTES: usize = 64 << 10;
+/// A connection stops reading when one step of its task has begun or cancelled this many calls. Each takes about 25 µs, and
+/// several times that in fresh memory. So a thousand would keep a member with a tenth of a core from its heartbeats.
+const CALLS_PER_STEP: usize = 128;
+const THROTTLED_CALLS_PER_STEP: usize = 16;
 
 #[derive(Debug, Default)]
 pub struct Backlog {
@@ -28,6 +32,10 @@ pub struct Backlog {
     /// The calls that have ended while the socket was full. The library keeps them until it has sent their status.
     ended_bytes: AtomicUsize,
     is_throttled: AtomicBool,
+    /// The calls that were begun or cancelled since [`Backlog::before_reads`], and their limit. That is zero for a
+    /// connection whose steps are not reported.
+    step_calls: AtomicUsize,
+    max_step_calls: AtomicUsize,
 }
 
 impl Backlog {
@@ -76,9 +84,24 @@ impl Backlog {
         self.is_throttled.load(Relaxed)
     }
 
-    /// Prepares for the next reads. All calls that were read so far must have a body by now.
+    /// Counts calls that the client has begun or cancelled.
+    pub(crate) fn on_calls(&self, calls: usize) {
+        self.step_calls.fetch_add(calls, Relaxed);
+    }
+
+    /// Whether further reads must wait for the next step. One pending read does not end a step, because the library reads
+    /// again after each call that it has started.
+    pub(crate) fn is_step_full(&self) -> bool {
+        let max_calls = self.max_step_calls.load(Relaxed);
+        max_calls > 0 && self.step_calls.load(Relaxed) >= max_calls
+    }
+
+    /// Begins a step of the connection's task. All calls that were read so far must have a body by now.
     pub fn before_reads(&self, is_throttled: bool) {
         self.is_throttled.store(is_throttled, Relaxed);
+        let max_calls = if is_throttled { THROTTLED_CALLS_PER_STEP } else { CALLS_PER_STEP };
+        self.max_step_calls.store(max_calls, Relaxed);
+        self.step_calls.store(0, Relaxed);
         if self.pending_bodies.load(Relaxed) == 0 {
             self.unread_frames.store(0, Relaxed);
         }

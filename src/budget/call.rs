@@ -13,6 +13,7 @@ use futures::task::AtomicWaker;
 
 use super::backlog::FRAME_BYTES;
 use super::reservations::{MAX_WAIT, Reservation};
+use super::sessions::MAX_CALL_BYTES;
 use super::{Account, Charge, Exhausted, Level, lock};
 
 /// Messages that need up to this much are charged without a check.
@@ -54,6 +55,8 @@ struct Call {
     account: Arc<Account>,
     /// Charged until the call's last frame is sent.
     base_bytes: AtomicUsize,
+    /// The part of that which belongs to the pool of sessions.
+    session_bytes: AtomicUsize,
     /// Charged until the next frame is sent.
     open_request_bytes: AtomicUsize,
     unsent_frames: AtomicUsize,
@@ -127,6 +130,7 @@ impl CallMemory {
         CallMemory(Some(Arc::new(Call {
             account: account.clone(),
             base_bytes: AtomicUsize::new(bytes),
+            session_bytes: AtomicUsize::new(0),
             open_request_bytes: AtomicUsize::new(0),
             unsent_frames: AtomicUsize::new(0),
             sender: AtomicWaker::new(),
@@ -155,6 +159,14 @@ impl CallMemory {
             call.keep(LASTING_CALL_BYTES);
         }
         Ok(())
+    }
+
+    /// Lets the pool of sessions cover this call, which is admitted, and its connection. Call it once.
+    pub fn count_as_session(&self) {
+        let Some(call) = &self.0 else { return };
+        let bytes = call.base_bytes.load(Relaxed).min(MAX_CALL_BYTES);
+        call.session_bytes.store(bytes, Relaxed);
+        call.account.begin_session(bytes);
     }
 
     /// An empty charge to the call's connection.
@@ -423,6 +435,9 @@ impl Drop for Call {
         let base_bytes = *self.base_bytes.get_mut();
         self.account.backlog.on_call_ended(base_bytes / 4);
         self.account.release(base_bytes + *self.open_request_bytes.get_mut());
+        if let bytes @ 1.. = *self.session_bytes.get_mut() {
+            self.account.end_session(bytes);
+        }
         self.account.open_calls.fetch_sub(1, Relaxed);
     }
 }

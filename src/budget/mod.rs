@@ -7,6 +7,8 @@
 //! | [`Charge`]s, [`account`] | connections, calls, watches, small messages, unread frames | see [`Level`] |
 //! | reservations, [`reservations`] | large requests and answers, before they are allocated | calls wait in order, and connections that stall are closed |
 //!
+//! Idle [`sessions`] have a pool beside the halves.
+//!
 //! Each connection has an [`Account`], and each call on it a [`CallMemory`]. [`Backlog`] estimates what the HTTP
 //! library buffers. Closing a connection is the only way to free those buffers, so it is the last resort of both
 //! halves.
@@ -21,6 +23,7 @@ mod account;
 mod backlog;
 mod call;
 mod reservations;
+mod sessions;
 
 #[cfg(test)]
 mod tests;
@@ -63,6 +66,12 @@ pub enum Level {
     Overdrawn = 12,
 }
 
+impl Level {
+    fn of(self, half_bytes: usize) -> usize {
+        half_bytes / 8 * self as usize
+    }
+}
+
 /// The budget of one member.
 pub struct Budget {
     half_bytes: AtomicUsize,
@@ -73,6 +82,7 @@ pub struct Budget {
     peak_bytes: AtomicUsize,
     accounts: Mutex<Accounts>,
     queue: Mutex<Queue>,
+    sessions: sessions::Pool,
     has_room: Box<HasRoom>,
     pub refused_calls: Counter,
     pub closed_connections: Counter,
@@ -99,6 +109,7 @@ impl Budget {
             peak_bytes: AtomicUsize::new(0),
             accounts: Mutex::default(),
             queue: Mutex::default(),
+            sessions: sessions::Pool::default(),
             has_room,
             refused_calls: Counter::default(),
             closed_connections: Counter::default(),
@@ -121,9 +132,9 @@ impl Budget {
         self.enforce();
     }
 
-    /// The sum of all charges and reservations.
+    /// The sum of all charges and reservations, without what the pool of sessions covers.
     pub fn used_bytes(&self) -> usize {
-        self.charged_bytes.load(Relaxed) + lock(&self.queue).reserved_bytes()
+        self.counted_bytes() + lock(&self.queue).reserved_bytes()
     }
 
     /// The highest use since the previous call, as far as reservations and closed connections have recorded it.
@@ -139,7 +150,7 @@ impl Budget {
 
     /// Whether the charges have reached `level`.
     pub fn is_at(&self, level: Level) -> bool {
-        self.charged_bytes.load(Relaxed) > self.bytes_at(level)
+        self.counted_bytes() > self.bytes_at(level)
     }
 
     /// Closes the heaviest connection, if it is heavy. For a process that is short of memory despite the budget.
@@ -154,14 +165,19 @@ impl Budget {
     }
 
     fn bytes_at(&self, level: Level) -> usize {
-        self.half_bytes() / 8 * level as usize
+        level.of(self.half_bytes())
+    }
+
+    /// The charges that count against their half.
+    fn counted_bytes(&self) -> usize {
+        self.charged_bytes.load(Relaxed).saturating_sub(self.pooled_bytes())
     }
 
     /// The charges of open connections.
     fn staying_bytes(&self) -> usize {
         // Both counters change in two steps, so either may briefly be ahead.
         let closing_bytes = self.closing_bytes.load(Relaxed).cast_signed().max(0).cast_unsigned();
-        self.charged_bytes.load(Relaxed).saturating_sub(closing_bytes)
+        self.counted_bytes().saturating_sub(closing_bytes)
     }
 
     /// Closes connections if the charges exceed their half. Frees a little more, because the search visits all,

@@ -255,7 +255,7 @@ impl Budget {
             }
             lock(&self.queue).unchecked_bytes = 0;
         }
-        self.peak_bytes.fetch_max(reserved_bytes + self.charged_bytes.load(Relaxed), Relaxed);
+        self.peak_bytes.fetch_max(reserved_bytes + self.counted_bytes(), Relaxed);
         Ok(())
     }
 

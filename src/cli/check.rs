@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::config::ServerArgs;
-use crate::server::check::faults;
+use crate::server::check::{faults, open_directories};
 use crate::types::text::printable;
 
 const RESOLUTION_WAIT: Duration = Duration::from_secs(2);
@@ -35,7 +35,8 @@ pub async fn run(options: Options) -> ExitCode {
             config.match_own_urls(RESOLUTION_WAIT).await;
         }
         found.extend(faults(&config));
-        warnings = config.warnings;
+        warnings = open_directories(&config);
+        warnings.extend(config.warnings);
     }
     let lines =
         warnings.iter().map(|it| ("warning", it)).chain(found.iter().map(|it| ("fault", it)));

@@ -3,16 +3,24 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::cli::duration;
+use crate::cli::login::LoginOptions;
 use crate::client::ClientError;
 use crate::client::endpoints::Endpoints;
-use crate::client::login::LoginOptions;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The default of etcdctl.
 const DEFAULT_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum EndpointOrder {
+    // An empty variable counts as not set.
+    #[value(alias = "")]
+    Random,
+    Listed,
+}
 
 /// The options of all commands that connect to members.
 #[derive(Debug, Clone, Args)]
@@ -20,6 +28,10 @@ pub struct ClusterOptions {
     /// Client URLs of the members, comma-separated [default: 127.0.0.1:2379]
     #[arg(long, env = "ETCDCTL_ENDPOINTS", value_delimiter = ',')]
     endpoints: Vec<String>,
+
+    /// Order in which lock and elect try the endpoints. Other commands always keep the listed order
+    #[arg(long, env = "HOLDFAST_ENDPOINT_ORDER", value_name = "ORDER", default_value = "random")]
+    endpoint_order: EndpointOrder,
 
     /// Timeout for connecting to a member, as in 500ms, 2s
     #[arg(long, env = "ETCDCTL_DIAL_TIMEOUT", default_value = "2s", value_parser = duration::parse)]
@@ -47,7 +59,7 @@ impl ClusterOptions {
         if given.is_empty() { vec![DEFAULT_ENDPOINT.to_owned()] } else { given }
     }
 
-    /// Opens all endpoints, to be used in turn.
+    /// Opens all endpoints, to be used in turn as one cluster.
     ///
     /// # Errors
     ///
@@ -58,12 +70,15 @@ impl ClusterOptions {
 
     /// As [`ClusterOptions::open`], for some of the endpoints.
     pub fn open_only(&self, endpoints: &[String]) -> Result<Endpoints, ClientError> {
-        Ok(self.open_without_login(endpoints)?.with_login(self.login.login()?))
+        let mut opened = self.open_without_login(endpoints)?;
+        opened.is_one_cluster = true;
+        Ok(opened.with_login(self.login.login()?))
     }
 
-    /// As [`ClusterOptions::open_only`], without a login.
+    /// As [`ClusterOptions::open_only`], without a login or a census.
     pub fn open_without_login(&self, endpoints: &[String]) -> Result<Endpoints, ClientError> {
-        let opened = Endpoints::new(endpoints, &self.login.tls, self.dial_timeout)?;
+        let mut opened = Endpoints::new(endpoints, &self.login.tls, self.dial_timeout)?;
+        opened.has_listed_order = self.endpoint_order == EndpointOrder::Listed;
         Ok(opened.with_timeout(self.time_limit()))
     }
 

@@ -3,7 +3,8 @@
 //! A member sends what it has applied, also if it is cut off from the others. So a linearizable read comes first:
 //! after it, that member has every write that was acknowledged before.
 
-use std::cell::Cell;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -96,10 +97,13 @@ pub async fn download(
 /// Switches to a member that answers a linearizable read, and returns the revision of that. A learner cannot answer
 /// one; it is chosen only after all other endpoints were tried, and has no revision.
 async fn catch_up(endpoints: &mut Endpoints) -> Result<Option<i64>, ClientError> {
-    let untried = Cell::new(endpoints.len());
+    let urls = endpoints.urls();
+    let last = &urls[(endpoints.current() + urls.len() - 1) % urls.len()];
+    // Counting the calls would miss the members that fail the check of their cluster.
+    let tried = RefCell::new(BTreeSet::new());
     let read = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
-        untried.set(untried.get().saturating_sub(1));
-        let accepts_learner = untried.get() == 0;
+        let is_repeated = !tried.borrow_mut().insert(channel.url().to_string());
+        let accepts_learner = is_repeated || channel.url() == last;
         async move {
             match KvClient::new(channel).range(smallest_read()).await {
                 Err(status) if accepts_learner && is_learner_error(&status) => {

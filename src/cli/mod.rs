@@ -21,9 +21,11 @@ mod init;
 mod job;
 mod lock;
 mod locks;
+mod login;
 mod notice;
 mod outage;
 mod output;
+mod password;
 mod progress;
 mod restore;
 mod snapshot;
@@ -48,6 +50,8 @@ pub enum Command {
     Elect(lock::ElectOptions),
     /// Show who holds locks and who waits for them, or release a lock by force
     Locks(locks::Options),
+    /// Show the runs of lock --once, check the age of the last success, or let an id run again
+    Runs(locks::runs::Options),
     /// Show who leads elections, and the values that leaders proclaim
     Elections(locks::ElectionsOptions),
     #[command(flatten)]
@@ -105,6 +109,7 @@ pub fn run(command: Command) -> ExitCode {
         Command::Lock(options) => lock::lock(options),
         Command::Elect(options) => lock::elect(options),
         Command::Locks(options) => run_single_threaded(locks::run(options)),
+        Command::Runs(options) => run_single_threaded(locks::runs::run(options)),
         Command::Elections(options) => run_single_threaded(locks::elections(options)),
         Command::Version(options) => run_single_threaded(version::run(options)),
         Command::Snapshot(options) => run_single_threaded(snapshot::run(options)),

@@ -30,13 +30,17 @@ pub fn print(text: impl Display) {
     _ = WRITER.get_or_init(start_writer).try_send(Task::Write(line));
 }
 
-/// Prints what the client library finds out about other clusters. The commands report its other events themselves.
+/// Prints what the client library finds out about other clusters, and a refused record of `--once`. The commands report
+/// its other events themselves.
 pub fn print_library_warnings() {
     struct Printer;
     impl log::Log for Printer {
         fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
             let event = metadata.target().strip_prefix("holdfast_client::");
-            matches!(event, Some("stray_endpoint" | "cluster_changed" | "tokens_went_back"))
+            matches!(
+                event,
+                Some("stray_endpoint" | "cluster_changed" | "tokens_went_back" | "refused")
+            )
         }
 
         fn log(&self, record: &log::Record<'_>) {

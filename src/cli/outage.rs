@@ -16,7 +16,7 @@ use crate::client::{ClientError, RETRY_PAUSE};
 /// The pause between two probes of the member that has the call.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter outage, such as an election, is not reported.
-const REPORT_AFTER: Duration = Duration::from_secs(3);
+pub const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 /// Waits for `call`, which is at the current endpoint. Returns `None` if that has failed two probes first and
 /// `endpoints` has switched to a healthy one, which takes at most about 5 s.
@@ -48,7 +48,7 @@ async fn switch_from_failed(endpoints: &mut Endpoints) -> Result<(), ClientError
             if outage.since.elapsed() >= endpoints.time_limit() {
                 return Err(switched.unreachable_error().await);
             }
-            outage.report(&switched).await;
+            outage.report(&switched, REPORT_AFTER).await;
             continue;
         }
         outage.end();
@@ -59,14 +59,20 @@ async fn switch_from_failed(endpoints: &mut Endpoints) -> Result<(), ClientError
     }
 }
 
-/// Runs while `client` waits for a lock, and returns when an outage has lasted for `limit` or lasts after `deadline`.
-/// A cluster that was never reached is more likely a mistake, and gets only [`Endpoints::time_limit`].
-pub async fn of_session(
-    client: &Client,
-    endpoints: &Endpoints,
-    limit: Option<Duration>,
-    deadline: Option<Instant>,
-) -> ClientError {
+/// How long a waiter bears with outages.
+pub struct Patience {
+    /// The limit of the whole wait.
+    pub wait: Option<Duration>,
+    /// The limit of one outage.
+    pub outage: Option<Duration>,
+    /// A shorter outage is not reported.
+    pub report_after: Duration,
+}
+
+/// Runs while `client` waits for a lock, and returns when an outage exceeds a limit of `patience`. A cluster that was
+/// never reached may be a mistake, so a wait without a limit gives it only [`Endpoints::time_limit`].
+pub async fn of_session(client: &Client, endpoints: &Endpoints, patience: Patience) -> ClientError {
+    let began = Instant::now();
     let (mut outage, mut status, mut was_reached) = (Outage::new(), client.status(), false);
     let mut has_reported_refusal = false;
     loop {
@@ -91,9 +97,10 @@ pub async fn of_session(
         }
         let mut endpoints = endpoints.clone();
         endpoints.follow(&now);
-        let limit = if was_reached { limit } else { Some(endpoints.time_limit()) };
+        let keeps_waiting = was_reached || patience.wait.is_some();
+        let limit = if keeps_waiting { patience.outage } else { Some(endpoints.time_limit()) };
         let is_over = limit.is_some_and(|limit| outage.since.elapsed() >= limit)
-            || deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            || patience.wait.is_some_and(|wait| began.elapsed() >= wait);
         if is_over && !now.failures.is_empty() {
             let verdict = async {
                 // A member that answers probes may only be slow.
@@ -106,10 +113,18 @@ pub async fn of_session(
                 error = verdict => return error,
                 _ = status.wait_for(|status| status.endpoint.is_some()) => {}
             }
-        } else if was_reached {
-            outage.report(&endpoints).await;
+        } else if keeps_waiting && !now.failures.is_empty() {
+            outage.report(&endpoints, patience.report_after).await;
         }
     }
+}
+
+/// Moves a command to the cluster that has replaced its own.
+pub fn follow(endpoints: &mut Endpoints, new: &str) {
+    notice::print(format_args!(
+        "the cluster {new} has replaced the earlier one, and this command follows it"
+    ));
+    endpoints.stay_with(new);
 }
 
 /// The time since a member has last answered.
@@ -129,8 +144,8 @@ impl Outage {
         }
     }
 
-    async fn report(&mut self, endpoints: &Endpoints) {
-        if self.since.elapsed() >= REPORT_AFTER && !self.is_reported {
+    async fn report(&mut self, endpoints: &Endpoints, after: Duration) {
+        if self.since.elapsed() >= after && !self.is_reported {
             notice::print(format_args!("{}; still waiting", endpoints.unreachable_error().await));
             self.is_reported = true;
         }

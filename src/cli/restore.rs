@@ -11,17 +11,20 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::progress::Progress;
+use crate::backup::force_new_cluster;
 use crate::backup::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
 use crate::backup::restore::{self as from_file, Restored};
 use crate::config::{Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
 use crate::machine::{ClusterVersion, RestoreRebase};
 use crate::server;
+use crate::vfs::private;
 
 /// The command line of `restore`.
 #[derive(Debug, Clone, Args)]
 #[command(
     mut_args = |flag| flag.help_heading(None),
-    after_help = "Run it for every member of the new cluster, with the same file and options.\n\
+    after_help = "Run it for every member of the new cluster, with the same file, options and --initial-cluster.\n\
+                  Stop the old cluster, and wait for the longest TTL of its clients, before you start the new one.\n\
                   It accepts all flags and variables of `holdfast server`, so give it those of the member.\n\n\
                   Exit codes: 0 done, 1 refused, 2 wrong usage."
 )]
@@ -56,7 +59,8 @@ pub struct Options {
     keep_revisions: bool,
 
     /// Omit leases and their keys, which frees all locks. Otherwise a lock that was released since
-    /// the snapshot returns to its old holder for as long as that client keeps its lease alive
+    /// the snapshot returns to its old holder for as long as that client keeps its lease alive. This also drops
+    /// and reports the records of `lock --once` that have a retention
     #[arg(long)]
     forget_leases: bool,
 
@@ -66,7 +70,8 @@ pub struct Options {
 }
 
 impl Options {
-    fn new_member(&self) -> Result<NewMember, Box<dyn Error>> {
+    /// The member, and whether its settings have `--force-new-cluster`.
+    fn new_member(&self) -> Result<(NewMember, bool), Box<dyn Error>> {
         let mut config = ServerArgs::from(self.member.clone()).check()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         if config.unmatched_cluster.is_some() {
@@ -83,11 +88,12 @@ impl Options {
         // Without the list, each member would be restored as a cluster of its own.
         runtime.block_on(server::discover_members(&mut config))?;
         let settings = server::settings(&config);
-        Ok(NewMember {
+        let member = NewMember {
             data_dir: settings.data_dir,
             identity: settings.identity,
             members: settings.initial_members,
-        })
+        };
+        Ok((member, config.force_new_cluster))
     }
 
     fn rebase(&self) -> RestoreRebase {
@@ -102,22 +108,30 @@ impl Options {
 
 /// Returns exit code 1 if the restore fails, 2 for wrong flags.
 pub fn restore(options: Options) -> ExitCode {
-    let member = match options.new_member() {
-        Ok(member) => member,
+    let (member, is_forced) = match options.new_member() {
+        Ok(found) => found,
         Err(error) => return exit_with_error(error, ExitCode::from(2)),
     };
+    private::restrict_umask();
     let owner = fs::metadata(&member.data_dir)
         .ok()
         .filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root());
     let total = std::fs::metadata(&options.file).map_or(0, |metadata| metadata.len());
     let mut progress = Progress::new("restoring", total);
     let (check_hash, rebase) = (!options.skip_hash_check, options.rebase());
-    let restored = from_file::restore(&options.file, check_hash, rebase, &member, &mut |bytes| {
-        progress.show(bytes);
-    });
+    let restored =
+        from_file::restore_with_report(&options.file, check_hash, rebase, &member, &mut |bytes| {
+            progress.show(bytes);
+        });
     drop(progress);
     match restored {
-        Ok(restored) => {
+        Ok((restored, dropped_runs)) => {
+            if is_forced
+                && member.members.len() > 1
+                && let Err(error) = force_new_cluster::disarm(&member.data_dir)
+            {
+                return exit_with_error(error, ExitCode::FAILURE);
+            }
             if let Err(error) = owner.map_or(Ok(()), |owner| give_to(&owner, &member.data_dir)) {
                 return exit_with_error(
                     format_args!(
@@ -128,6 +142,11 @@ pub fn restore(options: Options) -> ExitCode {
             }
             report(&restored, &member);
             print_warnings(&restored, rebase);
+            for warning in
+                dropped_runs.warning().into_iter().chain(private::warning(&member.data_dir))
+            {
+                eprintln!("holdfast: {warning}");
+            }
             ExitCode::SUCCESS
         }
         Err(error) => exit_with_error(error, ExitCode::FAILURE),
@@ -173,6 +192,15 @@ fn report(restored: &Restored, member: &NewMember) {
              to drop them"
         ),
     }
+    let names = Vec::from_iter(member.members.values().map(|node| node.name.as_str()));
+    println!(
+        "restore only {}: a member that prints another cluster id would be in a second cluster",
+        names.join(", ")
+    );
+    println!(
+        "before you start it, stop all members of the old cluster and wait for the longest TTL of its clients, which \
+         may work under their old locks until then"
+    );
 }
 
 /// Prints warnings for the operator, one per line.

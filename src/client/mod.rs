@@ -1,12 +1,8 @@
-//! Connections to a cluster as its client, for the commands and for discovery.
+//! What the commands and discovery add to the crate `holdfast-client`, which has their connections and logins.
 //!
-//! [`endpoints`] tries the members in turn, [`login`] adds the user's token to each call, and [`tls`] has the options
-//! for encrypted connections. Locks are held through the crate `holdfast-client`, with the same options.
+//! [`endpoints`] explains why members do not answer, and [`tls`] has the options for encrypted connections.
 
 pub mod endpoints;
-pub mod identity;
-pub mod login;
-pub mod password;
 pub mod tls;
 
 use std::time::Duration;
@@ -16,7 +12,7 @@ use tonic::Status;
 use crate::tls::TlsError;
 
 /// The pause between two attempts.
-pub const RETRY_PAUSE: Duration = Duration::from_millis(100);
+pub const RETRY_PAUSE: Duration = holdfast_client::internal::Members::RETRY_PAUSE;
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]

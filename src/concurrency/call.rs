@@ -97,9 +97,10 @@ impl GrantUndo {
                 }
             }
         };
-        if !mutant::is("late-grant-stays") {
-            node.spawn(undoing);
+        if mutant::is("late-grant-stays") {
+            return;
         }
+        node.spawn(undoing);
     }
 }
 
@@ -199,9 +200,7 @@ impl Task {
             }
             None => None,
         };
-        if !mutant::is("cancelled-waiter-stays") {
-            self.undo().await;
-        }
+        self.undo().await;
         if let Some(response) = deferred_response {
             let _ = response.send(Err(EnterFailure::DeadlineNear));
         }
@@ -362,10 +361,14 @@ impl Task {
     /// stays the first as long as it exists.
     fn is_attached_locally(&self, place: &QueuedKey, lease: LeaseId) -> bool {
         let record = self.node.view().get(&place.key);
-        match record.filter(|record| record.create_revision() == place.create_revision) {
-            Some(record) => record.lease() == lease || mutant::is("grant-without-lease"),
-            None => mutant::is("grant-of-a-lost-key"),
+        let record = record.filter(|record| record.create_revision() == place.create_revision);
+        if mutant::is("grant-without-lease") && record.is_some() {
+            return true;
         }
+        if mutant::is("grant-of-a-lost-key") && record.is_none() {
+            return true;
+        }
+        record.is_some_and(|record| record.lease() == lease)
     }
 
     /// Returns the client's lease, or creates a new one.
@@ -512,7 +515,13 @@ impl Task {
     /// During shutdown, a key with the client's own lease stays, so that the client can retry on another member
     /// without losing its place.
     async fn undo(&mut self) {
-        let is_stopping = *self.node.stopping().borrow() && !mutant::is("stopping-member-leaves");
+        if mutant::is("cancelled-waiter-stays") {
+            return;
+        }
+        let mut is_stopping = *self.node.stopping().borrow();
+        if mutant::is("stopping-member-leaves") {
+            is_stopping = false;
+        }
         let left = self.share.take().map(ClaimRef::end).unwrap_or_default();
         match self.session.filter(|_| !self.session_revealed) {
             Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,

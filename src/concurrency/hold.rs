@@ -28,7 +28,7 @@ use super::request::{JoinInfo, Kind, Request, Terms};
 use crate::budget::CallMemory;
 use crate::machine::{Command, ForcedRelease, Principal, Release, ReleaseRequest, Reply};
 use crate::mutant;
-use crate::node::{Caller, Failure, Node, Waiter, until_true};
+use crate::node::{Cadence, Caller, Failure, Node, Waiter, until_true};
 use crate::types::LeaseId;
 
 /// The maximum number of unsent messages. When the queue is full, the stream blocks and its lease expires.
@@ -312,6 +312,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         self.send(ToClient::Granted { granted: granted.clone(), left }).await;
         let mut renewal: Option<PendingRenewal> = None;
         let mut next_ping = None;
+        let mut cadence = Cadence::since(Instant::now());
         let mut uncertain = false;
         let mut last_request: Option<ReleaseRequest> = None;
         loop {
@@ -335,7 +336,9 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
             if renewal.is_none()
                 && let Some(ping) = next_ping.take()
             {
-                renewal = Some(renew(&node, &granted, ping, Duration::ZERO));
+                let tick = node.renewal_tick(&mut cadence);
+                let pause = tick.map_or(Duration::ZERO, |tick| tick - Instant::now());
+                renewal = Some(renew(&node, &granted, ping, pause));
             }
             let renewal_done = async {
                 match &mut renewal {

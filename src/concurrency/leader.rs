@@ -67,12 +67,17 @@ fn wait_result(
     became_first: Option<BecameFirst>,
 ) -> Option<WaitResult> {
     let (state, revision, index) = node.place_state(&place.key, place.create_revision);
-    let is_granted = match state {
+    let mut is_granted = match state {
         PlaceState::Waiting => return None,
-        PlaceState::First { has_lease } => has_lease || mutant::is("grant-without-lease"),
-        PlaceState::Deleted => mutant::is("grant-of-a-lost-key"),
-        PlaceState::Dequeued => false,
+        PlaceState::First { has_lease } => has_lease,
+        PlaceState::Deleted | PlaceState::Dequeued => false,
     };
+    if mutant::is("grant-without-lease") {
+        is_granted |= matches!(state, PlaceState::First { .. });
+    }
+    if mutant::is("grant-of-a-lost-key") {
+        is_granted |= matches!(state, PlaceState::Deleted);
+    }
     let since = became_first.filter(|it| it.create_revision == place.create_revision);
     let revision = since.map_or(revision, |it| it.revision);
     Some(if is_granted { WaitResult::Granted { revision, index } } else { WaitResult::Gone })

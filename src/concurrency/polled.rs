@@ -3,22 +3,28 @@
 //! The ids of the lease and the request are hashes of the caller's secret. So the cluster stores nothing else, a listing
 //! does not reveal the secret, and a repeated call finds its place.
 //!
-//! A repeated call attaches with a higher epoch, after which the earlier call can no longer close the session. A call
-//! that finds the lock granted never closes it, because the earlier call may have reported that grant.
+//! Each call of acquire is an *attempt* with an epoch of its own. It removes its place with a Close in that epoch, which
+//! the state machine refuses once a later attempt has attached. Two rules keep such a clean-up from ending a hold:
+//!
+//! 1. An attempt owns its epoch only after it has received the success of its own Open or Attach. The stored epoch is
+//!    no proof of that.
+//! 2. An attempt that finds the lock granted never closes the session, because an earlier one may have reported that
+//!    grant.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::locks::NotGranted;
 use crate::machine::{
     AuthRejection, Command, Enter, HeldPlace, Rejection, ReleaseRequest, Reply, RequestStanding,
     RequestState, Right, SessionAction, SessionCommand, SessionRejection, Want,
 };
-use crate::node::{Caller, Failure, Node, until_true};
+use crate::mutant;
+use crate::node::{Caller, Credentials, Failure, Node, until_true};
 use crate::types::LeaseId;
 
 /// A waiter reads its state this often, because an installed snapshot sends no notification.
@@ -26,12 +32,38 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member tries to remove an abandoned place during an outage. Afterwards it ends with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(300);
 const CLOSE_PAUSE: Duration = Duration::from_millis(200);
+/// How often an attempt tries to open or attach, if the session ends between these two steps.
+const MAX_OPENS: usize = 3;
+/// Members of release 0.4.0 open sessions with random epochs below this.
+const FIRST_EPOCH: u64 = 1 << 63;
+/// The random part of an epoch, which leaves 45 bits for the log index.
+const EPOCH_RANDOM_BITS: u32 = 18;
+
+/// Whether a session with this epoch has no stream. Streams count their epochs from 1.
+pub(super) fn is_polled_epoch(epoch: u64) -> bool {
+    epoch >= FIRST_EPOCH
+}
+
+/// The ids of the lease and of the request that belong to `secret`.
+pub fn ids(secret: u128) -> (LeaseId, u64) {
+    let hash = Sha256::digest(secret.to_be_bytes());
+    let number =
+        |at: usize| (u64::from_be_bytes(hash[at..at + 8].try_into().expect("8 bytes")) >> 1).max(1);
+    (LeaseId(number(0).cast_signed()), number(8))
+}
+
+/// A caller, and the token with which it was authenticated.
+pub struct Login {
+    pub caller: Caller,
+    pub token: Option<String>,
+}
 
 /// The session of one caller.
 #[derive(Clone)]
 pub struct Polled {
     node: Arc<Node>,
     caller: Caller,
+    login_token: Option<String>,
     lease: LeaseId,
     id: u64,
 }
@@ -57,13 +89,31 @@ pub struct Grant {
 
 pub type Acquired = Result<Grant, Box<NotGranted>>;
 
+/// The way to the caller of an attempt, who gets only the first answer.
+struct Answer(Option<oneshot::Sender<Result<Acquired, Failure>>>);
+
+impl Answer {
+    /// Returns whether the caller may receive it.
+    fn send(&mut self, answer: Result<Acquired, Failure>) -> bool {
+        self.0.take().is_some_and(|sender| sender.send(answer).is_ok())
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.0.as_ref().is_some_and(|sender| !sender.is_closed())
+    }
+
+    /// Returns when the caller has hung up or has been answered.
+    async fn closed(&mut self) {
+        if let Some(sender) = &mut self.0 {
+            sender.closed().await;
+        }
+    }
+}
+
 impl Polled {
-    pub fn new(node: Arc<Node>, caller: Caller, secret: u128) -> Polled {
-        let hash = Sha256::digest(secret.to_be_bytes());
-        let number = |at: usize| {
-            (u64::from_be_bytes(hash[at..at + 8].try_into().expect("8 bytes")) >> 1).max(1)
-        };
-        Polled { node, caller, lease: LeaseId(number(0).cast_signed()), id: number(8) }
+    pub fn new(node: Arc<Node>, login: Login, secret: u128) -> Polled {
+        let (lease, id) = ids(secret);
+        Polled { node, caller: login.caller, login_token: login.token, lease, id }
     }
 
     /// Takes the lock or waits for it. Its task keeps `permit`, and removes the place even if this future is dropped.
@@ -74,24 +124,21 @@ impl Polled {
     ) -> Result<Acquired, Failure> {
         let (answer, answered) = oneshot::channel();
         self.node.clone().spawn(async move {
-            self.serve(&wish, answer).await;
+            self.serve(&wish, Answer(Some(answer))).await;
             drop(permit);
         });
         answered.await.unwrap_or(Err(Failure::Stopping))
     }
 
-    async fn serve(&self, wish: &Wish, mut answer: oneshot::Sender<Result<Acquired, Failure>>) {
+    async fn serve(&self, wish: &Wish, mut answer: Answer) {
         let deadline = Instant::now() + wish.wait;
-        let (was_granted, (epoch, opened)) = (self.granted().is_some(), self.open(wish).await);
-        if let Err(failure) = opened {
-            let is_unknown = !matches!(failure, Failure::Rejected(_));
-            _ = answer.send(Err(failure));
-            // If this call has taken the session over after all, the earlier one no longer removes its place.
-            if is_unknown && !was_granted && self.catch_up().await && self.granted().is_none() {
-                self.close_after(wish.keep, epoch).await;
+        let epoch = match self.open(wish, &mut answer).await {
+            Ok(epoch) => epoch,
+            Err(failure) => {
+                answer.send(Err(failure));
+                return;
             }
-            return;
-        }
+        };
         let may_close = self.granted().is_none();
         let mut stopping = self.node.stopping();
         let acquired = tokio::select! {
@@ -106,44 +153,70 @@ impl Polled {
             && wish.keep.is_zero()
             && matches!(acquired, Ok(Err(_)))
             && self.propose(epoch, SessionAction::Close).await.is_ok();
-        let is_delivered = answer.send(acquired).is_ok();
+        let is_delivered = answer.send(acquired);
         if may_close && !is_closed && !(is_granted && is_delivered) {
             self.close_after(wish.keep, epoch).await;
         }
     }
 
-    /// Opens the session, or takes it over from an earlier call. Returns the epoch.
-    async fn open(&self, wish: &Wish) -> (u64, Result<Reply, Failure>) {
+    /// Opens the session, or takes it over from an earlier attempt. Returns the epoch that this attempt owns.
+    async fn open(&self, wish: &Wish, answer: &mut Answer) -> Result<u64, Failure> {
         let ttl_seconds = wish.ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
         let (owner, client) = (wish.owner.clone(), wish.client.clone());
-        // Random, so that no command for an earlier session with this secret applies to this one.
-        let first = self.node.new_claim() >> 1;
-        match self.propose(first, SessionAction::Open { ttl_seconds, owner, client }).await {
-            Err(refused @ Failure::Rejected(_)) => {
-                let Some(epoch) = self.node.session_epoch(self.lease) else {
-                    return (first, Err(refused));
-                };
-                if let Err(denied) = self.node.check_lease(&self.caller, Right::Write, self.lease) {
-                    return (first, Err(denied));
-                }
-                let (epoch, client) = (epoch.saturating_add(1), wish.client.clone());
-                (epoch, self.propose(epoch, SessionAction::Attach { client }).await)
+        let open = SessionAction::Open { ttl_seconds, owner, client };
+        let ended = Failure::Rejected(SessionRejection::Ended.into());
+        for _ in 0..MAX_OPENS {
+            let epoch = self.new_epoch();
+            let refusal = match self.propose(epoch, open.clone()).await {
+                Err(Failure::Rejected(refusal)) => refusal,
+                opened => return opened.map(|_| epoch),
+            };
+            // A caller that has hung up may have repeated its request, and must not be superseded by this one.
+            if !answer.is_awaited() {
+                break;
             }
-            opened => (first, opened),
+            match self.node.session_epoch(self.lease) {
+                Some(stored) => match self.attach(wish, stored, answer).await {
+                    Err(failure) if failure == ended && answer.is_awaited() => {}
+                    attached => return attached,
+                },
+                None if matches!(refusal, Rejection::LeaseExists(_)) => {}
+                None => return Err(refusal.into()),
+            }
         }
+        Err(ended)
     }
 
-    /// Waits out an outage if the session has a place. Returns whether this member is up to date.
-    async fn catch_up(&self) -> bool {
-        let began = Instant::now();
-        while self.state().is_some() && began.elapsed() < CLOSE_TIMEOUT {
-            match self.node.read_barrier().await {
-                Ok(()) => return true,
-                Err(Failure::Stopping) => break,
-                Err(_) => sleep(CLOSE_PAUSE).await,
-            }
+    /// Takes over the session, whose epoch is `stored`.
+    ///
+    /// During an outage this answers the caller in time, and continues to wait for the outcome. If the Attach succeeds
+    /// after all, the earlier attempt can no longer remove the place, so this one has to.
+    async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<u64, Failure> {
+        self.node.check_lease(&self.caller, Right::Write, self.lease)?;
+        // A member of release 0.4.0 takes the stored epoch plus one for its own, even if its Attach was lost.
+        let mut epoch = self.new_epoch().max(stored.saturating_add(2));
+        if mutant::is("lost-attach-owns-epoch") {
+            epoch = stored + 1;
         }
-        false
+        let attach = self.command(epoch, SessionAction::Attach { client: wish.client.clone() });
+        let mut attaching = Box::pin(self.node.propose_untimed_for(&self.caller, attach));
+        tokio::select! {
+            biased;
+            attached = &mut attaching => return attached.map(|_| epoch),
+            () = self.node.call_timeout() => answer.send(Err(Failure::TimedOut)),
+        };
+        let attached = timeout(CLOSE_TIMEOUT, attaching).await.map_err(|_| Failure::TimedOut)?;
+        if mutant::is("lost-attach-owns-epoch") {
+            return Ok(epoch);
+        }
+        attached.map(|_| epoch)
+    }
+
+    /// Epochs grow with the log, also from one session of a secret to the next. So the state machine refuses a delayed
+    /// Attach once the caller has repeated its request.
+    fn new_epoch(&self) -> u64 {
+        let random = self.node.new_claim() >> (u64::BITS - EPOCH_RANDOM_BITS);
+        FIRST_EPOCH | self.node.applied_index() << EPOCH_RANDOM_BITS | random
     }
 
     async fn wait(&self, wish: &Wish, epoch: u64, deadline: Instant) -> Result<Acquired, Failure> {
@@ -157,6 +230,7 @@ impl Polled {
                 return busy(None);
             }
         }
+        self.remember_login(epoch).await?;
         let interval = Duration::from_secs(wish.ttl_seconds.unsigned_abs()) / 3;
         let (mut renew_at, mut leaderless) = (Instant::now() + interval, node.watch_leaderless());
         loop {
@@ -185,33 +259,39 @@ impl Polled {
         }
     }
 
-    /// Ends the session after `delay`, unless a later call has taken it over.
-    async fn close_after(&self, delay: Duration, epoch: u64) {
-        let (due, mut stopping) = (Instant::now() + delay, self.node.stopping());
+    /// Ends the session after `keep`, unless a later attempt has taken it over. If this member stops earlier, the place
+    /// stays for the caller's next poll, or until its lease ends.
+    async fn close_after(&self, keep: Duration, epoch: u64) {
+        let due = Instant::now() + keep;
+        let mut stopping = self.node.stopping();
         let changes = self.node.changed_requests(self.lease);
-        while self.check_epoch(epoch).is_ok() {
+        while self.check_epoch(epoch).is_ok() && Instant::now() < due {
             tokio::select! {
                 biased;
-                () = changes.session_changed() => continue,
+                () = changes.session_changed() => {}
                 () = sleep_until(due) => {}
-                () = until_true(&mut stopping) => {}
+                () = until_true(&mut stopping) => return,
             }
-            match self.propose(epoch, SessionAction::Close).await {
-                Ok(_) | Err(Failure::Rejected(Rejection::Session(_)) | Failure::Stopping) => return,
+        }
+        if timeout(CLOSE_TIMEOUT, Box::pin(self.close(epoch))).await.is_err() {
+            tracing::warn!("a queue key could not be removed and stays until its lease ends");
+        }
+    }
+
+    /// Tries until `epoch` is over. Its proposals are untimed, because only those work while this member stops.
+    async fn close(&self, epoch: u64) {
+        while self.check_epoch(epoch).is_ok() {
+            let close = self.command(epoch, SessionAction::Close);
+            let mut closed = self.node.propose_untimed_for(&self.caller, close).await;
+            if let Err(Failure::InvalidToken | Failure::Rejected(Rejection::Auth(_))) = closed {
                 // The login has ended meanwhile. This needs none, and keeps a waiter from being granted.
-                Err(Failure::InvalidToken | Failure::Rejected(Rejection::Auth(_))) => {
-                    let detach = self.command(epoch, SessionAction::Detach);
-                    if let Ok(_) | Err(Failure::Rejected(_)) = self.node.propose(None, detach).await
-                    {
-                        return;
-                    }
-                }
-                Err(_) => {}
+                let detach = self.command(epoch, SessionAction::Detach);
+                closed = self.node.propose_untimed(None, detach).await;
             }
-            if due.elapsed() >= CLOSE_TIMEOUT {
-                return;
+            match closed {
+                Ok(_) | Err(Failure::Rejected(Rejection::Session(_)) | Failure::Stopping) => return,
+                Err(_) => sleep(CLOSE_PAUSE).await,
             }
-            sleep(CLOSE_PAUSE).await;
         }
     }
 
@@ -221,7 +301,26 @@ impl Polled {
             return Ok(None);
         }
         self.node.check_lease(&self.caller, Right::Write, self.lease)?;
+        let epoch = self.node.session_epoch(self.lease).filter(|epoch| is_polled_epoch(*epoch));
+        if let Some(epoch) = epoch
+            && let Err(failure) = self.remember_login(epoch).await
+        {
+            // The token is valid now, so this must not cost the lock.
+            tracing::debug!(%failure, "a hold has not stored its new login; its next renewal tries again");
+        }
         self.confirm(token).await
+    }
+
+    /// Lets the caller's token renew and release at any member, even after it has expired there.
+    async fn remember_login(&self, epoch: u64) -> Result<(), Failure> {
+        if mutant::is("hold-forgets-token") {
+            return Ok(());
+        }
+        let credentials = Credentials { token: self.login_token.as_deref(), certified: None };
+        if let Some(token_sha256) = self.node.new_login(credentials, self.lease) {
+            self.propose(epoch, SessionAction::RememberLogin { token_sha256 }).await?;
+        }
+        Ok(())
     }
 
     /// Ends the hold with this token. Returns whether it had lasted until now.

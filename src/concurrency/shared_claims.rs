@@ -64,8 +64,10 @@ impl SharedClaims {
         number: impl FnOnce() -> u64,
     ) -> ClaimRef {
         let mut by_key = locked(&self.by_key);
-        let known = by_key.get(&key).filter(|_| !mutant::is("claim-for-each-call"));
-        let shared = known.cloned().unwrap_or_else(|| {
+        if mutant::is("claim-for-each-call") {
+            by_key.remove(&key);
+        }
+        let shared = by_key.get(&key).cloned().unwrap_or_else(|| {
             let (stored, grants) = Default::default();
             let shared =
                 Arc::new(Mutex::new(SharedClaim { number: number(), calls: 0, stored, grants }));

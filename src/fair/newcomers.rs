@@ -16,7 +16,10 @@ const TURNS_IF_STOPPED: usize = 4;
 impl Scheduler {
     /// Lets other tasks run. Returns how many connections may then be accepted.
     pub async fn turn_of_newcomers(&self) -> usize {
-        let was_stopped = self.was_stopped() && !mutant::is("crowd-before-renewals");
+        let mut was_stopped = self.was_stopped();
+        if mutant::is("crowd-before-renewals") {
+            was_stopped = false;
+        }
         for _ in 0..TURNS_IF_STOPPED {
             tokio::task::yield_now().await;
             // Further turns would only go to ordinary calls.

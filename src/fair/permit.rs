@@ -139,8 +139,7 @@ impl Flow {
         let mut supply = self.scheduler.supply(resource);
         let is_overdraft = !supply.has_room();
         if is_overdraft {
-            let may_exceed = match is_urgent {
-                true if crate::mutant::is("priority-unbounded") => true,
+            let mut may_exceed = match is_urgent {
                 true => {
                     self.overdrafts.load(Relaxed) + units <= MAX_OVERDRAFTS
                         && supply.overdrafts + units <= MAX_ALL_OVERDRAFTS
@@ -151,6 +150,9 @@ impl Flow {
                     own <= MODEST_UNITS && supply.overdrafts + 4 * own <= MAX_ALL_OVERDRAFTS / 2
                 }
             };
+            if crate::mutant::is("priority-unbounded") {
+                may_exceed |= is_urgent;
+            }
             if !(may_exceed && resource == Resource::Log) {
                 return None;
             }

@@ -105,8 +105,12 @@ impl<W: Default> Level<W> {
         let front = &parent.fronts[resource as usize];
         front.fetch_max(position(share), Relaxed);
         let ((item, has_more), id) = (take(share, work), share.id);
-        if let Some(item) = item.as_ref().filter(|_| !mutant::is("cost-ignored")) {
-            share.charge(resource, fixed_cost.unwrap_or(item.cost).cast_signed());
+        if let Some(item) = &item {
+            let mut cost = fixed_cost.unwrap_or(item.cost);
+            if mutant::is("cost-ignored") {
+                cost = 0;
+            }
+            share.charge(resource, cost.cast_signed());
         }
         if has_more {
             self.order.insert((position(share), id));
@@ -183,8 +187,10 @@ impl<T> FairQueue<T> {
     }
 
     fn fixed_cost(&self) -> Option<u64> {
-        (self.resource == Resource::Keeping && !mutant::is("slow-step-delays-renewals"))
-            .then_some(KEEPING_STEP)
+        if mutant::is("slow-step-delays-renewals") {
+            return None;
+        }
+        (self.resource == Resource::Keeping).then_some(KEEPING_STEP)
     }
 
     /// Moves the fronts by a part of what an item of `user` has cost. Otherwise they would stand still while connections

@@ -169,11 +169,17 @@ impl Task {
     fn poll_turn(&mut self, context: &mut Context<'_>, now: u64) -> Poll<Resource> {
         let expected = self.step_nanos().load(Relaxed).max(MIN_STEP_NANOS);
         let Task { flow, permit, .. } = self;
-        let is_keeping = self.purpose == Purpose::Keeping && !mutant::is("keeping-waits");
+        let mut is_keeping = self.purpose == Purpose::Keeping;
+        if mutant::is("keeping-waits") {
+            is_keeping = false;
+        }
         if permit.is_none() {
             let goes_first = is_keeping && self.paid_at <= now + SAVED_NANOS;
             let resource = if goes_first { Resource::Keeping } else { Resource::Runtime };
-            if flow.scheduler.supply(resource).has_room() || mutant::is("calls-at-once") {
+            if mutant::is("calls-at-once") {
+                return Poll::Ready(resource);
+            }
+            if flow.scheduler.supply(resource).has_room() {
                 return Poll::Ready(resource);
             }
             *permit = Some(flow.request(resource, expected, is_keeping));

@@ -138,8 +138,10 @@ impl Command {
         else {
             return false;
         };
+        if crate::mutant::is("downgrade-needs-space") {
+            return false;
+        }
         get(&relax.key(*lease)).is_none_or(|record| record.version() <= MAX_VERSION)
-            && !crate::mutant::is("downgrade-needs-space")
     }
 }
 

@@ -227,8 +227,10 @@ impl<'m> Edit<'m> {
     }
 
     fn check_fences(&self, fences: &[Fence], may_share: bool) -> Result<(), Rejection> {
+        if mutant::is("fence-unchecked") {
+            return Ok(());
+        }
         let stale = fences.iter().find(|fence| !self.holds_lock(fence, may_share));
-        let stale = stale.filter(|_| !mutant::is("fence-unchecked"));
         stale.map_or(Ok(()), |stale| Err(Rejection::StaleFence { token: stale.token }))
     }
 
@@ -370,8 +372,9 @@ impl<'m> Edit<'m> {
         // The lease and the place share this.
         let mut shared_key = None;
         if attached_to != lease {
-            if !mutant::is("lease-keeps-moved-key") {
-                self.leases.detach(attached_to, key);
+            self.leases.detach(attached_to, key);
+            if mutant::is("lease-keeps-moved-key") {
+                self.leases.attach(attached_to, key.to_vec().into());
             }
             if !lease.is_none() {
                 let key = shared_key.insert(self.writer.shared(key).to_bytes());

@@ -60,8 +60,11 @@ impl Edit<'_> {
     /// cluster version 1 on, a state without an incarnation is a restored one. A cluster that was restored
     /// with its history continues at its own revisions, because watches and comparisons depend on them.
     pub(super) fn skip_revisions(&mut self, incarnation: &str) {
+        if mutant::is("restored-revisions-repeat") {
+            return;
+        }
         let parsed = Incarnation::from_hex(incarnation).filter(|_| self.places.has_registrations);
-        let Some(parsed) = parsed.filter(|_| !mutant::is("restored-revisions-repeat")) else {
+        let Some(parsed) = parsed else {
             return;
         };
         let seconds = i64::try_from(parsed.unix_seconds()).unwrap_or(i64::MAX);

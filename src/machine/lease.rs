@@ -106,9 +106,11 @@ impl LeaseTable {
     /// Whether a lease that the leader has found expired may be ended at `now`: it exists, was not renewed
     /// since, and its deadline has passed.
     pub(super) fn is_expired(&self, expired: &ExpiredLease, now: Timestamp) -> bool {
-        let unchecked = mutant::is("expire-unchecked");
+        if mutant::is("expire-unchecked") {
+            return self.get(expired.id).is_some();
+        }
         self.get(expired.id).is_some_and(|lease| {
-            unchecked || lease.renewed_at_index == expired.renewed_at_index && lease.deadline <= now
+            lease.renewed_at_index == expired.renewed_at_index && lease.deadline <= now
         })
     }
 

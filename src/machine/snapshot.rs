@@ -205,6 +205,11 @@ impl LeasedKeys {
         Ok(())
     }
 
+    /// The keys in their order.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.iter().map(Vec::as_slice)
+    }
+
     /// Whether a pair belongs to a lease or to one of these keys.
     ///
     /// # Errors

@@ -28,15 +28,19 @@ impl Machine {
         let members = members
             .map(|(id, member)| (schema::member_key(*id).into(), codec::encode_member(member)));
         let retired = self.retired.iter().map(|id| (schema::retired_key(*id).into(), vec![1]));
-        let alarms = self.alarms.raised.iter();
-        let alarms = alarms.filter(|_| !mutant::is("snapshot-without-alarms"));
+        let mut alarms = self.alarms.raised.iter();
+        if mutant::is("snapshot-without-alarms") {
+            alarms = Default::default();
+        }
         let alarms = alarms
             .map(|alarm| (schema::alarm_key(*alarm).into(), self.alarms.value(*alarm).into()));
         let forced = self.places.forced.iter().map(|(number, forced)| {
             (schema::forced_key(*number).into(), codec::encode_forced(forced))
         });
-        let auth = self.auth.pairs().into_iter();
-        let auth = auth.filter(|_| !mutant::is("snapshot-without-auth"));
+        let mut auth = self.auth.pairs();
+        if mutant::is("snapshot-without-auth") {
+            auth.clear();
+        }
         Tables {
             meta: (schema::META_KEY.into(), codec::encode_meta(&self.meta())),
             leases: self.leases.terms().clone(),
@@ -57,16 +61,22 @@ impl Tables {
 
     /// The pairs for an engine, beginning with the meta record. This takes a second for a million rows.
     pub fn into_pairs(self) -> Vec<Pair> {
-        let leases = self.leases.sorted().into_iter();
+        let mut leases = self.leases.sorted();
+        if mutant::is("snapshot-without-leases") {
+            leases.clear();
+        }
         let leases = leases
-            .filter(|_| !mutant::is("snapshot-without-leases"))
+            .into_iter()
             .map(|(id, terms)| (schema::lease_key(*id).into(), codec::encode_lease(terms)));
         let sessions = self.sessions.sorted().into_iter().map(|(lease, session)| {
             (schema::session_key(*lease).into(), codec::encode_session(session))
         });
-        let places = self.places.sorted().into_iter();
+        let mut places = self.places.sorted();
+        if mutant::is("snapshot-without-labels") {
+            places.clear();
+        }
         let places = places
-            .filter(|_| !mutant::is("snapshot-without-labels"))
+            .into_iter()
             .map(|(key, place)| (schema::place_key(key), codec::encode_place(&place.info())));
         let claims = self.claims.sorted().into_iter();
         let claims =

@@ -22,8 +22,10 @@ pub(super) struct BranchPath {
 
 impl BranchPath {
     pub fn choose(before: Snapshot<'_>, txn: &Txn) -> BranchPath {
-        let late = mutant::is("txn-compares-late");
-        let compared = if late { before.at((before.revision() - 1).max(1)) } else { before };
+        let mut compared = before;
+        if mutant::is("txn-compares-late") {
+            compared = before.at((before.revision() - 1).max(1));
+        }
         let succeeded = txn.compares.iter().all(|compare| holds(compared, compare));
         let mut path = BranchPath { succeeded, nested: Vec::new() };
         path.nested = path

@@ -55,10 +55,12 @@ pub use health::disk_space::{DiskSpace, DiskState};
 pub use health::locks::{LockCounts, LockMeters};
 pub use health::memory::{data_memory_limit, process_memory_limit};
 pub use health::meters::Meters;
+pub(crate) use health::sessions::MAX_STREAMS;
 pub use health::stats::NodeStats;
 pub use leadership::role::Role;
 pub use leadership::transfer::MoveFailure;
 pub use leases::LeaseInfo;
+pub(crate) use leases::pace::{Cadence, Pace};
 pub use leases::renewal::Renewal;
 pub use lifecycle::bootstrap::{
     Faults, Member as RunningMember, Platform, Settings, Sizes, StartError,
@@ -66,6 +68,7 @@ pub use lifecycle::bootstrap::{
 pub use lifecycle::data_dir::{DataDir, Identity};
 pub(crate) use lifecycle::log_dir;
 pub use lifecycle::{bootstrap, restore, stopped_member};
+pub(crate) use membership::false_founder::refuse_false_founder;
 pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use proposals::calls::Answer;
@@ -319,6 +322,8 @@ pub struct Node {
     leadership: leadership::LeadershipState,
     health: health::HealthState,
     client_budget: Arc<crate::budget::Budget>,
+    /// Whether this member runs in a simulation, which has only one thread.
+    is_simulated: bool,
     /// Whether the cluster version must not rise.
     holds_version: bool,
     /// Whether to compact before history fills the store. `None`: as the cluster does by default.
@@ -500,7 +505,7 @@ impl Node {
     }
 
     /// Returns when a call that begins now times out. While entries cross a slow link, the timeout starts anew.
-    async fn call_timeout(&self) {
+    pub(crate) async fn call_timeout(&self) {
         let (timeout, began) = (self.limits.call_timeout, tokio::time::Instant::now());
         tokio::time::sleep(timeout).await;
         while let Some(age) = self.traffic().slow_transfers.age().filter(|age| *age < timeout)

@@ -25,8 +25,9 @@ pub(super) fn observer(
         shared.space.record(machine);
         let position = match applied {
             Observed::Entry { position, entry, outcome, is_last } => {
-                if let Ok(reply) = &outcome.reply {
-                    shared.meters.count(reply);
+                match &outcome.reply {
+                    Ok(reply) => shared.meters.count(reply),
+                    Err(rejection) => shared.auth.on_rejection(rejection),
                 }
                 locks.on_entry(machine, entry, &outcome);
                 shared.hub.publish(outcome.revision, &outcome.events);
@@ -94,11 +95,12 @@ pub(super) fn observer(
             Observed::Installed { position, membership } => {
                 shared.on_membership(me, membership, machine);
                 locks.rebuild(machine);
+                // Before watchers are woken, because their users may have lost rights.
+                shared.auth.on_installed(machine);
                 shared.hub.reset();
                 shared.divergence.reset();
                 shared.waiters.on_installed();
                 shared.lock_lister.restart();
-                shared.auth.on_installed(machine);
                 shared.on_version(machine);
                 shared.incarnation.set_applied(machine.incarnation());
                 shared.calls.fail_sent();

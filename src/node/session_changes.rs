@@ -92,6 +92,9 @@ impl ChangedRequests<'_> {
 
     /// Returns when [`ChangedRequests::take`] may have something.
     pub async fn any(&self) {
+        if crate::mutant::is("session-renewed-overtakes-loss") {
+            return std::future::pending().await;
+        }
         self.inbox.filled.notified().await;
     }
 

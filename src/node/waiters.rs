@@ -65,10 +65,13 @@ impl Waiters {
             return;
         }
         for effect in effects {
+            if mutant::is("waiter-unwoken")
+                && revision % 4 == 0
+                && matches!(effect, Effect::QueueHead { .. })
+            {
+                continue;
+            }
             let (key, became_first) = match effect {
-                Effect::QueueHead { .. } if revision % 4 == 0 && mutant::is("waiter-unwoken") => {
-                    continue;
-                }
                 Effect::QueueHead { key, create_revision, lease_alive: _ } => {
                     (key, Some(BecameFirst { create_revision: *create_revision, revision }))
                 }

@@ -402,9 +402,10 @@ impl RaftStateMachine<Raft> for Applier {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        if !mutant::is("batch-outlives-state") {
-            self.close_batch().await?;
+        if mutant::is("batch-outlives-state") {
+            self.stays_open = false;
         }
+        self.close_batch().await?;
         let gauge = self.timing.installing.clone();
         let _installing = gauge.enter();
         let state =
@@ -425,9 +426,11 @@ impl RaftStateMachine<Raft> for Applier {
             let mut batch = Batch::default();
             batch.put(RAFT_STATE_KEY, stored);
             staged.engine().apply(batch)?;
-            if !mutant::is("snapshot-unsynced") {
-                staged.engine().flush()?;
+            if mutant::is("snapshot-unsynced") && fits_in_memory.is_none() {
+                let machine = Machine::load(staged.engine()).map_err(io::Error::other)?;
+                return Ok(Some((home.activate(staged)?, machine)));
             }
+            staged.engine().flush()?;
             if fits_in_memory.is_some_and(|fits_in_memory| !fits_in_memory(staged.data_bytes)) {
                 drop(home.activate(staged)?);
                 return Ok(None);

@@ -74,6 +74,12 @@ impl IncarnationCheck {
         (applied != 0).then_some(Incarnation(applied))
     }
 
+    /// The applied incarnation, or else one that may not be committed yet.
+    pub(crate) fn logged(&self) -> Option<Incarnation> {
+        let logged = self.logged.load(Ordering::Relaxed);
+        (logged != 0).then_some(Incarnation(logged))
+    }
+
     /// Records the applied state's incarnation. `None` is ignored, because an unapplied entry may already set
     /// one.
     pub fn set_applied(&self, applied: Option<Incarnation>) {
@@ -123,7 +129,10 @@ impl IncarnationCheck {
     pub fn check(&self, theirs: Option<u64>, purpose: Purpose) -> Result<(), Status> {
         let (Some(own), Some(theirs)) = (self.applied(), theirs) else { return Ok(()) };
         let is_behind = theirs == 0 && purpose == Purpose::Other;
-        if theirs == own.0 || is_behind || mutant::is("incarnation-unchecked") {
+        if mutant::is("incarnation-unchecked") {
+            return Ok(());
+        }
+        if theirs == own.0 || is_behind {
             return Ok(());
         }
         let mut refusal = Status::failed_precondition(OTHER_INCARNATION);

@@ -19,7 +19,7 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::AsciiMetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
@@ -217,6 +217,19 @@ impl Links {
         };
         channels.peers.insert(target, peer.clone());
         Ok(peer)
+    }
+
+    /// A client with its own connection to `urls`, where the cluster has no member. Its calls are for member 0.
+    ///
+    /// # Errors
+    ///
+    /// UNAVAILABLE if a URL is invalid, or there is none.
+    pub(crate) fn non_member(
+        &self,
+        urls: &[String],
+    ) -> Result<MembershipClient<InterceptedService<Channel, PeerIdentity>>, Status> {
+        let channel = open(&Urls::new(urls.to_vec()), self.dial.clone(), PING_TIMEOUT)?;
+        Ok(MembershipClient::with_interceptor(channel, self.identity_for(0)))
     }
 
     fn watched_dial(&self) -> Arc<dyn Dial> {
@@ -449,8 +462,7 @@ pub struct PeerCheck {
 
 impl Interceptor for PeerCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let number =
-            |key: &str| -> Option<u64> { request.metadata().get(key)?.to_str().ok()?.parse().ok() };
+        let number = |key| number_in(request.metadata(), key);
         if number(CLUSTER_KEY) != Some(self.cluster.0) {
             return Err(Status::failed_precondition(OTHER_CLUSTER));
         }
@@ -471,8 +483,12 @@ impl Interceptor for PeerCheck {
 
 /// The member that sent `request`. Zero if the request does not contain it.
 pub fn origin_of<T>(request: &Request<T>) -> MemberId {
-    let origin = request.metadata().get(ORIGIN_KEY);
-    MemberId(origin.and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0))
+    MemberId(number_in(request.metadata(), ORIGIN_KEY).unwrap_or(0))
+}
+
+/// One of the numbers that [`PeerIdentity`] adds to a call.
+pub(crate) fn number_in(metadata: &MetadataMap, key: &str) -> Option<u64> {
+    metadata.get(key)?.to_str().ok()?.parse().ok()
 }
 
 #[cfg(test)]

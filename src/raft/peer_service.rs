@@ -276,8 +276,10 @@ async fn next_append(
     // A leader also sends empty appends to probe for the match index. The probed entry may not be durable here,
     // yet the leader would count the response towards a commit. So an early response may only cover entries
     // that are already confirmed.
-    let has_nothing_new =
-        request.prev_log_id.is_none() || is_confirmed || mutant::is("probe-answered-early");
+    let mut has_nothing_new = request.prev_log_id.is_none() || is_confirmed;
+    if mutant::is("probe-answered-early") {
+        has_nothing_new = true;
+    }
     let is_heartbeat = request.entries.is_empty()
         && !frame.quiet
         && has_nothing_new

@@ -75,7 +75,10 @@ struct Arrived(Arc<Mutex<Option<mpsc::Receiver<bool>>>>);
 impl Arrivals {
     /// `None` unless the caller has asked for receipts.
     pub fn watch<B>(request: &mut http::Request<B>) -> Option<Arrivals> {
-        request.headers().get(RECEIPTS_KEY).filter(|_| !mutant::is("receipts-unsent"))?;
+        if mutant::is("receipts-unsent") {
+            return None;
+        }
+        request.headers().get(RECEIPTS_KEY)?;
         let (pieces, receiver) = mpsc::channel(1);
         request.extensions_mut().insert(Arrived(Arc::new(Mutex::new(Some(receiver)))));
         Some(Arrivals { pieces, header: Vec::new(), missing_bytes: 0, incomplete_since: None })

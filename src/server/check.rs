@@ -4,10 +4,10 @@ use std::fmt::Display;
 
 use super::{ServerError, prepare};
 use crate::config::Config;
-use crate::node::{DataDir, Jwt};
+use crate::node::{DataDir, Jwt, refuse_false_founder};
 use crate::telemetry::LogOutput;
 use crate::tls::{ServerTls, Side};
-use crate::vfs::OsVfs;
+use crate::vfs::{OsVfs, private};
 
 /// The TLS of the client port and of the peer port, unless the member generates its certificate.
 pub(super) fn sides(config: &Config) -> [Option<Side>; 2] {
@@ -28,6 +28,14 @@ pub(super) fn sides(config: &Config) -> [Option<Side>; 2] {
     .map(|side| (!side.incoming.as_ref().is_some_and(is_generated)).then_some(side))
 }
 
+/// A warning for each existing directory of the member that is open to other users.
+pub(crate) fn open_directories(config: &Config) -> Vec<String> {
+    // A member finds a separate log by this link, also without the flag.
+    let linked = std::fs::read_link(config.data_dir.join("log")).ok();
+    let dirs = [Some(&config.data_dir), config.wal_dir.as_ref().or(linked.as_ref())];
+    dirs.into_iter().flatten().filter_map(|dir| private::warning(dir)).collect()
+}
+
 /// One line for each fault. This changes nothing, so the member may be running.
 pub(crate) fn faults(config: &Config) -> Vec<String> {
     let mut faults = Vec::from_iter(sides(config).iter().flatten().flat_map(Side::faults));
@@ -43,7 +51,7 @@ pub(crate) fn faults(config: &Config) -> Vec<String> {
                 stored.name
             ))
         }
-        Ok(Some(_)) => {}
+        Ok(Some(_)) => _ = refuse_false_founder(&OsVfs, &config.data_dir).inspect_err(|it| add(it)),
         Ok(None) => {
             config.bootstrap_error.as_ref().inspect(|it| add(it));
             if let Some((file, wanted)) = prepare::etcd_file(config) {

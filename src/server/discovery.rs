@@ -11,9 +11,10 @@
 
 use std::time::Duration;
 
+use holdfast_client::internal::Login;
+
 use crate::client::ClientError;
 use crate::client::endpoints::Endpoints;
-use crate::client::login::Login;
 use crate::client::tls::TlsOptions;
 use crate::config::{Config, ConfigError, Registry, listed_members};
 use crate::pb::etcdserverpb::kv_client::KvClient;
@@ -105,7 +106,7 @@ impl RegistryClient {
             insecure_skip_tls_verify: registry.skip_verify,
             insecure_transport: Some(registry.insecure_transport),
         };
-        let login = registry.user.clone().map(|(name, password)| Login::new(name, password.0));
+        let login = registry.user.clone().map(|(name, password)| Login::new((name, password.0)));
         let endpoints = Endpoints::new(&registry.endpoints, &tls, registry.dial_timeout)?;
         let prefix = format!("/_etcd/registry/{}", registry.token.trim_matches('/'));
         Ok(RegistryClient {

@@ -52,7 +52,8 @@ pub enum ServerError {
     #[error(
         "this member once ran alone and is a cluster of its own, apart from {0} in --initial-cluster, so one lock could \
          have two holders: stop all that ran alone, empty their data directories, and start them again; to keep this \
-         member's data, start it without --initial-cluster and use `holdfast member add` for the others"
+         member's data, start it with --initial-cluster-state=existing and without --initial-cluster, and use \
+         `holdfast member add` for the others"
     )]
     RanAlone(String),
     #[error("signals: {0}")]

@@ -4,6 +4,7 @@ mod authority;
 mod frames;
 mod huffman;
 mod limit;
+mod threads;
 mod written;
 
 use std::io;
@@ -12,14 +13,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt, Stream, StreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
-use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
@@ -36,12 +36,6 @@ use crate::tls::Acceptor;
 const RESERVED_FILES: u64 = 400;
 /// A member does not start if its descriptor limit allows fewer clients.
 const MIN_CLIENTS: u64 = 50;
-
-/// The maximum number of concurrent TLS handshakes. Further connections wait, unanswered, until one
-/// completes or times out.
-const MAX_HANDSHAKES: usize = 1_000;
-/// While this many connections have finished their handshakes and are not served yet, no further handshake begins.
-const MAX_UNSERVED: usize = 16;
 
 /// How long a new connection to a port with TLS may be silent.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -125,46 +119,26 @@ fn peer(stream: &Plain) -> Option<SocketAddr> {
 }
 
 /// Yields the connections that complete a TLS handshake and, if `allows_plain`, those without TLS.
-/// Handshakes run on their own thread: otherwise the signatures for a thousand reconnecting clients
-/// would delay heartbeats.
-#[allow(clippy::disallowed_methods, reason = "simulations have no TLS")]
 fn accept_tls(
     accepted: impl Stream<Item = (Plain, Permit)> + Send + 'static,
     tls: Arc<Acceptor>,
     allows_plain: bool,
 ) -> impl Stream<Item = Connection> + Send {
-    let (sender, mut ready) = mpsc::channel(MAX_UNSERVED);
-    let runtime = Handle::current();
-    tokio::task::spawn_blocking(move || {
-        // A reservation waits behind the connections that are ready. It fails when the member stops.
-        let accepted = accepted.then(|next| sender.reserve().map(|_| next));
-        let all = accepted.for_each_concurrent(MAX_HANDSHAKES, |(stream, place)| {
-            let (tls, sender) = (&tls, &sender);
-            async move {
-                let peer = peer(&stream);
-                match place.unless_evicted(handshake(stream, tls, allows_plain)).await {
-                    // The send fails when the member stops.
-                    Some(Ok(stream)) => _ = sender.send(place.give_to(stream)).await,
-                    // Probes of load balancers, and clients that open several connections and keep one.
-                    Some(Err(error)) if is_abandoned(&error) => {
-                        tracing::debug!(peer = peer.map(display), %error, "abandoned connection");
-                    }
-                    Some(Err(error)) => {
-                        tracing::warn!(peer = peer.map(display), %error, "rejected connection");
-                    }
-                    None => {}
+    threads::spread(threads::count(), accepted, move |(stream, place)| {
+        let tls = tls.clone();
+        async move {
+            let peer = peer(&stream).map(tracing::field::display);
+            match place.unless_evicted(handshake(stream, &tls, allows_plain)).await? {
+                Ok(stream) => return Some(place.give_to(stream)),
+                // Probes of load balancers, and clients that open several connections and keep one.
+                Err(error) if is_abandoned(&error) => {
+                    tracing::debug!(peer, %error, "abandoned connection")
                 }
+                Err(error) => tracing::warn!(peer, %error, "rejected connection"),
             }
-        });
-        runtime.block_on(async {
-            tokio::select! {
-                biased;
-                () = sender.closed() => {}
-                () = all => {}
-            }
-        });
-    });
-    stream::poll_fn(move |context| ready.poll_recv(context))
+            None
+        }
+    })
 }
 
 /// Whether the other end has given up a handshake without a complaint.

@@ -4,13 +4,14 @@
 //! start      serve probes and metrics, open the data, serve peers
 //! get ready  apply the log, compare the state with other members, serve clients
 //! run        until a signal, the member's removal, or a fault, which skips the last step
-//! shut down  transfer leadership, dismiss clients, finish background work, stop serving peers, flush
+//! shut down  transfer leadership, move sessions, dismiss clients, finish background work, stop serving peers, flush
 //! ```
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use super::ServerError;
@@ -20,6 +21,7 @@ use super::service_manager::{self, State};
 use super::settings::api_options;
 use super::transport::{Incoming, Transport};
 use crate::api::Api;
+use crate::api::holdfast::session::moves;
 use crate::config::Config;
 use crate::dial::Stream;
 use crate::node::{
@@ -75,7 +77,7 @@ impl<S: Stream + 'static> Server<S> {
         let api = Api::new(member.node.clone(), api_options(config));
         let metrics = metrics.hand_over(&api);
         let mut peers = Transport::for_peers();
-        peers.serve(ports.peers, &peer_routes(&member));
+        peers.serve(ports.peers, &peer_routes(&member, config.tls.peers.as_ref()));
         let clients = ClientSide {
             node: member.node.clone(),
             api,
@@ -84,6 +86,7 @@ impl<S: Stream + 'static> Server<S> {
             http_ports: ports.http,
             transport: Transport::for_clients(config, member.node.client_budget().clone())
                 .with_scheduler(member.node.scheduler().clone()),
+            balancing: JoinSet::new(),
             is_ready: false,
         };
         Server { member, faults, clients, peers, metrics }
@@ -135,7 +138,17 @@ impl<S: Stream + 'static> Server<S> {
         tracing::info!("stopping");
         service_manager::notify(State::Stopping);
         let node = &self.member.node;
+        node.set_welcomes_sessions(false);
+        self.clients.balancing.abort_all();
         node.hand_over().await;
+        tokio::select! {
+            biased;
+            has_waited = moves::dismiss(node, &self.clients.api.movable) => if has_waited {
+                // This member may have been elected meanwhile.
+                node.hand_over().await;
+            },
+            reason = self.faults.wait() => tracing::error!(reason, "a fault ends the wait for sessions to move"),
+        }
         self.metrics.close();
         self.clients.drain().await;
         node.background().close();
@@ -166,6 +179,7 @@ pub(super) struct ClientSide<S> {
     grpc_ports: Vec<Incoming<S>>,
     http_ports: Vec<Incoming<S>>,
     transport: Transport,
+    balancing: JoinSet<()>,
     is_ready: bool,
 }
 
@@ -203,6 +217,8 @@ impl<S: Stream + 'static> ClientSide<S> {
             leader = node.leader().map(|id| node.member_name(id)),
             "ready to serve client requests"
         );
+        node.set_welcomes_sessions(true);
+        self.balancing.spawn(moves::keep_balance(node.clone(), self.api.movable.clone()));
         service_manager::notify(State::Ready);
         self.is_ready = true;
         Ok(())

@@ -15,8 +15,8 @@ use crate::config::{Address, Config, ListenUrl};
 use crate::tls::{Acceptor, SelfSigned, ServerTls, TlsError};
 
 /// Connections that the kernel queues until they are accepted. Each further client would try again a second later, which
-/// delays a failover. This is the default limit of Linux.
-const BACKLOG: i32 = 4_096;
+/// delays a failover. The kernel lowers this to `net.core.somaxconn`.
+const BACKLOG: i32 = 65_535;
 
 /// A socket, and the protocols that it accepts.
 pub struct Listener {
@@ -212,7 +212,9 @@ fn bind_unix(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
             _ => Err(error),
         }
     });
-    Ok((bound?, SocketFile(path.to_owned())))
+    let bound = (bound?, SocketFile(path.to_owned()));
+    crate::vfs::private::apply_inherited_umask(path, 0o777)?;
+    Ok(bound)
 }
 
 #[cfg(test)]

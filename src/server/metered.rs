@@ -40,11 +40,13 @@ pub struct ConnectionMeter {
 
 impl ConnectionMeter {
     pub fn new(account: &Arc<Account>, backlog: Arc<Backlog>, is_secure: bool) -> ConnectionMeter {
+        let base_bytes = CONNECTION_BYTES + if is_secure { TLS_BYTES } else { 0 };
+        account.set_connection_bytes(base_bytes);
         ConnectionMeter {
             account: account.clone(),
             backlog,
             charge: account.charge(),
-            base_bytes: CONNECTION_BYTES + if is_secure { TLS_BYTES } else { 0 },
+            base_bytes,
             max_call_bytes: 0,
         }
     }
@@ -63,6 +65,14 @@ impl ConnectionMeter {
         let bytes = self.backlog.bytes() + self.max_call_bytes / RETAINED_DIVISOR;
         self.charge.resize(self.base_bytes + bytes / STEP_BYTES * STEP_BYTES);
         polled
+    }
+}
+
+impl Drop for ConnectionMeter {
+    fn drop(&mut self) {
+        // In this order, or the charge would briefly count against other connections.
+        self.charge.resize(0);
+        self.account.set_connection_bytes(0);
     }
 }
 

@@ -58,18 +58,20 @@ use crate::node::{
 };
 use crate::storage;
 use crate::tls::{Connector, Dialer};
-use crate::vfs::{OsVfs, UnsyncedVfs, Vfs};
+use crate::vfs::{OsVfs, UnsyncedVfs, Vfs, private};
 
 /// The limit of connections to `--listen-metrics-urls`. A few monitoring systems poll it.
 const METRICS_CONNECTIONS: usize = 50;
 /// In the data directory: the names of the listed peers that a lone member has found in other clusters.
 const RAN_ALONE_FILE: &str = "ran-alone";
 
-/// Runs a member until a signal (SIGTERM, SIGINT) or a fault. SIGHUP reloads its files.
+/// Runs a member until a signal (SIGTERM, SIGINT) or a fault. SIGHUP reloads its files. It restricts the umask of the
+/// process, so that the data are private.
 ///
 /// After [`ServerError::Restart`] the caller must start the program again. A signal before the data are loaded ends
 /// the process with code 0, without a return.
 pub async fn run(mut config: Config) -> Result<(), ServerError> {
+    private::restrict_umask();
     let mut terminate = signal(SignalKind::terminate()).map_err(ServerError::Signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(ServerError::Signals)?;
     let hangups = signal(SignalKind::hangup()).map_err(ServerError::Signals)?;
@@ -131,6 +133,7 @@ async fn start(
     let started = started.await?;
     let node = started.0.node.clone();
     certificates.watch(node.clone(), hangups);
+    node.client_budget().set_max_connections(connections_per_group(&listeners, limit));
     let mut server = Server::new(config, started, ports(listeners, limit), metrics);
     let is_restored = DataDir::is_restored(&OsVfs, &config.data_dir);
     let estranged = tokio::select! {
@@ -159,8 +162,7 @@ fn metrics_ports(config: &Config, listeners: Vec<Listener>) -> MetricsPorts {
 
 /// Limits the open connections of each group of listeners.
 fn ports(listeners: Listeners, max_client_connections: usize) -> Ports<AcceptedStream> {
-    let limit =
-        if listeners.http.is_empty() { max_client_connections } else { max_client_connections / 2 };
+    let limit = connections_per_group(&listeners, max_client_connections);
     Ports {
         clients: limited(listeners.clients, limit, WhenFull::Wait),
         http: limited(listeners.http, limit, WhenFull::Wait),
@@ -168,6 +170,11 @@ fn ports(listeners: Listeners, max_client_connections: usize) -> Ports<AcceptedS
         // They are served already.
         metrics: Vec::new(),
     }
+}
+
+/// Separate listeners for HTTP get half of the connections.
+fn connections_per_group(listeners: &Listeners, max_client_connections: usize) -> usize {
+    if listeners.http.is_empty() { max_client_connections } else { max_client_connections / 2 }
 }
 
 fn limited(
@@ -208,6 +215,6 @@ fn platform() -> Platform {
 }
 
 // These tests look inside the members, so they are compiled as a part of this module.
-#[cfg(all(test, feature = "integration"))]
+#[cfg(test)]
 #[path = "../../tests/integration/members/mod.rs"]
 mod tests;

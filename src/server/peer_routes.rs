@@ -1,7 +1,10 @@
 //! The services for other members, and the checks in front of them.
 
 use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tower::util::MapRequestLayer;
 
+use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status;
 use crate::api::holdfast::monitor::ReportService;
 use crate::api::holdfast::session::ForwardedSessions;
@@ -18,8 +21,12 @@ use crate::raft::frame::MAX_FRAME_BYTES;
 use crate::raft::incarnation::Purpose;
 use crate::raft::links::PeerCheck;
 use crate::raft::traffic::Incoming;
+use crate::tls::ServerTls;
 
-pub fn peer_routes(member: &RunningMember) -> Routes {
+const PING_PATH: &str = "/holdfast.peer.v1.Membership/Ping";
+
+/// `tls` is that of the peer port.
+pub fn peer_routes(member: &RunningMember, tls: Option<&ServerTls>) -> Routes {
     let identity = member.node.identity();
     let check = PeerCheck {
         cluster: identity.cluster_id,
@@ -47,6 +54,11 @@ pub fn peer_routes(member: &RunningMember) -> Routes {
     let traffic = member.node.traffic();
     let checked = |check: PeerCheck| tonic::service::InterceptorLayer::new(check);
     let raft = Incoming::new(raft, traffic.clone());
+    let node = member.node.clone();
+    let raft = InterceptedService::new(raft, move |request: tonic::Request<()>| {
+        node.check_candidate(request.metadata())?;
+        Ok(request)
+    });
     let forward = Incoming::new(forward, traffic.clone());
     let queue = Incoming::new(queue, traffic.clone());
     let sessions = Incoming::new(sessions, traffic.clone());
@@ -63,5 +75,25 @@ pub fn peer_routes(member: &RunningMember) -> Routes {
     let unknown = async |uri: http::Uri| {
         status::unknown_peer_path(uri.path()).into_http::<axum::body::Body>()
     };
-    Routes::from(routes.into_axum_router().fallback(unknown))
+    let router = routes.into_axum_router().fallback(unknown);
+    Routes::from(with_ping_examination(router, member, tls))
+}
+
+/// Shows the node each ping, including those of other clusters, which [`PeerCheck`] then refuses.
+fn with_ping_examination(
+    router: axum::Router,
+    member: &RunningMember,
+    tls: Option<&ServerTls>,
+) -> axum::Router {
+    let node = member.node.clone();
+    let is_plain = tls.is_none();
+    let verifies_callers = tls.is_some_and(|tls| tls.trusted_ca.is_some());
+    router.layer(MapRequestLayer::new(move |request: axum::extract::Request| {
+        if request.uri().path() == PING_PATH {
+            // A member can have a plain listener beside the secure one.
+            let is_secure = Connection::from_extensions(request.extensions()).is_secure;
+            node.examine_ping(&request, is_plain || (verifies_callers && is_secure));
+        }
+        request
+    }))
 }

@@ -32,6 +32,9 @@ const RESTART_RESOLUTION_WAIT: Duration = Duration::from_secs(1);
 /// If a new member has a data directory of etcd, if flags contradict each other, or if a preparation fails.
 pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
     check_access(&config.data_dir)?;
+    for warning in super::check::open_directories(config) {
+        tracing::warn!("{warning}");
+    }
     forced::complete(&config.data_dir)?;
     // A damaged directory is refused with the reason when it is opened.
     let is_new = matches!(DataDir::identity(&OsVfs, &config.data_dir), Ok(None));
@@ -69,6 +72,11 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
     }
     if config.force_new_cluster && !is_new {
         force_new_cluster(config).await?;
+    } else if config.force_new_cluster && config.initial_cluster.len() > 1 {
+        forced::disarm(&config.data_dir)?;
+        tracing::warn!(
+            "--force-new-cluster has no effect: this member has no data; remove the flag"
+        );
     }
     if let Some(wal_dir) = &config.wal_dir {
         let origin = match DataDir::is_restored(&OsVfs, &config.data_dir) {
@@ -121,20 +129,30 @@ pub(super) fn check_access(data_dir: &Path) -> Result<(), ServerError> {
 async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
     // The flags may still list the other members of the old cluster.
     let own = config.initial_advertise_peer_urls.clone();
-    config.initial_cluster = vec![(config.name.clone(), own)];
-    config.initial_cluster_state = InitialClusterState::New;
-    config.bootstrap_error = None;
-    let Settings { data_dir, identity, initial_members: members, .. } = settings(config);
-    match forced::force(&NewMember { data_dir, identity, members }).await? {
+    let alone = Config {
+        initial_cluster: vec![(config.name.clone(), own)],
+        initial_cluster_state: InitialClusterState::New,
+        bootstrap_error: None,
+        ..config.clone()
+    };
+    let Settings { data_dir, identity, initial_members: members, .. } = settings(&alone);
+    let made = forced::force(&NewMember { data_dir, identity, members }).await?;
+    // Otherwise the member may have no data yet, and would found a cluster of one.
+    if made.is_some() {
+        *config = alone;
+    }
+    match made {
         Some(restored_member) => tracing::warn!(
             cluster_id = %restored_member.cluster_id,
             revision = restored_member.summary.revision,
             keys = restored_member.summary.keys,
             "made a new cluster of this member and its data; the previous data is in before-new-cluster/. \
-             Remove --force-new-cluster, and add the other members again, with empty data directories"
+             Keep clients away until the old members have been stopped for the longest TTL. Replace \
+             --force-new-cluster by --initial-cluster-state=existing, and add the other members again with \
+             `holdfast member add`"
         ),
         None => tracing::warn!(
-            "--force-new-cluster has no effect: this member made a new cluster before; remove the flag. \
+            "--force-new-cluster has no effect: this member has started with it before; remove the flag. \
              To force a new cluster again, remove before-new-cluster/ from its data directory"
         ),
     }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use crate::clock::{Entropy, SystemEntropy};
 use crate::node::log_dir::{ID_IN_DATA_DIR, ID_IN_LOG_DIR, LOG_LOCK_FILE, has_segments, read_id};
-use crate::vfs::{Lock, OsVfs, Vfs, create_dir_durably, replace_file};
+use crate::vfs::{Lock, OsVfs, Vfs, create_dir_durably, private, replace_file};
 
 /// The log of a data directory, and its name once it has been copied.
 const LOG: &str = "log";
@@ -143,7 +143,7 @@ impl Dirs<'_> {
         let log = self.data.join(LOG);
         if must_move {
             for name in OsVfs.list(&log)?.iter().filter(|name| name.ends_with(".log")) {
-                fs::copy(log.join(name), self.wal.join(name))?;
+                private::copy(&log.join(name), &self.wal.join(name))?;
                 File::open(self.wal.join(name))?.sync_all()?;
             }
             OsVfs.sync_dir(self.wal)?;

@@ -277,9 +277,7 @@ impl StateDir {
             let text = format!("{} is missing", staged.path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
         }
-        if !mutant::is("state-directory-unsynced") {
-            self.vfs.sync_dir(&self.root)?;
-        }
+        self.sync_state_names()?;
         if mutant::is("named-state-removed") {
             self.set_current(&staged.name)?;
         }
@@ -287,6 +285,14 @@ impl StateDir {
         let engine = staged.engine.take().expect("taken only by what consumes the staged state");
         self.set_current(&staged.name)?;
         Ok(engine)
+    }
+
+    /// Makes the names of the states' directories durable, so that `CURRENT` may refer to one.
+    fn sync_state_names(&self) -> io::Result<()> {
+        if mutant::is("state-directory-unsynced") {
+            return Ok(());
+        }
+        self.vfs.sync_dir(&self.root)
     }
 
     /// Removes the states older than the current one. Newer ones may be under construction.

@@ -90,7 +90,7 @@ impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
     /// Errors of the file system; `InvalidData` if the files are damaged; `WouldBlock` if another handle keeps
     /// the directory locked for a second.
     pub fn open(path: &Path, cache_bytes: usize) -> io::Result<SledWithFanout<LEAF_FANOUT>> {
-        let db = open_db(path, cache_bytes)?;
+        let db = open_db(path, cache_bytes, Files::MaybeUnsynced)?;
         let sled = SledWithFanout {
             db: RefCell::new(Some(db)),
             path: path.to_owned(),
@@ -135,7 +135,7 @@ impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
     /// Frees the memory of the cache. Everything must be flushed.
     fn reopen(&self) -> io::Result<()> {
         drop(self.db.take());
-        self.db.replace(Some(open_db(&self.path, self.cache_bytes)?));
+        self.db.replace(Some(open_db(&self.path, self.cache_bytes, Files::Flushed)?));
         self.cached_since_open.set(0);
         Ok(())
     }
@@ -186,9 +186,18 @@ fn scan<const LEAF_FANOUT: usize>(
     })
 }
 
+/// How the previous handle has left a database.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Files {
+    MaybeUnsynced,
+    /// By this process. A sync of the file system would only make the log wait for the data of other programs.
+    Flushed,
+}
+
 fn open_db<const LEAF_FANOUT: usize>(
     path: &Path,
     cache_bytes: usize,
+    files: Files,
 ) -> io::Result<Db<LEAF_FANOUT>> {
     let config = ::sled::Config::new()
         .path(path)
@@ -200,7 +209,7 @@ fn open_db<const LEAF_FANOUT: usize>(
         // it. So it must be on the disk first. sled runs the program `sync` for that, which writes all file
         // systems of the machine. Members hide the program from sled (`main.rs`) and sync only this file
         // system.
-        if path.is_dir() {
+        if files == Files::MaybeUnsynced && path.is_dir() {
             #[cfg(target_os = "linux")]
             rustix::fs::syncfs(std::fs::File::open(path)?)?;
             // Other systems cannot sync a single file system.

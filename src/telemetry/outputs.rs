@@ -296,7 +296,12 @@ fn is_time(text: &str) -> bool {
 }
 
 fn append(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+    let is_new = !path.exists();
+    let file = OpenOptions::new().create(true).append(true).open(path)?;
+    if is_new {
+        crate::vfs::private::apply_inherited_umask(path, 0o666)?;
+    }
+    Ok(file)
 }
 
 #[cfg(test)]

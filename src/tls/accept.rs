@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_client::internal::trust;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::UnixTime;
@@ -13,7 +14,6 @@ use tokio_rustls::server::TlsStream;
 
 use super::names::{AllowedNames, common_name};
 use super::reload::{Loaded, ReloadingConfig};
-use super::trust::{self, Trust};
 use super::{Expiry, IdentityFiles, Protocol, TlsError, files};
 
 /// The maximum duration of a handshake.
@@ -126,7 +126,7 @@ fn config(server_tls: &ServerTls) -> Result<Loaded<ServerConfig>, TlsError> {
     let builder = match trusted_ca {
         None => builder.with_no_client_auth(),
         Some(path) => {
-            let trust = Trust::load(Some(path), revocations.as_deref(), &provider)?;
+            let trust = files::trust(Some(path), revocations.as_deref(), &provider)?;
             if let Some(list) = revocations
                 && !trust.knows_signers_of_revocations(&chain)
             {

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_client::internal::trust::{self, CLIENT_AUTH, CertificateInfo, Purpose, SERVER_AUTH};
 use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
 
-use super::certificate::CertificateInfo;
-use super::trust::{self, CLIENT_AUTH, Purpose, SERVER_AUTH, Trust};
-use super::{Acceptor, ClientTls, Connector, IdentityFiles, ServerTls, TlsError, files, names};
+use super::{Acceptor, ClientTls, Connector, IdentityFiles, ServerTls, TlsError, files};
 
 /// The TLS settings of the client port or of the peer port.
 #[derive(Clone)]
@@ -60,7 +59,7 @@ impl Side {
         }
         if let Some(ClientTls { trusted_ca: Some(path), protocol, allowed, .. }) = &self.outgoing {
             if problems.is_empty()
-                && let Ok(trust) = Trust::load(Some(path), None, &protocol.provider())
+                && let Ok(trust) = files::trust(Some(path), None, &protocol.provider())
                 && let Err(error) = trust.verify(&chain[0], &chain[1..], purpose, UnixTime::now())
             {
                 let error = trust::with_remedy(std::io::Error::other(
@@ -73,7 +72,7 @@ impl Side {
         for url in self.urls.iter().flat_map(|url| url.parse()).filter(crate::dial::is_secure) {
             if let Ok(host) = crate::dial::host(&url)
                 && ServerName::try_from(host)
-                    .is_ok_and(|name| names::verify_host(&chain[0], &name).is_err())
+                    .is_ok_and(|name| trust::verify_host(&chain[0], &name).is_err())
                 && purpose == SERVER_AUTH
             {
                 problems.push(format!(

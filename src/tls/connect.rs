@@ -7,24 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use holdfast_client::internal::trust::{self, AnyCertificate};
 use http::Uri;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
-use tokio_rustls::rustls::crypto::{
-    CryptoProvider, verify_tls12_signature, verify_tls13_signature,
-};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{
-    self, ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme,
-};
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, ClientConnection};
 
 use super::reload::{Loaded, ReloadingConfig};
-use super::trust::{self, Trust};
 use super::{AllowedNames, Expiry, IdentityFiles, Protocol, TlsError, files};
 use crate::dial::{Dial, DialFuture, Stream, Tcp, host, is_secure};
 
@@ -103,7 +96,7 @@ fn config(client_tls: &ClientTls) -> Result<Loaded<ClientConfig>, TlsError> {
     let verifier: Arc<dyn ServerCertVerifier> = if *skip_verify {
         Arc::new(AnyCertificate(provider))
     } else {
-        let trust = Trust::load(trusted_ca.as_deref(), revocations.as_deref(), &provider)?;
+        let trust = files::trust(trusted_ca.as_deref(), revocations.as_deref(), &provider)?;
         if let Some(path) = trusted_ca {
             certificates.extend(Expiry::of_authorities(path, &trust.certificates(), chain));
         }
@@ -141,47 +134,6 @@ pub async fn speaks_tls(url: &Uri, limit: Duration) -> Option<bool> {
         }
     };
     tokio::time::timeout(limit, answer).await.ok().flatten()
-}
-
-/// Accepts any server certificate, for callers that asked for it.
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
 }
 
 /// Connects with TLS if the URL requires it, otherwise without.

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_client::internal::trust::CertificateInfo;
 use sha2::{Digest, Sha256};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
-use super::certificate::CertificateInfo;
 use crate::clock::Rfc3339;
 
 /// A certificate expires soon in this time before its end, or in the last quarter of its life if that is shorter.

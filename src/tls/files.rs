@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use holdfast_client::internal::trust::{CertificateInfo, RevocationList, Trust};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
 };
 
-use super::certificate::CertificateInfo;
 use super::{IdentityFiles, TlsError};
 use crate::types::text::decode;
 use crate::vfs::read_key_file;
@@ -75,9 +76,9 @@ type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 pub fn identity(files: &IdentityFiles) -> Result<Identity, TlsError> {
     let key = items(&files.key, "a private key");
     let chain = certificates(&files.cert)?;
-    let defect = chain.first().and_then(CertificateInfo::parse).and_then(|info| info.defect());
-    if let Some(defect) = defect {
-        return Err(TlsError::Pem { path: files.cert.clone(), problem: defect.to_owned() });
+    let flaw = chain.first().and_then(CertificateInfo::parse).and_then(|info| info.flaw());
+    if let Some(flaw) = flaw {
+        return Err(TlsError::Pem { path: files.cert.clone(), problem: flaw.to_owned() });
     }
     Ok((chain, key?.swap_remove(0)))
 }
@@ -87,12 +88,32 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
     items(path, "a certificate")
 }
 
+/// Trusts the certificates in `path`, or those of the system, except what the lists in `revoked` revoke.
+///
+/// # Errors
+///
+/// If a file cannot be read or parsed.
+pub fn trust(
+    path: Option<&Path>,
+    revoked: Option<&Path>,
+    provider: &CryptoProvider,
+) -> Result<Trust, TlsError> {
+    let lists = revoked.map_or(Ok(Vec::new()), revocations)?;
+    let trust = match path {
+        Some(path) => Trust::new(certificates(path)?, provider)
+            .map_err(|problem| TlsError::Pem { path: path.to_owned(), problem })?,
+        None => Trust::of_system(provider).ok_or(TlsError::NoAuthorities)?,
+    };
+    Ok(trust.except(lists))
+}
+
 /// Loads revocation lists. Like etcd, accepts PEM or a single list in DER.
-pub fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+fn revocations(path: &Path) -> Result<Vec<RevocationList>, TlsError> {
     let plain = bytes(path)?;
-    if plain.first() == Some(&DER) {
-        Ok(vec![plain.into()])
-    } else {
-        items(path, "a revocation list")
-    }
+    let encoded: Vec<CertificateRevocationListDer> = match plain.first() {
+        Some(&DER) => vec![plain.into()],
+        _ => items(path, "a revocation list")?,
+    };
+    let lists: Result<_, _> = encoded.iter().map(|der| RevocationList::from_der(der)).collect();
+    lists.map_err(|problem| TlsError::Pem { path: path.to_owned(), problem })
 }

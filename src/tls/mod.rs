@@ -1,19 +1,17 @@
 //! TLS for incoming connections ([`Acceptor`]) and for outgoing ones ([`Connector`]).
 //!
 //! Certificates and keys are PEM files. They are reloaded regularly, so new files apply to new connections
-//! without a restart. If the new files are invalid, the previous ones stay in use.
+//! without a restart. If the new files are invalid, the previous ones stay in use. The verifier is that of the crate
+//! `holdfast-client`.
 
 mod accept;
-mod certificate;
 mod check;
 mod connect;
 mod expiry;
 mod files;
 mod names;
 mod reload;
-mod revocations;
 mod self_signed;
-mod trust;
 
 use std::path::PathBuf;
 use std::str::FromStr;

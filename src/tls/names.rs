@@ -2,16 +2,11 @@
 
 use std::io;
 
-use tokio_rustls::rustls::Error;
-use tokio_rustls::rustls::client::verify_server_name;
+use holdfast_client::internal::trust::{CertificateInfo, has_dns_name, verify_host};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
-use tokio_rustls::rustls::server::ParsedCertificate;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{Tag, Tagged as _};
-use x509_cert::ext::pkix::SubjectAltName;
-use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
-
-use super::certificate::CertificateInfo;
+use x509_cert::ext::pkix::name::DirectoryString;
 
 /// Restricts valid certificates to certain names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -60,30 +55,6 @@ fn is_valid_for(certificate: &CertificateDer, host: &str) -> bool {
         Ok(name) => verify_host(certificate, &name).is_ok(),
         Err(_) => has_dns_name(certificate, host),
     }
-}
-
-/// Checks that `certificate` is valid for `host`.
-///
-/// The library requires two labels behind a wildcard. One is enough here, as in etcd, because the Pods of a
-/// Kubernetes service reach each other as `POD.SERVICE`.
-pub fn verify_host(certificate: &CertificateDer, host: &ServerName) -> Result<(), Error> {
-    verify_server_name(&ParsedCertificate::try_from(certificate)?, host).or_else(|error| {
-        if let ServerName::DnsName(host) = host
-            && let Some((_, parent)) = host.as_ref().trim_end_matches('.').split_once('.')
-            && has_dns_name(certificate, &format!("*.{parent}"))
-        {
-            return Ok(());
-        }
-        Err(error)
-    })
-}
-
-fn has_dns_name(certificate: &CertificateDer, wanted: &str) -> bool {
-    let Some(info) = CertificateInfo::parse(certificate) else { return false };
-    let Ok(Some((_, SubjectAltName(names)))) = info.fields().get_extension() else { return false };
-    names.iter().any(
-        |name| matches!(name, GeneralName::DnsName(name) if name.as_str().eq_ignore_ascii_case(wanted)),
-    )
 }
 
 /// The common name. As in etcd, the last one if there are several.

@@ -8,12 +8,12 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use holdfast_client::internal::trust::CertificateInfo;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
 };
 use time::{Duration, OffsetDateTime};
 
-use super::certificate::CertificateInfo;
 use super::{IdentityFiles, TlsError, files};
 
 /// A certificate to generate on the first start. Later starts use the same files.

@@ -17,13 +17,14 @@
 //! All calls block, so they must not run on a thread of an async runtime, except in a simulation.
 
 mod mem;
+pub(crate) mod private;
 mod unsynced;
 mod work;
 
 use std::fmt::Debug;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,8 +39,8 @@ pub use work::DiskActivity;
 
 /// Advice for damaged or missing files, the same for all of them.
 pub const REPLACE_MEMBER: &str = "keep the directory for examination, and replace the member: \
-    run `holdfast member replace NAME`, and start it with an empty data dir; do not delete or edit single \
-    files, nor put back an earlier copy or a backup: acknowledged writes would be lost";
+    run `holdfast member replace NAME`, and start it with an empty data dir and the settings that this prints; \
+    do not delete or edit single files, nor put back an earlier copy or a backup: acknowledged writes would be lost";
 
 /// Advice for a member whose data is missing. Only its most recent data is safe: with older data it could
 /// contradict its earlier votes and acknowledgements.
@@ -186,17 +187,22 @@ pub trait VfsFile: Debug + Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The real file system.
+/// The real file system. Only the owner has access to what it creates.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OsVfs;
 
 impl Vfs for OsVfs {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        fs::create_dir_all(dir)
+        DirBuilder::new().recursive(true).mode(private::DIR_MODE).create(dir)
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(private::FILE_MODE)
+            .open(path)?;
         Ok(Arc::new(OsFile(file)))
     }
 
@@ -243,7 +249,12 @@ impl Vfs for OsVfs {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        let file = File::options().create(true).truncate(false).write(true).open(path)?;
+        let file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(private::FILE_MODE)
+            .open(path)?;
         let locked = file.try_lock_exclusive()?;
         Ok(locked.then(|| Box::new(OsLock { _file: file }) as Box<dyn Lock>))
     }

@@ -96,7 +96,10 @@ pub fn read_chunk(
         return Ok(Chunk::Partial(PartialRevision { watcher: watcher.serial(), next, events }));
     }
     let mut state = watcher.state();
-    state.next = next.main + i64::from(mutant::is("watch-joins-late"));
+    state.next = next.main;
+    if mutant::is("watch-joins-late") {
+        state.next += 1;
+    }
     if !events.is_empty() {
         state.quiet = false;
     }

@@ -189,6 +189,11 @@ impl WatchStream {
         Ok(Created { id, revision })
     }
 
+    /// The id and the range of each watch.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (i64, &KeyRange)> {
+        self.watches.iter().map(|(id, watch)| (*id, watch.watcher.range()))
+    }
+
     fn pick_id(&mut self) -> i64 {
         while self.watches.contains_key(&self.next_id) {
             self.next_id += 1;

@@ -12,7 +12,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::machine::{
-    AuthChange, AuthRejection, Command, PasswordHash, Permission, PermissionKind, ROOT, Rejection,
+    AuthChange, AuthRejection, PasswordHash, Permission, PermissionKind, ROOT, Rejection,
 };
 use crate::node::{Caller, Node};
 use crate::pb::authpb;
@@ -34,6 +34,7 @@ use crate::types::KeyRange;
 use super::audit::Audit;
 use super::header;
 use crate::api::grpc::callers;
+use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status::{self, Refusal};
 
 pub struct AuthService {
@@ -58,7 +59,7 @@ impl AuthService {
     ) -> Result<Option<ResponseHeader>, Status> {
         let caller = self.caller(metadata).await?;
         let audit = Audit::begin(&caller, extensions, (&change).into());
-        let applied = self.node.propose_for(caller, Command::Auth(change)).await;
+        let applied = self.node.change_auth(caller, change).await;
         audit.end(applied.as_ref().map(|_| true));
         Ok(Some(header::at(&self.node, applied?.revision)))
     }
@@ -187,9 +188,8 @@ impl Auth for AuthService {
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let (_, extensions, AuthenticateRequest { name, password }) = request.into_parts();
-        let client =
-            crate::api::grpc::connection::Connection::from_extensions(&extensions).peer_address();
-        let token = self.node.log_in_from(&client, &name, password).await?;
+        let client = Connection::from_extensions(&extensions).peer;
+        let token = self.node.log_in_from(client, &name, &password).await?;
         Ok(Response::new(AuthenticateResponse { header: self.header(), token }))
     }
 

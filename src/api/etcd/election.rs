@@ -11,7 +11,7 @@ use crate::concurrency::QueueServices;
 use crate::concurrency::call::{self, EnterFailure};
 use crate::concurrency::election::{self, ElectionState, Observer};
 use crate::concurrency::request::{self, Kind};
-use crate::machine::{Command, Proclaim, Right};
+use crate::machine::{Command, Proclaim, Right, queue_range};
 use crate::node::{Caller, Failure, Node};
 use crate::pb::v3electionpb::election_server::Election;
 use crate::pb::v3electionpb::{
@@ -23,6 +23,7 @@ use crate::types::LeaseId;
 use super::{convert, header, lock};
 use crate::api::grpc::connection::{Connection, call_memory};
 use crate::api::grpc::poll_on_wake::PollOnWake;
+use crate::api::grpc::revocation::StreamRights;
 use crate::api::grpc::status::{Refusal, as_unknown};
 use crate::api::grpc::{callers, deadline};
 
@@ -142,6 +143,7 @@ impl Election for ElectionService {
             return Ok(Response::new(futures::stream::empty().boxed()));
         };
         let charge = call_memory(request.extensions()).charge();
+        let range = queue_range(&request.get_ref().name);
         let observer = Observer::begin(&self.node, request.into_inner().name).await;
         let observer = observer.and_then(|it| it.within(charge)).map_err(as_unknown)?;
         self.node.check_auth_unchanged(&caller).map_err(as_unknown)?;
@@ -160,7 +162,9 @@ impl Election for ElectionService {
             };
             std::future::ready(response)
         });
-        Ok(Response::new(PollOnWake::new(responses.boxed()).boxed()))
+        let rights = StreamRights::new(self.node.clone(), &caller);
+        let responses = rights.guard(range, as_unknown, responses);
+        Ok(Response::new(PollOnWake::new(responses).boxed()))
     }
 
     async fn resign(

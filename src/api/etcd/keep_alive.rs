@@ -24,7 +24,7 @@ use crate::api::grpc::stopping::Stopping;
 use crate::api::grpc::{callers, status};
 use crate::machine::Right;
 use crate::mutant;
-use crate::node::{Failure, Node, Renewal};
+use crate::node::{Cadence, Failure, Node, Renewal};
 use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, ResponseHeader};
 use crate::types::LeaseId;
 
@@ -42,6 +42,7 @@ pub struct KeepAlives<S> {
     in_flight: VecDeque<KeepAlive>,
     /// Whether some requests still wait for the authentication of the caller.
     any_authenticating: bool,
+    cadence: Cadence,
 }
 
 /// The requests of a stream. When the member stops, an error takes the place of the next one.
@@ -89,16 +90,18 @@ where
         let requests = Requests { stream: requests, stopping: Stopping::new(node.stopping()) };
         let (metadata, requests) = (Arc::new(metadata), Some(PollOnWake::new(requests)));
         let in_flight = VecDeque::new();
-        KeepAlives { node, metadata, requests, in_flight, any_authenticating: false }
+        let cadence = Cadence::since(Instant::now());
+        KeepAlives { node, metadata, requests, in_flight, any_authenticating: false, cadence }
     }
 
-    fn begin(&self, request: Result<LeaseKeepAliveRequest, Status>) -> KeepAlive {
+    fn begin(&mut self, request: Result<LeaseKeepAliveRequest, Status>) -> KeepAlive {
         let id = match request {
             Ok(request) => LeaseId(request.id),
             Err(error) => return KeepAlive::Refused(Some(error)),
         };
+        let tick = self.node.renewal_tick(&mut self.cadence);
         if !self.node.auth_enabled() {
-            return KeepAlive::Renewing(renew(&self.node, id));
+            return KeepAlive::Renewing(renew(&self.node, id, tick));
         }
         let (node, metadata) = (self.node.clone(), self.metadata.clone());
         KeepAlive::Authenticating(Box::pin(async move {
@@ -106,14 +109,20 @@ where
             let caller = callers::caller(&node, &metadata).await?;
             caller.check_user()?;
             node.check_lease(&caller, Right::Write, id)?;
-            Ok(renew(&node, id))
+            Ok(renew(&node, id, tick))
         }))
     }
 }
 
-fn renew(node: &Node, id: LeaseId) -> PendingRenewal {
+fn renew(node: &Node, id: LeaseId, tick: Option<Instant>) -> PendingRenewal {
     let (header, started_at) = (header::current(node), Instant::now());
-    PendingRenewal { id, header, renewal: node.lease_renew(id), started_at, is_repeated: false }
+    PendingRenewal {
+        id,
+        header,
+        renewal: node.lease_renew_by(id, tick),
+        started_at,
+        is_repeated: false,
+    }
 }
 
 /// The TTL to state for lease `id`, whose grant began at `began`. The answer to a grant promises as much as that to a
@@ -131,7 +140,7 @@ pub(super) async fn ttl_after_grant(
     if began.elapsed().as_secs() == 0 {
         return Ok(ttl_seconds);
     }
-    let mut pending = renew(node, id);
+    let mut pending = renew(node, id, None);
     // Other failures would say that the grant was not applied.
     let renewed = (&mut pending.renewal).await.map_err(|_| Failure::TimedOut)?;
     let left = renewed.map(|ttl_seconds| ttl_seconds - pending.lost_seconds());
@@ -141,16 +150,15 @@ pub(super) async fn ttl_after_grant(
 impl PendingRenewal {
     /// The whole seconds of the TTL that may have passed.
     fn lost_seconds(&self) -> i64 {
-        let lost = if mutant::is("late-answer-unchecked") {
-            0
-        } else {
-            self.started_at.elapsed().as_secs()
-        };
+        if mutant::is("late-answer-unchecked") {
+            return 0;
+        }
+        let lost = self.started_at.elapsed().as_secs();
         i64::try_from(lost).unwrap_or(i64::MAX)
     }
 
     fn repeat(&mut self, node: &Node) {
-        *self = PendingRenewal { is_repeated: true, ..renew(node, self.id) };
+        *self = PendingRenewal { is_repeated: true, ..renew(node, self.id, None) };
     }
 }
 

@@ -21,12 +21,13 @@ use crate::api::etcd::packed_events::PackedEvents;
 use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::heartbeat::Heartbeat;
 use crate::api::grpc::poll_on_wake::PollOnWake;
+use crate::api::grpc::revocation::StreamRights;
 use crate::api::grpc::status;
 use crate::api::grpc::stopping::Stopping;
 use crate::api::metrics::send_times::{ResponseKind, SendTimes};
 use crate::budget::{CallMemory, Charge, SMALL_BYTES};
 use crate::machine::{Event, Store};
-use crate::node::Failure;
+use crate::node::{Caller, Failure, Node};
 use crate::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::watch_server::Watch;
@@ -87,15 +88,43 @@ impl Watch for WatchService {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Responses>, Status> {
-        let heartbeat = Heartbeat::of(&request);
-        let (metadata, extensions, requests) = request.into_parts();
-        (self.wait_for_token)(&metadata).await;
-        let responses = self.serve_packed(metadata, requests, call_memory(&extensions));
-        Ok(Response::new(heartbeat.add_to(responses)))
+        self.call(request, None).await
+    }
+}
+
+/// The service of a member, which also cancels each watch whose user loses the right to it.
+pub(crate) struct GuardedWatchService {
+    pub service: WatchService,
+    pub node: Arc<Node>,
+}
+
+#[tonic::async_trait]
+impl Watch for GuardedWatchService {
+    type WatchStream = Responses;
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+    ) -> Result<Response<Responses>, Status> {
+        // The caller is authenticated when it creates a watch.
+        let rights = StreamRights::new(self.node.clone(), &Caller::default());
+        self.service.call(request, Some(rights)).await
     }
 }
 
 impl WatchService {
+    async fn call(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+        rights: Option<StreamRights>,
+    ) -> Result<Response<Responses>, Status> {
+        let heartbeat = Heartbeat::of(&request);
+        let (metadata, extensions, requests) = request.into_parts();
+        (self.wait_for_token)(&metadata).await;
+        let responses = self.serve_packed(metadata, requests, call_memory(&extensions), rights);
+        Ok(Response::new(heartbeat.add_to(responses)))
+    }
+
     /// Serves one call over any transport. The responses continue after `requests` has ended, until the caller
     /// drops them, a request is invalid, or the member stops.
     pub fn serve<S>(&self, metadata: MetadataMap, requests: S) -> Responses
@@ -103,13 +132,19 @@ impl WatchService {
         S: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
     {
         Box::pin(
-            self.serve_packed(metadata, requests, CallMemory::default())
+            self.serve_packed(metadata, requests, CallMemory::default(), None)
                 .map_ok(WatchResponse::unpacked),
         )
     }
 
     /// As [`WatchService::serve`], but with encoded events in the responses, for protobuf.
-    fn serve_packed<S>(&self, metadata: MetadataMap, requests: S, memory: CallMemory) -> Responses
+    fn serve_packed<S>(
+        &self,
+        metadata: MetadataMap,
+        requests: S,
+        memory: CallMemory,
+        rights: Option<StreamRights>,
+    ) -> Responses
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
     {
@@ -118,6 +153,7 @@ impl WatchService {
         // Boxed, because it is moved with every response.
         let session = Box::new(Session {
             metadata,
+            rights,
             requests: Some(PollOnWake::new(requests)),
             watches,
             memory,
@@ -142,6 +178,7 @@ impl WatchService {
 struct Session<S> {
     service: WatchService,
     metadata: MetadataMap,
+    rights: Option<StreamRights>,
     stopping: Stopping,
     /// `None` after the client has half-closed the stream.
     requests: Option<PollOnWake<S>>,
@@ -163,6 +200,7 @@ where
     /// Returns the next response. An error ends the stream.
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
+            self.cancel_forbidden();
             if let Some(response) = self.responses.pop_front() {
                 return Ok(response);
             }
@@ -185,6 +223,7 @@ where
                     None => self.requests = None,
                 },
                 () = &mut self.stopping => return Err(Failure::Stopping.into()),
+                () = rights_change(&mut self.rights) => {}
                 delivery = self.watches.next() => self.handle_delivery(delivery),
             }
         }
@@ -205,11 +244,8 @@ where
     fn create(&mut self, request: WatchCreateRequest) -> WatchResponse {
         let fragment = request.fragment;
         let spec = spec(request);
-        if let Err(status) = (self.service.authorize)(&self.metadata, &spec.range) {
-            // Matches how Go formats a gRPC status, including its names for the codes.
-            let reason =
-                format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
-            return self.refusal(reason);
+        if let Err(status) = self.authorize(&spec.range) {
+            return self.refusal(go_text(&status));
         }
         match self.watches.create(spec) {
             Ok(created) => {
@@ -224,6 +260,30 @@ where
                 }
             }
             Err(refused) => self.refusal(reason(refused).to_owned()),
+        }
+    }
+
+    fn authorize(&mut self, range: &KeyRange) -> Result<(), Status> {
+        if let Some(rights) = &mut self.rights {
+            rights.authenticate(&self.metadata)?;
+        }
+        (self.service.authorize)(&self.metadata, range)
+    }
+
+    /// Cancels the watches to which the user has lost the right, with their unsent events.
+    fn cancel_forbidden(&mut self) {
+        let Some(rights) = &mut self.rights else { return };
+        if !rights.take_change() {
+            return;
+        }
+        let refusal = |(id, range)| Some((id, rights.check_read(range).err()?));
+        let forbidden = Vec::from_iter(self.watches.ranges().filter_map(refusal));
+        for (id, failure) in forbidden {
+            self.watches.cancel(id);
+            self.unsent.take_if(|unsent| unsent.id == id);
+            let cancel_reason = go_text(&failure.into());
+            let response = WatchResponse { cancel_reason, ..self.cancelled(id) };
+            self.responses.push_back(response);
         }
     }
 
@@ -340,6 +400,19 @@ where
         Some(requests) => requests.next().await,
         None => std::future::pending().await,
     }
+}
+
+/// Returns when a right may have been lost.
+async fn rights_change(rights: &mut Option<StreamRights>) {
+    match rights {
+        Some(rights) => std::future::poll_fn(|context| rights.poll_change(context)).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Matches how Go formats a gRPC status, including its names for the codes.
+fn go_text(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
 /// A delivery of events that is being sent.

@@ -48,15 +48,13 @@ fn token(metadata: &MetadataMap) -> Option<&str> {
 ///
 /// [`Failure::InvalidToken`] if the token is unknown or has expired.
 pub async fn caller(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure> {
-    if !node.auth_enabled() {
-        return Ok(Caller::default());
-    }
     node.caller(credentials(metadata)).await
 }
 
 /// As [`caller`], with permissions that are not older than the call. For reads without a proposal; call
 /// [`Node::check_auth_unchanged`] after the read.
 pub async fn up_to_date(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure> {
+    node.catch_up_with_token(token(metadata)).await?;
     if node.auth_enabled() {
         node.read_barrier().await?;
     }
@@ -70,10 +68,8 @@ pub fn caller_now(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure
 
 /// Waits for a token that this member does not know yet.
 pub async fn wait_for_token(node: &Node, metadata: &MetadataMap) {
-    if node.auth_enabled() {
-        // If this member cannot catch up, the lookup of the token fails.
-        node.await_token(token(metadata)).await;
-    }
+    // If this member cannot catch up, the lookup of the token fails.
+    node.await_token(token(metadata)).await;
 }
 
 /// Rejects callers that are not administrators.

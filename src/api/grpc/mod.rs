@@ -5,6 +5,7 @@
 //! | [`request_head`], [`dispatch`], [`gate`] | from a request to its service |
 //! | [`request_memory`] | memory for a request, before it is decoded |
 //! | [`connection`], [`callers`] | where a call comes from, and its user |
+//! | [`revocation`] | a stream ends with its user's right |
 //! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
 //! | [`large`], [`poll_on_wake`], [`stopping`] | large answers, and streams |
 //! | [`identity`], [`heartbeat`] | a client notices another cluster, and a silent member |
@@ -25,5 +26,6 @@ pub(crate) mod poll_on_wake;
 pub(crate) mod reflection;
 pub(crate) mod request_head;
 pub(crate) mod request_memory;
+pub(crate) mod revocation;
 pub mod status;
 pub(crate) mod stopping;

@@ -10,7 +10,7 @@ use crate::concurrency::call;
 use crate::concurrency::election::{ElectionState, Observer, is_attached};
 use crate::concurrency::request::Kind;
 use crate::concurrency::{QueueServices, locks};
-use crate::machine::{Proclaim, QueueKey, Release, ReleaseFrom};
+use crate::machine::{Proclaim, QueueKey, Release, ReleaseFrom, queue_range};
 use crate::node::Node;
 use crate::pb::holdfastpb as pb;
 use crate::pb::holdfastpb::elections_server::Elections;
@@ -26,6 +26,7 @@ use crate::api::grpc::connection::Connection;
 use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::heartbeat::Heartbeat;
 use crate::api::grpc::poll_on_wake::PollOnWake;
+use crate::api::grpc::revocation::StreamRights;
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
 
@@ -147,10 +148,13 @@ impl Elections for ElectionsService {
         let observer =
             observer.and_then(|it| it.within(charge)).map_err(status::holdfast_status)?;
         check_auth_unchanged(&node, &caller)?;
+        let rights = StreamRights::new(node.clone(), &caller);
+        let range = queue_range(&name);
         let stream = observer.follow(node.clone()).map(move |state| match state {
             Ok(state) => Ok(response(&node, &name, state)),
             Err(failure) => Err(status::holdfast_status(failure)),
         });
+        let stream = rights.guard(range, status::holdfast_status, stream);
         let stream = heartbeat.add_to(until_leaderless(&self.queues.node, stream));
         Ok(Response::new(PollOnWake::new(stream).boxed()))
     }

@@ -23,7 +23,7 @@ use crate::concurrency::locks::{
 };
 use crate::concurrency::request::{self, IfTaken, Kind, SESSION_TTL_SECONDS, Terms};
 use crate::machine::{Force, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right};
-use crate::node::{Caller, Node, until_true};
+use crate::node::{Caller, MAX_STREAMS, Node, until_true};
 use crate::pb::holdfastpb as pb;
 use crate::pb::holdfastpb::hold_request::Request as HoldMessage;
 use crate::pb::holdfastpb::locks_server::Locks;
@@ -36,6 +36,7 @@ use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::deadline;
 use crate::api::grpc::heartbeat::Heartbeat;
 use crate::api::grpc::large::{AnswerSize, BlockingPool};
+use crate::api::grpc::revocation::StreamRights;
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
 
@@ -52,8 +53,6 @@ const LIST_MAX: usize = 1_000;
 const MAX_INLINE_PLACES: usize = 256;
 /// A place in a list takes about as much memory as this many ids.
 const ITEMS_PER_PLACE: usize = 16;
-/// The maximum number of concurrent Session, Hold and Watch streams on one member.
-const MAX_STREAMS: usize = 100_000;
 /// How long a new Hold stream may take to send its first message.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -62,6 +61,7 @@ pub struct LocksService {
     streams: Arc<AtomicUsize>,
     pool: BlockingPool,
     uplink: Arc<super::session::Uplink>,
+    movable: Arc<super::session::MovableStreams>,
 }
 
 impl LocksService {
@@ -71,7 +71,13 @@ impl LocksService {
             streams: Arc::default(),
             pool: BlockingPool::default(),
             uplink: Arc::default(),
+            movable: Arc::default(),
         }
+    }
+
+    /// Lists the sessions that can move in `movable`.
+    pub(crate) fn with_movable(self, movable: Arc<super::session::MovableStreams>) -> LocksService {
+        LocksService { movable, ..self }
     }
 
     fn stream(&self) -> Result<StreamPermit, Status> {
@@ -247,6 +253,7 @@ impl Locks for LocksService {
         super::session::start(
             self.queues.node.clone(),
             self.uplink.clone(),
+            self.movable.clone(),
             request,
             self.stream()?,
         )
@@ -404,7 +411,9 @@ impl Locks for LocksService {
             false => Scope::Name(checked_name(request.name)?),
         };
         let node = self.queues.node.clone();
-        let caller = authorize_range_read(&node, &metadata, &scope.range()).await?;
+        let range = scope.range();
+        let caller = authorize_range_read(&node, &metadata, &range).await?;
+        let rights = StreamRights::new(node.clone(), &caller);
         let watch = LockWatch::begin(&node, scope).await.and_then(|it| it.within(charge));
         let watch = watch.map_err(status::from_watch_failure)?;
         check_auth_unchanged(&node, &caller)?;
@@ -436,6 +445,7 @@ impl Locks for LocksService {
                 Some((message, watch_state))
             }
         });
+        let outgoing = rights.guard(range, status::holdfast_status, outgoing);
         Ok(Response::new(heartbeat.add_to(until_leaderless(&self.queues.node, outgoing))))
     }
 

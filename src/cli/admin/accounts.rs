@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use super::keys::{Span, as_in_go, with_prefix};
 use super::print::line;
 use super::{Caller, Connected, Nothing, Result, wrong};
-use crate::client::password;
+use crate::cli::password;
 use crate::pb::authpb::permission::Type;
 use crate::pb::authpb::{Permission, UserAddOptions};
 use crate::pb::etcdserverpb as pb;

@@ -2,50 +2,33 @@
 
 use std::time::Duration;
 
+use holdfast_client::internal::{CLUSTER, Channel};
 use prost::Message;
 use tokio::time::{Instant, sleep};
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
-use super::Result;
+use super::{Error, Result};
 use crate::api::etcd::fence::{FENCE_BINARY, FENCE_CHECKED};
 use crate::cli::cluster::ClusterOptions;
 use crate::client::endpoints::{
     Endpoints, is_retryable, reason, smallest_read, with_leader, within,
 };
-use crate::client::login::Channel;
-use crate::client::{ClientError, RETRY_PAUSE, identity};
+use crate::client::{ClientError, RETRY_PAUSE};
 use crate::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
 
-/// How long a silent endpoint delays a command.
-const STRAGGLERS: Duration = Duration::from_millis(200);
 /// Members accept a change of membership only after they have been connected for 5 s.
 const MAX_UNHEALTHY: Duration = Duration::from_secs(15);
 
 pub(super) struct Caller {
     pub endpoints: Endpoints,
-    metadata: MetadataMap,
 }
 
 impl Caller {
     pub async fn open(options: &ClusterOptions) -> Result<Caller> {
-        let (mut endpoints, mut metadata) = (options.open()?, MetadataMap::new());
-        let named = endpoints.census(STRAGGLERS).await;
-        identity::conflict(&named).map_or(Ok(()), Err)?;
-        if let Some(name) = named.first().and_then(|(_, name)| name.parse().ok()) {
-            metadata.insert(identity::CLUSTER, name);
-            while !named.iter().any(|(address, _)| address == endpoints.address()) {
-                endpoints.rotate();
-            }
-        }
-        Ok(Caller { endpoints, metadata })
-    }
-
-    /// A request that only this cluster serves, and only at a member with a leader.
-    pub fn request<Q>(&self, message: Q) -> Request<Q> {
-        let mut request = with_leader(message);
-        request.metadata_mut().as_mut().extend(self.metadata.as_ref().clone());
-        request
+        let mut endpoints = options.open()?;
+        endpoints.census().await?;
+        Ok(Caller { endpoints })
     }
 
     /// Calls a `method` of etcd's API, such as `KV/Range`, that may be repeated.
@@ -55,13 +38,7 @@ impl Caller {
         message: impl Message + Clone + 'static,
     ) -> Result<A> {
         let limit = self.endpoints.time_limit();
-        let call = |channel| {
-            unary(
-                channel,
-                method,
-                Request::from_parts(self.metadata.clone(), Default::default(), message.clone()),
-            )
-        };
+        let call = |channel| unary(channel, method, Request::new(message.clone()));
         Ok(self.endpoints.call_with_attempts_of(limit, limit, call).await?)
     }
 
@@ -74,6 +51,23 @@ impl Caller {
         self.write(method, message, &[]).await
     }
 
+    /// As [`Caller::change`], also at a member that has no leader. The current member must just have answered.
+    pub async fn change_without_leader(
+        &mut self,
+        method: &str,
+        message: impl Message + Clone + 'static,
+    ) -> Result {
+        if self.endpoints.probe().await.is_ok() || self.endpoints.switch_to_healthy().await {
+            return self.change(method, message).await;
+        }
+        let request = Request::new(message);
+        let call = unary(self.endpoints.channel(), method, request);
+        within(self.endpoints.time_limit(), call)
+            .await
+            .map(Response::into_inner)
+            .map_err(failed_change)
+    }
+
     /// Makes a change, if the locks of all `fences` are held. Each one comes with its metadata key.
     pub async fn write<A: Message + Default + 'static>(
         &mut self,
@@ -84,7 +78,7 @@ impl Caller {
         let (began, limit) = (Instant::now(), self.endpoints.time_limit());
         loop {
             self.find_member().await?;
-            let mut request = self.request(message.clone());
+            let mut request = with_leader(message.clone());
             for (header, fence) in fences {
                 request
                     .metadata_mut()
@@ -111,17 +105,9 @@ impl Caller {
             let patience = match () {
                 () if says(&["unhealthy cluster", "not enough started members"]) => MAX_UNHEALTHY,
                 () if says(&["no leader", "too many requests"]) => limit,
-                () if is_retryable(&status)
-                    && !(status.code() == Code::Unknown
-                        && status.message().starts_with("etcdserver")) =>
-                {
-                    return Err(format!(
-                        "the change may or may not have been made: {}",
-                        reason(&status)
-                    )
-                    .into());
-                }
-                () => Duration::ZERO,
+                // A member of another cluster has done nothing.
+                () if status.metadata().contains_key(CLUSTER) => limit,
+                () => return Err(failed_change(status)),
             };
             if began.elapsed() >= patience {
                 return Err(ClientError::Refused(status).into());
@@ -132,15 +118,7 @@ impl Caller {
 
     /// Switches to a member that reaches its leader, and logs in there.
     pub async fn find_member(&mut self) -> Result {
-        let metadata = self.request(()).into_parts().0;
-        let read = |channel| {
-            let request = Request::from_parts(
-                metadata.clone(),
-                Default::default(),
-                smallest_read().into_inner(),
-            );
-            unary::<_, RangeResponse>(channel, "KV/Range", request)
-        };
+        let read = |channel| unary::<_, RangeResponse>(channel, "KV/Range", smallest_read());
         match self.endpoints.call_with_retry(self.endpoints.time_limit(), read).await {
             Err(ClientError::Refused(status))
                 if matches!(status.code(), Code::PermissionDenied | Code::DataLoss) =>
@@ -153,7 +131,7 @@ impl Caller {
 
     /// Fails if the member accepts a malformed fence, as etcd and its proxy do.
     async fn require_fences(&self) -> Result {
-        let mut request = self.request(TxnRequest::default());
+        let mut request = with_leader(TxnRequest::default());
         request.metadata_mut().insert_bin(FENCE_BINARY, MetadataValue::from_bytes(b"probe"));
         let probe = unary::<_, TxnResponse>(self.endpoints.channel(), "KV/Txn", request);
         let problem = match within(self.endpoints.time_limit(), probe).await {
@@ -163,6 +141,16 @@ impl Caller {
         };
         Err(format!("nothing was written at {}: {problem}", self.endpoints.address()).into())
     }
+}
+
+/// The error of a change that was sent.
+fn failed_change(status: Status) -> Error {
+    let is_etcds_refusal =
+        status.code() == Code::Unknown && status.message().starts_with("etcdserver");
+    if is_retryable(&status) && !is_etcds_refusal {
+        return format!("the change may or may not have been made: {}", reason(&status)).into();
+    }
+    ClientError::Refused(status).into()
 }
 
 async fn unary<Q: Message + 'static, A: Message + Default + 'static>(

@@ -20,7 +20,7 @@ pub enum Action {
     Add(Connected<Add>),
     /// Remove a member for good
     Remove(Connected<Named>),
-    /// Let a stopped member return with an empty data directory and its usual settings
+    /// Let a stopped member return with an empty data directory and the settings that this prints
     Replace(Connected<Named>),
     /// Give a learner its vote
     Promote(Connected<Named>),
@@ -73,13 +73,9 @@ pub(super) async fn run(action: Action) -> Result {
         Action::Update(command) => {
             let (Placed { member, peer_urls }, mut caller) = command.open().await?;
             let id = find(&mut caller, &member).await?.id;
-            // It may be repeated, so it can also go to a member that has moved and has no leader.
-            caller
-                .read::<()>(
-                    "Cluster/MemberUpdate",
-                    pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls },
-                )
-                .await?;
+            // A member that has moved has no leader until this change.
+            let request = pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls };
+            caller.change_without_leader("Cluster/MemberUpdate", request).await?;
             line(format!("Member {id:x} updated"))
         }
     }
@@ -168,24 +164,43 @@ async fn add(command: Connected<Add>) -> Result {
     }
     let request = pb::MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner: learner };
     let answer: pb::MemberAddResponse = caller.write("Cluster/MemberAdd", request, &[]).await?;
-    let id = answer.member.unwrap_or_default().id;
+    let id = answer.member.as_ref().map_or(0, |added| added.id);
+    line(format!(
+        "Member {id:x} added. Start it with its folder from `holdfast init`, or else with these variables:\n\n{}",
+        joining_variables(&name, &initial_cluster(&name, &answer), &peer_urls),
+    ))
+}
+
+/// The value of `--initial-cluster` for the member `name`, which was just added.
+fn initial_cluster(name: &str, answer: &pb::MemberAddResponse) -> String {
+    let added = answer.member.as_ref().map(|added| added.id);
     let listed = answer.members.iter().flat_map(|member| {
-        let name = if member.id == id { &name } else { &member.name };
+        let name = if Some(member.id) == added { name } else { &member.name };
         member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
     });
-    line(format!(
-        "Member {id:x} added. Start it with its folder from `holdfast init`, or else with these variables:\n\n\
-         ETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={:?}\nETCD_INITIAL_ADVERTISE_PEER_URLS={:?}\n\
+    Vec::from_iter(listed).join(",")
+}
+
+/// The settings with which a member without data joins, and never founds a cluster.
+fn joining_variables(name: &str, initial_cluster: &str, peer_urls: &[String]) -> String {
+    format!(
+        "ETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={initial_cluster:?}\nETCD_INITIAL_ADVERTISE_PEER_URLS={:?}\n\
          ETCD_INITIAL_CLUSTER_STATE=\"existing\"",
-        Vec::from_iter(listed).join(","),
         peer_urls.join(","),
-    ))
+    )
 }
 
 async fn replace(command: Connected<Named>) -> Result {
     let (Named { member: given }, mut caller) = command.open().await?;
     caller.find_member().await?;
-    let Member { id, peer_ur_ls, is_learner, .. } = find(&mut caller, &given).await?;
+    let Member { id, name, peer_ur_ls, is_learner, .. } = find(&mut caller, &given).await?;
+    let (name, hint) = match name.as_str() {
+        "" => (
+            "NAME",
+            "\n\nThe cluster has no name for this member yet: write its name in place of NAME.",
+        ),
+        name => (name, ""),
+    };
     // etcd has no such call.
     let overview = within(
         CALL_TIMEOUT,
@@ -199,19 +214,25 @@ async fn replace(command: Connected<Named>) -> Result {
         );
     }
     let rest = format!(
-        "holdfast member add {given} --peer-urls {}{}",
+        "holdfast member add {name} --peer-urls {}{}",
         peer_ur_ls.join(","),
         if is_learner { " --learner" } else { "" }
     );
     let replaced = async {
         caller.change("Cluster/MemberRemove", pb::MemberRemoveRequest { id }).await?;
-        caller.change("Cluster/MemberAdd", pb::MemberAddRequest { peer_ur_ls, is_learner }).await
+        let request = pb::MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner };
+        caller.write("Cluster/MemberAdd", request, &[]).await
     };
-    replaced.await.map_err(|error| {
+    let answer: pb::MemberAddResponse = replaced.await.map_err(|error| {
         format!("{}; if `holdfast member list` no longer has it, finish with `{rest}`", error.0)
     })?;
+    let listed = initial_cluster(name, &answer);
     line(format!(
-        "Member {given} replaced. Start it with an empty data directory and its usual settings, which must list the other members."
+        "Member {given} replaced. Start it with an empty data directory, and with these settings in place of its\n\
+         earlier ones, which could found a second cluster if the members have changed:\n\n{}\n\n\
+         If it has a configuration file, such as holdfast.yaml from `holdfast init`, set these there instead:\n\n\
+         initial-cluster: {listed:?}\ninitial-cluster-state: existing{hint}",
+        joining_variables(name, &listed, &peer_ur_ls),
     ))
 }
 
@@ -225,7 +246,11 @@ pub(super) async fn move_leader(command: Connected<Named>) -> Result {
     let leader = all(&mut caller).await?.members.into_iter().filter(|it| it.id == status.leader);
     let mut moved = Ok(());
     for url in options.endpoints().into_iter().chain(leader.flat_map(|it| it.client_ur_ls)) {
-        caller.endpoints = options.open_only(&[url])?;
+        let mut only = options.open_only(&[url])?;
+        if let Some(home) = caller.endpoints.home() {
+            only.stay_with(home);
+        }
+        caller.endpoints = only;
         moved = match caller.endpoints.probe().await {
             Ok(()) => caller.change("Maintenance/MoveLeader", request).await,
             Err(_) => Err("the leader is out of reach; add it to --endpoints".to_owned().into()),

@@ -1,5 +1,6 @@
 //! `lease`, `alarm` and `compact`.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -8,9 +9,12 @@ use tonic::{Response, Status};
 use super::keys::as_in_go;
 use super::print::line;
 use super::{Connected, Nothing, Result, wrong};
-use crate::client::endpoints::CALL_TIMEOUT;
+use crate::client::endpoints::{CALL_TIMEOUT, with_leader};
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;
 use crate::pb::etcdserverpb::{self as pb, lease_client::LeaseClient};
+
+/// While so many lines of `keep-alive` wait for standard output, further ones are dropped.
+const MAX_UNPRINTED: usize = 64;
 
 #[derive(Debug, Subcommand)]
 pub enum Lease {
@@ -114,12 +118,13 @@ pub(super) async fn lease(action: Lease) -> Result {
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "commands are not simulated")]
 async fn keep_alive(command: Connected<KeepAlive>) -> Result {
     let (KeepAlive { id, once }, caller) = command.open().await?;
-    let (id, mut endpoints) = (lease_id(&id)?, caller.endpoints.clone());
+    let (id, mut endpoints) = (lease_id(&id)?, caller.endpoints);
     let (mut attempt, mut limit) = (CALL_TIMEOUT, endpoints.time_limit());
     let renew = |channel| {
-        let request = caller.request(futures::stream::iter([pb::LeaseKeepAliveRequest { id }]));
+        let request = with_leader(futures::stream::iter([pb::LeaseKeepAliveRequest { id }]));
         async move {
             let answer = LeaseClient::new(channel)
                 .lease_keep_alive(request)
@@ -132,18 +137,32 @@ async fn keep_alive(command: Connected<KeepAlive>) -> Result {
                 .ok_or_else(|| Status::unavailable("the member has ended the stream"))
         }
     };
+    // A full pipe or a stopped terminal must delay neither a renewal nor the report of the lease's end.
+    let (lines, unprinted) = mpsc::sync_channel::<String>(MAX_UNPRINTED);
+    let mut printer = tokio::task::spawn_blocking(move || unprinted.into_iter().try_for_each(line));
     loop {
-        let seconds @ 1.. = endpoints.call_with_attempts_of(attempt, limit, renew).await?.ttl
-        else {
+        let searching = endpoints.clone();
+        let renewed = tokio::select! {
+            renewed = endpoints.call_with_attempts_of(attempt, limit, renew) => renewed?,
+            successor = searching.successor() => {
+                let new = successor.name;
+                return Err(format!("lease {id:016x} is lost: the cluster {new} has replaced its own").into());
+            }
+        };
+        let seconds @ 1.. = renewed.ttl else {
             return Err(format!("lease {id:016x} has expired or was revoked").into());
         };
-        line(format!("lease {id:016x} keepalived with TTL({seconds})"))?;
+        let text = format!("lease {id:016x} keepalived with TTL({seconds})");
         if once {
-            return Ok(());
+            return line(text);
         }
+        // If the printer has failed, its error follows below.
+        _ = lines.try_send(text);
         limit = Duration::from_secs(seconds.unsigned_abs());
         attempt = CALL_TIMEOUT.min(limit / 3);
-        tokio::time::sleep(limit / 3).await;
+        if let Ok(failed) = tokio::time::timeout(limit / 3, &mut printer).await {
+            return failed.expect("printing does not panic");
+        }
     }
 }
 

@@ -6,19 +6,20 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::{StreamExt, stream};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::keys::{MAX_ANSWER_BYTES, Span, as_in_go};
 use super::print::{self, Form, header, line, list, object};
 use super::{Caller, Connected, Error, Result};
 use crate::cli::outage;
-use crate::client::endpoints::{CALL_TIMEOUT, is_retryable, within};
+use crate::client::endpoints::{CALL_TIMEOUT, Endpoints, is_retryable, with_leader, within};
 use crate::client::{ClientError, RETRY_PAUSE};
 use crate::pb::WatchResponse;
+use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::watch_client::WatchClient;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use crate::pb::mvccpb::Event;
+use crate::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use crate::pb::mvccpb::{Event, KeyValue};
 
 /// The exit code of etcdctl when the cluster ends a watch.
 const EXIT_CANCELLED: u8 = 5;
@@ -57,29 +58,93 @@ pub(super) async fn run(command: Connected<Watch>) -> Result {
     };
     caller.find_member().await?;
     caller.endpoints = caller.endpoints.with_timeout(limit);
+    let mut last_put = None;
     loop {
         let mut probed = caller.endpoints.clone();
         let attempt = async {
-            caller.find_member().await?;
-            watch.follow(&caller, &mut wanted).await
+            let searching = caller.endpoints.clone();
+            tokio::select! {
+                found = caller.find_member() => found?,
+                new = cluster_to_follow(&searching) => return Ok(End::Replaced(new)),
+            }
+            watch.follow(&caller, &mut wanted, &mut last_put).await.map(End::Failed)
         };
         match outage::beside(&mut probed, attempt).await?.transpose()? {
-            Some(status) if !is_retryable(&status) => {
+            Some(End::Failed(status)) if !is_retryable(&status) => {
                 return Err(ClientError::Refused(status).into());
             }
-            Some(_) => _ = caller.endpoints.rotate(),
+            Some(End::Failed(_)) => _ = caller.endpoints.rotate(),
+            Some(End::Replaced(new)) => {
+                outage::follow(&mut caller.endpoints, &new);
+                if has_other_history(&mut caller.endpoints, &wanted, last_put.as_ref()).await? {
+                    wanted.start_revision = 1;
+                    last_put = None;
+                }
+            }
             None => caller.endpoints = probed,
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
+/// Why an attempt to watch has ended.
+enum End {
+    Failed(Status),
+    Replaced(String),
+}
+
+async fn cluster_to_follow(endpoints: &Endpoints) -> String {
+    loop {
+        let successor = endpoints.successor().await;
+        if successor.may_follow {
+            return successor.name;
+        }
+    }
+}
+
+/// Whether a new cluster lacks what the watch has seen, so that its revision means nothing there. A restored cluster
+/// may have it, and must not have its changes printed twice.
+async fn has_other_history(
+    endpoints: &mut Endpoints,
+    wanted: &WatchCreateRequest,
+    last_put: Option<&KeyValue>,
+) -> Result<bool> {
+    let read = |channel| async move {
+        let request = RangeRequest {
+            key: last_put.map_or(&wanted.key, |put| &put.key).clone(),
+            revision: last_put.map_or(0, |put| put.mod_revision),
+            ..RangeRequest::default()
+        };
+        let mut client = KvClient::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+        client.range(with_leader(request)).await
+    };
+    let found = match endpoints.call_with_retry(endpoints.time_limit(), read).await {
+        Err(ClientError::Refused(status))
+            if last_put.is_some() && status.code() == Code::OutOfRange =>
+        {
+            if status.message().ends_with("future revision") {
+                return Ok(true);
+            }
+            // The put is compacted, so only the revisions can be compared.
+            return Box::pin(has_other_history(endpoints, wanted, None)).await;
+        }
+        found => found?,
+    };
+    let is_behind = found.header.unwrap_or_default().revision + 1 < wanted.start_revision;
+    Ok(is_behind || last_put.is_some_and(|put| found.kvs.first() != Some(put)))
+}
+
 impl Watch {
-    /// Prints one stream, and advances `wanted`. Returns why it has ended.
-    async fn follow(&self, caller: &Caller, wanted: &mut WatchCreateRequest) -> Result<Status> {
+    /// Prints one stream, and advances `wanted` and `last_put`. Returns why it has ended.
+    async fn follow(
+        &self,
+        caller: &Caller,
+        wanted: &mut WatchCreateRequest,
+        last_put: &mut Option<KeyValue>,
+    ) -> Result<Status> {
         let create =
             WatchRequest { request_union: Some(RequestUnion::CreateRequest(wanted.clone())) };
-        let mut request = caller.request(stream::iter([create]).chain(stream::pending()));
+        let mut request = with_leader(stream::iter([create]).chain(stream::pending()));
         request.metadata_mut().insert("holdfast-heartbeat", "true".parse().expect("it is text"));
         let mut client = WatchClient::new(caller.endpoints.channel())
             .max_decoding_message_size(MAX_ANSWER_BYTES);
@@ -106,6 +171,10 @@ impl Watch {
             match (answer.events.last().and_then(|event| event.kv.as_ref()), answer.header) {
                 (Some(last), _) => {
                     wanted.start_revision = last.mod_revision + 1;
+                    // A deletion has no version.
+                    if last.version > 0 {
+                        *last_put = Some(last.clone());
+                    }
                     self.print(&answer)?;
                 }
                 (None, Some(_)) if answer.created && wanted.start_revision != 0 => {}

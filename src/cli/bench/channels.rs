@@ -35,7 +35,10 @@ impl Channels {
         let wanted = options.connections(endpoints.len());
         let has_sessions = matches!(options.case, Case::SessionLock | Case::Hold);
         let connections = if has_sessions { 1 } else { wanted };
-        Ok(Channels { wanted, ..Channels::connect(&endpoints, tls, connections, token).await? })
+        let channels = Channels::connect(&endpoints, tls, connections, token).await?;
+        // Only now, so that it does not delay the report of an endpoint that is out of reach.
+        options.cluster.open()?.census().await?;
+        Ok(Channels { wanted, ..channels })
     }
 
     async fn connect(
@@ -66,6 +69,9 @@ impl Channels {
 /// Logs in once for all calls of a run. The token stays valid, because members only forget unused tokens.
 async fn log_in(options: &Options) -> Result<Option<HeaderValue>, BenchError> {
     let mut endpoints = options.cluster.open()?;
+    if endpoints.login.is_none() {
+        return Ok(None);
+    }
     let token = endpoints.call_with_retry(CALL_TIMEOUT, |channel| async move {
         channel.token().await.map(tonic::Response::new)
     });

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use holdfast_client::internal::TOKEN;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
@@ -17,7 +18,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::body::Body;
 use tower::Service;
 
-use crate::client::login::TOKEN;
 use crate::dial::Dial;
 use crate::tls::Dialer;
 

@@ -30,8 +30,14 @@ pub async fn open(
     let mut urls = channels.endpoints.clone();
     let mut configs = Vec::new();
     for _ in 0..urls.len() {
-        let config =
-            options.cluster.open_only(&urls)?.session_config().owner("bench").ttl(options.ttl);
+        let endpoints = options.cluster.open_only(&urls)?;
+        let mut config = endpoints.session_config().owner("bench").ttl(options.ttl);
+        // Each member gets the same share in every run.
+        config = config.listed_order(true);
+        if let Some(login) = &endpoints.login {
+            // Each session logs in by itself, as a process would.
+            config = config.login(&login.user, login.password());
+        }
         configs.push(runtime.into_iter().fold(config, |config, it| config.runtime(it.clone())));
         urls.rotate_left(1);
     }

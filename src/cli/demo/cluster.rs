@@ -5,10 +5,12 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::time::Duration;
 
-use tonic::transport::{Channel, Endpoint};
+use holdfast_client::internal::Channel;
 
 use super::DemoError;
 use super::processes::{Folder, Process};
+use crate::client::endpoints::{Endpoints, within};
+use crate::client::tls::TlsOptions;
 use crate::machine::SESSIONS_SINCE;
 use crate::pb::etcdserverpb::MoveLeaderRequest;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -47,8 +49,8 @@ impl Cluster {
     pub async fn start(folder: &Folder) -> Result<Cluster, DemoError> {
         let urls = free_urls(2 * MEMBERS)?;
         let member = |(index, urls): (usize, &[String])| {
-            let endpoint = Endpoint::from_shared(urls[0].clone()).expect("the URL is valid");
-            let channel = endpoint.timeout(CALL_TIMEOUT).connect_lazy();
+            let endpoint = Endpoints::new(&urls[..1], &TlsOptions::default(), CALL_TIMEOUT);
+            let channel = endpoint.expect("the URL is valid").channel();
             let (name, url, peer_url) =
                 (format!("m{}", index + 1), urls[0].clone(), urls[1].clone());
             Member { name, url, peer_url, channel, process: None }
@@ -134,7 +136,8 @@ impl Cluster {
             let other = overview.members.iter().find(|it| it.answers && it.name != *name);
             let other = other.ok_or(DemoError::NoLeader)?;
             let request = MoveLeaderRequest { target_id: other.id };
-            MaintenanceClient::new(channel.clone()).move_leader(request).await?;
+            within(CALL_TIMEOUT, MaintenanceClient::new(channel.clone()).move_leader(request))
+                .await?;
             moved = format!("{name} serves your page, so {} has taken over from it. ", other.name);
             leader = self.index_of(&other.name).ok_or(DemoError::NoLeader)?;
         }
@@ -149,12 +152,14 @@ impl Cluster {
     /// The owner of the first holder of the lock `name`.
     pub async fn holder(&self, name: &str) -> Result<Option<String>, DemoError> {
         let request = GetRequest { name: name.to_owned().into() };
-        let lock = LocksClient::new(self.channel()?).get(request).await?.into_inner().lock;
+        let mut locks = LocksClient::new(self.channel()?);
+        let lock = within(CALL_TIMEOUT, locks.get(request)).await?.into_inner().lock;
         Ok(lock.and_then(|lock| lock.holder).map(|holder| holder.owner))
     }
 
     async fn overview(&self) -> Result<OverviewResponse, DemoError> {
-        Ok(MonitorClient::new(self.channel()?).overview(OverviewRequest {}).await?.into_inner())
+        let mut monitor = MonitorClient::new(self.channel()?);
+        Ok(within(CALL_TIMEOUT, monitor.overview(OverviewRequest {})).await?.into_inner())
     }
 
     fn leader(&self, overview: &OverviewResponse) -> Option<usize> {

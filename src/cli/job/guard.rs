@@ -53,6 +53,8 @@ pub enum Report {
     Started(i32),
     /// The system has stopped the command because of the terminal.
     WantsTerminal,
+    /// The command has ended after Ctrl-C, which may not have reached the wrapper.
+    Interrupted,
     /// The guard stops the job because of a loss or a deadline.
     Lost,
     /// This process of the job may not be signalled.
@@ -182,6 +184,9 @@ impl Guard {
         if let Some(status) = changes.pop().filter(|status| !status.stopped()) {
             self.status = Some(status.as_raw());
             let was_interrupted = self.sentinel.take().is_some_and(Sentinel::finish);
+            if was_interrupted {
+                self.wrapper.send(&Report::Interrupted);
+            }
             // A script that handles a signal reports it in its exit code.
             let reports_signal =
                 status.exit_status().is_some_and(|code| signals::ENDING.contains(&(code - 128)));

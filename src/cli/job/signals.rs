@@ -57,13 +57,14 @@ pub fn passed() -> impl Iterator<Item = i32> {
 pub struct Signals {
     streams: Vec<(i32, unix::Signal)>,
     has_received_ending: bool,
+    last_ending: Option<i32>,
 }
 
 impl Signals {
     pub fn new() -> io::Result<Signals> {
         let stream = |signal| Ok((signal, unix::signal(SignalKind::from_raw(signal))?));
         let streams = passed().map(stream).collect::<io::Result<_>>()?;
-        Ok(Signals { streams, has_received_ending: false })
+        Ok(Signals { streams, has_received_ending: false, last_ending: None })
     }
 
     pub async fn next(&mut self) -> i32 {
@@ -75,6 +76,9 @@ impl Signals {
         })
         .await;
         self.has_received_ending |= ENDING.contains(&signal);
+        if ENDING.contains(&signal) {
+            self.last_ending = Some(signal);
+        }
         signal
     }
 
@@ -86,6 +90,17 @@ impl Signals {
                 return signal;
             }
         }
+    }
+
+    /// The latest signal that has asked the job to end.
+    pub fn last_ending(&self) -> Option<i32> {
+        self.last_ending
+    }
+
+    /// Records that the terminal has interrupted the job, but not this process.
+    #[cfg(target_os = "linux")]
+    pub fn note_interrupt(&mut self) {
+        self.last_ending.get_or_insert(SIGINT);
     }
 
     /// Whether any signal so far has asked this process to end.

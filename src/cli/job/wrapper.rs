@@ -105,7 +105,12 @@ impl Job {
             );
         }
         let (reports, orders) = socket.split();
-        let mut progress = Progress { terminal: Terminal::new(), command: None, is_lost: false };
+        let mut progress = Progress {
+            terminal: Terminal::new(),
+            command: None,
+            is_lost: false,
+            was_interrupted: false,
+        };
         let reported = tokio::select! {
             biased;
             reported = progress.follow(reports, &state) => reported,
@@ -127,6 +132,9 @@ impl Job {
         };
         let signal = if let Outcome::Exited(status) = &outcome { status.signal() } else { None };
         progress.terminal.take_back(signal);
+        if progress.was_interrupted {
+            signals.note_interrupt();
+        }
         if progress.is_lost { Outcome::Lost } else { outcome }
     }
 }
@@ -147,6 +155,7 @@ struct Progress {
     terminal: Terminal,
     command: Option<Pid>,
     is_lost: bool,
+    was_interrupted: bool,
 }
 
 impl Progress {
@@ -165,6 +174,7 @@ impl Progress {
             match serde_json::from_str(&line).ok()? {
                 Report::Started(id) => self.command = Pid::from_raw(id),
                 Report::WantsTerminal => self.terminal.on_stopped(),
+                Report::Interrupted => self.was_interrupted = true,
                 Report::Lost => self.report_loss(state),
                 Report::Protected(id) => notice::print(format_args!(
                     "process {id} of the job may not be signalled by this user; waiting until it ends"

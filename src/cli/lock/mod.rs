@@ -1,6 +1,7 @@
 //! `lock` and `elect`: run a command while holding a lock or leading an election.
 
 mod fence;
+mod once;
 mod options;
 mod place;
 mod variables;
@@ -11,19 +12,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
+use holdfast_client::internal::once::Started;
 use holdfast_client::{Error, Reason};
 use tokio::time::{Instant, timeout};
 
 use super::boot_time::BootTime;
 use super::job::{self, HoldState, Job, Outcome, Signals, wait_until};
 use super::locks::waiting;
-use super::{notice, outage, run_single_threaded};
+use super::{login, notice, outage, run_single_threaded};
+use crate::client::ClientError;
 use crate::client::endpoints::{Endpoints, NO_USER, login_required};
-use crate::client::{ClientError, login};
 use crate::pb::holdfastpb::NoteExitRequest;
 use crate::pb::holdfastpb::journal_client::JournalClient;
+use once::Admission;
 pub use options::{ElectOptions, LockOptions};
-use options::{HoldOptions, Wanted};
+use options::{HoldOptions, Mode, Wanted};
 use place::{HeldPlace, ReleaseResult};
 
 /// The lock was lost or transferred while the command ran.
@@ -32,6 +35,10 @@ const EXIT_LOST: u8 = 74;
 const EXIT_NOT_ACQUIRED: u8 = 75;
 const EXIT_USAGE: u8 = 2;
 const EXIT_UNREACHABLE: u8 = 76;
+/// All attempts at the id of `--once` have failed or crashed.
+const EXIT_EXHAUSTED: u8 = 77;
+/// The job of `--once` has ended, but the record of its result is not confirmed.
+const EXIT_UNRECORDED: u8 = 78;
 /// The same code as in timeout(1).
 const EXIT_OUT_OF_TIME: u8 = 124;
 /// The same codes as in shells.
@@ -80,6 +87,10 @@ fn failed(reason: impl std::fmt::Display, code: u8) -> u8 {
     code
 }
 
+fn signal_code(signal: i32) -> u8 {
+    128 + u8::try_from(signal).unwrap_or(0)
+}
+
 /// Returns the exit code.
 async fn wait_and_hold(
     wanted: &Wanted,
@@ -92,23 +103,28 @@ async fn wait_and_hold(
         Err(error) => return failed(error, EXIT_USAGE),
     };
     let owner = options.owner.clone().unwrap_or_else(default_owner);
-    let client = match place::client(&endpoints, &owner, options.ttl) {
+    let client = match place::client(&endpoints, &owner, options.ttl(&wanted.mode)) {
         Ok(client) => client,
         Err(error) => return failed(error, 1),
     };
-    let deadline = options.wait().and_then(|wait| Instant::now().checked_add(wait));
-    let limit = options.cluster.command_timeout;
+    let wait = options.wait(&wanted.mode);
+    let deadline = wait.and_then(|wait| Instant::now().checked_add(wait));
+    let report_after = match wanted.mode {
+        Mode::Once(_) if !io::stderr().is_terminal() => once::REPORT_OUTAGE_AFTER,
+        _ => outage::REPORT_AFTER,
+    };
+    let patience = outage::Patience { wait, outage: options.cluster.command_timeout, report_after };
     let acquired = tokio::select! {
         biased;
-        signal = signals.next_ending() => Err(128 + u8::try_from(signal).unwrap_or(0)),
+        signal = signals.next_ending() => Err(signal_code(signal)),
         Some(error) = OptionFuture::from(job.as_ref().map(Job::guard_ended)) => {
             Err(failed(format_args!("cannot supervise a command: {error}"), 1))
         }
-        acquired = place::acquire(&client, wanted, deadline) => {
-            let has_waited = options.wait() != Some(Duration::ZERO) && deadline.is_some_and(|at| Instant::now() >= at);
+        acquired = once::admit(&client, wanted, deadline) => {
+            let has_waited = wait != Some(Duration::ZERO) && deadline.is_some_and(|at| Instant::now() >= at);
             acquired.map_err(|error| not_acquired(error, wanted, options, has_waited))
         }
-        error = outage::of_session(&client, &endpoints, limit, deadline) => {
+        error = outage::of_session(&client, &endpoints, patience) => {
             Err(failed(error, EXIT_UNREACHABLE))
         }
         never = waiting::show(endpoints.clone(), &wanted.names, &owner), if io::stderr().is_terminal() && !options.quiet => {
@@ -116,10 +132,16 @@ async fn wait_and_hold(
         }
     };
     match acquired {
-        Ok(held) => {
+        Ok(Admission::Run(held, started)) => {
+            endpoints.share_home(&client);
             endpoints.follow(&client.status().borrow());
             let place = HeldPlace::new(client, held, wanted.clone());
-            hold(wanted, place, endpoints, job, options, signals).await
+            hold(wanted, place, endpoints, job, started, options, signals).await
+        }
+        Ok(Admission::Skip) => {
+            // If this fails, the lease expires by itself. The work is done, so nothing needs attention.
+            _ = client.close().await;
+            0
         }
         Err(code) => {
             place::abandon(&client).await;
@@ -144,6 +166,7 @@ fn not_acquired(error: Error, wanted: &Wanted, options: &HoldOptions, has_waited
         } if has_waited => {
             failed(format_args!("{} not acquired: {error}", wanted.text()), EXIT_NOT_ACQUIRED)
         }
+        Error::Exhausted(_) => failed(error, EXIT_EXHAUSTED),
         Error::Unavailable(_) => failed(error, EXIT_UNREACHABLE),
         Error::Unauthenticated(text) if text.contains(NO_USER) => failed(login_required(), 1),
         error => failed(error, 1),
@@ -156,6 +179,7 @@ async fn hold(
     place: HeldPlace,
     endpoints: Endpoints,
     job: Option<Job>,
+    started: Option<Started>,
     options: &HoldOptions,
     signals: &mut Signals,
 ) -> u8 {
@@ -165,6 +189,9 @@ async fn hold(
     let outcome = match job {
         Some(job) => {
             let mut variables = variables::for_job(&place.grant, &wanted.mode);
+            if let (Mode::Once(plan), Some(started)) = (&wanted.mode, &started) {
+                variables.extend(variables::for_attempt(&plan.id, started.attempt()));
+            }
             let removed = login::VARIABLES.into_iter().filter(|_| !options.keep_login);
             variables.extend(removed.map(|name| (name.to_owned(), None)));
             let mut running = pin!(job.run(variables, place.state.clone(), signals));
@@ -182,7 +209,9 @@ async fn hold(
     };
     let (name, has_yielded, mut code_if_lost) =
         (wanted.text(), place.state.borrow().yields, EXIT_LOST);
-    let code = match outcome {
+    // An attempt that has lost its lock has no result.
+    let started = started.filter(|_| !matches!(outcome, Outcome::Lost));
+    let mut code = match outcome {
         // The job has not finished its work, whatever its own code says.
         Outcome::Exited(_) if has_yielded && !is_out_of_time => EXIT_LOST,
         Outcome::Exited(status) => {
@@ -214,6 +243,11 @@ async fn hold(
             failed(format_args!("{program}: {reason}"), code)
         }
     };
+    if let Some(started) = started {
+        code = once::finish(started, code, is_out_of_time, signals).await;
+        // The fence of the record has decided whether the lock lasted long enough.
+        code_if_lost = code;
+    }
     // The check prints its result itself.
     let (released, _) = tokio::join!(place.release(), timeout(EXIT_DELAY, fence_check));
     match released {
@@ -250,16 +284,18 @@ async fn note_exit(
 }
 
 /// Prints what is held, and waits for a signal, a transfer or the loss of the lock.
+#[allow(clippy::disallowed_methods, reason = "commands are not simulated")]
 async fn hold_without_job(
     place: &HeldPlace,
     options: &HoldOptions,
     signals: &mut Signals,
 ) -> Outcome {
     let text = variables::output(&place.grant, options.output.is_json());
-    let mut out = io::stdout();
-    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        return Outcome::NotStarted { reason: error.to_string(), is_missing: false };
-    }
+    // A full pipe or a stopped terminal must delay neither a renewal nor the report of a loss.
+    let printed = tokio::task::spawn_blocking(move || {
+        let mut out = io::stdout();
+        out.write_all(text.as_bytes()).and_then(|()| out.flush())
+    });
     let end = |state: &HoldState| match state.is_over() {
         true => state.since,
         false => options.policy().deadlines(state.since, state.ttl).stop_at,
@@ -272,6 +308,7 @@ async fn hold_without_job(
             }
             Outcome::Lost
         }
+        Ok(Err(error)) = printed => Outcome::NotStarted { reason: error.to_string(), is_missing: false },
         _ = signals.next_ending() => Outcome::Exited(Default::default()),
     }
 }

@@ -4,7 +4,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
+use holdfast_client::internal::once::Plan;
 
+use super::once::{self, OnceOptions};
 use crate::cli::cluster::ClusterOptions;
 use crate::cli::duration;
 use crate::cli::job::{OnLost, StopPolicy};
@@ -14,6 +16,7 @@ use crate::types::text::escaped;
 
 /// The cluster's limit for the names of one request.
 pub const MAX_NAMES: usize = 16;
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
 const MAX_TTL_SECONDS: u64 = 9_000_000_000;
 
 /// The command line of `lock`.
@@ -38,6 +41,9 @@ pub struct LockOptions {
     /// How much of --limit this command takes [default: 1]
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u32).range(1..))]
     weight: Option<u32>,
+
+    #[command(flatten)]
+    once: OnceOptions,
 
     #[command(flatten)]
     pub(super) hold_options: HoldOptions,
@@ -69,6 +75,7 @@ pub enum Mode {
     Shared,
     Semaphore { weight: u32, limit: u32 },
     Leader { value: String },
+    Once(Plan),
 }
 
 impl Wanted {
@@ -82,7 +89,7 @@ impl Mode {
     /// The weight and the limit of each place.
     pub fn share(&self) -> (u32, u32) {
         match *self {
-            Mode::Exclusive | Mode::Leader { .. } => (1, 1),
+            Mode::Exclusive | Mode::Leader { .. } | Mode::Once(_) => (1, 1),
             Mode::Shared => (1, SHARED_LIMIT),
             Mode::Semaphore { weight, limit } => (weight, limit),
         }
@@ -95,6 +102,11 @@ impl LockOptions {
     /// What is wrong with a combination of flags that can never be granted.
     pub fn wanted(&self) -> Result<Wanted, String> {
         let names: Vec<String> = std::iter::once(&self.name).chain(&self.and).cloned().collect();
+        if let Some(plan) = self.once.plan(&self.name) {
+            self.check_flags_for_once()?;
+            plan.check().map_err(|error| format!("--once: {error}"))?;
+            return Ok(Wanted { names, mode: Mode::Once(plan) });
+        }
         if names.len() > MAX_NAMES {
             return Err(format!(
                 "--and is given {} times, {} is the limit",
@@ -118,6 +130,29 @@ impl LockOptions {
         };
         Ok(Wanted { names, mode })
     }
+
+    fn check_flags_for_once(&self) -> Result<(), String> {
+        let hold = &self.hold_options;
+        let exclusive = "attempts must not overlap, so the lock is exclusive";
+        let loud = "a run that is done is skipped silently with 0, and a wait that runs out must be noticed";
+        let conflicts = [
+            ("--shared", self.shared, exclusive),
+            ("--limit", self.limit.is_some(), exclusive),
+            ("--and", !self.and.is_empty(), "a run has one name; let the command take other locks"),
+            ("--try", hold.only_try, "each machine waits as a reserve; --wait limits that"),
+            (
+                "--hold-at-least",
+                hold.hold_at_least.is_some(),
+                "the record already prevents a second run",
+            ),
+            ("--quiet", hold.quiet, loud),
+            ("--busy-exit-code 0", hold.busy_exit_code == 0, loud),
+        ];
+        match conflicts.iter().find(|(_, is_given, _)| *is_given) {
+            Some((flag, _, reason)) => Err(format!("--once cannot be used with {flag}: {reason}")),
+            None => Ok(()),
+        }
+    }
 }
 
 impl ElectOptions {
@@ -130,8 +165,8 @@ const HELP: &str = "\
 Examples:
   holdfast lock deploy -- ./deploy.sh              wait for the lock, then run
   holdfast lock deploy --try -- ./deploy.sh        fail at once if the lock is held
-  holdfast lock daily --try --hold-at-least 5m -- ./report
-                                                   run on only one of the machines with this cron line
+  holdfast lock daily --once $(date -I) --max-time 1h -- ./report
+                                                   run once today, on any machine with this line
   holdfast lock db --shared -- ./dump              run beside other readers, but no writer
   holdfast lock gpu --limit 4 -- ./train           run at most 4 at a time
   holdfast lock db --and cache -- ./migrate        hold both locks
@@ -144,6 +179,8 @@ The command receives these variables:
   HOLDFAST_FLOOR                the oldest token that may still hold the lock
   HOLDFAST_SLOT                 with --limit: a number from 0 that no other holder has
   HOLDFAST_FENCE_HEADER         fences a write by all names: curl -H \"$HOLDFAST_FENCE_HEADER\" ...
+  HOLDFAST_ONCE_ID              with --once: the id
+  HOLDFAST_ONCE_ATTEMPT         with --once: the number of this attempt, from 1
 The names of --and have HOLDFAST_FENCE_2, HOLDFAST_FLOOR_2, HOLDFAST_SLOT_2, and so on.
 ETCDCTL_USER and ETCDCTL_PASSWORD are removed, unless --keep-login is given.
 
@@ -153,12 +190,14 @@ get SIGTERM from systemd too.
 
 Exit codes: the command's own (128 + N if signal N killed it), 74 lost or transferred,
 75 not acquired, 76 cluster out of reach, 124 stopped by --max-time, 126 and 127 the command
-cannot be run, 1 refused, 2 wrong usage.";
+cannot be run, 1 refused, 2 wrong usage. With --once: 0 done here or elsewhere, 77 no attempt
+left, 78 the result may not be recorded.";
 
 /// The options that `lock` and `elect` have in common.
 #[derive(Debug, Clone, Args)]
 pub struct HoldOptions {
-    /// Maximum time to wait, as in 500ms, 30s, 5m [default: unlimited]
+    /// Maximum time to wait, also for the first connection, as in 500ms, 30s, 5m [default: unlimited; for
+    /// lock --once, enough for all attempts]
     #[arg(long, value_parser = duration::parse)]
     wait: Option<Duration>,
 
@@ -167,8 +206,9 @@ pub struct HoldOptions {
     only_try: bool,
 
     /// Time after which others can take over if this process or its network fails, in whole seconds
-    #[arg(long, default_value = "10s", value_parser = whole_ttl)]
-    pub ttl: Duration,
+    /// [default: 10s; 60s for lock --once]
+    #[arg(long, value_parser = whole_ttl)]
+    ttl: Option<Duration>,
 
     /// How to stop the command if the lock is lost, or may be lost
     #[arg(long, value_enum, default_value = "term")]
@@ -215,8 +255,19 @@ pub struct HoldOptions {
 
 impl HoldOptions {
     /// `None`: without a limit. Zero: do not wait.
-    pub fn wait(&self) -> Option<Duration> {
-        if self.only_try { Some(Duration::ZERO) } else { self.wait }
+    pub fn wait(&self, mode: &Mode) -> Option<Duration> {
+        match (self.wait, mode) {
+            _ if self.only_try => Some(Duration::ZERO),
+            (None, Mode::Once(plan)) => Some(plan.default_wait(self.max_time, self.ttl(mode))),
+            (wait, _) => wait,
+        }
+    }
+
+    pub fn ttl(&self, mode: &Mode) -> Duration {
+        self.ttl.unwrap_or(match mode {
+            Mode::Once(_) => once::DEFAULT_TTL,
+            _ => DEFAULT_TTL,
+        })
     }
 
     pub fn policy(&self) -> StopPolicy {
@@ -260,7 +311,7 @@ mod tests {
     fn everything_after_the_dashes_is_the_command() {
         let options = lock(&["jobs", "--ttl", "30s", "--", "sh", "--try", "-c"]).unwrap();
         assert_eq!(options.name, "jobs");
-        assert_eq!(options.hold_options.ttl.as_secs(), 30);
+        assert_eq!(options.hold_options.ttl(&Mode::Exclusive).as_secs(), 30);
         assert!(!options.hold_options.only_try);
         assert_eq!(options.hold_options.command, ["sh", "--try", "-c"]);
         assert!(lock(&["jobs", "sh"]).is_err());

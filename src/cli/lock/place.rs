@@ -3,6 +3,7 @@
 use std::mem::ManuallyDrop;
 use std::time::Duration;
 
+use holdfast_client::internal::once::LOCK_VALUE;
 use holdfast_client::pb::holdfast;
 use holdfast_client::{Asked, Cause, Client, Closed, Error, Grant, Held, Loss, Request};
 use tokio::sync::watch;
@@ -69,6 +70,7 @@ fn request(client: &Client, Wanted { names, mode }: &Wanted) -> Request {
     let request = each.reduce(Request::and).expect("the command line has a name");
     match mode {
         Mode::Leader { value } => request.value(value).plain_keys(),
+        Mode::Once(_) => request.value(LOCK_VALUE).plain_keys(),
         Mode::Exclusive if names.len() == 1 => request.plain_keys(),
         _ => request,
     }

@@ -30,6 +30,12 @@ pub fn for_job(grant: &Grant, mode: &Mode) -> Vec<(String, Option<String>)> {
     common.map(|(name, value)| (name.to_owned(), Some(value))).into_iter().chain(each).collect()
 }
 
+/// The further variables of `--once`. An inner lock without that flag passes them on.
+pub fn for_attempt(id: &str, attempt: u32) -> [(String, Option<String>); 2] {
+    [("HOLDFAST_ONCE_ID", id.to_owned()), ("HOLDFAST_ONCE_ATTEMPT", attempt.to_string())]
+        .map(|(name, value)| (name.to_owned(), Some(value)))
+}
+
 /// The key and the fence of each name: two lines, or one of JSON.
 pub fn output(grant: &Grant, is_json: bool) -> String {
     let (places, token) = (grant.places(), grant.token());

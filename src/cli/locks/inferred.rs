@@ -154,7 +154,7 @@ async fn read(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<KeyValue>, 
 }
 
 /// The end of the range of all keys that begin with `prefix`. One zero byte means no end.
-fn prefix_end(prefix: &[u8]) -> Bytes {
+pub(super) fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {

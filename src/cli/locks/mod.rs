@@ -6,6 +6,7 @@
 
 mod history;
 mod inferred;
+pub mod runs;
 mod table;
 pub mod transfer;
 pub mod waiting;
@@ -17,6 +18,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::{StreamExt, TryStreamExt, stream};
+use holdfast_client::internal::Channel;
+use holdfast_client::internal::once::LOCK_VALUE;
 use serde_json::json;
 use tonic::Code;
 
@@ -27,7 +30,6 @@ use super::outage;
 use super::output::{OutputOptions, json_line};
 use crate::client::ClientError;
 use crate::client::endpoints::{Endpoints, reason, with_leader};
-use crate::client::login::Channel;
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::holdfastpb::locks_client::LocksClient;
@@ -163,6 +165,8 @@ enum LocksError {
     Stale { token: i64, now: String },
     #[error(transparent)]
     Transfer(#[from] transfer::TransferError),
+    #[error(transparent)]
+    Runs(#[from] runs::RunsError),
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
 }
@@ -217,7 +221,11 @@ async fn run_action(action: Action) -> Result<(), LocksError> {
             let locks = with_values(&endpoints, vec![lock]).await?;
             print_with_value(&locks, common.output.is_json(), |locks| {
                 locks.iter().map(|(lock, value)| table::format_places(lock, value)).collect()
-            })
+            })?;
+            if !is_inferred && !common.output.is_json() {
+                write(runs::summary(endpoints, &name).await?)?;
+            }
+            Ok(())
         }
         Action::Watch { name, common } => {
             let endpoints = common.cluster.open()?;
@@ -313,8 +321,8 @@ async fn list_elections(prefix: &str, common: &CommonOptions) -> Result<(), Lock
     // The members of a group have values too, but only an exclusive holder leads.
     locks.retain(|lock| !lock.holder.as_ref().is_some_and(table::is_shared));
     let mut elections = with_values(&endpoints, locks).await?;
-    // Holders of locks do not proclaim a value.
-    elections.retain(|(_, value)| !value.is_empty());
+    // Holders of locks do not proclaim a value. That of `once` only marks its waiters as standbys.
+    elections.retain(|(_, value)| !value.is_empty() && value != LOCK_VALUE);
     print_with_value(&elections, common.output.is_json(), table::format_elections)
 }
 
@@ -445,6 +453,11 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
             Err(error) if error.is_unimplemented() => {
                 inferred::print_notice();
                 inferred::watch(&mut endpoints, name, &mut on_change).await?
+            }
+            Err(error @ ClientError::Unreachable(_)) if endpoints.has_met_stray() => {
+                let successor = endpoints.inquire().await.filter(|it| it.may_follow);
+                outage::follow(&mut endpoints, &successor.ok_or(error)?.name);
+                continue;
             }
             opened => follow(&mut endpoints, opened?, &mut on_change).await?,
         };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_client::internal::once::LOCK_VALUE;
 use serde_json::{Value, json};
 
 use crate::cli::table::aligned;
@@ -123,10 +124,13 @@ pub fn format_places(lock: &Lock, value: &Bytes) -> String {
         rows.push((row(lock, Some(place), &waits), Some(place)));
     }
     let mut table = with_shares("POSITION", rows);
-    if lock.holders.is_empty() && !value.is_empty() {
+    if lock.holders.is_empty() && value == LOCK_VALUE {
+        table += "this job runs once for each id, and its waiters are reserves\n";
+    } else if lock.holders.is_empty() && !value.is_empty() {
         table += &format!("value: {}\n", value_text(value));
     }
-    for place in lock.holders.iter().chain(&lock.waiters).filter(|place| !place.value.is_empty()) {
+    let has_value = |place: &&Place| !place.value.is_empty() && place.value != LOCK_VALUE;
+    for place in lock.holders.iter().chain(&lock.waiters).filter(has_value) {
         table += &format!("value of token {}: {}\n", place.token, value_text(&place.value));
     }
     for place in holders(lock).iter().chain(&lock.waiters) {

@@ -17,8 +17,8 @@ use tonic::Code;
 use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
+use crate::client::ClientError;
 use crate::client::endpoints::within;
-use crate::client::{ClientError, identity};
 use crate::clock::{Clock, SystemClock};
 use crate::pb::holdfastpb::monitor_client::MonitorClient;
 use crate::pb::holdfastpb::{OverviewRequest, OverviewResponse};
@@ -82,9 +82,9 @@ async fn collect(
         Ok::<_, ClientError>((endpoint, answer))
     });
     let (mut overviews, mut others, mut failures) = (Vec::new(), Vec::new(), Vec::new());
-    let all = cluster.open_without_login(&cluster.endpoints())?.with_timeout(limit);
-    let (answers, clusters) = tokio::join!(join_all(answers), all.census(limit));
-    failures.extend(identity::conflict(&clusters));
+    let all = cluster.open_without_login(&cluster.endpoints())?;
+    let (answers, clusters) = tokio::join!(join_all(answers), all.clusters(limit, limit));
+    failures.extend(holdfast_client::internal::conflict(&clusters.named));
     for answer in answers {
         match answer? {
             (_, Ok(Some(overview))) => overviews.push(overview),
@@ -110,9 +110,12 @@ async fn collect(
     if overloads.any(|it| it.is_hidden) {
         // Only now, because a login needs a quorum and adds to the load. If it fails, the note asks for one.
         let mut members = cluster.open()?.with_timeout(limit);
+        let has_home = members.choose_home(&clusters).is_ok();
         members.switch_to_healthy().await;
-        if let Ok(named) =
-            within(limit, MonitorClient::new(members.channel()).overview(OverviewRequest {})).await
+        if has_home
+            && let Ok(named) =
+                within(limit, MonitorClient::new(members.channel()).overview(OverviewRequest {}))
+                    .await
         {
             overview = named.into_inner();
         }

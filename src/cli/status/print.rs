@@ -64,7 +64,20 @@ fn notes(overview: &OverviewResponse, now: u64) -> Vec<String> {
         (voters == 2).then_some("a cluster of two stops when either member fails: add a third"),
     ];
     let overloads = overview.members.iter().filter_map(overload);
-    overloads.chain(notes.into_iter().flatten().map(str::to_owned)).collect()
+    let outdated = overview.members.iter().filter_map(outdated_settings);
+    let warnings = overview.warnings.iter().map(|warning| printable(warning));
+    let general = notes.into_iter().flatten().map(str::to_owned);
+    warnings.chain(overloads).chain(outdated).chain(general).collect()
+}
+
+fn outdated_settings(member: &MemberOverview) -> Option<String> {
+    member.report.as_ref()?.could_found_second_cluster.then(|| {
+        printable(&format!(
+            "{} could found a second cluster if it lost its data, because its initial-cluster is outdated: set its \
+             initial-cluster-state to existing, and restart it",
+            member.label()
+        ))
+    })
 }
 
 fn overload(member: &MemberOverview) -> Option<String> {
@@ -144,6 +157,8 @@ pub(super) fn json(overview: &OverviewResponse, now_unix_seconds: u64) -> Value 
             "lag": member.lag_entries,
             "release": Some(&member.release).filter(|release| !release.is_empty()),
             "certificates": Vec::from_iter(certificates),
+            "sessions": member.report.as_ref().and_then(|it| it.sessions),
+            "sessionCapacity": member.report.as_ref().and_then(|it| it.session_capacity),
         })
     });
     let newest = overview.newest.as_ref();
@@ -166,4 +181,17 @@ pub(super) fn json(overview: &OverviewResponse, now_unix_seconds: u64) -> Value 
         "locksHeld": newest.and_then(|it| it.locks_held),
         "lockWaiters": newest.and_then(|it| it.lock_waiters),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_is_a_note_and_leaves_the_cluster_healthy() {
+        let overview = OverviewResponse { warnings: vec!["no room".into()], ..Default::default() };
+        assert_eq!(text(&overview, 0), "note: no room\notherwise all is well\n");
+        let json = json(&overview, 0);
+        assert_eq!((&json["healthy"], &json["notes"]), (&json!(true), &json!(["no room"])));
+    }
 }

@@ -2,6 +2,7 @@
 
 use super::Client;
 use super::messages::Begin;
+use crate::concurrency::polled;
 use crate::machine::{
     AuthRejection, Command, Rejection, Reply, Right, SessionAction, SessionCommand,
     SessionRejection,
@@ -46,6 +47,10 @@ impl<'a> Attachment<'a> {
             }
             Begin::Attach { .. } => {
                 node.catch_up_with_token(credentials.token).await?;
+                // The token that an HTTP hold remembers must not turn it into a session that takes further locks.
+                if node.session_epoch(self.lease).is_some_and(polled::is_polled_epoch) {
+                    node.caller_now(credentials)?;
+                }
                 (self.renewer()?, SessionAction::Attach { client })
             }
             Begin::Resume { .. } => {
@@ -70,7 +75,10 @@ impl<'a> Attachment<'a> {
         if let Some(action) = self.new_login() {
             node.propose_for(caller, self.command(action)).await?;
         }
-        Ok(if mutant::is("ttl-overstated") { 2 * ttl_seconds } else { ttl_seconds })
+        if mutant::is("ttl-overstated") {
+            return Ok(2 * ttl_seconds);
+        }
+        Ok(ttl_seconds)
     }
 
     /// Set unless the session remembers the token of this stream, or cannot.
@@ -83,21 +91,22 @@ impl<'a> Attachment<'a> {
         Command::Session(SessionCommand { lease: self.lease, epoch: self.epoch, action })
     }
 
-    /// A token can expire while the stream lasts, so it is checked for each command.
+    /// A login can end while the stream lasts, so it is checked for each command.
     pub fn caller_for(&self, action: &SessionAction) -> Result<Caller, Failure> {
-        match action {
-            SessionAction::Enter(_) if !mutant::is("expired-token-enters") => {
-                self.node.caller_now(self.client.credentials)
-            }
-            _ => self.node.keeper(self.client.credentials, self.lease),
+        if mutant::is("enter-needs-fresh-token") && matches!(action, SessionAction::Enter(_)) {
+            return self.node.caller_now(self.client.credentials);
         }
+        self.node.session_caller(self.client.credentials, self.lease)
     }
 
     /// The caller, if it has the rights that LeaseKeepAlive needs.
     pub fn renewer(&mut self) -> Result<Caller, Failure> {
         let revision = self.node.auth_enabled().then(|| self.node.auth().revision());
-        let caller = self.node.keeper(self.client.credentials, self.lease)?;
-        if revision != self.checked_at && !mutant::is("renewed-without-rights") {
+        let caller = self.node.session_caller(self.client.credentials, self.lease)?;
+        if mutant::is("renewed-without-rights") {
+            return Ok(caller);
+        }
+        if revision != self.checked_at {
             self.node.check_lease(&caller, Right::Write, self.lease)?;
             self.checked_at = revision;
         }
@@ -105,8 +114,11 @@ impl<'a> Attachment<'a> {
     }
 
     pub fn check_epoch(&self) -> Result<(), Failure> {
+        if mutant::is("epoch-unchecked") && self.node.session_epoch(self.lease).is_some() {
+            return Ok(());
+        }
         match self.node.session_epoch(self.lease) {
-            Some(epoch) if epoch == self.epoch || mutant::is("epoch-unchecked") => Ok(()),
+            Some(epoch) if epoch == self.epoch => Ok(()),
             Some(_) => Err(Rejection::from(SessionRejection::Superseded).into()),
             None => Err(Rejection::from(SessionRejection::Ended).into()),
         }

@@ -38,7 +38,7 @@ use crate::budget::{Charge, Level};
 use crate::machine::{
     AuthRejection, Enter, Rejection, Reply, RequestSummary, SessionAction, SessionRejection,
 };
-use crate::node::{Applied, ChangedRequests, Credentials, Failure, Node, Role};
+use crate::node::{Applied, Cadence, ChangedRequests, Credentials, Failure, Node, Role};
 use crate::{fair, mutant};
 
 /// A stream is read until its open orders and unsent messages have this size. That is about an Enter for each
@@ -137,6 +137,7 @@ struct SessionStream<'a> {
     work: usize,
     gone_at: Option<Instant>,
     is_renewing: bool,
+    cadence: Cadence,
     /// The latest Ping that waits for the renewal before it.
     ping: Option<u64>,
     unsent: Unsent,
@@ -154,6 +155,10 @@ impl<'a> SessionStream<'a> {
         let Attachment { lease, epoch, .. } = session;
         let changes = node.changed_requests(lease);
         let ttl_seconds = session.begin(&begin).await?;
+        let cadence = match begin {
+            Begin::Resume { .. } => Cadence::default(),
+            Begin::Open { .. } | Begin::Attach { .. } => Cadence::since(Instant::now()),
+        };
         let known = match begin {
             Begin::Open { .. } => Vec::new(),
             Begin::Attach { granted, .. } | Begin::Resume { granted, .. } => granted,
@@ -178,6 +183,7 @@ impl<'a> SessionStream<'a> {
             work: 0,
             gone_at: None,
             is_renewing: false,
+            cadence,
             ping: None,
             unsent: Unsent::default(),
             memory: client.memory.sibling(),
@@ -217,7 +223,7 @@ impl<'a> SessionStream<'a> {
                         next = self.in_flight.next().now_or_never().flatten();
                     }
                 }
-                () = self.changes.any(), if !mutant::is("session-renewed-overtakes-loss") => {
+                () = self.changes.any() => {
                     self.changed.extend(self.changes.take());
                 }
                 message = from_client.next(), if end.is_none() && has_room => {
@@ -300,7 +306,8 @@ impl<'a> SessionStream<'a> {
                 self.in_flight.push(propose(self.session, action, None).map(Done::Login).boxed());
             }
             self.is_renewing = true;
-            let renewal = self.node.lease_renew(self.session.lease);
+            let tick = self.node.renewal_tick(&mut self.cadence);
+            let renewal = self.node.lease_renew_by(self.session.lease, tick);
             self.in_flight
                 .push(renewal.map(move |ttl_seconds| Done::Renewal { ping, ttl_seconds }).boxed());
         }
@@ -310,11 +317,14 @@ impl<'a> SessionStream<'a> {
     /// Returns whether further ones may be ready.
     fn start_orders(&mut self) -> Result<bool, Failure> {
         let is_abandoned = self.gone_at.is_some_and(|at| at.elapsed() > LAST_ORDERS);
-        // Releases are a series of their own, because they need less room and no valid token.
+        // Releases are a series of their own, because they need less room.
         let (mut ready, mut names, mut bytes) = ([Vec::new(), Vec::new()], [0, 0], 0);
         // Enters gather while an earlier one waits for room in the log. Otherwise each would wait for a turn of its own.
         self.last_enter.take_if(|it| it.try_recv().is_err());
-        let may_enter = self.last_enter.is_none() || mutant::is("turn-for-each-request");
+        let mut may_enter = self.last_enter.is_none();
+        if mutant::is("turn-for-each-request") {
+            may_enter = true;
+        }
         let mut has_started = false;
         while names.iter().all(|names| *names < SERIES_NAMES)
             && bytes < SERIES_BYTES
@@ -401,12 +411,13 @@ impl<'a> SessionStream<'a> {
                         Some(applied) => self.on_done(Done::Order(order, applied))?,
                     }
                 }
-                // Otherwise each request would be read again for its own command.
-                if !mutant::is("session-renewed-overtakes-loss") {
-                    self.changed.extend(
-                        self.changes.take().into_iter().filter(|id| self.reports.contains(*id)),
-                    );
+                if mutant::is("session-renewed-overtakes-loss") {
+                    return Ok(());
                 }
+                // Otherwise each request would be read again for its own command.
+                self.changed.extend(
+                    self.changes.take().into_iter().filter(|id| self.reports.contains(*id)),
+                );
             }
             Done::Renewal { ping, ttl_seconds } => {
                 ttl_seconds?.ok_or(Rejection::from(SessionRejection::Ended))?;
@@ -416,8 +427,10 @@ impl<'a> SessionStream<'a> {
                 }
                 self.is_renewing = false;
                 self.changed.extend(self.changes.take());
-                let overtakes = mutant::is("session-renewed-overtakes-loss");
-                let before = if overtakes { BTreeSet::new() } else { self.changed.clone() };
+                let mut before = self.changed.clone();
+                if mutant::is("session-renewed-overtakes-loss") {
+                    before.clear();
+                }
                 self.confirmation = Some((ToClient::Renewed { ping }, before));
             }
             Done::Login(stored) => _ = stored?,

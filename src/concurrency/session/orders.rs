@@ -120,11 +120,13 @@ impl Orders {
     fn unblock(&mut self, number: u64) {
         let open = self.open.get_mut(&number).expect("it has not started");
         open.awaited -= 1;
+        if mutant::is("release-behind-requests") && open.awaited == 0 {
+            self.enters.push_back(number);
+            return;
+        }
         match open.order {
             _ if open.awaited > 0 => {}
-            Order::Leave { .. } | Order::Relax(_) if !mutant::is("release-behind-requests") => {
-                self.releases.push_back(number)
-            }
+            Order::Leave { .. } | Order::Relax(_) => self.releases.push_back(number),
             _ => self.enters.push_back(number),
         }
     }

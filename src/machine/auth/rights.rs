@@ -1,6 +1,7 @@
 //! The permissions of a user, for keys and for the cluster.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -11,6 +12,7 @@ use crate::machine::{
     Note, Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease,
     SessionAction, SessionCommand, Txn, TxnOp, WriteFrom, queue_key, queue_range,
 };
+use crate::mutant;
 use crate::types::{KeyRange, LeaseId};
 
 /// The kind of access that needs a permission.
@@ -39,6 +41,13 @@ impl Rights {
             is_root,
             read: spans([PermissionKind::Read, PermissionKind::ReadWrite]),
             write: spans([PermissionKind::Write, PermissionKind::ReadWrite]),
+        }
+    }
+
+    fn spans(&self, right: Right) -> &Spans {
+        match right {
+            Right::Read => &self.read,
+            Right::Write => &self.write,
         }
     }
 }
@@ -103,13 +112,33 @@ impl Spans {
         Spans(merged)
     }
 
-    fn covers(&self, range: &KeyRange) -> bool {
+    /// The end of the last span that starts at or before `key`.
+    fn end_from(&self, key: &[u8]) -> Option<&End> {
         // Keys are not empty, so a range from the empty key starts with the first possible key, like
         // permissions do.
-        let first = Bytes::from_static(b"\0");
-        let from = range.start().max(&first);
-        let after = self.0.partition_point(|(start, _)| start <= from);
-        let Some((_, end)) = after.checked_sub(1).map(|at| &self.0[at]) else { return false };
+        let from = key.max(b"\0");
+        let after = self.0.partition_point(|(start, _)| &start[..] <= from);
+        after.checked_sub(1).map(|at| &self.0[at].1)
+    }
+
+    /// Looks at one key in each span, so a lease with many keys costs no more than the user has permissions.
+    fn covers_all(&self, keys: &BTreeSet<Bytes>) -> bool {
+        let mut next = keys.first();
+        while let Some(key) = next {
+            match self.end_from(key) {
+                Some(End::Unbounded) => break,
+                Some(End::Before(end)) if key < end => next = keys.range::<Bytes, _>(end..).next(),
+                _ => return false,
+            }
+            if mutant::is("only-first-key-checked") {
+                break;
+            }
+        }
+        true
+    }
+
+    fn covers(&self, range: &KeyRange) -> bool {
+        let Some(end) = self.end_from(range.start()) else { return false };
         match (range, end) {
             (_, End::Unbounded) => true,
             (KeyRange::From(_), End::Before(_)) => false,
@@ -135,17 +164,19 @@ impl Access<'_> {
     ///
     /// [`AuthRejection::PermissionDenied`] unless the caller has this right to every key of `range`.
     pub fn range(&self, right: Right, range: &KeyRange) -> CheckResult {
-        let covered = self.0.is_none_or(|rights| match right {
-            Right::Read => rights.read.covers(range),
-            Right::Write => rights.write.covers(range),
-        });
+        let covered = self.0.is_none_or(|rights| rights.spans(right).covers(range));
         if covered { Ok(()) } else { Err(AuthRejection::PermissionDenied.into()) }
+    }
+
+    /// How many keys of a set a check of this right looks at, at most.
+    pub(crate) fn span_count(&self, right: Right) -> usize {
+        self.0.map_or(0, |rights| rights.spans(right).0.len())
     }
 
     /// The keys with this right, as ascending spans with their first key and the key after them, if they end.
     pub fn spans(&self, right: Right) -> Vec<(Bytes, Option<Bytes>)> {
         let Some(rights) = self.0 else { return vec![(Bytes::from_static(b"\0"), None)] };
-        let Spans(spans) = if right == Right::Read { &rights.read } else { &rights.write };
+        let Spans(spans) = rights.spans(right);
         let span = |(start, end): &(Bytes, End)| match end {
             End::Before(end) => (start.clone(), Some(end.clone())),
             End::Unbounded => (start.clone(), None),
@@ -155,11 +186,10 @@ impl Access<'_> {
 
     /// Checks the right to every key attached to a lease, if it exists.
     pub fn lease(&self, right: Right, leases: &LeaseTable, id: LeaseId) -> CheckResult {
-        // Unlimited access needs no per-key check.
-        if self.0.is_none() {
-            return Ok(());
-        }
-        leases.keys(id).try_for_each(|key| self.range(right, &single_key(key)))
+        let Some(rights) = self.0 else { return Ok(()) };
+        let covered =
+            leases.get(id).is_none_or(|lease| rights.spans(right).covers_all(&lease.keys));
+        if covered { Ok(()) } else { Err(AuthRejection::PermissionDenied.into()) }
     }
 
     /// Checks the right to read or change the queue `name`.
@@ -344,6 +374,31 @@ impl Auth {
             | Command::AckReleaseRequest { .. }
             | Command::Alarm(AlarmAction::BeginDigest)
             | Command::RaiseVersion(_) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The items whose bits are set in `mask`.
+    fn subset<T>(items: &[T], mask: usize) -> impl Iterator<Item = &T> {
+        items.iter().enumerate().filter(move |(bit, _)| mask >> bit & 1 == 1).map(|(_, item)| item)
+    }
+
+    #[test]
+    fn skipping_keys_gives_the_same_answer_as_checking_each() {
+        let keys = ["\0", "a", "a\0", "b", "bb", "c", "d", "e", "f"].map(Bytes::from);
+        let ranges = [("\0", "a"), ("a", ""), ("b", "c"), ("c", "d"), ("bb", "e"), ("e", "\0")];
+        let ranges = ranges.map(|(start, end)| KeyRange::from_wire(start.into(), end.into()));
+        for granted in 0..1 << ranges.len() {
+            let spans = Spans::from_ranges(subset(&ranges, granted));
+            for attached in 0..1 << keys.len() {
+                let keys = BTreeSet::from_iter(subset(&keys, attached).cloned());
+                let expected = keys.iter().all(|key| spans.covers(&single_key(key)));
+                assert_eq!(spans.covers_all(&keys), expected, "{keys:?} in {spans:?}");
+            }
         }
     }
 }

@@ -152,9 +152,10 @@ impl Edit<'_> {
                 Reply::Enqueued(self.enqueue_from(enqueue, client)?)
             }
         };
-        if let Reply::Enqueued(queued) = &reply
-            && !mutant::is("claims-uncounted")
-        {
+        if mutant::is("claims-uncounted") {
+            return Ok(reply);
+        }
+        if let Reply::Enqueued(queued) = &reply {
             self.places.add_claim(&queued.key, queued.created, claim, self.writer.batch());
         }
         Ok(reply)

@@ -43,14 +43,18 @@ impl Edit<'_> {
 
     pub fn leave(&mut self, key: &Bytes, create_revision: i64) -> Reply {
         let existing = self.writer.get(key);
-        let unchecked = mutant::is("leave-unchecked");
-        self.release_key(existing.filter(|it| unchecked || it.create_revision() == create_revision))
+        if mutant::is("leave-unchecked") {
+            return self.release_key(existing);
+        }
+        self.release_key(existing.filter(|it| it.create_revision() == create_revision))
     }
 
     pub fn unlock(&mut self, key: &Bytes) -> Reply {
         let existing = self.writer.get(key);
-        let unchecked = mutant::is("unlock-unchecked");
-        self.release_key(existing.filter(|record| unchecked || self.places.may_be_released(record)))
+        if mutant::is("unlock-unchecked") {
+            return self.release_key(existing);
+        }
+        self.release_key(existing.filter(|record| self.places.may_be_released(record)))
     }
 
     pub fn proclaim(&mut self, proclaim: &Proclaim) -> Result<Reply, Rejection> {
@@ -171,7 +175,10 @@ impl Edit<'_> {
         let place = self.queues.at(&release.name, release.token);
         let info = place.and_then(|(_, key)| self.places.info(key));
         let is_own = info.is_none_or(|info| info.belongs_to(*lease, client, self.user));
-        if release.forced.is_none() && (is_own || mutant::is("release-unrecorded")) {
+        if mutant::is("release-unrecorded") && release.forced.is_none() {
+            return self.release(release);
+        }
+        if release.forced.is_none() && is_own {
             return self.release(release);
         }
         let by_force = release.forced.is_some();
@@ -222,8 +229,11 @@ impl Edit<'_> {
         let info = self.places.by_key.get(record.key());
         let is_session =
             info.is_some_and(PackedPlace::owns_lease) && self.places.is_attached(&record);
-        let is_only_key = self.leases.keys(record.lease()).nth(1).is_none();
-        if is_session && (is_only_key || mutant::is("release-ends-other-locks")) {
+        let mut is_only_key = self.leases.keys(record.lease()).nth(1).is_none();
+        if mutant::is("release-ends-other-locks") {
+            is_only_key = true;
+        }
+        if is_session && is_only_key {
             self.end_leases([record.lease()]);
         } else {
             self.delete(record);

@@ -21,10 +21,12 @@ pub fn names_lease(key: &[u8], lease: LeaseId) -> bool {
     }
     let Some(name) = queue_name(key) else { return false };
     let id = std::str::from_utf8(&key[name.len() + 1..]).unwrap_or_default();
+    if mutant::is("decimal-leases-ignored") && i64::from_str_radix(id, 16) != Ok(lease.0) {
+        return false;
+    }
     // Both parsers accept a leading plus sign, which no client writes.
     !id.starts_with('+')
-        && (i64::from_str_radix(id, 16) == Ok(lease.0)
-            || id.parse() == Ok(lease.0) && !mutant::is("decimal-leases-ignored"))
+        && (i64::from_str_radix(id, 16) == Ok(lease.0) || id.parse() == Ok(lease.0))
 }
 
 /// Whether `key` has the form of [`request_key`] for `lease`. Only a session makes such a key a place.

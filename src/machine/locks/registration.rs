@@ -85,8 +85,10 @@ impl Places {
     }
 
     pub fn shares_token(&self, key: &[u8]) -> bool {
-        let shares = self.by_key.get(key).is_some_and(PackedPlace::shares_token);
-        shares && !mutant::is("token-of-two-places")
+        if mutant::is("token-of-two-places") {
+            return false;
+        }
+        self.by_key.get(key).is_some_and(PackedPlace::shares_token)
     }
 
     fn named_lease(&self, key: &[u8]) -> Option<LeaseId> {

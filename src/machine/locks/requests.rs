@@ -73,6 +73,10 @@ impl Machine {
         Some((row.login.as_ref()?, &row.session.user))
     }
 
+    pub(crate) fn session_count(&self) -> usize {
+        self.sessions.by_lease.len()
+    }
+
     pub(crate) fn request_names(&self, lease: LeaseId, id: u64) -> Vec<Bytes> {
         let keys = self.places.shares.request(lease, id).map(|place| &place.row.0);
         keys.filter_map(|key| Some(key.slice_ref(queue_name(key)?))).collect()
@@ -115,10 +119,17 @@ impl Machine {
             is_detached |= self.places.detached.get(&lease).is_some_and(|keys| keys.contains(key));
             let requests = asked.into_iter().chain(place.release_request().map(|it| (key, it)));
             asked = requests.max_by_key(|(_, it)| (!it.delivered, it.at));
-            let borrows_turn = mutant::is("granted-by-one-name")
-                && placed.iter().any(|it| self.places.has_slot(&it.row.0));
-            if let Some(slot) = share.slot.or(borrows_turn.then_some(0)) {
-                let is_first = share.is_exclusive() || mutant::is("floor-is-token");
+            let mut slot = share.slot;
+            if mutant::is("granted-by-one-name")
+                && placed.iter().any(|it| self.places.has_slot(&it.row.0))
+            {
+                slot = slot.or(Some(0));
+            }
+            if let Some(slot) = slot {
+                let mut is_first = share.is_exclusive();
+                if mutant::is("floor-is-token") {
+                    is_first = true;
+                }
                 let floor = if is_first { token } else { self.holders_beside(key)?.floor()? };
                 let (key, weight, limit) = (key.clone(), share.weight, share.limit);
                 places.push(HeldPlace { key, weight, limit, slot, floor });
@@ -155,8 +166,10 @@ impl Machine {
             let share = self.places.share(key).filter(|_| !names_lease(key, record.lease()));
             share.and_then(|(_, share)| share.shared_since)
         } else {
-            let stored = self.history.tombstone_of(record)?.former_role();
-            let stored = stored.filter(|_| !mutant::is("ended-role-forgotten"));
+            let mut stored = self.history.tombstone_of(record)?.former_role();
+            if mutant::is("ended-role-forgotten") {
+                stored = None;
+            }
             match stored.or_else(|| self.places.shares.ended(key, create_revision))? {
                 FormerRole::Place { shared_since } => shared_since,
                 FormerRole::Data => return Some(Candidacy::Data),

@@ -55,7 +55,7 @@ pub enum SessionAction {
     Detach,
     /// Revokes the lease.
     Close,
-    /// Lets the token with this hash attach, renew and release, until the user is deleted or its password changes.
+    /// Lets the token with this hash use the session, until the user is deleted or its password changes.
     RememberLogin {
         token_sha256: [u8; 32],
     },
@@ -174,10 +174,13 @@ impl Edit<'_> {
             return Ok(granted);
         }
         let session = self.sessions.get(lease).ok_or(SessionRejection::Ended)?;
-        let is_current = match action {
+        let mut is_current = match action {
             SessionAction::Attach { .. } => epoch > session.epoch,
-            _ => epoch == session.epoch && !session.is_absent || mutant::is("epoch-unchecked"),
+            _ => epoch == session.epoch && !session.is_absent,
         };
+        if mutant::is("epoch-unchecked") {
+            is_current |= !matches!(action, SessionAction::Attach { .. });
+        }
         if !is_current {
             return Err(SessionRejection::Superseded.into());
         }
@@ -198,9 +201,7 @@ impl Edit<'_> {
             SessionAction::Relax(relax) => self.relax(lease, relax),
             SessionAction::Detach => {
                 self.store_session(lease, Session { is_absent: true, ..session.clone() });
-                if self.version.number >= LASTING_SESSIONS_SINCE
-                    && !mutant::is("absent-waiter-blocks")
-                {
+                if self.version.number >= LASTING_SESSIONS_SINCE {
                     self.remove_blocking_waiters(lease);
                 }
                 Ok(Reply::Done)
@@ -250,8 +251,10 @@ impl Edit<'_> {
 
     /// Forgets the logins that `change` has ended.
     pub(in crate::machine) fn forget_logins(&mut self, change: &AuthChange) {
+        if mutant::is("login-outlives-password") {
+            return;
+        }
         let user = match change {
-            _ if mutant::is("login-outlives-password") => return,
             AuthChange::UserDelete { name } | AuthChange::UserChangePassword { name, .. } => {
                 Some(name)
             }
@@ -270,6 +273,9 @@ impl Edit<'_> {
     /// Removes the requests of an absent session that occupy one name while they wait for another, and lets
     /// [`Edit::extend_turns`] look at its other waiters.
     fn remove_blocking_waiters(&mut self, lease: LeaseId) {
+        if mutant::is("absent-waiter-blocks") {
+            return;
+        }
         let places = self.places.shares.places(lease).into_iter();
         let waiting = places.filter(|(_, place)| !self.places.has_slot(&place.row.0));
         for (id, key) in Vec::from_iter(waiting.map(|(id, place)| (id, place.row.0.clone()))) {
@@ -284,7 +290,10 @@ impl Edit<'_> {
 
     /// Whether the user of a session could no longer enter its request `id`.
     pub(super) fn has_lost_rights(&self, lease: LeaseId, id: u64) -> bool {
-        if !self.auth.is_enabled() || mutant::is("granted-without-rights") {
+        if mutant::is("granted-without-rights") {
+            return false;
+        }
+        if !self.auth.is_enabled() {
             return false;
         }
         let Some(session) = self.sessions.get(lease).filter(|it| !it.user.is_empty()) else {

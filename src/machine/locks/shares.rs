@@ -62,14 +62,19 @@ pub(super) struct Prefix {
 impl Prefix {
     /// The slot of the next place, if it fits.
     pub fn admits(&self, weight: u32, limit: u32) -> Option<u32> {
-        let smallest = match self.limits.first_key_value() {
-            Some((held, _)) if !mutant::is("newest-limit-only") => limit.min(*held),
-            _ => limit,
-        };
-        let slack = u64::from(mutant::is("limit-ignored") && smallest > 1);
-        let fits = self.weight + u64::from(weight) <= u64::from(smallest) + slack;
-        let slot = self.free_slots.first().copied().unwrap_or(self.slots_end);
-        let slot = if mutant::is("slot-reused") { self.count } else { slot };
+        let smallest = self.limits.first_key_value().map_or(limit, |(held, _)| limit.min(*held));
+        let total = self.weight + u64::from(weight);
+        let mut fits = total <= u64::from(smallest);
+        let mut slot = self.free_slots.first().copied().unwrap_or(self.slots_end);
+        if mutant::is("newest-limit-only") {
+            fits = total <= u64::from(limit);
+        }
+        if mutant::is("limit-ignored") && smallest > 1 {
+            fits = total <= u64::from(smallest) + 1;
+        }
+        if mutant::is("slot-reused") {
+            slot = self.count;
+        }
         (fits && self.count < MAX_HOLDERS).then_some(slot)
     }
 

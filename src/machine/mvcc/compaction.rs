@@ -104,8 +104,10 @@ impl Scrubber {
 /// returns it newest first.
 fn take_garbage(history: &History, record: &Record, target: i64) -> Vec<Record> {
     let at = record.mod_revision();
-    let spared = i64::from(!mutant::is("compaction-takes-the-delete"));
-    let last = if record.is_tombstone() && at.main + spared <= target {
+    if mutant::is("compaction-takes-the-delete") && record.is_tombstone() {
+        return history.index.remove_through(record.key(), at);
+    }
+    let last = if record.is_tombstone() && at.main < target {
         Some(at)
     } else if record.version() == 1 && at.main < target {
         // It created its key. The tombstone before it, if any, was removed when it was scanned.

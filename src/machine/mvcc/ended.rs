@@ -144,9 +144,10 @@ impl<'a> EndedScan<'a> {
         visit: &mut impl FnMut(&Record) -> bool,
     ) -> bool {
         let count = self.history.ended.count.load(Ordering::SeqCst);
-        if std::mem::replace(&mut self.count, count) != count
-            && !(self.passed.is_some() && mutant::is("scan-misses-ending-place"))
-        {
+        if mutant::is("scan-misses-ending-place") && self.passed.is_some() {
+            self.count = count;
+        }
+        if std::mem::replace(&mut self.count, count) != count {
             self.search();
         }
         let key = indexed.map(Record::key);

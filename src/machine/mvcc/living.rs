@@ -55,8 +55,10 @@ impl LivingKeys {
     /// The first one after `key`.
     pub fn after(&self, key: &[u8]) -> Option<Vec<u8>> {
         let rank = self.counted.rank(key) + usize::from(self.counted.contains(key));
+        if crate::mutant::is("scan-jumps-too-far") {
+            return self.counted.key_at_rank(rank);
+        }
         let other = self.others.get(self.others.partition_point(|it| it.key() <= key));
-        let other = other.filter(|_| !crate::mutant::is("scan-jumps-too-far"));
         self.counted.key_at_rank(rank).into_iter().chain(other.map(|it| it.key().to_vec())).min()
     }
 }

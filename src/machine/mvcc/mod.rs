@@ -278,10 +278,10 @@ impl History {
             Some(newest) => newest.mod_revision() == record.mod_revision(),
             // It has left the index: as a place that has ended, or as garbage.
             None => {
-                record.is_tombstone()
-                    || record.end().is_some_and(|end| {
-                        end.main > compacted || crate::mutant::is("ended-place-survives")
-                    })
+                if crate::mutant::is("ended-place-survives") && record.end().is_some() {
+                    return true;
+                }
+                record.is_tombstone() || record.end().is_some_and(|end| end.main > compacted)
             }
         }
     }

@@ -51,3 +51,52 @@ impl<T> Drop for Slots<T> {
         }
     }
 }
+
+/// `tests/sanitize` runs these too, without the rest of the crate.
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn a_drop_frees_exactly_the_filled_cells() {
+        let value = Rc::new(1);
+        for count in [4, 1, 0] {
+            let slots = Slots::new(4);
+            (0..count).for_each(|_| slots.push(value.clone()));
+            assert_eq!(slots.filled().iter().map(|it| **it).sum::<usize>(), count);
+            assert_eq!(slots.is_full(), count == 4);
+            drop(slots);
+            assert_eq!(Rc::strong_count(&value), 1);
+        }
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "ThreadSanitizer cannot see the end of a scope")]
+    fn a_reader_sees_each_value_whole_while_the_writer_appends() {
+        const VALUES: usize = 100;
+        let slots = Arc::new(Slots::new(VALUES));
+        // It makes the threads take turns. It is relaxed, so that only `Slots` orders their accesses.
+        let seen = Arc::new(AtomicUsize::new(0));
+        let writer = std::thread::spawn({
+            let (slots, seen) = (slots.clone(), seen.clone());
+            move || {
+                for value in 0..VALUES {
+                    while seen.load(Ordering::Relaxed) < value {
+                        std::thread::yield_now();
+                    }
+                    slots.push(Box::new(value));
+                }
+            }
+        });
+        while !writer.is_finished() {
+            let filled = slots.filled();
+            assert!(filled.iter().map(|it| **it).eq(0..filled.len()));
+            seen.store(filled.len(), Ordering::Relaxed);
+            std::thread::yield_now();
+        }
+        writer.join().unwrap();
+    }
+}

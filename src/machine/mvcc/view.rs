@@ -152,12 +152,17 @@ impl View {
         })
     }
 
-    /// About how many keys `txn` visits if it is applied now, in both branches together. This visits none.
-    pub(crate) fn keys_visited_by(&self, txn: &Txn) -> usize {
-        let count = |range: &KeyRange| match range {
+    /// About how many keys a scan of `range` visits now. This visits none.
+    pub(crate) fn keys_visited_in(&self, range: &KeyRange) -> usize {
+        match range {
             KeyRange::One(_) => 1,
             _ => 1 + self.history.with_newest_keys(|keys| keys.count(range)),
-        };
+        }
+    }
+
+    /// The same for `txn`, in both branches together.
+    pub(crate) fn keys_visited_by(&self, txn: &Txn) -> usize {
+        let count = |range: &KeyRange| self.keys_visited_in(range);
         let operations = txn.success.iter().chain(&txn.failure).map(|op| match op {
             TxnOp::Range(query)
                 if query.revision > 0 && !matches!(query.range, KeyRange::One(_)) =>
@@ -273,9 +278,12 @@ impl View {
             if let Some(mut records) = self.history.index.records_between(range, from, last, steps)
             {
                 // After the search, during which places may have left the index.
-                if self.history.ended.searched_revisions(range, from.main - 1) > 0
-                    && !mutant::is("watch-misses-ended-place")
-                {
+                let mut has_ended_places =
+                    self.history.ended.searched_revisions(range, from.main - 1) > 0;
+                if mutant::is("watch-misses-ended-place") {
+                    has_ended_places = false;
+                }
+                if has_ended_places {
                     return None;
                 }
                 records.sort_unstable_by_key(|record| record.mod_revision());
@@ -294,9 +302,11 @@ impl View {
     /// The event that watchers receive for `record`, if `oldest` is the compacted revision.
     fn event(&self, record: Record, oldest: i64) -> Option<Event> {
         let prev = if record.mod_revision().main > oldest {
-            let previous = self.history.previous_pair(&record);
-            let wrong = previous.as_ref().filter(|_| mutant::is("prev-pair-too-old"));
-            wrong.map_or(previous.clone(), |previous| self.history.index.previous(previous))
+            let mut previous = self.history.previous_pair(&record);
+            if mutant::is("prev-pair-too-old") {
+                previous = previous.and_then(|it| self.history.index.previous(&it));
+            }
+            previous
         } else if self.history.survives(&record, oldest) {
             // The previous pair is older than the compacted revision, so it is unreadable even if it is not
             // removed yet.

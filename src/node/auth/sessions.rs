@@ -1,7 +1,8 @@
-//! Keeping a session needs no password check.
+//! Using a session needs no password check.
 //!
-//! A token expires on each member that does not see it, so after a failover all holders would have to log in at once.
-//! Instead a session stores the hash of its last token, which may attach, renew and release as long as the session lasts.
+//! A token expires on each member that does not see it, and a restart forgets it. So after a failover all holders would
+//! have to log in at once. Instead a session stores the hash of its last token, which is good for all of its commands
+//! as long as the session lasts, and for nothing else.
 
 use super::{AuthState, Caller, Credentials, Proof, TokenHash, hash_token};
 use crate::machine::{LASTING_SESSIONS_SINCE, Machine};
@@ -10,15 +11,15 @@ use crate::node::{Failure, Node, locked};
 use crate::types::LeaseId;
 
 impl Node {
-    /// As [`Node::caller_now`], for a call that attaches, renews or releases in the session on `lease`.
-    pub(crate) fn keeper(
+    /// As [`Node::caller_now`], for a command or a renewal of the session on `lease`.
+    pub(crate) fn session_caller(
         &self,
         credentials: Credentials<'_>,
         lease: LeaseId,
     ) -> Result<Caller, Failure> {
         let remembered = self.token_hash(credentials).map(|token| Proof::Remembered(lease, token));
-        let keeper = remembered.and_then(|proof| self.caller_with(Some(proof)).ok());
-        keeper.map_or_else(|| self.caller_now(credentials), Ok)
+        let caller = remembered.and_then(|proof| self.caller_with(Some(proof)).ok());
+        caller.map_or_else(|| self.caller_now(credentials), Ok)
     }
 
     /// The hash of the token in `credentials`, if the session on `lease` should remember it and does not yet.
@@ -34,10 +35,13 @@ impl Node {
     pub(super) fn remembered_user(&self, lease: LeaseId, token: &TokenHash) -> Option<String> {
         let machine = self.machine();
         let (remembered, user) = machine.session_login(lease)?;
-        (remembered == token || mutant::is("any-token-attaches")).then(|| user.to_owned())
+        if mutant::is("any-token-attaches") {
+            return Some(user.to_owned());
+        }
+        (remembered == token).then(|| user.to_owned())
     }
 
-    #[cfg(all(test, feature = "integration"))]
+    #[cfg(test)]
     pub(crate) fn expire_tokens(&self) {
         *locked(&self.shared.auth.tokens) = Default::default();
     }
@@ -53,7 +57,7 @@ impl Node {
 }
 
 impl AuthState {
-    /// Counts a request of a session as a use of its token here too, so that the next leader accepts further ones.
+    /// Counts a request of a session as a use of its token here too, so that it stays valid for the client's other calls.
     pub fn on_request(&self, machine: &Machine, lease: LeaseId) {
         if self.is_enabled()
             && let Some((token, _)) = machine.session_login(lease)

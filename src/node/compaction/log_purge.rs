@@ -101,11 +101,12 @@ impl Node {
                      member the whole state"
                 );
             }
+            if mutant::is("log-never-released") {
+                continue;
+            }
             // openraft delays the purge while a stream to any member needs these entries, even if the member
             // is not in contact.
-            if !mutant::is("log-never-released") {
-                retention.release(last);
-            }
+            retention.release(last);
         }
     }
 
@@ -133,7 +134,10 @@ impl Node {
 
     /// The last entry that may be purged if openraft's newest snapshot ends with `snapshot`.
     fn covered(&self, snapshot: u64) -> u64 {
-        if mutant::is("purge-after-start") || mutant::is("purge-before-flush") {
+        if mutant::is("purge-after-start") {
+            return snapshot;
+        }
+        if mutant::is("purge-before-flush") {
             return snapshot;
         }
         // After a start, openraft counts the entries that were replayed from the log as a snapshot. They are

@@ -15,6 +15,8 @@
 //!                                                               process limit -^  two thirds are for clients
 //! ```
 //!
+//! [`sessions`](super::sessions) have a pool beside that budget. What they take of it is not unused, and counts for the alarm.
+//!
 //! Huge pages are enabled only while the member is busy and uses more than [`HUGE_PAGES_MIN_BYTES`]. In a small
 //! or idle member, their overhead would dominate memory usage.
 
@@ -37,7 +39,7 @@ const MIN_RESERVE_BYTES: u64 = 128 << 20;
 const MIN_SPARE_BYTES: u64 = 96 << 20;
 
 /// What a member needs without data and clients.
-const BASE_BYTES: u64 = 64 << 20;
+pub(super) const BASE_BYTES: u64 = 64 << 20;
 /// The client budget if the memory of the machine is unknown: more than any machine has.
 const UNLIMITED_BYTES: usize = usize::MAX / 4;
 /// For this many checks, memory that clients have freed may still be resident.
@@ -82,11 +84,12 @@ pub fn process_memory_limit(limit_bytes: u64) -> u64 {
     limit_bytes - (limit_bytes / 10).max(MIN_SPARE_BYTES.min(limit_bytes / 2))
 }
 
-/// The client budget of a process with `limit_bytes` of memory and a store of `store_bytes`. Only a third of the
-/// unused memory is added, because the allocator needs more than it hands out, and the store may grow.
-fn client_budget_bytes(limit_bytes: u64, store_bytes: u64) -> usize {
+/// The client budget of a process with `limit_bytes` of memory, a store of `store_bytes`, and sessions that take
+/// `pooled_bytes`. Only a third of the unused memory is added, because the allocator needs more than it hands out,
+/// and the store may grow.
+pub(super) fn client_budget_bytes(limit_bytes: u64, store_bytes: u64, pooled_bytes: u64) -> usize {
     let process_bytes = process_memory_limit(limit_bytes);
-    let unused_bytes = process_bytes.saturating_sub(BASE_BYTES + 2 * store_bytes);
+    let unused_bytes = process_bytes.saturating_sub(BASE_BYTES + 2 * store_bytes + pooled_bytes);
     let bytes = (limit_bytes - process_bytes) / 3 * 2 + unused_bytes / 3;
     usize::try_from(bytes).unwrap_or(UNLIMITED_BYTES)
 }
@@ -126,7 +129,7 @@ fn has_room(bytes: u64, limit_bytes: u64) -> bool {
 pub(in crate::node) fn new_client_budget(limits: &Limits, store_bytes: u64) -> Arc<Budget> {
     let Some(limit_bytes) = limits.total_bytes else { return Budget::fixed(UNLIMITED_BYTES) };
     let has_room = move |bytes| has_room(bytes as u64, limit_bytes);
-    Budget::new(client_budget_bytes(limit_bytes, store_bytes), Box::new(has_room))
+    Budget::new(client_budget_bytes(limit_bytes, store_bytes, 0), Box::new(has_room))
 }
 
 /// Whether a snapshot of `data_bytes` fits in memory alongside the current state. Always true without a limit.
@@ -161,7 +164,7 @@ impl Node {
         &self.client_budget
     }
 
-    /// The memory usage of the process without what clients occupy.
+    /// The memory usage of the process without what counts against the client budget.
     pub(in crate::node) fn own_memory_bytes(&self) -> Option<u64> {
         Some(anonymous_memory_bytes()?.saturating_sub(self.client_budget.used_bytes() as u64))
     }
@@ -171,7 +174,8 @@ impl Node {
     fn adapt_client_budget(&self, used_bytes: Option<u64>, peaks: &mut VecDeque<usize>) -> u64 {
         let budget = &self.client_budget;
         let Some(limit_bytes) = self.limits.total_bytes else { return 0 };
-        budget.set_limit_bytes(client_budget_bytes(limit_bytes, self.used_bytes()));
+        let pooled_bytes = budget.pooled_bytes() as u64;
+        budget.set_limit_bytes(client_budget_bytes(limit_bytes, self.used_bytes(), pooled_bytes));
         if used_bytes > Some(process_memory_limit(limit_bytes)) && !has_room(0, limit_bytes) {
             budget.shed();
         }
@@ -289,7 +293,7 @@ mod tests {
             (8_192, 2_048, 1_617),
         ] {
             assert_eq!(
-                client_budget_bytes(limit << 20, store << 20) >> 20,
+                client_budget_bytes(limit << 20, store << 20, 0) >> 20,
                 budget,
                 "{limit}, {store}"
             );

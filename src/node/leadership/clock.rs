@@ -58,7 +58,10 @@ impl LeaderClock {
         if until <= now.max(self.runs_until) {
             return;
         }
-        if now > self.runs_until && !mutant::is("outage-counted") {
+        if mutant::is("outage-counted") {
+            self.runs_until = until;
+        }
+        if now > self.runs_until {
             let returned = if now - self.runs_until >= grace { grace } else { Duration::ZERO };
             (self.base, self.runs_from) = (self.at(now), self.runs_from.max(now + returned));
         }

@@ -127,7 +127,10 @@ impl RoleTracker {
         if role.leader != Some(self.me) {
             role.leading = None;
         } else if role.leading.is_none() && role.applied_term == role.term {
-            let base = if mutant::is("lease-anew") { Timestamp(0) } else { newest };
+            let mut base = newest;
+            if mutant::is("lease-anew") {
+                base = Timestamp(0);
+            }
             let now = self.clock.monotonic();
             role.leading =
                 Some(LeaderClock::new(base, now, now.max(*locked(&self.clock_runs_until))));

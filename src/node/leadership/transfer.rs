@@ -147,9 +147,10 @@ impl Node {
         self.raft.trigger().transfer_leader(target).await.map_err(|_| Failure::Stopping)?;
         let (raft, me) = (self.raft.clone(), self.identity.member_id.0);
         let timeout = STEP_DOWN_AFTER_TIMEOUTS * self.limits.election_timeout;
-        if !mutant::is("transfer-endless") {
-            tokio::spawn(async move { step_down_after(timeout, &raft, me, target).await });
+        if mutant::is("transfer-endless") {
+            return Ok(());
         }
+        tokio::spawn(async move { step_down_after(timeout, &raft, me, target).await });
         Ok(())
     }
 

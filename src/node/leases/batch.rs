@@ -47,7 +47,10 @@ impl Node {
             let role = self.role();
             let attempt = async {
                 let Some(leader) = role.leader else { return std::future::pending().await };
-                if leader == self.identity.member_id || mutant::is("renewal-awaits-follower") {
+                if mutant::is("renewal-awaits-follower") {
+                    return self.propose_renewals(batch).await;
+                }
+                if leader == self.identity.member_id {
                     return self.propose_renewals(batch).await;
                 }
                 loop {

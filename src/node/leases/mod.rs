@@ -1,7 +1,8 @@
-//! Leases: their [`renewal`] in a [`batch`], their [`expiry`], and reads of them.
+//! Leases: their [`renewal`] in a [`batch`] and at a [`pace`], their [`expiry`], and reads of them.
 
 mod batch;
 mod expiry;
+pub(super) mod pace;
 pub(super) mod renewal;
 
 use std::collections::BTreeSet;

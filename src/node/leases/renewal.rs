@@ -3,6 +3,8 @@
 //! Each keep-alive is replicated as an entry. So its answer proves that the leader still led, and every later leader
 //! has the renewal. All keep-alives that arrive while one batch is in flight share the next, which starts when that one
 //! is answered or overdue. So a slow batch does not keep later renewals out of the log.
+//!
+//! The routine renewals of streams also wait for a tick of the [`Pace`] if they are many, or for a batch that starts before it.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -10,6 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use serde_bytes::ByteBuf;
@@ -17,6 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::batch::RenewalBatch;
+use super::pace::{Cadence, Pace};
 use crate::mutant;
 use crate::node::{Failure, Node, locked};
 use crate::types::LeaseId;
@@ -26,6 +30,12 @@ const RENEWALS_PER_BATCH: usize = 10_000;
 const KEY_BYTES_PER_BATCH: usize = 1 << 20;
 /// How long renewals wait for the batches in flight. With the longest call timeout, this limits the number of those.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// The pace of routine renewals. Each member has its own, so three of them cause at most 24 commits a second.
+const TICK_INTERVAL: Duration = Duration::from_millis(125);
+const BURST: u32 = 8;
+/// The pace of sessions that attach. Their requests wait meanwhile, so it is faster and applies only to a crowd.
+const ATTACH_INTERVAL: Duration = Duration::from_millis(50);
+const ATTACH_BURST: u32 = 32;
 
 type RenewalResult = Result<Option<i64>, Failure>;
 
@@ -48,19 +58,50 @@ struct Renewed {
 /// Keep-alives that wait for the next batch. Their number is limited by the calls that make them.
 pub struct Renewals {
     /// `None` once the task that proposes them has ended.
-    waiting: Mutex<Option<PendingRenewals>>,
-    arrived: Notify,
+    waiting: Mutex<Option<Waiting>>,
+    /// The next batch is due sooner than before.
+    sooner: Notify,
+    pace: Mutex<Pace>,
+    attach_pace: Mutex<Pace>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    renewals: PendingRenewals,
+    /// Set if all of them may wait until then.
+    tick: Option<Instant>,
 }
 
 impl Default for Renewals {
     fn default() -> Renewals {
-        Renewals { waiting: Mutex::new(Some(Vec::new())), arrived: Notify::new() }
+        let now = Instant::now();
+        Renewals {
+            waiting: Mutex::new(Some(Waiting::default())),
+            sooner: Notify::new(),
+            pace: Mutex::new(Pace::new(TICK_INTERVAL, BURST, now)),
+            attach_pace: Mutex::new(Pace::new(ATTACH_INTERVAL, ATTACH_BURST, now)),
+        }
     }
 }
 
 impl Renewals {
     fn take(&self) -> PendingRenewals {
-        locked(&self.waiting).as_mut().map(std::mem::take).unwrap_or_default()
+        locked(&self.waiting).as_mut().map(std::mem::take).unwrap_or_default().renewals
+    }
+
+    /// Returns when a renewal must not wait any longer. Cancel-safe.
+    async fn until_due(&self) {
+        loop {
+            let tick = match &*locked(&self.waiting) {
+                Some(Waiting { renewals, tick: None }) if !renewals.is_empty() => return,
+                waiting => waiting.as_ref().and_then(|it| it.tick),
+            };
+            tokio::select! {
+                biased;
+                Some(()) = OptionFuture::from(tick.map(tokio::time::sleep_until)) => return,
+                () = self.sooner.notified() => {}
+            }
+        }
     }
 }
 
@@ -93,26 +134,49 @@ impl Node {
     ///
     /// [`Failure::TimedOut`] after the server's call timeout. The lease may have been renewed.
     pub fn lease_renew(&self, id: LeaseId) -> Renewal {
-        self.queue_renewal(id, None)
+        self.queue_renewal(id, None, None)
+    }
+
+    /// Like [`Node::lease_renew`], but it may wait for others until `tick`, which [`Node::renewal_tick`] has returned.
+    pub(crate) fn lease_renew_by(&self, id: LeaseId, tick: Option<Instant>) -> Renewal {
+        self.queue_renewal(id, None, tick)
+    }
+
+    /// Records a renewal of the stream with this `cadence`. Returns the tick for which it should wait, if any.
+    pub(crate) fn renewal_tick(&self, cadence: &mut Cadence) -> Option<Instant> {
+        let now = Instant::now();
+        cadence.on_renewal(now).then(|| locked(&self.renewals.pace).admit(now))?
+    }
+
+    /// The tick for which an Attach should wait, if any, so that the sessions of a lost member share entries.
+    pub(crate) fn attach_tick(&self) -> Option<Instant> {
+        locked(&self.renewals.attach_pace).admit(Instant::now())
     }
 
     /// Like [`Node::lease_renew`], for the holder of `key`. On return, this member has applied every change of `key`
     /// that preceded the renewal. So a lagging member waits only if the key has changed.
     pub(crate) async fn lease_renew_for(&self, id: LeaseId, key: &Bytes) -> RenewalResult {
-        let Renewal(renewed) = self.queue_renewal(id, Some(key.clone()));
+        let Renewal(renewed) = self.queue_renewal(id, Some(key.clone()), None);
         let renewed = renewed.await.map_err(|_| Failure::Stopping)??;
-        if renewed.key_revision != self.key_revision(key) && !mutant::is("renewed-overtakes-loss") {
+        if mutant::is("renewed-overtakes-loss") {
+            return Ok(renewed.ttl_seconds);
+        }
+        if renewed.key_revision != self.key_revision(key) {
             self.wait_applied_with_timeout(renewed.index).await?;
         }
         Ok(renewed.ttl_seconds)
     }
 
-    fn queue_renewal(&self, id: LeaseId, key: Option<Bytes>) -> Renewal {
+    fn queue_renewal(&self, id: LeaseId, key: Option<Bytes>, tick: Option<Instant>) -> Renewal {
         let (answer, renewal) = oneshot::channel();
         // If the renewal task has ended, `answer` is dropped and the renewal fails with `Failure::Stopping`.
         if let Some(waiting) = &mut *locked(&self.renewals.waiting) {
-            waiting.push(PendingRenewal { id, key, answer });
-            self.renewals.arrived.notify_one();
+            // `None` is less than any tick.
+            if waiting.renewals.is_empty() || tick < waiting.tick {
+                waiting.tick = tick;
+                self.renewals.sooner.notify_one();
+            }
+            waiting.renewals.push(PendingRenewal { id, key, answer });
         }
         Renewal(renewal)
     }
@@ -128,7 +192,7 @@ impl Node {
                 if is_busy {
                     tokio::time::sleep_until(overdue_at).await;
                 }
-                self.renewals.arrived.notified().await;
+                self.renewals.until_due().await;
             };
             tokio::select! {
                 biased;

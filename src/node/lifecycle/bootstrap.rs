@@ -25,6 +25,7 @@ use crate::node::leadership::LeadershipState;
 use crate::node::leadership::reluctance::Reluctance;
 use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
 use crate::node::membership::earlier_copy::{EarlierCopyCheck, StoredProgress};
+use crate::node::membership::false_founder::{Founding, refuse_false_founder};
 use crate::node::membership::replacement::ReplacementCheck;
 use crate::node::membership::{MembershipState, joining};
 use crate::node::observer::observer;
@@ -103,6 +104,7 @@ pub async fn start(
     platform: Platform,
 ) -> Result<(Member, Faults), StartError> {
     let stored = DataDir::identity(platform.vfs.as_ref(), &settings.data_dir)?;
+    refuse_false_founder(platform.vfs.as_ref(), &settings.data_dir)?;
     let was_started_before = stored.is_some();
     // A recreated container has a new name. Only a member that is alone, by its flags and by its data, may change
     // its name: among several, another name more likely means another member's directory.
@@ -226,7 +228,10 @@ async fn assemble(
     let has_raft_state = log.has_raft_state().map_err(StartError::Log)?;
     let joins = settings.joins || (!has_raft_state && me != settings.identity.member_id);
     let raft = RaftHandle::new(me.0, config, network, log, applier).await?;
-    let data_loss_check = data_loss_check(settings, me, joins, &links, &platform, &raft).await?;
+    let founding = Founding::new(settings, &identity, joins, &raft, platform.clock.monotonic());
+    let founding = Arc::new(founding.await?);
+    let data_loss_check =
+        data_loss_check(settings, me, joins, &founding, &links, &platform, &raft).await?;
 
     let contact = Arc::new(LeaderContact::new(platform.clock.clone()));
     let max_wait = settings.limits.election_timeout / LEADER_CHECKS_PER_ELECTION_TIMEOUT;
@@ -256,7 +261,7 @@ async fn assemble(
         background: TaskTracker::new(),
         reader: Reader::new(confirmations, consistency.clone()),
         renewals: Default::default(),
-        membership: MembershipState::new(settings.change_rules),
+        membership: MembershipState::new(settings.change_rules, founding),
         leadership: LeadershipState {
             reluctance: Reluctance::new(settings),
             failover: failover.clone(),
@@ -266,15 +271,25 @@ async fn assemble(
             locks,
             certificates: Mutex::default(),
             has_refused_files: Default::default(),
+            welcomes_sessions: Default::default(),
+            move_requests: Arc::default(),
             last_backup,
             disk,
             stall,
         },
+        is_simulated: platform.vfs.simulated_time().is_some(),
         holds_version: settings.holds_version,
         compact_when_full: settings.compact_when_full,
     });
     let mut tasks = Tasks::default();
     let (decided, participation) = watch::channel(Participation::Pending);
+    let data_dir = settings.data_dir.clone();
+    tasks.spawn(node.clone().stop_if_false_founder(
+        platform.vfs,
+        platform.dial,
+        data_dir,
+        decided.clone(),
+    ));
     match data_loss_check {
         Some(check) => tasks.spawn(check.run(decided)),
         None => tasks.spawn(earlier_copy_check(&node).run(decided)),
@@ -334,8 +349,10 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().remove_compacted_history(compacted));
     tasks.spawn(node.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
     tasks.spawn(node.clone().run_memory_check());
+    tasks.spawn(node.clone().run_session_pool());
     tasks.spawn(node.clone().run_space_check());
     tasks.spawn(node.clone().run_contact_check());
+    tasks.spawn(node.clone().ping_retired_members());
     tasks.spawn(node.clone().promote_added_voters());
     tasks.spawn(node.clone().run_divergence_check());
     tasks.spawn(node.clone().raise_cluster_version());
@@ -380,6 +397,7 @@ async fn data_loss_check(
     settings: &Settings,
     me: MemberId,
     joins: bool,
+    founding: &Arc<Founding>,
     links: &Arc<Links>,
     platform: &Platform,
     raft: &RaftHandle,
@@ -405,6 +423,7 @@ async fn data_loss_check(
         data_dir: settings.data_dir.clone(),
         is_founded: is_initialized,
         replacement: ReplacementCheck::new(settings, &platform.dial),
+        founding: founding.clone(),
         max_wait: settings.founders_wait,
         response_timeout: settings.limits.election_timeout.max(RESPONSE_TIMEOUT),
         links: links.clone(),

@@ -24,12 +24,12 @@ pub enum StartError {
     #[error(
         "data dir {data_dir} is empty, but the cluster knows this member: it has lost its data and \
          must not vote as if it were new; {RESTORE_DIRECTORY}, or replace the member with \
-         `holdfast member replace NAME`"
+         `holdfast member replace NAME`, and start it with the settings that this prints"
     )]
     LostMember { data_dir: PathBuf },
     #[error(
         "the member has been permanently removed from the cluster: add it again with \
-         `holdfast member add`, then start it with an empty data dir"
+         `holdfast member add`, then start it with an empty data dir and the settings that this prints"
     )]
     Removed,
     #[error(

@@ -209,9 +209,9 @@ impl Node {
         );
     }
 
-    async fn ping(&self, id: u64, node: &PeerNode) -> Result<(), Status> {
+    pub(super) async fn ping(&self, id: u64, node: &PeerNode) -> Result<(), Status> {
         let mut client = self.links.peer(id, node)?.membership();
-        let call = client.ping(frame::encode(&())?);
+        let call = client.ping(self.ping_request(frame::encode(&())?));
         match tokio::time::timeout(PING_TIMEOUT, call).await {
             Ok(result) => result
                 .map(|answer| self.leadership.reluctance.record(MemberId(id), answer.metadata())),

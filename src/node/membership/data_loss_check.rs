@@ -18,7 +18,8 @@
 //!
 //! A founder that refuses this member's certificate counts as missing. Bootstrapping is blocked while a member
 //! of another cluster is at a founder's address: that may be this member's own cluster, restored from a
-//! snapshot, and this member may have lost its data.
+//! snapshot, and this member may have lost its data. It is also blocked while the cluster's
+//! [later members](super::false_founder) ping this one.
 //!
 //! Nothing else needs to be stored. A vote is durable before any other member receives it, and an entry is
 //! accepted only after the vote for its leader is durable. A founder that restarts before that asks again.
@@ -35,6 +36,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
+use super::false_founder::Founding;
 use super::replacement::ReplacementCheck;
 use crate::clock::Clock;
 use crate::machine::Command;
@@ -57,6 +59,9 @@ const LONG_PAUSE: Duration = Duration::from_millis(500);
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// The time between two log messages about what this member waits for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// The advice for a waiting founder whose cluster exists. Removed founders would begin a second one with it.
+const IF_NOT_NEW: &str = "Otherwise stop this member, start only members that have their data, and use \
+    the settings that `holdfast member replace NAME` prints; if no majority has its data, see docs/recovery.md";
 
 /// A member's answer to a founder without data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,6 +139,8 @@ fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'sta
 enum Blocker {
     /// A member of another cluster is at a founder's address.
     OtherCluster,
+    /// The cluster exists, with members that the flags do not list.
+    Outdated,
     /// A founder has data and no majority, or is still starting.
     Begun,
     /// Less than a majority of the founders answer.
@@ -143,8 +150,13 @@ enum Blocker {
 }
 
 /// Returns what blocks this member, given the probe results of all other founders. A majority without data
-/// waits up to `max_wait` for missing founders, of which `waited` has elapsed.
-fn find_blocker(others: &[ProbeResult], waited: Duration, max_wait: Duration) -> Option<Blocker> {
+/// waits up to `max_wait` for missing founders, of which `waited` has elapsed. `is_outdated`: see [`Blocker::Outdated`].
+fn find_blocker(
+    others: &[ProbeResult],
+    is_outdated: bool,
+    waited: Duration,
+    max_wait: Duration,
+) -> Option<Blocker> {
     let received = |verdict| {
         others.iter().filter(|response| **response == ProbeResult::Received(verdict)).count()
     };
@@ -154,11 +166,16 @@ fn find_blocker(others: &[ProbeResult], waited: Duration, max_wait: Duration) ->
     let (without_data, all) = (1 + received(PeerVerdict::New), 1 + others.len());
     if others.contains(&ProbeResult::Missing(Absence::OtherCluster)) {
         Some(Blocker::OtherCluster)
+    } else if is_outdated {
+        Some(Blocker::Outdated)
     } else if received(PeerVerdict::Begun) > 0 {
         Some(Blocker::Begun)
     } else if without_data <= all / 2 {
         Some(Blocker::NoMajority)
-    } else if without_data < all && waited < max_wait && !mutant::is("founders-unawaited") {
+    } else if without_data < all && waited < max_wait {
+        if mutant::is("founders-unawaited") {
+            return None;
+        }
         Some(Blocker::Missing)
     } else {
         None
@@ -208,6 +225,7 @@ pub(in crate::node) struct DataLossCheck {
     /// vote.
     pub is_founded: bool,
     pub replacement: ReplacementCheck,
+    pub founding: Arc<Founding>,
     /// How long a majority without data waits for the missing founders.
     pub max_wait: Duration,
     /// The limit for one answer. The other member may have to commit an entry first, which can take an
@@ -246,7 +264,10 @@ impl DataLossCheck {
         let (mut majority_since, mut has_met_other) = (None, false);
         let mut reported: Option<(Blocker, Duration)> = None;
         let mut absent = BTreeMap::new();
-        while !mutant::is("newcomer-at-once") {
+        loop {
+            if mutant::is("newcomer-at-once") {
+                break;
+            }
             let others = self.probe_all().await;
             if self.is_replaced(&others).await? {
                 return Ok(Participation::Replaced);
@@ -260,7 +281,10 @@ impl DataLossCheck {
             majority_since = majority_since.filter(|_| !has_met_other);
             let waited = majority_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
             let responses: Vec<ProbeResult> = others.values().cloned().collect();
-            let Some(blocker) = find_blocker(&responses, waited, self.max_wait) else { break };
+            let is_outdated = self.founding.outdated_by().is_some();
+            let Some(blocker) = find_blocker(&responses, is_outdated, waited, self.max_wait) else {
+                break;
+            };
             if blocker == Blocker::Missing {
                 majority_since.get_or_insert(now);
             }
@@ -274,6 +298,7 @@ impl DataLossCheck {
             }
             tokio::time::sleep(if reported.is_some() { LONG_PAUSE } else { PAUSE }).await;
         }
+        self.founding.record_founding(self.clock.monotonic());
         if !self.is_founded {
             let initialized = self.raft.initialize(self.founders.clone()).await;
             initialized.map_err(|error| match error.into_fatal() {
@@ -335,17 +360,25 @@ impl DataLossCheck {
                 missing,
                 wait_left_s = left.as_secs(),
                 "a majority of the founders has no data and waits for the missing ones, which may have \
-                 it: start them. When the wait ends, a new cluster is bootstrapped without them. To \
-                 bootstrap it now, restart the running founders with --holdfast-wait-for-founders=0s"
+                 it. When the wait ends, a new cluster is bootstrapped without them. If the cluster is new or just \
+                 restored, start them, or restart the running founders with --holdfast-wait-for-founders=0s. {IF_NOT_NEW}"
             ),
             Blocker::NoMajority => tracing::warn!(
                 missing,
-                "this member has no data and waits for a majority of the founders: start them"
+                "this member has no data and waits for a majority of the founders. If the cluster is new or just \
+                 restored, start them. {IF_NOT_NEW}"
             ),
             Blocker::Begun => tracing::warn!(
                 missing,
                 "this member has no data and waits for founders that are starting, or that have data and no \
-                 majority: start the others"
+                 majority. If the cluster is new or just restored, start the others. {IF_NOT_NEW}"
+            ),
+            Blocker::Outdated => tracing::warn!(
+                called_by = self.founding.outdated_by(),
+                missing,
+                "this member has no data, and its cluster already runs with other members than those in \
+                 --initial-cluster. Do not start removed members. Restart this one with the settings that \
+                 `holdfast member replace NAME` prints, or `holdfast member add` if it was removed"
             ),
             Blocker::OtherCluster => tracing::warn!(
                 missing,
@@ -386,9 +419,9 @@ impl DataLossCheck {
                     member = name, %urls,
                     "a member of another cluster is at this founder's address: to join that cluster, run \
                      `holdfast member add` or `holdfast member replace`, check that `holdfast member list` has this \
-                     member's peer URL, and restart this member. Otherwise correct --initial-cluster or \
-                     --initial-cluster-token; where a cluster was restored from a snapshot, restore all its members \
-                     from the same one"
+                     member's peer URL, and restart this member. If that cluster is unrelated, correct the URL in \
+                     --initial-cluster; founders need equal lists and tokens. Where a cluster was restored from a \
+                     snapshot, restore all its members from the same one"
                 ),
             }
         }
@@ -444,7 +477,9 @@ impl Node {
             state.log_ids.last().is_some_and(|last| last.leader_id.term > 0)
         });
         if !initialized.await.ok_or_else(|| Status::unavailable("stopping"))? {
-            return Ok(PeerVerdict::New);
+            // The caller may be a retired founder, which the cluster does not ping.
+            let outdated_by = self.membership.founding.outdated_by();
+            return Ok(if outdated_by.is_some() { PeerVerdict::Begun } else { PeerVerdict::New });
         }
         Ok(match self.propose(None, Command::Tick).await {
             // All earlier committed entries are applied here now.
@@ -473,7 +508,7 @@ mod tests {
         let max_wait = Duration::from_secs(300);
         let may = |others: &str, waited| {
             let others: Vec<ProbeResult> = others.chars().map(response).collect();
-            find_blocker(&others, waited, max_wait).is_none()
+            find_blocker(&others, false, waited, max_wait).is_none()
         };
         for (others, at_once, later) in [
             ("", true, true),

@@ -76,10 +76,11 @@ impl EarlierCopyCheck {
             // Members that are down, or whose release does not support the question, are ignored.
             response.ok().and_then(Result::ok).unwrap_or_default()
         });
-        let confirmed = futures::future::join_all(requests).await;
-        if confirmed.into_iter().any(|confirmed| self.found.lacks(confirmed))
-            && !mutant::is("earlier-copy-unasked")
-        {
+        let mut confirmed = futures::future::join_all(requests).await;
+        if mutant::is("earlier-copy-unasked") {
+            confirmed.clear();
+        }
+        if confirmed.into_iter().any(|confirmed| self.found.lacks(confirmed)) {
             participation.send_replace(Participation::Refused(lost_entries_reason()));
             return;
         }

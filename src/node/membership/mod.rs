@@ -18,11 +18,13 @@
 //! - [`joining`], [`replacement`]: how a new member finds the cluster;
 //! - [`data_loss_check`], [`earlier_copy`]: whether a member that has started may participate;
 //! - [`incarnation`]: distinguishes clusters that were started with the same flags;
+//! - [`false_founder`]: stops a member that has founded such a cluster beside an older one;
 //! - [`service`]: the calls that other members make.
 
 pub(super) mod contacts;
 pub(super) mod data_loss_check;
 pub(super) mod earlier_copy;
+pub(super) mod false_founder;
 pub(super) mod incarnation;
 pub(super) mod joining;
 mod lone;
@@ -65,14 +67,16 @@ pub(super) struct MembershipState {
     /// Locked while the membership is changed, so that there is one change at a time.
     change_lock: tokio::sync::Mutex<()>,
     incarnation_proposal: incarnation::IncarnationProposal,
+    founding: Arc<false_founder::Founding>,
 }
 
 impl MembershipState {
-    pub fn new(rules: ChangeRules) -> MembershipState {
+    pub fn new(rules: ChangeRules, founding: Arc<false_founder::Founding>) -> MembershipState {
         MembershipState {
             rules,
             change_lock: Default::default(),
             incarnation_proposal: Default::default(),
+            founding,
         }
     }
 }
@@ -225,10 +229,13 @@ impl Node {
             let _guard = self.lock_membership().await;
             // The rules depend on which members answer now. A member to be removed may have returned since
             // the last ping, and would then count in a quorum.
-            let to_remove = match change {
-                Change::Remove { id } if !mutant::is("leaver-uncalled") => Some(*id),
+            let mut to_remove = match change {
+                Change::Remove { id } => Some(*id),
                 _ => None,
             };
+            if mutant::is("leaver-uncalled") {
+                to_remove = None;
+            }
             self.ping_reachable(to_remove).await;
             loop {
                 if let Attempt::Finished(verdict) = self.attempt(change).await {

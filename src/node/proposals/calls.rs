@@ -105,7 +105,10 @@ impl Calls {
         term: u64,
         permit: Option<Permit>,
     ) -> Result<AnswerReceiver, Failure> {
-        let only_term = Some(term).filter(|_| !crate::mutant::is("order-outlives-term"));
+        let mut only_term = Some(term);
+        if crate::mutant::is("order-outlives-term") {
+            only_term = None;
+        }
         self.insert(id, payload, Some(Sent { term, stream: 0 }), permit, only_term)
     }
 

@@ -114,6 +114,7 @@ impl Node {
     ) -> Result<Vec<Result<Applied, Failure>>, Failure> {
         let permit = self.admit(principal.as_ref(), &commands, true).await?;
         let origin = Origin { member: self.identity.member_id, call: self.proposals.next_call() };
+        let principal = self.refreshed(principal);
         let payload = CommandEntry::series(self.time_in(term)?, origin, principal, &commands);
         let mut call = self.append_in_term(
             term,
@@ -204,6 +205,7 @@ impl Node {
     ) -> Result<(u64, Bytes), Failure> {
         let id = self.proposals.next_call();
         let origin = Origin { member: self.identity.member_id, call: id };
+        let principal = self.refreshed(principal);
         let payload = CommandEntry { at, origin, command, principal }.encode();
         if !CommandEntry::is_decodable(&payload) {
             // If committed, this entry would stop every member, and stop it again on every restart.
@@ -248,10 +250,10 @@ impl Node {
         loop {
             let now = *role.borrow_and_update();
             streams.borrow_and_update();
-            let resend_all = mutant::is("forwarded-twice");
-            self.shared
-                .calls
-                .mark_unsent_if(|it| it.term < now.applied_term || resend_all && it.stream != 0);
+            self.shared.calls.mark_unsent_if(|it| it.term < now.applied_term);
+            if mutant::is("forwarded-twice") {
+                self.shared.calls.mark_unsent_if(|it| it.stream != 0);
+            }
             let mut needs_resend = false;
             for id in self.shared.calls.unsent() {
                 needs_resend |= !self.send(id).await;

@@ -48,7 +48,10 @@ struct State {
 impl State {
     fn fits(&mut self, bytes: u64) -> bool {
         let wanted = self.in_flight_bytes + bytes;
-        if wanted <= MIN_BYTES || mutant::is("window-unlimited") {
+        if mutant::is("window-unlimited") {
+            return true;
+        }
+        if wanted <= MIN_BYTES {
             return true;
         }
         let now = Instant::now();

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use super::window::Share;
 use crate::fair::{self, Flow, Resource};
 use crate::machine::{
-    Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Principal, SessionAction, SessionCommand,
-    Txn, TxnOp, View, WriteFrom,
+    Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Principal, Right, SessionAction,
+    SessionCommand, Txn, TxnOp, View, WriteFrom,
 };
 use crate::mutant;
 use crate::node::{Failure, Node};
@@ -21,6 +21,8 @@ use crate::types::{KeyRange, LeaseId};
 /// A write takes one unit, and one more for this many bytes or visited keys.
 const BYTES_PER_UNIT: u64 = 8 << 10;
 const KEYS_PER_UNIT: u64 = 32;
+/// Ending a key takes about a quarter of the time of a small write, because it needs a tombstone and an event.
+const ENDED_KEYS_PER_UNIT: u64 = 4;
 
 /// Counts a write as in flight until it is dropped.
 pub(crate) struct Permit {
@@ -48,7 +50,10 @@ impl Node {
         is_patient: bool,
     ) -> Result<Option<Permit>, Failure> {
         let waits = || {
-            commands.iter().any(|it| must_wait(it, || self.view())) || mutant::is("renewals-queue")
+            if mutant::is("renewals-queue") {
+                return true;
+            }
+            commands.iter().any(|it| must_wait(it, || self.view()))
         };
         let Some(flow) = fair::current().or_else(|| waits().then(|| self.scheduler().flow("")))
         else {
@@ -85,18 +90,20 @@ impl Node {
     fn cost(&self, command: &Command) -> (u64, u64) {
         let bytes = command.growth_bytes();
         let applying = match command {
-            Command::Txn(txn)
-            | Command::Fenced(Fenced { write: KvWrite::Txn(txn), .. })
-            | Command::WriteFrom(WriteFrom {
-                write: Fenced { write: KvWrite::Txn(txn), .. },
-                ..
-            })
-            | Command::FencedShared {
-                write: WriteFrom { write: Fenced { write: KvWrite::Txn(txn), .. }, .. },
-                ..
-            } => {
-                self.view().keys_visited_by(txn) as u64 / KEYS_PER_UNIT
-                    + txn.success.len().max(txn.failure.len()) as u64 / 4
+            Command::Txn(txn) => self.units_of_txn(txn),
+            Command::DeleteRange(delete) => self.units_of_delete(delete),
+            Command::Fenced(fenced)
+            | Command::WriteFrom(WriteFrom { write: fenced, .. })
+            | Command::FencedShared { write: WriteFrom { write: fenced, .. }, .. } => {
+                match &fenced.write {
+                    KvWrite::Put(_) => 0,
+                    KvWrite::Txn(txn) => self.units_of_txn(txn),
+                    KvWrite::DeleteRange(delete) => self.units_of_delete(delete),
+                }
+            }
+            Command::LeaseRevoke { id: lease }
+            | Command::Session(SessionCommand { lease, action: SessionAction::Close, .. }) => {
+                self.key_count_of(*lease) / ENDED_KEYS_PER_UNIT
             }
             Command::Session(SessionCommand { action: SessionAction::Enter(enter), .. }) => {
                 enter.wants.len().saturating_sub(1) as u64
@@ -113,7 +120,30 @@ impl Node {
         (bytes, 1 + bytes / BYTES_PER_UNIT + applying)
     }
 
-    /// A user who adds a key to a lease needs the right to all its keys, which apply checks one by one.
+    fn units_of_txn(&self, txn: &Txn) -> u64 {
+        let visiting = self.view().keys_visited_by(txn) as u64 / KEYS_PER_UNIT;
+        let operations = txn.success.len().max(txn.failure.len()) as u64;
+        visiting + operations / 4 + self.units_of_deletes_in(txn)
+    }
+
+    fn units_of_deletes_in(&self, txn: &Txn) -> u64 {
+        let units = txn.success.iter().chain(&txn.failure).map(|op| match op {
+            TxnOp::DeleteRange(delete) => self.units_of_delete(delete),
+            TxnOp::Txn(nested) => self.units_of_deletes_in(nested),
+            TxnOp::Range(_) | TxnOp::Put(_) => 0,
+        });
+        units.sum()
+    }
+
+    fn units_of_delete(&self, delete: &DeleteRange) -> u64 {
+        self.view().keys_visited_in(&delete.range) as u64 / ENDED_KEYS_PER_UNIT
+    }
+
+    fn key_count_of(&self, lease: LeaseId) -> u64 {
+        self.machine().leases().get(lease).map_or(0, |it| it.keys.len() as u64)
+    }
+
+    /// A user who adds a key to a lease needs the right to all its keys, of which apply checks one for each permission.
     fn checked_keys(&self, principal: Option<&Principal>, command: &Command) -> u64 {
         let lease = match command {
             _ if principal.is_none() => None,
@@ -126,12 +156,13 @@ impl Node {
             Command::JoinWithClaim(join) => Some(join.enqueue().lease),
             _ => None,
         };
-        let lease = lease.filter(|it| !it.is_none() && self.auth().check_admin(principal).is_err());
-        lease.and_then(|id| Some(self.machine().leases().get(id)?.keys.len() as u64)).unwrap_or(0)
+        let Some(lease) = lease.filter(|it| !it.is_none()) else { return 0 };
+        let spans = self.auth().access(principal).map_or(0, |it| it.span_count(Right::Write));
+        self.key_count_of(lease).min(spans as u64)
     }
 
     /// Takes the entire write capacity until the permit is dropped.
-    #[cfg(all(test, feature = "integration"))]
+    #[cfg(test)]
     pub(crate) fn occupy_write_limit(&self) -> fair::Permit {
         self.scheduler()
             .flow("")

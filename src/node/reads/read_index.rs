@@ -126,9 +126,10 @@ impl Node {
                 () = self.other_leader_than(role) => return Err(Failure::NoLeader),
             }
         };
-        if !mutant::is("read-before-apply") {
-            self.wait_applied(point.index).await?;
+        if mutant::is("read-before-apply") {
+            return Ok(point);
         }
+        self.wait_applied(point.index).await?;
         Ok(point)
     }
 
@@ -155,9 +156,11 @@ impl Node {
         // openraft's metrics may lag behind its vote, its membership and its commits.
         let committed = read_raft_state(&self.raft, move |state| {
             let voters = state.membership_state.effective().membership().get_joint_config();
-            let is_confirmed = *state.vote_ref() == Vote::new_committed(term, me)
-                && (has_majority(voters, &[me, follower.0].into())
-                    || mutant::is("read-on-a-minority"));
+            let mut is_majority = has_majority(voters, &[me, follower.0].into());
+            if mutant::is("read-on-a-minority") {
+                is_majority = true;
+            }
+            let is_confirmed = *state.vote_ref() == Vote::new_committed(term, me) && is_majority;
             // The commit index covers all earlier terms, because `leading` implies that an entry of this term
             // was applied.
             let committed = state.cluster_committed().max(state.local_committed());
@@ -184,9 +187,10 @@ impl Node {
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let linearizer = linearizer.map_err(|_| Failure::NoLeader)?;
         let point = linearizer.read_log_id();
-        if !mutant::is("read-on-late-answers") {
-            self.wait_for_quorum_since(before, point.committed_leader_id().term).await?;
+        if mutant::is("read-on-late-answers") {
+            return Ok(ReadPoint { index: point.index(), now });
         }
+        self.wait_for_quorum_since(before, point.committed_leader_id().term).await?;
         Ok(ReadPoint { index: point.index(), now })
     }
 

@@ -73,7 +73,10 @@ fn common_version(
     let mut common = ClusterVersion::SUPPORTED;
     for (member, response) in responses {
         let Some(support) = response else { return Err(Obstacle::Unreachable(*member)) };
-        if support.version.number <= current.number && !mutant::is("version-raised-early") {
+        if mutant::is("version-raised-early") {
+            continue;
+        }
+        if support.version.number <= current.number {
             return Err(Obstacle::OlderRelease(*member, support.release));
         }
         common = common.min(support.version);

@@ -48,7 +48,10 @@ impl LogStore {
         };
         let found = self.read(applied.index, applied.index + 1, 1).await?;
         let agrees = found.first().is_some_and(|entry| entry.log_id == applied);
-        if agrees || mutant::is("log-unreconciled") {
+        if mutant::is("log-unreconciled") {
+            return Ok(());
+        }
+        if agrees {
             return Ok(());
         }
         if let Some(last) = meta.last {

@@ -280,8 +280,10 @@ impl<'a> Frame<'a> {
     pub fn parse(bytes: &'a [u8], position: RecordPosition) -> Option<Frame<'a>> {
         let RecordHeader { checksum: expected, length, synced, kind } = RecordHeader::parse(bytes)?;
         let record = bytes.get(..HEADER_BYTES + length)?;
-        let is_valid =
-            checksum(position, &record[4..]) == expected || mutant::is("log-checksum-unchecked");
+        let mut is_valid = checksum(position, &record[4..]) == expected;
+        if mutant::is("log-checksum-unchecked") {
+            is_valid = true;
+        }
         is_valid.then(|| Frame { kind, synced, payload: &record[HEADER_BYTES..] })
     }
 

@@ -160,9 +160,12 @@ impl Writer {
         let permits = operations.iter().map(Operation::permits).sum();
         let purged = operations.iter().any(|operation| matches!(operation, Operation::Purge(_)));
         for operation in operations {
+            if mutant::is("log-error-swallowed") {
+                operation.complete(Ok(()));
+                continue;
+            }
             operation.complete(match &result {
                 Ok(()) => Ok(()),
-                Err(_) if mutant::is("log-error-swallowed") => Ok(()),
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             });
         }
@@ -236,9 +239,11 @@ impl Writer {
                     self.meta.committed = *committed;
                 }
                 Operation::Truncate(after) => {
-                    if !mutant::is("truncation-unwritten") {
-                        self.append(&EncodedRecord::truncate(after)?, shared)?;
+                    if mutant::is("truncation-unwritten") {
+                        self.meta.truncate_after(*after);
+                        continue;
                     }
+                    self.append(&EncodedRecord::truncate(after)?, shared)?;
                     self.meta.truncate_after(*after);
                 }
                 Operation::Purge(upto) => {
@@ -369,6 +374,9 @@ impl Writer {
 
     fn sync(&mut self) -> io::Result<()> {
         self.flush()?;
+        if mutant::is("log-unsynced") {
+            self.tail.synced = self.tail.end;
+        }
         if self.tail.synced == self.tail.end {
             return Ok(());
         }
@@ -376,9 +384,7 @@ impl Writer {
         let bytes = self.tail.end - self.tail.synced;
         self.work.begin(bytes);
         let segment = self.last_segment();
-        if !mutant::is("log-unsynced") {
-            segment.file.sync().map_err(|e| with_context(&segment.path, "sync", e))?;
-        }
+        segment.file.sync().map_err(|e| with_context(&segment.path, "sync", e))?;
         if let Some(took) = self.work.elapsed() {
             self.record_sync_time(bytes, took);
         }

@@ -98,9 +98,11 @@ impl HeartbeatStream {
     }
 
     fn is_usable(&self, deadline: Duration) -> bool {
-        let may_wait = self.in_flight.len() < APPENDS_IN_FLIGHT
-            && self.last_progress_at.elapsed() < deadline
-            && !mutant::is("late-heartbeat-dropped");
+        if mutant::is("late-heartbeat-dropped") && !self.in_flight.is_empty() {
+            return false;
+        }
+        let may_wait =
+            self.in_flight.len() < APPENDS_IN_FLIGHT && self.last_progress_at.elapsed() < deadline;
         (self.in_flight.is_empty() || may_wait)
             && !self.requests.is_closed()
             && !self.closed.is_cancelled()

@@ -140,6 +140,7 @@ impl<S> FrameFilter<S> {
             self.frames.is_in_trailers = self.held.is_some();
         }
         self.backlog.on_read(bytes, frames);
+        self.backlog.on_calls(std::mem::take(&mut self.frames.call_frames));
     }
 
     /// Records whether a write has found the socket full.
@@ -212,7 +213,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameFilter<S> {
         this.first_read_at.get_or_insert_with(Instant::now);
         while this.output.is_empty() {
             let is_throttled = this.backlog.is_throttled();
-            if this.frames.header_bytes > if is_throttled { 0 } else { HEADER_BYTES_PER_TURN } {
+            let max_header_bytes = if is_throttled { 0 } else { HEADER_BYTES_PER_TURN };
+            if this.frames.header_bytes > max_header_bytes || this.backlog.is_step_full() {
                 this.frames.header_bytes = 0;
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -349,6 +351,8 @@ struct InboundParser {
     /// The DATA frames with a payload, and the size of the header frames, since these were last reset.
     data_frames: usize,
     header_bytes: usize,
+    /// The HEADERS and RST_STREAM frames since this was last reset.
+    call_frames: usize,
     last_stream: u32,
     /// Whether a HEADERS frame that began no call has arrived since this was last reset.
     is_in_trailers: bool,
@@ -365,6 +369,7 @@ impl Default for InboundParser {
             cancelled,
             data_frames,
             header_bytes,
+            call_frames: 0,
             last_stream,
             is_in_trailers,
         }
@@ -402,6 +407,7 @@ impl InboundParser {
                     if *arrived == HEAD_BYTES {
                         self.is_acknowledged |= head[3] == SETTINGS && head[4] & ACK != 0;
                         self.data_frames += usize::from(head[3] == DATA && head[..3] != [0; 3]);
+                        self.call_frames += usize::from(matches!(head[3], HEADERS | RST_STREAM));
                         self.next = ParseState::payload_of(head);
                     }
                 }

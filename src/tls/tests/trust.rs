@@ -1,5 +1,6 @@
 //! Which certificates a file of trusted ones admits. Each case is tried for a client and for a server.
 
+use holdfast_client::internal::trust::verify_host;
 use rcgen::{DnValue, ExtendedKeyUsagePurpose, SigningKey as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use x509_cert::der::asn1::{AnyRef, BitStringRef};
@@ -224,7 +225,7 @@ fn a_wildcard_matches_one_label_even_before_a_single_one() {
         ("a.other", false),
     ] {
         let name = ServerName::try_from(host).unwrap();
-        assert_eq!(names::verify_host(certificate, &name).is_ok(), is_valid, "{host}");
+        assert_eq!(verify_host(certificate, &name).is_ok(), is_valid, "{host}");
     }
     for (allowed, is_valid) in
         [("a.holdfast-peers", true), ("*.holdfast-peers", true), ("*.a", false)]

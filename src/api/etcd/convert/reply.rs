@@ -29,10 +29,9 @@ fn key_values(records: &[Record]) -> Vec<KeyValue> {
     records.iter().map(key_value).collect()
 }
 
-/// As in etcd, keys that are requested without values have no leases.
 fn pairs(records: &[Record], keys_only: bool) -> Vec<KeyValue> {
     if keys_only {
-        let key = |record: &Record| KeyValue { value: Bytes::new(), lease: 0, ..key_value(record) };
+        let key = |record: &Record| KeyValue { value: Bytes::new(), ..key_value(record) };
         return records.iter().map(key).collect();
     }
     key_values(records)
@@ -177,13 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_only_leaves_out_values_and_leases() {
+    fn keys_only_leaves_out_only_the_values() {
         let reply =
             RangeReply { records: vec![record("k")], more: true, count: 4, keys_only: true };
         let response = range_response(&reply, full_header());
         assert_eq!((response.more, response.count), (true, 4));
         assert!(response.kvs[0].value.is_empty());
-        assert_eq!(response.kvs[0].version, 3);
+        assert_eq!((response.kvs[0].version, response.kvs[0].lease), (3, 7));
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! The Monitor service of `holdfast.v1`: whether a lock can be taken, and the cluster at a glance.
 //!
 //! - [`report`]: what each member reports about itself;
-//! - [`verdict`]: what follows from the reports.
+//! - [`verdict`], [`capacity`]: what follows from the reports.
 
-mod report;
+mod capacity;
+pub(super) mod report;
 mod verdict;
 
 use std::sync::Arc;
@@ -86,7 +87,6 @@ impl Monitor for MonitorService {
         let _turn = self.overviews.acquire().await.expect("it is never closed");
         let voters = self.node.voters_in_log();
         let members = self.node.members().into_iter().map(async |member| pb::MemberOverview {
-            id: member.id.0,
             name: member.name,
             is_voter: voters.contains(&member.id),
             ..report::ask(&self.node, member.id).await

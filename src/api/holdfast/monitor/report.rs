@@ -60,20 +60,23 @@ fn own_report(node: &Node) -> pb::MemberReport {
             client_percent: it.client_percent,
             is_hidden: false,
         }),
+        could_found_second_cluster: node.could_found_second_cluster(),
         locks_held: Some(locks.held),
         lock_waiters: Some(locks.waiters),
+        sessions: Some(node.meters().sessions.get()),
+        session_capacity: Some(node.session_capacity()),
     }
 }
 
-/// Whether `member` answers, its release and its report. The other fields are not set.
-pub(super) async fn ask(node: &Node, member: MemberId) -> pb::MemberOverview {
+/// The id of `member`, whether it answers, its release and its report. The other fields are not set.
+pub(in crate::api::holdfast) async fn ask(node: &Node, member: MemberId) -> pb::MemberOverview {
     let answer = match member == node.identity().member_id {
         true => Some(with_release(own_report(node))),
         false => tokio::time::timeout(TIMEOUT, ask_peer(node, member)).await.ok().flatten(),
     };
     let answers = answer.is_some();
     let (release, report) = answer.unwrap_or_default();
-    pb::MemberOverview { answers, release, report, ..Default::default() }
+    pb::MemberOverview { id: member.0, answers, release, report, ..Default::default() }
 }
 
 fn with_release(report: pb::MemberReport) -> (String, Option<pb::MemberReport>) {

@@ -95,7 +95,8 @@ pub(crate) fn overview(
     }
     let sound = members.iter().filter(|member| member.is_sound_voter()).count();
     let failure_tolerance = sound.saturating_sub(quorum) as u32;
-    OverviewResponse { members, leader_id, failure_tolerance, problems, newest }
+    let warnings = Vec::from_iter(super::capacity::warning(&members));
+    OverviewResponse { members, leader_id, failure_tolerance, problems, newest, warnings }
 }
 
 /// The problem of the member whose limit is nearest, if it is near.

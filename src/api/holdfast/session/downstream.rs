@@ -15,6 +15,7 @@ use super::ledger::Ledger;
 use crate::budget::Charge;
 use crate::concurrency::session::Messages;
 use crate::node::locked;
+use crate::pb::holdfastpb::session_request::Request;
 use crate::pb::holdfastpb::session_response::Response;
 use crate::pb::holdfastpb::{SessionRequest, SessionResponse};
 
@@ -64,6 +65,17 @@ impl Downstream {
 
     pub fn is_beginning(&self) -> bool {
         locked(&self.state).ledger.is_beginning()
+    }
+
+    /// Waits for the first message, and leaves it to be read.
+    pub async fn begins_with_attach(&self) -> bool {
+        let peeked = std::future::poll_fn(|context| {
+            Pin::new(&mut locked(&self.state).incoming).poll_peek(context).map(|first| {
+                let Some(Incoming::Message(message)) = first else { return false };
+                matches!(message.request, Some(Request::Attach(_)))
+            })
+        });
+        peeked.await
     }
 
     /// Waits for one of the `turns`, but not while the client expects an answer. Keeps it until the next leader has answered.

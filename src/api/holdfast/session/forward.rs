@@ -6,11 +6,13 @@ use std::future::{poll_fn, ready};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, Stream, StreamExt};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::link::{Forwarded, Link};
@@ -20,30 +22,47 @@ use crate::api::grpc::status::{self, LockRefusal};
 use crate::budget::{Account, Charge};
 use crate::fair::Purpose;
 use crate::machine::LASTING_SESSIONS_SINCE;
-use crate::node::{Failure, Node, Role, locked, until_true};
+use crate::node::{Cadence, Failure, Node, Pace, Role, locked, until_true};
+use crate::pb::holdfastpb::{SessionRequest, session_request};
 use crate::pb::peer::{Frame, sessions_server};
 use crate::raft::frame;
+use crate::types::LeaseId;
 
 /// The most messages that go to the client's connection together.
 const LIST_LENGTH: usize = 64;
 /// How many sessions that expect no answer move to the next leader at a time. A client would give up if its Ping waited
 /// behind thousands of them.
 const IDLE_MOVES: usize = 8;
+/// The pace of routine Pings on their way to the leader. A frame for each would cost both members more than its renewal.
+const PING_INTERVAL: Duration = Duration::from_millis(100);
+const PING_BURST: u32 = 8;
 
 /// What the sessions of this member share on their way to the leader.
 pub(in crate::api::holdfast) struct Uplink {
     /// The stream, its term, and the number of its last link.
     trunk: Mutex<(Weak<Trunk>, u64, u64)>,
     pub(super) idle_moves: Arc<Semaphore>,
+    pings: Mutex<Pace>,
 }
 
 impl Default for Uplink {
     fn default() -> Uplink {
-        Uplink { trunk: Mutex::default(), idle_moves: Arc::new(Semaphore::new(IDLE_MOVES)) }
+        Uplink {
+            trunk: Mutex::default(),
+            idle_moves: Arc::new(Semaphore::new(IDLE_MOVES)),
+            pings: Mutex::new(Pace::new(PING_INTERVAL, PING_BURST, Instant::now())),
+        }
     }
 }
 
 impl Uplink {
+    /// The tick for which `message` should wait, if it is a routine Ping among many.
+    fn tick_for(&self, message: &SessionRequest, cadence: &mut Cadence) -> Option<Instant> {
+        let Some(session_request::Request::Ping(_)) = message.request else { return None };
+        let now = Instant::now();
+        cadence.on_renewal(now).then(|| locked(&self.pings).admit(now))?
+    }
+
     /// Begins `leg` at the leader of `role`.
     fn link(&self, node: &Arc<Node>, role: Role, leg: &Leg, memory: Charge) -> Link {
         if !node.supports(LASTING_SESSIONS_SINCE) {
@@ -113,8 +132,17 @@ pub(super) async fn to_leader(
     _ = node.caller_now(leg.client.credentials());
     let link = uplink.link(node, role, leg, downstream.memory());
     let send = async {
-        let mut incoming = downstream.requests();
+        let mut incoming = downstream.requests().peekable();
+        let mut cadence = Cadence::since(Instant::now());
         while let Some(Incoming::Message(message)) = incoming.next().await {
+            if let Some(session_request::Request::Attach(attach)) = &message.request {
+                // The same, for a token that only the session still knows.
+                _ = node.session_caller(leg.client.credentials(), LeaseId(attach.lease));
+            }
+            if let Some(tick) = uplink.tick_for(&message, &mut cadence) {
+                // The next message ends the wait, so that no command is delayed.
+                _ = tokio::time::timeout_at(tick, Pin::new(&mut incoming).peek()).await;
+            }
             link.send_message(message).await;
         }
         link.send(Forwarded::Gone);

@@ -163,7 +163,7 @@ impl Ledger {
                     return;
                 }
             }
-            Response::Asked(_) | Response::Closed(_) => {}
+            Response::Asked(_) | Response::Closed(_) | Response::Move(_) => {}
         }
         out.push(response);
     }
@@ -212,7 +212,10 @@ impl Ledger {
         for id in BTreeSet::from_iter(gone.copied()) {
             if self.leaves.contains(&id) {
                 self.pass(Response::Left(Left { id }), out);
-            } else if !mutant::is("resumed-without-loss") {
+            } else {
+                if mutant::is("resumed-without-loss") {
+                    continue;
+                }
                 let (cause, reason) = (Cause::KeyDeleted.into(), "the key was deleted".to_owned());
                 self.pass(Response::Lost(Lost { id, cause, reason, user: String::new() }), out);
             }

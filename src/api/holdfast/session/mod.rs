@@ -2,13 +2,17 @@
 //!
 //! - [`convert`]: the messages;
 //! - [`downstream`], [`ledger`]: the client's end, which outlasts leaders;
-//! - [`forward`], [`link`], [`trunk`]: the way from a follower to the leader.
+//! - [`forward`], [`link`], [`trunk`]: the way from a follower to the leader;
+//! - [`moves`], [`balance`], [`movable`]: asking clients to move to other members.
 
+mod balance;
 mod convert;
 mod downstream;
 mod forward;
 mod ledger;
 mod link;
+mod movable;
+pub(crate) mod moves;
 mod trunk;
 
 use std::sync::Arc;
@@ -24,16 +28,18 @@ use tonic::{Request, Status, Streaming};
 
 pub(crate) use forward::ForwardedSessions;
 pub(super) use forward::Uplink;
+pub(crate) use movable::MovableStreams;
 
 use self::downstream::Downstream;
 use super::locks::StreamPermit;
 use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status::{self, LockRefusal};
-use crate::budget::Charge;
-use crate::concurrency::session::messages::{FromClient, ToClient};
+use crate::budget::{Charge, Exhausted};
+use crate::concurrency::session::messages::{Begin, FromClient, ToClient};
 use crate::concurrency::session::{self, Client, Messages};
 use crate::machine::{LASTING_SESSIONS_SINCE, SESSIONS_SINCE};
+use crate::mutant;
 use crate::node::{Credentials, Node, Role, until_true};
 use crate::pb::holdfastpb::{self as pb, Reason};
 
@@ -43,6 +49,8 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Marks the end of a stream at a member that follows the next leader. The client can attach over the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
+/// Marks the call of a client that understands Move, and has another address to move to.
+const CAN_MOVE: &str = "holdfast-can-move";
 
 /// The part of a stream that one leader serves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +87,7 @@ type Responses = BoxStream<'static, Result<pb::SessionResponse, Status>>;
 pub(super) async fn start(
     node: Arc<Node>,
     uplink: Arc<Uplink>,
+    movable: Arc<MovableStreams>,
     request: Request<Streaming<pb::SessionRequest>>,
     permit: StreamPermit,
 ) -> Result<Responses, Status> {
@@ -86,6 +95,7 @@ pub(super) async fn start(
         return Err(LockRefusal::NoSessions.into());
     }
     let connection = Connection::from_extensions(request.extensions());
+    connection.memory.count_as_session();
     let address = connection.peer_address();
     let (metadata, _, requests) = request.into_parts();
     let Credentials { token, certified } = callers::credentials(&metadata);
@@ -103,6 +113,10 @@ pub(super) async fn start(
         () = until_true(&mut leaderless) => return Err(LockRefusal::NoLeader.into()),
     };
     let (downstream, responses) = Downstream::new(incoming, connection.memory.charge());
+    let responses = match metadata.get(CAN_MOVE).is_some_and(|value| value == "1") {
+        true => movable.add(responses).left_stream(),
+        false => responses.right_stream(),
+    };
     let (ended, end) = oneshot::channel();
     // The task outlives the client's connection.
     node.clone().spawn(async move {
@@ -127,6 +141,7 @@ async fn follow_leaders(
     client: SessionClient,
     downstream: &Downstream,
 ) -> Result<(), Status> {
+    Box::pin(check_room(node, downstream)).await?;
     let (mut leg, first_term) = (Leg { client, term: role.term, is_resumed: false }, role.term);
     loop {
         // A leader of an earlier release may pass commands on to its successor.
@@ -154,6 +169,25 @@ async fn follow_leaders(
         };
         (role, leg.term, leg.is_resumed) = (next, next.term, is_resumed);
     }
+}
+
+/// Refuses a new session if memory is short. One that attaches may hold locks, and gets the rest of the memory.
+async fn check_room(node: &Node, downstream: &Downstream) -> Result<(), Status> {
+    let budget = node.client_budget();
+    if !budget.has_too_many_sessions() {
+        return Ok(());
+    }
+    if mutant::is("full-member-refuses-attach") {
+        return Err(LockRefusal::TooManyRequests.into());
+    }
+    if tokio::time::timeout(BEGIN_TIMEOUT, downstream.begins_with_attach()).await == Ok(true) {
+        return Ok(());
+    }
+    budget.refused_calls.increment();
+    tracing::warn!(
+        "refused a new session, because the memory for sessions is used up; give this member more memory"
+    );
+    Err(status::with_reason(Exhausted::Busy.into(), Reason::TooManyRequests))
 }
 
 async fn next_leader(
@@ -216,6 +250,11 @@ async fn serve(
         _ => None,
     };
     let begin = convert::begin(first, leg.is_resumed)?;
+    if matches!(begin, Begin::Attach { .. })
+        && let Some(tick) = node.attach_tick()
+    {
+        tokio::time::sleep_until(tick).await;
+    }
     let mut refusal = None;
     let from_client = incoming.map(|incoming| match incoming {
         Incoming::Message(message) => convert::from_client(node, message),

@@ -19,10 +19,10 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
+use tonic::metadata::MetadataMap;
 
 use self::fields::{Fields, Handle};
-use self::login::Logins;
-use self::problem::Problem;
+pub(super) use self::problem::Problem;
 use super::origin::is_json;
 use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
@@ -30,9 +30,9 @@ use crate::api::grpc::status::LockRefusal;
 use crate::api::holdfast::convert::ResponseBuilder;
 use crate::budget::CallKind;
 use crate::concurrency::locks::NotGranted;
-use crate::concurrency::polled::{Grant, Polled};
+use crate::concurrency::polled::{self, Grant, Login, Polled};
 use crate::machine::{Right, SESSIONS_SINCE};
-use crate::node::{Caller, Failure, Node};
+use crate::node::{Failure, Node};
 
 const DESCRIPTION: &str = include_str!("../../../../proto/locks.openapi.json");
 const MAX_BODY_BYTES: usize = 16 << 10;
@@ -51,13 +51,12 @@ enum Verb {
 
 struct Locks {
     node: Arc<Node>,
-    logins: Logins,
     waiting: Arc<Semaphore>,
 }
 
 pub fn routes(node: Arc<Node>) -> Router {
     let waiting = Arc::new(Semaphore::new(MAX_WAITING));
-    let locks = Arc::new(Locks { node, logins: Logins::default(), waiting });
+    let locks = Arc::new(Locks { node, waiting });
     let route = |verb| {
         let locks = locks.clone();
         any(async move |request| locks.serve(verb, request).await)
@@ -82,13 +81,15 @@ impl Locks {
             return Err(Problem::bad_request(text));
         };
         let fields = Fields::parse(&body)?;
-        let caller =
-            self.logins.caller(&self.node, head.headers, &connection.peer_address()).await?;
+        let headers = MetadataMap::from_headers(head.headers);
         if verb == Verb::Acquire {
-            return self.acquire(fields, caller, connection.peer_address(), arrived_at).await;
+            let login = login::authenticate(&self.node, &headers, connection.peer, None).await?;
+            return self.acquire(fields, login, connection.peer_address(), arrived_at).await;
         }
         let Handle { secret, token } = fields.into_handle()?;
-        let session = Polled::new(self.node.clone(), caller, secret);
+        let (lease, _) = polled::ids(secret);
+        let login = login::authenticate(&self.node, &headers, connection.peer, Some(lease)).await?;
+        let session = Polled::new(self.node.clone(), login, secret);
         let answer = match verb {
             Verb::Renew => session.renew(token).await?.map(|it| granted(secret, &it, arrived_at)),
             _ => session.release(token).await?.then(|| respond(StatusCode::OK, &json!({}))),
@@ -135,18 +136,18 @@ impl Locks {
     async fn acquire(
         &self,
         fields: Fields,
-        caller: Caller,
+        login: Login,
         client: String,
         arrived_at: Instant,
     ) -> Result<Response, Problem> {
         let (wish, request_id) = fields.into_wish(client)?;
         let want = &wish.want;
-        caller.access()?.queue(Right::Read, &want.name).map_err(Failure::from)?;
+        login.caller.access()?.queue(Right::Read, &want.name).map_err(Failure::from)?;
         let secret = match request_id {
             // With other terms, it is another request.
             Some(id) => {
                 let terms = json!([
-                    caller.user(),
+                    login.caller.user(),
                     id,
                     wish.owner,
                     want.name,
@@ -162,7 +163,7 @@ impl Locks {
         };
         let permit =
             self.waiting.clone().try_acquire_owned().map_err(|_| Failure::TooManyRequests)?;
-        Ok(match Polled::new(self.node.clone(), caller, secret).acquire(wish, permit).await? {
+        Ok(match Polled::new(self.node.clone(), login, secret).acquire(wish, permit).await? {
             Ok(grant) => granted(secret, &grant, arrived_at),
             Err(queue) => self.busy(&queue),
         })

@@ -528,3 +528,27 @@ fn a_size_update_at_the_end_of_a_continued_block_is_refused() {
         assert_eq!(futures::executor::block_on(served(&bytes, usize::MAX)).len(), expected);
     }
 }
+
+#[tokio::test]
+async fn a_burst_of_calls_is_started_in_many_steps() {
+    const CALLS: usize = 2_000;
+    let burst = connection(&vec![(END_HEADERS, CALL.to_vec()); CALLS]);
+    for is_throttled in [false, true] {
+        let filter = FrameFilter::new(Pieces::new(&burst, 1_000, false));
+        let backlog = filter.backlog();
+        let mut server = h2::server::handshake(filter).await.unwrap();
+        let mut calls = Vec::new();
+        let steps = std::future::poll_fn(|context| {
+            let earlier = calls.len();
+            backlog.before_reads(is_throttled);
+            // hyper has the same loop.
+            while let Poll::Ready(call) = server.poll_accept(context) {
+                calls.push(call.unwrap().unwrap());
+            }
+            let started = calls.len() - earlier;
+            assert!(started <= CALLS / 8, "one step has started {started} calls");
+            if calls.len() == CALLS { Poll::Ready(()) } else { Poll::Pending }
+        });
+        steps.await;
+    }
+}

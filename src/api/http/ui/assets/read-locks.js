@@ -9,6 +9,8 @@ import { CallError, Code, read } from "./api.js";
 const PAGE_LOCKS = 50;
 /** The limit of a read lock. */
 const UNLIMITED = 2 ** 32 - 1;
+/** The value of the callers of a job that runs once. Its waiters are reserves. */
+export const ONCE = "holdfast:once";
 
 /**
  * @typedef {Partial<Record<"token" | "owner" | "user" | "client" | "waited_ms" | "held_ms", string>
@@ -110,6 +112,7 @@ function lock(wire) {
 function kind({ limit, value }) {
   if (limit === UNLIMITED) return "Read lock";
   if (limit > 1) return "Semaphore";
+  if (value === ONCE) return "Runs once";
   return value ? "Election" : "Lock";
 }
 

@@ -19,6 +19,7 @@ export function clusterView(_route, { overview, pages }) {
     const cluster = overview.data;
     return [
       h("h1", {}, "Cluster"),
+      ...(cluster?.warnings ?? []).map(warning),
       cluster && verdict(cluster),
       cluster && summary(cluster),
       cluster && members(cluster.members, pages.data ?? []),
@@ -27,9 +28,15 @@ export function clusterView(_route, { overview, pages }) {
   return { title: "Cluster", feed: overview, draw };
 }
 
+/** @param {string} text */
+function warning(text) {
+  return h("div.notice.warn", {}, h("strong", {}, "Warning"), h("div", {}, words(text)));
+}
+
 /** @param {Overview} overview */
-function verdict({ problems, hasQuorum }) {
-  if (problems.length === 0) return h("div.notice.good", {}, h("strong", {}, "All is well"));
+function verdict({ problems, warnings, hasQuorum }) {
+  const well = warnings.length > 0 ? "Otherwise all is well" : "All is well";
+  if (problems.length === 0) return h("div.notice.good", {}, h("strong", {}, well));
   const items = problems.map((it) => h("li", {}, words(it)));
   const title = h("strong", {}, counted(problems.length, "problem"));
   return h("div.notice", { class: hasQuorum ? "warn" : "bad" }, title, h("ul", {}, items));

@@ -1,4 +1,4 @@
-// One lock, semaphore or election: its holders, its queue, its timeline and its history.
+// One lock, semaphore or election: its holders, its queue, its runs, timeline and history.
 
 import { covers, prefixSpan } from "./bytes.js";
 import { h } from "./dom.js";
@@ -6,15 +6,18 @@ import { Feed } from "./feed.js";
 import { count, counted, exactDuration, moment } from "./format.js";
 import { badge, card, empty, faint, NONE, table } from "./parts.js";
 import { byWhom, ending, kindBadge, lease, running, who } from "./places.js";
-import { readLock } from "./read-locks.js";
+import { ONCE, readLock } from "./read-locks.js";
+import { readRuns } from "./read-runs.js";
 import { openRelease } from "./release.js";
 import { address } from "./route.js";
+import { runsCard } from "./runs.js";
 import { line, plain, wholeName, words } from "./text.js";
 import { timeline } from "./timeline.js";
 
 /** @import { Child } from "./dom.js" */
 /** @import { Column } from "./parts.js" */
 /** @import { Client, Lock, PastPlace, Place } from "./read-locks.js" */
+/** @import { Runs } from "./read-runs.js" */
 /** @import { Route } from "./route.js" */
 /** @import { Context, View } from "./shell.js" */
 
@@ -37,7 +40,11 @@ const WEIGHT = { title: "Weight", class: "tiny number", cell: (it) => count(it.w
  */
 export function lockView(route, { rights }) {
   const { name } = route;
-  const feed = new Feed(() => readLock(name));
+  /** @type {Feed<Awaited<ReturnType<typeof readLock>> & { runs: Runs | undefined }>} */
+  const feed = new Feed(async (known) => {
+    const [state, runs] = await Promise.all([readLock(name), readRuns(name, known?.runs)]);
+    return { ...state, runs };
+  });
   const [title, whole, keys] = [line(name), wholeName(name), prefixSpan(`${name}/`)];
   const scale = { windowMs: 0 };
 
@@ -50,13 +57,14 @@ export function lockView(route, { rights }) {
       feed.data && kindBadge(feed.data.lock),
     );
     if (!feed.data) return [heading, whole];
-    const { lock, past } = feed.data;
+    const { lock, past, runs } = feed.data;
     const mayRelease = covers(rights.data?.writable ?? [], keys);
     const actions = mayRelease && releaseButtons(lock, rights.data?.user);
     return [
       heading,
       whole,
       holders(lock, actions, rights.data !== undefined && !mayRelease, feed.elapsedMs),
+      runs && runsCard(runs),
       timeline(route, lock, past ?? [], feed.elapsedMs, scale),
       lock.waiting > 0 && queue(lock, actions, feed.elapsedMs),
       history(lock, past),
@@ -102,7 +110,7 @@ function client(place) {
   const request = asked?.told ? "Asked to release" : "Asked to release (not delivered)";
   return [
     ...who(place),
-    value !== "" && h("div.detail", {}, "Value: ", h("code", {}, line(value))),
+    value !== "" && value !== ONCE && h("div.detail", {}, "Value: ", h("code", {}, line(value))),
     asked && h("div.detail.waiting", {}, byWhom(request, asked)),
   ];
 }
@@ -151,6 +159,7 @@ function holders(lock, actions, isReadOnly, elapsedMs) {
  */
 function queue(lock, actions, elapsedMs) {
   const waiters = lock.waiters.slice(0, MAX_ROWS);
+  const areReserves = waiters.every((it) => it.value === ONCE);
   const part = waiters.length < lock.waiting ? `The first ${waiters.length} of ` : "";
   const rows = table(
     "Queue",
@@ -165,7 +174,7 @@ function queue(lock, actions, elapsedMs) {
       token(lock),
       {
         title: "Waiting for",
-        class: "small number waiting",
+        class: areReserves ? "small number" : "small number waiting",
         cell: (it) => running(it, "waitedMs", elapsedMs),
       },
       { title: "Lease left", class: "medium", cell: (it) => lease(it, elapsedMs) },
@@ -174,7 +183,8 @@ function queue(lock, actions, elapsedMs) {
     waiters,
     (it) => it.token,
   );
-  return card("Queue", faint(part + counted(lock.waiting, "waiter")), rows);
+  const noun = areReserves ? "reserve" : "waiter";
+  return card("Queue", faint(part + counted(lock.waiting, noun)), rows);
 }
 
 /**

@@ -151,10 +151,11 @@ function holder({ holders: [first], holding }) {
 function nothing({ options }, isLoggedIn) {
   if (options.after) return empty("No further locks");
   const title = options.prefix ? "No lock begins with this prefix" : "No lock is in use";
-  if (isLoggedIn) return empty(title, "Only the locks that your roles may read are listed.");
-  if (!options.prefix) {
-    return empty(title, "Take one with ", h("code", {}, "holdfast lock NAME -- COMMAND"), ".");
+  const rights = isLoggedIn && "Only the locks that your roles may read are listed. ";
+  if (options.prefix) {
+    const past = h("a", { href: address("locks", typed(options.prefix)) }, "a history and runs");
+    return empty(title, rights, "A free lock can still have ", past, ".");
   }
-  const href = address("locks", typed(options.prefix));
-  return empty(title, "A free lock can still have ", h("a", { href }, "a history"), ".");
+  if (rights) return empty(title, rights);
+  return empty(title, "Take one with ", h("code", {}, "holdfast lock NAME -- COMMAND"), ".");
 }

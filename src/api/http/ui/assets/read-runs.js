@@ -1,0 +1,111 @@
+// Reads the records of a job that runs once, which are the keys `NAME.once/ID`.
+
+import { CallError, Code, read } from "./api.js";
+import { prefixSpan } from "./bytes.js";
+
+/** @import { Bytes } from "./bytes.js" */
+/** @import { WireKey } from "./read-keys.js" */
+
+const PAGE_RUNS = 20;
+/** The member scans all records for the latest ones, so 100,000 are read only every 10 s. */
+const PAUSE_MS_PER_RUN = 0.1;
+/** The greatest time that a `Date` can have. */
+const MAX_UNIX_MS = 8.64e15;
+
+/** @typedef {ReturnType<typeof run>} Run */
+/** @typedef {{ latest: Run[], total: number, readAt: number }} Runs */
+
+/**
+ * The runs that have changed last. Absent if the user may not read them.
+ * @param {Bytes} name
+ * @param {Runs | undefined} known
+ * @returns {Promise<Runs | undefined>}
+ */
+export async function readRuns(name, known) {
+  if (known && performance.now() - known.readAt < known.total * PAUSE_MS_PER_RUN) return known;
+  try {
+    const runs = await readLatest(name);
+    return runs.latest.some((it) => it.state === "started") ? await withCrashes(name, runs) : runs;
+  } catch (error) {
+    if (error instanceof CallError && error.code === Code.denied) return undefined;
+    throw error;
+  }
+}
+
+/**
+ * An attempt has crashed if its record is the same before and after a moment in which it did not
+ * hold the lock.
+ * @param {Bytes} name
+ * @param {Runs} before
+ */
+async function withCrashes(name, before) {
+  const { lock } =
+    /** @type {{ lock: { holder?: { token?: string } } }} */
+    (await read("holdfast.v1.Locks/Get", { name: btoa(name) }));
+  const after = await readLatest(name);
+  for (const it of after.latest) {
+    const isSame = before.latest.some((old) => old.revision === it.revision);
+    const holds = it.token === Number(lock.holder?.token);
+    if (it.state === "started" && isSame && !holds) it.state = "crashed";
+  }
+  return after;
+}
+
+/** @param {Bytes} name */
+async function readLatest(name) {
+  const { start, end = "\0" } = prefixSpan(`${name}.once/`);
+  const order = { sort_target: "MOD", sort_order: "DESCEND" };
+  const request = { key: btoa(start), range_end: btoa(end), limit: PAGE_RUNS, ...order };
+  const { kvs = [], count = "0" } =
+    /** @type {{ kvs?: WireKey[], count?: string }} */
+    (await read("v3/kv/range", request));
+  const latest = kvs.map((wire) => run(start, wire));
+  return { latest, total: Number(count), readAt: performance.now() };
+}
+
+/**
+ * @param {Bytes} prefix
+ * @param {WireKey} wire
+ */
+function run(prefix, wire) {
+  const key = atob(wire.key ?? "");
+  const record = parse(atob(wire.value ?? ""));
+  return {
+    key,
+    id: key.slice(prefix.length),
+    revision: wire.mod_revision,
+    state: text(record.state),
+    attempt: Number(record.attempt ?? 0),
+    owner: text(record.owner),
+    token: record.token,
+    startedMs: time(record.started_ms),
+    endedMs: time(record.ended_ms),
+    detail: text(record.detail),
+  };
+}
+
+/**
+ * Any client may have written the value. One that is no record has no fields.
+ * @param {Bytes} value
+ * @returns {Record<string, unknown>}
+ */
+function parse(value) {
+  try {
+    const bytes = Uint8Array.from(value, (byte) => byte.charCodeAt(0));
+    const record = JSON.parse(new TextDecoder().decode(bytes));
+    const hasState = ["started", "succeeded", "failed"].includes(record.state);
+    return hasState && Number.isInteger(record.attempt) && record.attempt > 0 ? record : {};
+  } catch {
+    return {};
+  }
+}
+
+/** @param {unknown} field */
+function text(field) {
+  return typeof field === "string" ? field : "";
+}
+
+/** @param {unknown} field */
+function time(field) {
+  return typeof field === "number" && field > 0 && field <= MAX_UNIX_MS ? field : undefined;
+}

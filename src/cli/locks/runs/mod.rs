@@ -1,0 +1,162 @@
+//! `runs`: list, check and clear the records of `lock --once` and of the libraries' `once`.
+
+mod print;
+mod records;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+use holdfast_client::internal::once::{check_name, unix_ms};
+use serde_json::json;
+use tonic::Code;
+
+use self::records::{Records, Run, RunState};
+use super::table::format_duration;
+use super::{CommonOptions, LocksError, code, write};
+use crate::cli::output::json_line;
+use crate::cli::{duration, notice};
+use crate::client::ClientError;
+use crate::client::endpoints::Endpoints;
+
+/// They come in one answer, of a few megabytes.
+const MAX_LISTED: i64 = 10_000;
+/// `locks show` is about the queue, so it has only the latest runs.
+const SHOWN_WITH_LOCK: i64 = 3;
+
+/// The command line of `runs`.
+#[derive(Debug, Clone, Args)]
+#[command(after_help = HELP)]
+pub struct Options {
+    /// Name of the lock
+    #[arg(value_parser = valid_name)]
+    name: String,
+
+    /// Only the run with this id
+    id: Option<String>,
+
+    /// List at most this many runs, the latest first
+    #[arg(long, value_name = "COUNT", default_value_t = 20, conflicts_with = "id")]
+    #[arg(value_parser = value_parser!(i64).range(1..=MAX_LISTED))]
+    limit: i64,
+
+    /// Exit with 1 unless the last success has ended within this time, as in 26h
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "id")]
+    max_age: Option<Duration>,
+
+    /// Remove the record of ID, so that its next caller runs it again with all attempts
+    #[arg(long, requires = "id", conflicts_with_all = ["limit", "max_age"])]
+    clear: bool,
+
+    #[command(flatten)]
+    common: CommonOptions,
+}
+
+const HELP: &str = "\
+Examples:
+  holdfast runs billing/nightly                     the latest runs
+  holdfast runs billing/nightly --max-age 26h       also fail if the last success is older
+  holdfast runs billing/nightly 2030-01-31 --clear  let this id run again
+
+Exit codes: 0 done, 1 no recent success, no such run, or refused, 2 wrong usage, 76 cluster out of reach.";
+
+fn valid_name(name: &str) -> Result<String, holdfast_client::Error> {
+    check_name(name).map(|()| name.to_owned())
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RunsError {
+    #[error("{name} has no record of the run {id}")]
+    Unknown { name: String, id: String },
+    #[error("an attempt at {0} is running, so nothing was cleared: wait for its end, or stop it")]
+    Running(String),
+    #[error("a caller has just changed the record of {0}: look at it before you clear it again")]
+    Changed(String),
+    #[error("{0} has no recorded success")]
+    NoSuccess(String),
+    #[error("the last success of {name}, run {id}, has ended {age} ago, which exceeds --max-age")]
+    TooOld { name: String, id: String, age: String },
+    #[error(
+        "the last success of {name}, run {id}, is dated {age} ahead: check the clocks of its owner and this machine"
+    )]
+    InFuture { name: String, id: String, age: String },
+}
+
+/// Runs the subcommand `runs`.
+pub async fn run(options: Options) -> ExitCode {
+    code(run_action(&options).await)
+}
+
+async fn run_action(options: &Options) -> Result<(), LocksError> {
+    let Options { name, common, .. } = options;
+    let mut records = Records::new(common.cluster.open()?, name);
+    let Some(id) = &options.id else { return list(&mut records, options).await };
+    let unknown = || RunsError::Unknown { name: name.clone(), id: id.clone() };
+    let run = records.one(id).await?.ok_or_else(unknown)?;
+    if !options.clear {
+        return write(print::format(name, &[run], common.output.is_json()));
+    }
+    if run.state == RunState::Running {
+        return Err(RunsError::Running(run.id).into());
+    }
+    if !records.clear(&run).await? {
+        return Err(RunsError::Changed(run.id).into());
+    }
+    write(match common.output.is_json() {
+        true => json_line(&json!({ "name": name, "id": id, "cleared": run.state.text() })),
+        false => format!("cleared the {} run; its next caller runs it again\n", run.state.text()),
+    })
+}
+
+async fn list(records: &mut Records, options: &Options) -> Result<(), LocksError> {
+    let Options { name, common, .. } = options;
+    let (runs, total) = records.latest(options.limit).await?;
+    // A closed output must not hide the result of the check.
+    let written = write(print::format(name, &runs, common.output.is_json()));
+    if let Some(max_age) = options.max_age {
+        let mut last = runs.into_iter().find(|run| run.state == RunState::Succeeded);
+        if last.is_none() && total > options.limit {
+            last = records.last_success().await?;
+        }
+        check_age(name, last, max_age)?;
+    } else if total > options.limit {
+        notice::print(format_args!(
+            "these are the latest {} of {total} runs; see --limit",
+            options.limit
+        ));
+    } else if total == 0 {
+        notice::print(format_args!("{name} has no runs; `holdfast lock --once` records them"));
+    }
+    written
+}
+
+fn check_age(name: &str, last: Option<Run>, max_age: Duration) -> Result<(), RunsError> {
+    let name = name.to_owned();
+    let Some(Run { id, record: Ok(record), .. }) = last else {
+        return Err(RunsError::NoSuccess(name));
+    };
+    let age_ms = unix_ms().saturating_sub(record.ended_ms.unwrap_or(record.started_ms));
+    let age = format_duration(age_ms.saturating_abs());
+    match age_ms {
+        _ if Duration::from_millis(age_ms.unsigned_abs()) <= max_age => Ok(()),
+        0.. => Err(RunsError::TooOld { name, id, age }),
+        // Such a record would satisfy the check until its date has passed.
+        _ => Err(RunsError::InFuture { name, id, age }),
+    }
+}
+
+/// What `locks show` adds below the queue. Empty if `name` has no runs that the user may read.
+pub(super) async fn summary(endpoints: Endpoints, name: &str) -> Result<String, ClientError> {
+    match Records::new(endpoints, name).latest(SHOWN_WITH_LOCK).await {
+        Ok((_, 0)) => Ok(String::new()),
+        Ok((runs, total)) => Ok(format!(
+            "\nlatest runs ({} of {total}; see `holdfast runs`):\n{}",
+            runs.len(),
+            print::format(name, &runs, false)
+        )),
+        Err(ClientError::Refused(status)) if status.code() == Code::PermissionDenied => {
+            Ok(String::new())
+        }
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,166 @@
+//! Reads and removes the records of one name. No answer grows with the number of its ids.
+//!
+//! "Latest" is the order of the records' revisions, which depends neither on the form of the ids nor on any clock.
+
+use bytes::Bytes;
+use holdfast_client::internal::once::{Record, SEPARATOR, State};
+
+use crate::cli::locks::inferred::prefix_end;
+use crate::cli::locks::{find, kv_client};
+use crate::client::ClientError;
+use crate::client::endpoints::Endpoints;
+use crate::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::pb::etcdserverpb::request_op::Request;
+use crate::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+};
+use crate::pb::mvccpb::KeyValue;
+
+/// The records in one page of a search, which then has about a megabyte at most.
+const PAGE_RECORDS: i64 = 1_000;
+
+/// The record of one id.
+pub struct Run {
+    pub id: String,
+    pub state: RunState,
+    /// The error says why it cannot be read.
+    pub record: Result<Record, String>,
+    revision: i64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunState {
+    Running,
+    /// The attempt has no result, and no longer holds the lock.
+    Crashed,
+    Succeeded,
+    Failed,
+    Unreadable,
+}
+
+impl RunState {
+    pub fn text(self) -> &'static str {
+        match self {
+            RunState::Running => "running",
+            RunState::Crashed => "crashed",
+            RunState::Succeeded => "succeeded",
+            RunState::Failed => "failed",
+            RunState::Unreadable => "unreadable",
+        }
+    }
+}
+
+pub struct Records {
+    endpoints: Endpoints,
+    name: String,
+    prefix: String,
+}
+
+impl Records {
+    pub fn new(endpoints: Endpoints, name: &str) -> Records {
+        Records { endpoints, name: name.to_owned(), prefix: format!("{name}{SEPARATOR}") }
+    }
+
+    /// The latest `limit` runs, and the number of all.
+    pub async fn latest(&mut self, limit: i64) -> Result<(Vec<Run>, i64), ClientError> {
+        let (sort_target, sort_order) = (SortTarget::Mod.into(), SortOrder::Descend.into());
+        self.runs(RangeRequest { limit, sort_target, sort_order, ..self.all() }).await
+    }
+
+    pub async fn one(&mut self, id: &str) -> Result<Option<Run>, ClientError> {
+        let (mut runs, _) =
+            self.runs(RangeRequest { key: self.key(id), ..RangeRequest::default() }).await?;
+        Ok(runs.pop())
+    }
+
+    /// Searches all records. It goes by key, because the member would scan them all for each page in another order.
+    pub async fn last_success(&mut self) -> Result<Option<Run>, ClientError> {
+        let mut request = RangeRequest { limit: PAGE_RECORDS, ..self.all() };
+        let mut last = None;
+        loop {
+            let page = self.range(&request).await?;
+            let runs = page.kvs.iter().map(|pair| self.parse(pair));
+            let successes = runs.filter(|run| run.state == RunState::Succeeded);
+            last = successes.chain(last).max_by_key(|run| run.revision);
+            let Some(end) = page.kvs.last().filter(|_| page.more) else { return Ok(last) };
+            request.key = [&end.key[..], &[0]].concat().into();
+        }
+    }
+
+    /// Removes the record of `run` unless it has changed. Returns whether it is gone.
+    pub async fn clear(&mut self, run: &Run) -> Result<bool, ClientError> {
+        let key = self.key(&run.id);
+        let unchanged = Compare {
+            key: key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(run.revision)),
+            ..Compare::default()
+        };
+        let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+        let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
+        let request = TxnRequest { compare: vec![unchanged], success, ..TxnRequest::default() };
+        let answer = self.endpoints.call_with_retry(self.endpoints.time_limit(), |channel| {
+            let request = request.clone();
+            async move { kv_client(channel).txn(request).await }
+        });
+        // The comparison also fails if an earlier copy of the request has removed it.
+        Ok(answer.await?.succeeded || self.one(&run.id).await?.is_none())
+    }
+
+    /// An attempt has crashed if its record is the same before and after a moment in which it did not hold the lock.
+    async fn runs(&mut self, request: RangeRequest) -> Result<(Vec<Run>, i64), ClientError> {
+        let before = self.range(&request).await?;
+        let runs = Vec::from_iter(before.kvs.iter().map(|pair| self.parse(pair)));
+        if runs.iter().all(|run| run.state != RunState::Running) {
+            return Ok((runs, before.count));
+        }
+        let (lock, _) = find(&mut self.endpoints, &self.name).await?;
+        let holder = lock.holder.map(|holder| holder.token);
+        let read_at = before.header.unwrap_or_default().revision;
+        let after = self.range(&request).await?;
+        let mut runs = Vec::from_iter(after.kvs.iter().map(|pair| self.parse(pair)));
+        for run in &mut runs {
+            let holds = run.record.as_ref().is_ok_and(|record| Some(record.token) == holder);
+            if run.state == RunState::Running && run.revision <= read_at && !holds {
+                run.state = RunState::Crashed;
+            }
+        }
+        Ok((runs, after.count))
+    }
+
+    /// Takes every attempt without a result for running.
+    fn parse(&self, pair: &KeyValue) -> Run {
+        let id = pair.key.strip_prefix(self.prefix.as_bytes()).unwrap_or(&pair.key);
+        let record = Record::parse(&pair.value);
+        let state = match record.as_ref().map(|record| record.state) {
+            Ok(State::Started) => RunState::Running,
+            Ok(State::Succeeded) => RunState::Succeeded,
+            Ok(State::Failed) => RunState::Failed,
+            Err(_) => RunState::Unreadable,
+        };
+        Run {
+            id: String::from_utf8_lossy(id).into_owned(),
+            state,
+            record,
+            revision: pair.mod_revision,
+        }
+    }
+
+    async fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, ClientError> {
+        let answer = self.endpoints.call_with_retry(self.endpoints.time_limit(), |channel| {
+            let request = request.clone();
+            async move { kv_client(channel).range(request).await }
+        });
+        answer.await
+    }
+
+    fn key(&self, id: &str) -> Bytes {
+        format!("{}{id}", self.prefix).into()
+    }
+
+    fn all(&self) -> RangeRequest {
+        let range_end = prefix_end(self.prefix.as_bytes());
+        RangeRequest { key: self.key(""), range_end, ..RangeRequest::default() }
+    }
+}

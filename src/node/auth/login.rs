@@ -1,0 +1,283 @@
+//! Checks and hashes passwords, and issues tokens. Every password that a client presents goes through
+//! [`Node::caller_by_password`].
+
+use std::net::SocketAddr;
+
+use aws_lc_rs::hmac;
+use futures::channel::oneshot;
+use tokio::time::Instant;
+
+use super::passwords::{AccountName, Fingerprint, Lookup, Source};
+use super::{Caller, Proof, hash_token, old_revision_error};
+use crate::clock::Entropy;
+use crate::fair::{self, Resource};
+use crate::machine::{
+    Auth, AuthChange, AuthRejection, Command, PasswordHash, Principal, Rejection,
+};
+use crate::mutant;
+use crate::node::{Failure, Node, locked, until_true};
+use crate::types::LeaseId;
+use crate::types::text::{MAX_SHOWN_CHARS, printable, shortened};
+
+/// bcrypt ignores all further bytes.
+const MAX_PASSWORD_BYTES: usize = 72;
+
+/// Why a login failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LoginFailure {
+    /// The user does not exist, or the password is wrong.
+    Wrong,
+    /// The user has no password.
+    Passwordless,
+    /// This member only has the key for verifying tokens.
+    CannotSign,
+    Failed(Failure),
+}
+
+/// Why a password was not hashed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PasswordFailure {
+    TooLong { max_bytes: usize },
+    Failed(Failure),
+}
+
+/// A login, as a client has sent it.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    name: &'a str,
+    password: &'a [u8],
+    client: Option<SocketAddr>,
+    source: Source,
+}
+
+impl Attempt<'_> {
+    /// Returns a function that logs the refusal.
+    fn refusal_log(&self) -> impl FnOnce() + Send + use<> {
+        let user = printable(&shortened(self.name, MAX_SHOWN_CHARS));
+        let client = self.client.map(|address| address.to_string()).unwrap_or_default();
+        move || {
+            tracing::warn!(user, client, "a login has failed: the user or the password is wrong")
+        }
+    }
+}
+
+impl Node {
+    /// Verifies the password, and issues a token.
+    pub async fn log_in(&self, name: &str, password: String) -> Result<String, LoginFailure> {
+        self.log_in_from(None, name, &password).await
+    }
+
+    /// As [`Node::log_in`], for the caller at the address `client`.
+    pub(crate) async fn log_in_from(
+        &self,
+        client: Option<SocketAddr>,
+        name: &str,
+        password: &str,
+    ) -> Result<String, LoginFailure> {
+        self.read_barrier().await.map_err(LoginFailure::Failed)?;
+        let deadline = Instant::now() + self.limits.call_timeout;
+        while Instant::now() < deadline {
+            let caller = self.caller_by_password(client, None, name, password).await?;
+            let auth_revision = caller.auth.ok_or_else(disabled_error)?.revision();
+            if let Some(jwt) = &self.shared.auth.settings.jwt {
+                let token = jwt.sign(name, auth_revision, self.clock.wall_ms());
+                return token.ok_or(LoginFailure::CannotSign);
+            }
+            let random = || self.entropy.random_u64();
+            let random = format!("{:016x}{:016x}", random(), random());
+            let token_sha256 = hash_token(&random);
+            let proof =
+                AuthChange::Authenticate { user: name.to_owned(), token_sha256, auth_revision };
+            match self.propose(Some(Principal::Server), Command::Auth(proof)).await {
+                Ok(_) => return Ok(format!("{random}.{}", self.applied_index())),
+                Err(failure) if failure == old_revision_error() => {}
+                Err(failure) => return Err(LoginFailure::Failed(failure)),
+            }
+        }
+        Err(LoginFailure::Failed(Failure::TooManyRequests))
+    }
+
+    /// Authenticates the caller at the address `client`, as of the state applied here. `hold` is the lease whose secret
+    /// handle it has presented.
+    pub(crate) async fn caller_by_password(
+        &self,
+        client: Option<SocketAddr>,
+        hold: Option<LeaseId>,
+        name: &str,
+        password: &str,
+    ) -> Result<Caller, LoginFailure> {
+        let mut hold = hold.filter(|lease| self.session_user(*lease).as_deref() == Some(name));
+        if mutant::is("holder-waits-for-guesses") {
+            hold = None;
+        }
+        let address = Source::Address(client.map(|it| it.ip().to_canonical()));
+        let password = &password.as_bytes()[..password.len().min(MAX_PASSWORD_BYTES)];
+        let attempt =
+            Attempt { name, password, client, source: hold.map_or(address, Source::Hold) };
+        tokio::select! {
+            biased;
+            caller = self.verify(attempt) => caller,
+            () = self.call_timeout() => Err(LoginFailure::Failed(Failure::TimedOut)),
+        }
+    }
+
+    async fn verify(&self, attempt: Attempt<'_>) -> Result<Caller, LoginFailure> {
+        let stopped = |_| LoginFailure::Failed(Failure::Stopping);
+        loop {
+            let hash = self.stored_hash(attempt)?;
+            let account = hash.is_some().then(|| attempt.name.to_owned());
+            let login = self.fingerprint(attempt, hash.as_ref());
+            let found =
+                locked(&self.shared.auth.passwords).look_up(&account, login, attempt.source);
+            if hash.is_some() && !matches!(found, Lookup::Hit) {
+                // Not the user's own share, because the password may be wrong. Holders do not queue behind guesses.
+                let step = if attempt.source.is_hold() { "renewing" } else { "logging in" };
+                fair::set_user(&format!("{} ({step})", attempt.name));
+            }
+            let is_right = match found {
+                Lookup::Hit => true,
+                Lookup::Pending(verdict) => verdict.await.map_err(stopped)?,
+                Lookup::Miss(sender, verdict) => {
+                    self.start_check(attempt, account, hash.clone(), login, sender);
+                    verdict.await.map_err(stopped)?
+                }
+                Lookup::Throttled(other) => {
+                    other.await.map_err(stopped)?;
+                    continue;
+                }
+            };
+            let hash = hash.filter(|_| is_right).ok_or(LoginFailure::Wrong)?;
+            match self.caller_with(Some(Proof::Password(attempt.name.to_owned(), hash))) {
+                // The password has changed during the check.
+                Err(Failure::InvalidToken) => {}
+                caller => return caller.map_err(LoginFailure::Failed),
+            }
+        }
+    }
+
+    /// `None` if there is no such user.
+    fn stored_hash(&self, attempt: Attempt<'_>) -> Result<Option<PasswordHash>, LoginFailure> {
+        let auth = self.auth();
+        if !auth.is_enabled() {
+            return Err(disabled_error());
+        }
+        let Some(user) = auth.user(attempt.name) else { return Ok(None) };
+        if user.password_hash.is_none() {
+            attempt.refusal_log()();
+            return Err(LoginFailure::Passwordless);
+        }
+        Ok(user.password_hash.clone())
+    }
+
+    /// Its key is secret, so the time of a comparison reveals nothing about a password.
+    fn fingerprint(&self, attempt: Attempt<'_>, hash: Option<&PasswordHash>) -> Fingerprint {
+        let new_key = || hmac::Key::new(hmac::HMAC_SHA256, &random_bytes(self.entropy.as_ref()));
+        let key = self.shared.auth.fingerprint_key.get_or_init(new_key);
+        let mut context = hmac::Context::with_key(key);
+        let mut hash = hash.map_or("", |hash| &hash.0);
+        if mutant::is("cache-outlives-password") {
+            hash = "";
+        }
+        for part in [attempt.name.as_bytes(), hash.as_bytes(), attempt.password] {
+            context.update(&part.len().to_le_bytes());
+            context.update(part);
+        }
+        context.sign().as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
+    /// Checks a miss in a task of its own, which outlives the caller and is charged to its connection.
+    fn start_check(
+        &self,
+        attempt: Attempt<'_>,
+        account: AccountName,
+        hash: Option<PasswordHash>,
+        login: Fingerprint,
+        verdict: oneshot::Sender<bool>,
+    ) {
+        let (shared, mut stopping) = (self.shared.clone(), self.stopping());
+        let cost = shared.auth.settings.bcrypt_cost;
+        let (password, stored) = (attempt.password.to_vec(), hash.clone());
+        let check = run_bcrypt(self.is_simulated, move || matches_hash(&password, stored, cost));
+        let log_refusal = attempt.refusal_log();
+        self.spawn(async move {
+            let checked = tokio::select! {
+                biased;
+                () = until_true(&mut stopping) => Err(Failure::Stopping),
+                checked = check => checked,
+            };
+            // Locked first, so that a change of the password either shows here or removes the entry afterwards.
+            let mut passwords = locked(&shared.auth.passwords);
+            let auth = shared.auth.table.load();
+            let user = account.as_ref().zip(hash);
+            let is_current = user.is_some_and(|(name, hash)| has_password(&auth, name, &hash));
+            passwords.finish(&account, login, is_current && checked == Ok(true));
+            drop(passwords);
+            let Ok(is_right) = checked else { return };
+            if !is_right {
+                log_refusal();
+            }
+            // Fails if all callers have left.
+            let _ = verdict.send(is_right);
+        });
+    }
+
+    /// Hashes a new password.
+    pub async fn hash_password(&self, password: String) -> Result<PasswordHash, PasswordFailure> {
+        if password.len() > MAX_PASSWORD_BYTES {
+            return Err(PasswordFailure::TooLong { max_bytes: MAX_PASSWORD_BYTES });
+        }
+        let cost = self.shared.auth.settings.bcrypt_cost;
+        let salt = random_bytes(self.entropy.as_ref());
+        let hashed = run_bcrypt(self.is_simulated, move || {
+            let hash = bcrypt::hash_with_salt(password.as_bytes(), cost, salt);
+            // The same version as etcd.
+            hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA))
+        });
+        let hash = self.with_timeout(hashed).await.map_err(PasswordFailure::Failed)?;
+        Ok(PasswordHash(hash.expect("the cost is within bcrypt's range")))
+    }
+
+    /// How many checks with bcrypt this member has begun.
+    #[cfg(test)]
+    pub(crate) fn password_checks(&self) -> usize {
+        locked(&self.shared.auth.passwords).misses
+    }
+}
+
+pub(super) fn has_password(auth: &Auth, name: &str, hash: &PasswordHash) -> bool {
+    auth.user(name).is_some_and(|user| user.password_hash.as_ref() == Some(hash))
+}
+
+/// Takes equally long if there is no such user (`None`).
+fn matches_hash(password: &[u8], hash: Option<PasswordHash>, cost: u32) -> bool {
+    match hash {
+        // An invalid hash matches no password.
+        Some(hash) => bcrypt::verify(password, &hash.0).unwrap_or(false),
+        None => {
+            let _ = bcrypt::hash_with_salt(password, cost, [0; 16]);
+            false
+        }
+    }
+}
+
+async fn run_bcrypt<T: Send + 'static>(
+    is_simulated: bool,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    if is_simulated {
+        return Ok(work());
+    }
+    fair::on_thread(Resource::Passwords, work).await.map_err(|_| Failure::Stopping)
+}
+
+fn disabled_error() -> LoginFailure {
+    LoginFailure::Failed(Rejection::from(AuthRejection::Disabled).into())
+}
+
+fn random_bytes(entropy: &dyn Entropy) -> [u8; 16] {
+    let mut bytes = [0; 16];
+    for half in bytes.chunks_exact_mut(8) {
+        half.copy_from_slice(&entropy.random_u64().to_le_bytes());
+    }
+    bytes
+}
