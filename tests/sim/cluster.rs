@@ -4,6 +4,8 @@
 //! start -> all serve -> faults, one at a time -> heal: all must serve -> idle -> compare all members
 //! ```
 
+mod scenarios;
+
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::path::Path;
@@ -42,12 +44,8 @@ const DEAD_CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same limit for a new cluster.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-const FAULTS_PER_RUN: std::ops::Range<usize> = 3..7;
 /// Enough clients to write faster than a slow disk.
 const BULK_CLIENTS: usize = 4;
-/// The time before the first fault of [`Scenario::Sessions`], in which all deadlines are short.
-const SESSION_CALM: Duration = Duration::from_secs(4);
-const SESSION_FAULTS: usize = 4;
 /// The interval between checks of the log sizes.
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How far a log may exceed its limit: the bytes written until the connection to an unresponsive member times out
@@ -194,6 +192,8 @@ pub enum Scenario {
     Holds,
     /// The client library in all modes beside all other clients of locks, under faults of members and of its own.
     Sessions,
+    /// Callers over plain HTTP, under faults that leave their outcome unknown, and others.
+    Polls,
     /// Sessions with many places expire together. With odd seeds the leader dies at about that time.
     Expiry,
 }
@@ -299,11 +299,17 @@ impl Run {
         self.spawn_client(sim, "observer", track_leader);
         self.spawn_client(sim, "witness", workloads::witness);
         self.wait_until_all_serve(sim, "beginning", STARTUP_TIMEOUT)?;
+        if matches!(scenario, Scenario::Sessions | Scenario::Polls) && seed.is_multiple_of(2) {
+            self.spawn_client(sim, "administrator", workloads::require_logins);
+            let has_logins = &self.cluster.record.has_logins;
+            self.wait(sim, "enabling authentication", STARTUP_TIMEOUT, || has_logins.get())?;
+        }
         match scenario {
             Scenario::Faults => self.run_faults(sim)?,
             Scenario::Leases => self.run_leases(sim, seed)?,
             Scenario::Holds => self.run_holds(sim)?,
             Scenario::Sessions => self.run_sessions(sim)?,
+            Scenario::Polls => self.run_polls(sim)?,
             Scenario::Expiry => self.run_expiry(sim, seed)?,
         }
         self.cluster.record.faults_over.set(true);
@@ -328,148 +334,6 @@ impl Run {
         }
         record.stopping.set(true);
         self.finish(sim)
-    }
-
-    fn run_faults(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
-        for n in 0..3 {
-            self.spawn_client(sim, &format!("kv{n}"), workloads::kv);
-        }
-        self.spawn_client(sim, "reader", workloads::reads);
-        let workload_mask = self.rng.random_range(1..64);
-        if workload_mask & 1 != 0 {
-            for n in 0..3 {
-                self.spawn_client(sim, &format!("lock{n}"), workloads::locks);
-            }
-            for n in 0..2 {
-                self.spawn_client(sim, &format!("recipe{n}"), workloads::recipes);
-            }
-        }
-        if workload_mask & 2 != 0 {
-            self.spawn_client(sim, "lease", workloads::leases);
-            for n in 0..2 {
-                self.spawn_client(sim, &format!("brink{n}"), workloads::renew_late);
-            }
-        }
-        if workload_mask & 4 != 0 {
-            self.spawn_client(sim, "compactor", workloads::compact);
-        }
-        if workload_mask & 8 != 0 {
-            for n in 0..3 {
-                self.spawn_client(sim, &format!("candidate{n}"), workloads::candidates);
-            }
-            self.spawn_client(sim, "elections", workloads::observers);
-        }
-        if workload_mask & 16 != 0 {
-            let extra = self.cluster.extra.clone();
-            self.spawn_client(sim, "changer", |client| workloads::change_members(client, extra));
-            self.spawn_client(sim, "members", workloads::list_members);
-        }
-        if workload_mask & 32 != 0 {
-            for n in 0..2 {
-                self.spawn_client(sim, &format!("watcher{n}"), workloads::watchers);
-            }
-        }
-        self.inject_faults(sim)
-    }
-
-    fn run_holds(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
-        self.spawn_client(sim, "kv", workloads::kv);
-        self.spawn_client(sim, "lock", workloads::locks);
-        self.spawn_client(sim, "acquirer", workloads::acquirers);
-        for n in 0..3 {
-            self.spawn_client(sim, &format!("holder{n}"), workloads::holders);
-        }
-        self.inject_faults(sim)
-    }
-
-    fn run_sessions(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
-        self.spawn_client(sim, "reader", workloads::reads);
-        self.spawn_client(sim, "lock", workloads::locks);
-        self.spawn_client(sim, "recipe", workloads::recipes);
-        self.spawn_client(sim, "holder", workloads::holders);
-        self.spawn_client(sim, "remover", workloads::remove_by_force);
-        let (record, members) = (self.cluster.record.clone(), self.cluster.members());
-        let processes = workloads::sessions(sim, record, members, self.rng.random());
-        self.advance(sim, SESSION_CALM)?;
-        for round in 0..SESSION_FAULTS {
-            let injected = match round % 2 {
-                0 => TimedFault::against_sessions(&mut self.rng, members, &processes),
-                _ => TimedFault::draw(&mut self.rng, &self.cluster),
-            };
-            self.inject(sim, &injected)?;
-            let quiet_period = self.rng.random_range(Duration::ZERO..Duration::from_secs(2));
-            self.advance(sim, quiet_period)?;
-        }
-        let calls = self.cluster.record.calls.borrow();
-        match calls.iter().filter(|call| matches!(call.response, Response::Entered { .. })).count()
-        {
-            grants @ ..10 => {
-                Err(format!("only {grants} grants to sessions: the run proved nothing"))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn run_expiry(&mut self, sim: &mut Sim<'_>, seed: u64) -> Result<(), String> {
-        let (progress, members) = (Rc::<workloads::Expiry>::default(), self.cluster.members());
-        let shared = progress.clone();
-        self.spawn_client(sim, "reader", workloads::reads);
-        self.spawn_client(sim, "expiring", move |client| {
-            workloads::expire_together(client, members, shared)
-        });
-        self.wait(sim, "taking the locks", STARTUP_TIMEOUT, || progress.due.get().is_some())?;
-        let at = progress.due.get().unwrap_or_default()
-            + Duration::from_millis(self.rng.random_range(0..100));
-        self.advance(sim, at.saturating_sub(sim.elapsed()))?;
-        let victim = self.cluster.record.leader.get().filter(|_| seed % 2 == 1);
-        if let Some(leader) = victim {
-            let fault = Fault::Crash(vec![leader], crate::faults::CrashKind::Kill);
-            self.inject(sim, &TimedFault { fault, duration: Duration::from_secs(2) })?;
-        }
-        self.wait(sim, "the grants to waiters", RECOVERY_TIMEOUT, || {
-            progress.told.get().is_some()
-        })?;
-        match (victim, progress.told.get()) {
-            (None, Some(0)) => Err("no contended request expired before its lease".to_owned()),
-            _ => Ok(()),
-        }
-    }
-
-    fn inject_faults(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
-        for _ in 0..self.rng.random_range(FAULTS_PER_RUN) {
-            let quiet_period =
-                self.rng.random_range(Duration::from_millis(50)..Duration::from_secs(3));
-            self.advance(sim, quiet_period)?;
-            let injected = TimedFault::draw(&mut self.rng, &self.cluster);
-            self.inject(sim, &injected)?;
-        }
-        Ok(())
-    }
-
-    fn run_leases(&mut self, sim: &mut Sim<'_>, seed: u64) -> Result<(), String> {
-        let members = self.cluster.members();
-        for member in 0..members {
-            self.spawn_client(sim, &format!("renewer{member}"), move |client| {
-                workloads::renew_on_time(client, member)
-            });
-            self.spawn_client(sim, &format!("once{member}"), move |client| {
-                workloads::renew_once(client, member)
-            });
-        }
-        let quiet_period = self.rng.random_range(Duration::from_secs(2)..Duration::from_secs(3));
-        self.advance(sim, quiet_period)?;
-        // The observer asks members at random, and recognizes the leader's id only after asking the leader itself.
-        let leader = &self.cluster.record.leader;
-        self.wait(sim, "finding the leader", STARTUP_TIMEOUT, || leader.get().is_some())?;
-        let leader = leader.get().expect("the wait has ended");
-        let injected = TimedFault::against_leases(seed, &mut self.rng, members, leader);
-        if matches!(injected.fault, Fault::NarrowLink { .. } | Fault::Distant(_)) {
-            self.cluster
-                .record
-                .reachable
-                .set(Some((sim.elapsed(), sim.elapsed() + injected.duration)));
-        }
-        self.inject(sim, &injected)
     }
 
     /// Runs the cluster under one fault, and heals it.
@@ -499,6 +363,9 @@ impl Run {
         }
         injected.begin(sim, &self.cluster);
         self.advance(sim, injected.duration)?;
+        if !injected.has_struck(sim, &self.cluster) {
+            return Err(format!("{:?} had no effect: the run proved nothing", injected.fault));
+        }
         injected.end(sim, &self.cluster);
         if injected.loses_peer_packets() {
             self.reconnected = sim.elapsed() + DEAD_CONNECTION_LIFETIME;

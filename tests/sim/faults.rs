@@ -36,6 +36,9 @@ const LONG_FAULT: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::
 /// Longer than an answer may be old, but too short to break a connection.
 const ANSWER_DELAY: std::ops::Range<Duration> =
     Duration::from_millis(2_000)..Duration::from_millis(2_800);
+/// Longer than the 7 s after which a member gives up a call.
+const REQUEST_DELAY: std::ops::Range<Duration> =
+    Duration::from_millis(7_200)..Duration::from_secs(9);
 /// Long enough for a session to move to another member, and often for its lease to expire.
 const CLIENT_FAULT: std::ops::Range<Duration> = Duration::from_secs(2)..Duration::from_secs(6);
 /// This one of every 20 seeds tests leases with [`Fault::Distant`].
@@ -79,6 +82,8 @@ pub enum Fault {
     },
     /// The requests of this follower arrive, but their answers are delayed until the fault ends.
     LateAnswers(usize),
+    /// This member receives entries, but its own requests are delayed until the fault ends or their connection breaks.
+    LateRequests(usize),
     /// The member's disk is slower than the clients' writes.
     SlowDisk {
         member: usize,
@@ -226,6 +231,29 @@ impl TimedFault {
         TimedFault { fault, duration: rng.random_range(CLIENT_FAULT) }
     }
 
+    /// A fault that leaves the proposals of one member without an outcome, for longer than its calls wait.
+    pub fn against_proposals(rng: &mut StdRng, member: usize) -> TimedFault {
+        let fault = Fault::LateRequests(member);
+        TimedFault { fault, duration: rng.random_range(REQUEST_DELAY) }
+    }
+
+    /// Whether the fault shows its effect, just before its end. The simulator and its disk apply all others to every
+    /// packet or operation.
+    pub fn has_struck(&self, sim: &mut Sim<'_>, cluster: &Cluster) -> bool {
+        match &self.fault {
+            Fault::Crash(members, CrashKind::Kill | CrashKind::PowerCut(_)) => {
+                // The workload may start the extra member again at any time.
+                let mut founders = members.iter().filter(|it| **it < cluster.members());
+                founders.all(|it| !sim.is_host_running(member::address(*it)))
+            }
+            Fault::KillClient(client) => !sim.is_host_running(*client),
+            Fault::NarrowLink { .. } | Fault::LateAnswers(_) | Fault::LateRequests(_) => {
+                throttle::has_paused()
+            }
+            _ => true,
+        }
+    }
+
     /// Whether a majority is down for the whole duration.
     pub fn is_outage(&self, members: usize) -> bool {
         matches!(&self.fault, Fault::Crash(down, CrashKind::Kill | CrashKind::PowerCut(_)) if down.len() > members / 2)
@@ -282,6 +310,12 @@ impl TimedFault {
             }
             Fault::LateAnswers(member) => {
                 throttle::delay_answers_to(member::address(*member), sim.elapsed() + self.duration);
+            }
+            Fault::LateRequests(member) => {
+                throttle::delay_requests_of(
+                    member::address(*member),
+                    sim.elapsed() + self.duration,
+                );
             }
             Fault::SlowDisk { member, bytes_per_second } => {
                 cluster.disk(*member).limit_rate(Some(*bytes_per_second));
@@ -340,7 +374,7 @@ impl TimedFault {
             }
             Fault::KillClient(client) => sim.bounce(*client),
             // The delay ends by itself, and the clock keeps its offset.
-            Fault::LateAnswers(_) | Fault::ClockJump { .. } => {}
+            Fault::LateAnswers(_) | Fault::LateRequests(_) | Fault::ClockJump { .. } => {}
         }
     }
 }

@@ -7,7 +7,8 @@
 //! 1. A new cluster serves once all founders have booted. After a power cut, a majority with intact disks suffices.
 //! 2. A member that has kept its disk has every write that was acknowledged before, and none of another cluster.
 //! 3. Founders that have lost their disks bootstrap a new cluster only if they are a majority and have waited for
-//!    the others. It continues to serve when the others return.
+//!    the others. It serves until one of the others returns, and then all its members stop. If they have
+//!    restarted before that, it continues to serve.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -93,7 +94,9 @@ pub fn run(seed: u64) -> Outcome {
         });
     }
     let mut run = Run { sim, rng, record: record.clone(), machines };
-    let end = run.execute();
+    // The suite runs every tenth seed, from any first one.
+    let restarts = seed / 10 % 3 == 2;
+    let end = run.execute(restarts);
     let mut violations = record.violations.borrow().clone();
     violations.extend(end.err());
     Outcome { record, violations }
@@ -113,7 +116,10 @@ async fn run_member(setup: ClusterSetup, machine: Machine, record: Rc<Record>) -
     let reason = member::run(setup, start).await;
     record.log(&format!("m{number} ended: {reason}"));
     let is_disk_cut_off = disk.list(Path::new("/data")).is_err();
-    let may_exit = lost_disk && reason.contains("it has lost its data");
+    let may_exit = lost_disk
+        && ["it has lost its data", "it has founded a second cluster"]
+            .iter()
+            .any(|it| reason.contains(it));
     if !is_disk_cut_off && !may_exit {
         record.violation(format!("m{number} exited unexpectedly: {reason}"));
     }
@@ -121,7 +127,8 @@ async fn run_member(setup: ClusterSetup, machine: Machine, record: Rc<Record>) -
 }
 
 impl Run<'_> {
-    fn execute(&mut self) -> Result<(), String> {
+    /// `restarts`: whether a second cluster restarts before a member of the first returns.
+    fn execute(&mut self, restarts: bool) -> Result<(), String> {
         let members = self.machines.borrow().len();
         let old = self.spawn_writer("old", Some(WRITES));
         let all_booted = self.last_boot();
@@ -138,6 +145,9 @@ impl Run<'_> {
         let (kept, majority) = (members - lost.len(), members / 2 + 1);
         let new = self.spawn_writer("new", None);
         let end = self.last_boot() + SERVE_TIMEOUT;
+        if restarts && self.must_bootstrap(&lost, majority) == Some(true) {
+            self.restart_before_others_boot(&lost)?;
+        }
         self.advance_until(end)?;
 
         let keys_by_member = self.read_all(members)?;
@@ -168,8 +178,18 @@ impl Run<'_> {
             Some(false) if has_bootstrapped => {
                 Err("a cluster began without the founders that have the data".to_owned())
             }
-            Some(true) if !serves => {
-                Err("a majority has waited for the others, and does not serve".to_owned())
+            Some(true) if restarts && serves => Ok(()),
+            Some(true) if restarts => {
+                Err("a minority of the first cluster has stopped an established one".to_owned())
+            }
+            Some(true) if !has_bootstrapped => {
+                Err("a majority has waited for the others, and has not served".to_owned())
+            }
+            Some(true)
+                if serves || lost.iter().any(|number| !keys_by_member[*number].is_empty()) =>
+            {
+                Err("a second cluster serves although a member of the first has returned"
+                    .to_owned())
             }
             Some(_) => Ok(()),
         }
@@ -197,6 +217,23 @@ impl Run<'_> {
         } else {
             None
         }
+    }
+
+    /// Restarts the members that had `lost` their disks, shortly before the first of the others boots.
+    fn restart_before_others_boot(&mut self, lost: &[usize]) -> Result<(), String> {
+        let first_kept =
+            self.machines.borrow().iter().filter(|it| !it.lost_disk).map(|it| it.boots_at).min();
+        self.advance_until(first_kept.expect("one has kept its disk") - SERVE_TIMEOUT / 2)?;
+        for &number in lost {
+            {
+                let start = &mut self.machines.borrow_mut()[number].start;
+                start.entropy = start.entropy.wrapping_add(1);
+                start.disk = start.disk.after_power_cut(Survival::Nothing);
+            }
+            self.sim.crash(member::address(number));
+            self.sim.bounce(member::address(number));
+        }
+        Ok(())
     }
 
     /// Cuts the power of all members. Returns those that lose their disks: at least one, but not all.

@@ -9,10 +9,12 @@
 //! cargo test --test sim -- --leases N      the same for leases on a lagging member, or without a majority
 //! cargo test --test sim -- --holds N       the same for clients of Hold and Acquire
 //! cargo test --test sim -- --sessions N    the same for the client library in all its modes
+//! cargo test --test sim -- --polls N       the same for callers over plain HTTP
 //! cargo test --test sim -- --expiry N      the same for many sessions that expire together
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
+//! cargo test --test sim -- --only-polls    the same for `--polls`
 //!
-//! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: one seed, without the corpus]
+//! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: two short runs]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
 //! ```
 
@@ -31,6 +33,7 @@ mod workloads;
 
 use std::env;
 use std::fmt;
+use std::ops::Range;
 use std::process::{Command, ExitCode};
 use std::sync::Mutex;
 use std::thread;
@@ -46,13 +49,13 @@ const CHILD_ENV: &str = "HOLDFAST_SIM_CHILD";
 /// Seeds that found defects, one per line with a description.
 const CORPUS: &str = include_str!("corpus");
 /// Seeds that are multiples of this run twice and must produce the same trace.
-const REPLAY_EVERY: u64 = 20;
+const REPLAY_EVERY: u64 = 10;
 /// These of every 20 seeds also run [`Scenario::Leases`], one for each of its faults.
 const LEASE_SEEDS: [u64; 5] = [2, 3, 4, 5, faults::DISTANT_SEED];
 /// Seeds that are multiples of this also run [`Scenario::Holds`].
 const HOLDS_EVERY: u64 = 5;
-/// Seeds that are multiples of this also run [`Scenario::Sessions`] and [`Scenario::Expiry`].
-const SESSIONS_EVERY: u64 = 15;
+/// Seeds that are multiples of this also run [`Scenario::Expiry`].
+const EXPIRY_EVERY: u64 = 5;
 
 fn main() -> ExitCode {
     if !cfg!(target_os = "linux") {
@@ -72,28 +75,39 @@ fn main() -> ExitCode {
     }
     let first = env_number("HOLDFAST_SIM_FIRST").unwrap_or(1);
     let count = env_number("HOLDFAST_SIM_SEEDS");
-    // Without optimization a run takes 20 s.
-    let (count, corpus) = count.map_or((1, ""), |count| (count, CORPUS));
-    let corpus = corpus.lines().filter(|line| !line.starts_with('#')).map(|line| {
+    let seeds = first..first + count.unwrap_or(1);
+    let has_flag = |flag: &str| arguments.iter().any(|argument| argument == flag);
+    let runs = if has_flag("--only-sessions") {
+        seeds.map(Run::Sessions).collect()
+    } else if has_flag("--only-polls") {
+        seeds.map(Run::Polls).collect()
+    } else if count.is_some() {
+        all_runs(seeds)
+    } else {
+        // Without optimization a run takes 20 s. Sessions with an even seed have logins.
+        vec![Run::Faults(first), Run::Sessions(2 * first)]
+    };
+    report(&runs)
+}
+
+/// The corpus and the runs of these seeds. Half of all are those of sessions or of callers over HTTP.
+fn all_runs(seeds: Range<u64>) -> Vec<Run> {
+    let every = |step: u64| seeds.clone().filter(move |seed| seed.is_multiple_of(step));
+    let corpus = CORPUS.lines().filter(|line| !line.starts_with('#')).map(|line| {
         Run::parse(line.split_whitespace()).expect("a line of the corpus begins with a run")
     });
-    let seeds = first..first + count;
-    if arguments.iter().any(|argument| argument == "--only-sessions") {
-        return report(&seeds.map(Run::Sessions).collect::<Vec<_>>());
-    }
-    let runs = seeds.clone().map(Run::Faults);
-    let runs = runs
-        .chain(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
-    let runs =
-        runs.chain(seeds.clone().filter(|seed| seed.is_multiple_of(HOLDS_EVERY)).map(Run::Holds));
-    let runs = runs.chain(
-        seeds
-            .clone()
-            .filter(|seed| seed.is_multiple_of(SESSIONS_EVERY))
-            .flat_map(|seed| [Run::Sessions(seed), Run::Expiry(seed)]),
-    );
-    let runs = runs.chain(seeds.step_by(10).map(Run::Founders));
-    report(&corpus.chain(runs).collect::<Vec<_>>())
+    let mut runs: Vec<Run> = corpus.collect();
+    runs.extend(seeds.clone().map(Run::Faults));
+    runs.extend(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
+    runs.extend(every(HOLDS_EVERY).map(Run::Holds));
+    runs.extend(seeds.clone().step_by(10).map(Run::Founders));
+    let others = runs.len();
+    let sessions = (seeds.start..).flat_map(|seed| [Run::Sessions(seed), Run::Polls(seed)]);
+    runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
+    // The corpus may have some of the same seeds.
+    runs.sort_unstable();
+    runs.dedup();
+    runs
 }
 
 fn report(runs: &[Run]) -> ExitCode {
@@ -110,6 +124,7 @@ enum Run {
     Leases(u64),
     Holds(u64),
     Sessions(u64),
+    Polls(u64),
     Expiry(u64),
 }
 
@@ -122,6 +137,7 @@ impl Run {
             "--leases" => Some(Run::Leases as fn(u64) -> Run),
             "--holds" => Some(Run::Holds as fn(u64) -> Run),
             "--sessions" => Some(Run::Sessions as fn(u64) -> Run),
+            "--polls" => Some(Run::Polls as fn(u64) -> Run),
             "--expiry" => Some(Run::Expiry as fn(u64) -> Run),
             _ => None,
         })?;
@@ -135,6 +151,7 @@ impl Run {
         | Run::Leases(seed)
         | Run::Holds(seed)
         | Run::Sessions(seed)
+        | Run::Polls(seed)
         | Run::Expiry(seed)) = self;
         seed
     }
@@ -148,6 +165,7 @@ impl fmt::Display for Run {
             Run::Leases(seed) => write!(f, "--leases {seed}"),
             Run::Holds(seed) => write!(f, "--holds {seed}"),
             Run::Sessions(seed) => write!(f, "--sessions {seed}"),
+            Run::Polls(seed) => write!(f, "--polls {seed}"),
             Run::Expiry(seed) => write!(f, "--expiry {seed}"),
         }
     }
@@ -179,6 +197,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Leases(seed) => cluster::run(seed, Scenario::Leases),
         Run::Holds(seed) => cluster::run(seed, Scenario::Holds),
         Run::Sessions(seed) => cluster::run(seed, Scenario::Sessions),
+        Run::Polls(seed) => cluster::run(seed, Scenario::Polls),
         Run::Expiry(seed) => cluster::run(seed, Scenario::Expiry),
         Run::Founders(seed) => founders::run(seed),
     };
@@ -197,6 +216,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
 #[allow(clippy::disallowed_methods, reason = "the threads only wait for processes")]
 fn run_all(runs: &[Run]) -> Vec<Run> {
     let workers = thread::available_parallelism().map_or(1, usize::from);
+    let has_mutant = env::var_os("HOLDFAST_MUTANT").is_some();
     let waiting = Mutex::new(runs.iter().copied());
     let failed = Mutex::new(Vec::new());
     thread::scope(|scope| {
@@ -207,6 +227,10 @@ fn run_all(runs: &[Run]) -> Vec<Run> {
                     let Some(run) = run else { return };
                     if !passes(run) {
                         failed.lock().expect("not poisoned").push(run);
+                        if has_mutant {
+                            // One failure shows that the deliberate defect is noticed.
+                            waiting.lock().expect("not poisoned").by_ref().for_each(drop);
+                        }
                     }
                 }
             });

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use holdfast::api::grpc::connection::Tracked;
 use holdfast::clock::{Clock, SeededEntropy};
 use holdfast::config::ServerArgs;
@@ -20,7 +20,10 @@ use turmoil::net::{TcpListener, TcpStream};
 
 use crate::throttle::Throttled;
 
+/// A client of this port counts as having the certificate of root, unless it sends a login.
 pub const CLIENT_PORT: u16 = 2379;
+/// A client of this port has no certificate.
+pub const PASSWORD_PORT: u16 = 2381;
 const PEER_PORT: u16 = 2380;
 /// The prefix of the reason if a member could not start.
 pub const NOT_STARTED: &str = "start: ";
@@ -83,6 +86,8 @@ pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
         format!("--initial-cluster-state={}", if joins { "existing" } else { "new" }),
         format!("--snapshot-count={}", setup.snapshot_count),
         format!("--strict-reconfig-check={}", setup.strict),
+        // No simulated time passes during a hash, so its cost would only slow the simulator.
+        "--bcrypt-cost=4".to_owned(),
     ];
     let config = Program::try_parse_from(arguments).expect("the flags are right");
     let config = config.server.check_with([], 1).expect("the configuration is right");
@@ -96,7 +101,9 @@ pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
         engines: Arc::new(MemoryEngines(disk)),
         dial: Arc::new(SimulatedDial),
     };
-    let (clients, peers) = (vec![listen(CLIENT_PORT).await], vec![listen(PEER_PORT).await]);
+    let certified = listen(CLIENT_PORT).await.map_ok(|it| it.with_tls(Some("root".to_owned())));
+    let clients = vec![certified.boxed(), listen(PASSWORD_PORT).await];
+    let peers = vec![listen(PEER_PORT).await];
     let ports = Ports { clients, peers, http: Vec::new(), metrics: Vec::new() };
     let server = match Server::start(&config, &settings, platform, ports).await {
         Ok(server) => server,

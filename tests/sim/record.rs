@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use holdfast_rules::membership::{self, Assumptions};
 use holdfast_rules::watches::{self, Event, Step, WatchSpec, Witness};
-use holdfast_rules::{Call, Change, History, Request, Response};
+use holdfast_rules::{Call, Change, History, Request, Response, polls};
 
 use crate::client::now;
 use crate::member;
 use crate::timeline::Timeline;
+use crate::workloads::Polls;
 
 /// One stream of a watcher on one member.
 #[derive(Debug)]
@@ -41,6 +42,9 @@ pub struct Record {
     pub calls: RefCell<Vec<Call>>,
     pub witnessed: RefCell<Witnessed>,
     pub watch_streams: RefCell<Vec<WatchStream>>,
+    pub polls: RefCell<Polls>,
+    /// Set once authentication is on.
+    pub has_logins: Cell<bool>,
     /// When a client first received each revision, in a header or an event.
     pub revisions_seen: RefCell<BTreeMap<i64, Duration>>,
     /// When each term acknowledged its first write.
@@ -116,6 +120,9 @@ impl Record {
         let timeline = Timeline::new(self, now);
         let (mut violations, mut rules) =
             (holdfast_rules::check(&history, &timeline).1, BTreeSet::new());
+        let mut holds = self.polls.borrow().holds.clone();
+        holds.retain(|hold| hold.token <= witnessed.revision());
+        violations.extend(polls::check(&holds, &history, &timeline).err());
         violations.retain(|violation| rules.insert(violation.rule));
         if !violations.is_empty() {
             return Err(violations

@@ -1,4 +1,4 @@
-//! Faults of the connections between members that the simulator lacks: limited bandwidth, and delayed answers.
+//! Faults of the connections between members that the simulator lacks: limited bandwidth, and delayed requests or answers.
 //!
 //! They act on the side that has opened a connection. All hosts share the state, because they run on one thread.
 
@@ -26,6 +26,19 @@ thread_local! {
     static FREE_AT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// The member that receives no answers, and until when.
     static DELAYED: Cell<Option<(IpAddr, Duration)>> = const { Cell::new(None) };
+    /// The member that can send no requests, and until when.
+    static MUTED: Cell<Option<(IpAddr, Duration)>> = const { Cell::new(None) };
+    /// How many reads and writes were paused.
+    static PAUSES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Whether a read or write was paused since the last call.
+pub fn has_paused() -> bool {
+    PAUSES.take() > 0
+}
+
+pub fn delay_requests_of(member: IpAddr, until: Duration) {
+    MUTED.set(Some((member, until)));
 }
 
 pub fn limit_requests_to(member: Option<(IpAddr, u64)>) {
@@ -53,6 +66,7 @@ struct Pause(Option<Pin<Box<Sleep>>>);
 
 impl Pause {
     fn until(at: Duration) -> Pause {
+        PAUSES.set(PAUSES.get() + usize::from(at > now()));
         Pause((at > now()).then(|| Box::pin(tokio::time::sleep(at - now()))))
     }
 
@@ -83,6 +97,12 @@ impl AsyncWrite for Throttled {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if let Some((member, until)) = MUTED.get()
+            && member == self.stream.local_addr()?.ip()
+        {
+            self.writing = Pause::until(until);
+            ready!(self.writing.poll(context));
+        }
         let target = self.stream.peer_addr()?.ip();
         let Some((_, bytes_per_second)) = NARROW.get().filter(|(member, _)| *member == target)
         else {

@@ -4,11 +4,12 @@
 //! The checks read text. They look at code without its comments and strings, and most of them leave
 //! tests out. If one prevents a better design, change both together.
 
+mod defects;
 mod dependencies;
+mod purity;
 mod released_paths;
 mod releases;
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -80,35 +81,6 @@ const CONFINED: [Confined; 4] = [
     },
 ];
 
-/// What the replicated state machine does without, so that the same log gives the same state.
-const NOT_IN_MACHINE: [&str; 21] = [
-    "tokio::",
-    "futures::",
-    "tracing::",
-    "tonic::",
-    "prost::",
-    "rand::",
-    "crate::clock",
-    "crate::metrics",
-    "crate::vfs",
-    "UNIX_EPOCH",
-    "std::thread",
-    "std::sync::mpsc",
-    "std::fs",
-    "std::net",
-    "std::env",
-    "Instant",
-    "SystemTime",
-    "HashMap",
-    "HashSet",
-    "async",
-    "println!",
-];
-
-/// Exceptions that cannot change a result: two tables are built in parallel from the same keys, and the
-/// machine waits for both.
-const PURITY_EXCEPTIONS: [(&str, &str); 1] = [("machine/mvcc/space.rs", "std::thread")];
-
 const LONGEST_FILE_LINES: usize = 800;
 
 #[test]
@@ -162,21 +134,6 @@ fn dependencies_are_named_only_where_they_belong() {
 }
 
 #[test]
-fn the_machine_is_pure() {
-    report(check_sources(|file, found| {
-        for word in NOT_IN_MACHINE.iter().filter(|_| file.module() == "machine") {
-            if PURITY_EXCEPTIONS.contains(&(file.path.as_str(), *word)) {
-                continue;
-            }
-            for line in lines_naming(&file.code, word) {
-                let text = format!("uses {word}: the machine has only the log to go by");
-                found.push(file.at(line, &text));
-            }
-        }
-    }));
-}
-
-#[test]
 fn files_say_what_they_are_for_and_are_short() {
     report(check_sources(|file, found| {
         if !file.text.starts_with("//!") {
@@ -188,30 +145,6 @@ fn files_say_what_they_are_for_and_are_short() {
             found.push(file.at(lines, &text));
         }
     }));
-}
-
-#[test]
-fn every_mutant_is_in_the_table_and_every_line_of_it_is_a_mutant() {
-    let table = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mutants/table");
-    let table = fs::read_to_string(table).unwrap();
-    let lines = table.lines().filter(|line| !line.starts_with('#'));
-    let mut listed: Vec<String> =
-        lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect();
-    listed.sort();
-    let asked = RefCell::new(Vec::new());
-    report(check_sources(|file, _| {
-        for question in file.text.split("mutant::is(\"").skip(1) {
-            if file.module() != "mutant" {
-                let name = question.split('"').next().unwrap_or_default();
-                asked.borrow_mut().push(name.to_owned());
-            }
-        }
-    }));
-    let mut asked = asked.into_inner();
-    asked.sort();
-    // A defect may have to get past two checks.
-    asked.dedup();
-    assert_eq!(listed, asked);
 }
 
 #[test]

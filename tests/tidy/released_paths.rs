@@ -564,3 +564,25 @@ use holdfast::raft::applier::Observed as _;
 use holdfast::raft::fatal::{Fatal as _, entry_text as _, fatal_text as _};
 use holdfast::telemetry::{drain as _, flush_repeats as _};
 use holdfast::tls::{Expiry as _, speaks_tls as _};
+
+// Since 0.4.0.
+
+use holdfast::machine::Note as _;
+use holdfast::pb::holdfast::v1::journal_client::JournalClient as _;
+use holdfast::pb::holdfast::v1::journal_server::{
+    Journal as _, JournalServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::v1::recent_response::Use as _;
+use holdfast::pb::holdfast::v1::{
+    LargestConsumer as _, NoteBackupRequest as _, NoteExitRequest as _, NoteResponse as _,
+    RecentRequest as _, RecentResponse as _,
+};
+use holdfast::pb::holdfastpb::journal_client::JournalClient as _;
+use holdfast::pb::holdfastpb::journal_server::{
+    Journal as _, JournalServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfastpb::recent_response::Use as _;
+use holdfast::pb::holdfastpb::{
+    LargestConsumer as _, NoteBackupRequest as _, NoteExitRequest as _, NoteResponse as _,
+    RecentRequest as _, RecentResponse as _,
+};

@@ -162,7 +162,7 @@ fn context() -> TempDir {
     let dockerfile = repository().join("deploy/Dockerfile.binary");
     std::fs::copy(dockerfile, into("Dockerfile")).expect("the Dockerfile can be copied");
     std::fs::write(into("ca-certificates.crt"), "").expect("a file can be made");
-    for folder in ["data", "bin"] {
+    for folder in ["data", "bin", "lib", "lib/holdfast"] {
         std::fs::create_dir(into(folder)).expect("a directory can be made");
     }
     for name in ["bin/etcd", "bin/etcdctl"] {

@@ -219,7 +219,7 @@ impl Machines {
             self.disks[*member].cut_power();
         }
         for member in members {
-            self.cluster.kill(*member);
+            self.cluster.kill_unless_ended(*member);
         }
     }
 

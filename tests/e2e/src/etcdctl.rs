@@ -9,6 +9,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 
+use crate::addresses::Address;
 use crate::check::SOON;
 use crate::process::Cluster;
 use crate::program::{command, etcdctl};
@@ -17,6 +18,7 @@ use crate::program::{command, etcdctl};
 #[derive(Debug, Clone)]
 pub struct Etcdctl {
     endpoints: String,
+    variables: Vec<(&'static str, String)>,
 }
 
 /// What one run of `etcdctl` printed and how it ended.
@@ -30,18 +32,23 @@ pub struct Output {
 impl Etcdctl {
     /// For one member of a cluster.
     pub fn member(cluster: &Cluster, member: usize) -> Etcdctl {
-        Etcdctl { endpoints: cluster.endpoint(member) }
+        Etcdctl::of(&cluster.all()[member..=member])
     }
 
     /// For the server at `endpoint`.
     pub fn at(endpoint: &str) -> Etcdctl {
-        Etcdctl { endpoints: endpoint.to_owned() }
+        Etcdctl::of(&[endpoint.into()])
     }
 
     /// For all members of a cluster.
     pub fn all(cluster: &Cluster) -> Etcdctl {
-        let endpoints = cluster.endpoints();
-        Etcdctl { endpoints: endpoints.join(",") }
+        Etcdctl::of(cluster.all())
+    }
+
+    /// For these members, with their authority and login.
+    pub fn of(members: &[Address]) -> Etcdctl {
+        let urls = Vec::from_iter(members.iter().map(Address::url));
+        Etcdctl { endpoints: urls.join(","), variables: members[0].variables() }
     }
 
     /// Runs to completion, with any exit code.
@@ -125,6 +132,7 @@ impl Etcdctl {
         let mut command = command(etcdctl());
         command
             .env("ETCDCTL_API", "3")
+            .envs(self.variables.clone())
             .arg("--endpoints")
             .arg(&self.endpoints)
             .args(arguments)

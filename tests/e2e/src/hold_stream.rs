@@ -2,7 +2,6 @@
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use crate::pb::holdfast::v1::hold_request::{GiveUp, Open, Request};
@@ -25,7 +24,7 @@ pub struct HoldStream {
 impl HoldStream {
     /// Waits for the lock `name`, on a lease that the server creates.
     pub async fn granted(
-        channel: &Channel,
+        channel: &impl raw::Connection,
         name: &str,
         ttl_seconds: i64,
     ) -> Result<HoldStream, Status> {

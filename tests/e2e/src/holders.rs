@@ -11,7 +11,7 @@ mod hold_streams;
 mod renewing;
 mod sessions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -27,9 +27,8 @@ use holdfast_rules::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
-use tonic::transport::Channel;
 
-use crate::addresses::{Addresses, connect};
+use crate::addresses::{Address, Addresses, Link, connect};
 use crate::check::eventually;
 use crate::history::{self, witness};
 use crate::pb::holdfast::v1::SupportResponse;
@@ -70,11 +69,13 @@ const OBSERVERS: u64 = 4;
 
 /// Everything that the clients share.
 pub struct Run {
-    endpoints: Vec<String>,
+    endpoints: Vec<Address>,
     names: usize,
     methods: &'static [Method],
     seed: u64,
     granted: AtomicUsize,
+    /// The kinds of clients that were started, and have had no grant yet.
+    idle: Mutex<BTreeSet<String>>,
     stop: AtomicBool,
     /// Set once the cluster version has reached [`DECIMAL_SINCE`].
     supports_decimal: AtomicBool,
@@ -152,13 +153,13 @@ enum Interruption {
 /// One client's connections to one member, closed when the last clone is dropped.
 #[derive(Clone)]
 struct Connection {
-    channel: Channel,
+    channel: Link,
     client: Client,
 }
 
 impl Connection {
-    async fn to(endpoint: &str) -> Connection {
-        Connection { channel: raw::lazy_channel(endpoint), client: connect(endpoint).await }
+    async fn to(endpoint: &Address) -> Connection {
+        Connection { channel: endpoint.link(), client: connect(endpoint).await }
     }
 }
 
@@ -210,13 +211,14 @@ impl LockClients {
     ) -> LockClients {
         // Fixes the origin before the first call or fault begins.
         timestamp::origin();
-        let endpoints = cluster.endpoints();
+        let endpoints = cluster.all().to_vec();
         let run = Arc::new(Run {
             endpoints,
             names,
             methods,
             seed,
             granted: AtomicUsize::new(0),
+            idle: Mutex::default(),
             stop: AtomicBool::new(false),
             supports_decimal: AtomicBool::new(false),
             next: AtomicU64::new(0),
@@ -225,6 +227,8 @@ impl LockClients {
             seen: Mutex::default(),
             swept: AtomicUsize::new(0),
         });
+        run.expect_grant(renewing::KIND);
+        methods.iter().take(clients).for_each(|method| run.expect_grant(&format!("{method:?}")));
         let mut tasks = JoinSet::new();
         for client in 0..clients {
             tasks.spawn(run.clone().run_client(client));
@@ -255,6 +259,16 @@ impl LockClients {
             })
             .await;
         }
+    }
+
+    /// Waits for `more` grants after this call, which shows that the clients work during or after a fault.
+    pub async fn wait_for_more_grants(&self, more: usize) {
+        self.wait_for_grants(self.run.granted.load(Ordering::Relaxed) + more).await;
+    }
+
+    /// The kinds of clients that have had no grant, and so have tested nothing.
+    pub fn idle_kinds(&self) -> BTreeSet<String> {
+        self.run.idle.lock().expect("not poisoned").clone()
     }
 
     /// Stops the clients, waits until their keys are deleted, and returns their calls.
@@ -324,6 +338,15 @@ impl Recorded {
 impl Run {
     fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
+    }
+
+    fn expect_grant(&self, kind: &str) {
+        self.idle.lock().expect("not poisoned").insert(kind.to_owned());
+    }
+
+    fn count_grant(&self, kind: &str) {
+        self.granted.fetch_add(1, Ordering::Relaxed);
+        self.idle.lock().expect("not poisoned").remove(kind);
     }
 
     async fn connect(&self, random: &mut StdRng) -> Connection {
@@ -492,6 +515,7 @@ impl Run {
     async fn run_client(self: Arc<Self>, client: usize) {
         let mut random = StdRng::seed_from_u64(self.seed.wrapping_add(1 + client as u64));
         let method = self.methods[client % self.methods.len()];
+        let kind = format!("{method:?}");
         let mut link = self.connect(&mut random).await;
         let mut own_lease = None;
         // The lock to retry after a cancellation.
@@ -545,7 +569,7 @@ impl Run {
             );
             let kept = match response {
                 Response::Granted { key, token, .. } => {
-                    self.granted.fetch_add(1, Ordering::Relaxed);
+                    self.count_grant(&kind);
                     self.hold(&mut link, method, &name, key, token, &mut random).await
                 }
                 Response::Cancelled

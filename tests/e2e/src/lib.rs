@@ -1,14 +1,6 @@
 //! What the black-box tests share: `etcdctl`, other clients, and workloads. `tests/support/harness` starts the members.
 //!
-//! Nothing here depends on the server's code, so the same tests run against Holdfast and against etcd:
-//!
-//! ```text
-//! .ci/run e2e
-//! .ci/run e2e-of-etcd
-//! ```
-//!
-//! Where Holdfast differs from etcd on purpose, a test calls [`target_is_etcd`] and expects the behaviour of its
-//! target.
+//! Nothing here depends on the server's code. `.ci/run e2e load` runs the tests.
 
 pub mod calls;
 pub mod check;
@@ -20,6 +12,7 @@ pub mod etcdctl;
 pub mod history;
 pub mod hold_stream;
 pub mod holders;
+pub mod library;
 pub mod load;
 pub mod lock_command;
 pub mod memory;
@@ -42,4 +35,3 @@ pub mod pb {
 pub use check::{eventually, status_of, within};
 pub use etcdctl::Etcdctl;
 pub use holdfast_harness::{Cluster, Exit, addresses, certificates, ports, program};
-pub use program::target_is_etcd;

@@ -13,7 +13,7 @@ use holdfast_rules::transactions::{Summary, amount, check_counter};
 use holdfast_rules::{Call, Change, History, Request, Response, Violation};
 use tokio::task::JoinHandle;
 
-use crate::addresses::{Addresses, connect};
+use crate::addresses::{Address, Addresses, connect};
 use crate::check::eventually;
 use crate::history::{pair, witness};
 use crate::timestamp::{self, since_origin};
@@ -108,7 +108,7 @@ impl Load {
 
     /// Starts the workers for one more member.
     pub fn add(&mut self, cluster: &Addresses, member: usize) {
-        let endpoint = cluster.endpoint(member);
+        let endpoint = cluster.address(member).clone();
         for worker in 0..2 {
             let (recorder, endpoint) = (self.recorder.clone(), endpoint.clone());
             self.workers.push(tokio::spawn(async move {
@@ -280,7 +280,7 @@ pub fn check(calls: &[Call], changes: &[Change]) -> (Summary, Vec<Violation>) {
 }
 
 impl Recorder {
-    async fn run_puts(&self, member: usize, endpoint: &str, worker: &str) {
+    async fn run_puts(&self, member: usize, endpoint: &Address, worker: &str) {
         let mut client = connect(endpoint).await;
         let mut turn = 0;
         while !self.stop.load(Ordering::Relaxed) {
@@ -291,7 +291,7 @@ impl Recorder {
         }
     }
 
-    async fn run_increments(&self, member: usize, endpoint: &str, key: &str) {
+    async fn run_increments(&self, member: usize, endpoint: &Address, key: &str) {
         let mut client = connect(endpoint).await;
         while !self.stop.load(Ordering::Relaxed) {
             let done = match self.read(member, &mut client, key).await {
@@ -369,7 +369,7 @@ impl Recorder {
     }
 }
 
-async fn pause(done: bool, client: &mut Client, endpoint: &str) {
+async fn pause(done: bool, client: &mut Client, endpoint: &Address) {
     if done {
         tokio::time::sleep(PAUSE).await;
     } else {

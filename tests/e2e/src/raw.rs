@@ -10,28 +10,22 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::addresses::Link;
 pub use crate::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 pub use crate::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 /// Any response of which only success matters.
 pub type AnyResponse = ();
 
+/// A plain [`Channel`], or a [`Link`].
+pub trait Connection: Clone + Into<Link> {}
+
+impl<C: Clone + Into<Link>> Connection for C {}
+
 /// A connection to one member.
 pub async fn channel(endpoint: &str) -> Channel {
     let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
     endpoint.connect().await.expect("the member listens")
-}
-
-/// As [`channel`], with flow-control windows of `bytes`, so that further unread data stays on the
-/// member.
-///
-/// # Errors
-///
-/// If the member does not listen.
-pub async fn channel_with_window(endpoint: &str, bytes: u32) -> Result<Channel, Status> {
-    let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
-    let endpoint = endpoint.initial_stream_window_size(bytes).initial_connection_window_size(bytes);
-    endpoint.connect().await.map_err(|e| Status::unavailable(e.to_string()))
 }
 
 /// As [`channel`], connected when first used.
@@ -40,15 +34,16 @@ pub fn lazy_channel(endpoint: &str) -> Channel {
 }
 
 /// A client that takes answers of any size.
-async fn client(channel: &Channel) -> Result<tonic::client::Grpc<Channel>, Status> {
-    let grpc = tonic::client::Grpc::new(channel.clone());
-    let mut grpc = grpc.max_decoding_message_size(usize::MAX);
-    grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
-    Ok(grpc)
+fn client(channel: &impl Connection) -> tonic::client::Grpc<Link> {
+    tonic::client::Grpc::new(channel.clone().into()).max_decoding_message_size(usize::MAX)
 }
 
 /// One unary call of `/PACKAGE.SERVICE/METHOD`.
-pub async fn unary<Q, A>(channel: &Channel, path: &str, request: Q) -> Result<Response<A>, Status>
+pub async fn unary<Q, A>(
+    channel: &impl Connection,
+    path: &str,
+    request: Q,
+) -> Result<Response<A>, Status>
 where
     Q: Message + 'static,
     A: Message + Default + 'static,
@@ -58,7 +53,7 @@ where
 
 /// As [`unary`], with metadata or a deadline on the request.
 pub async fn unary_with<Q, A>(
-    channel: &Channel,
+    channel: &impl Connection,
     path: &str,
     request: Request<Q>,
 ) -> Result<Response<A>, Status>
@@ -66,14 +61,14 @@ where
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
-    let mut grpc = client(channel).await?;
+    let mut grpc = client(channel);
     let path = PathAndQuery::try_from(path).expect("a path");
     grpc.unary(request, path, tonic_prost::ProstCodec::<Q, A>::default()).await
 }
 
 /// Opens a stream in both directions.
 pub async fn streaming<Q, A>(
-    channel: &Channel,
+    channel: &impl Connection,
     path: &str,
     requests: impl tokio_stream::Stream<Item = Q> + Send + 'static,
 ) -> Result<Streaming<A>, Status>
@@ -86,7 +81,7 @@ where
 
 /// As [`streaming`], with metadata on the request.
 pub async fn streaming_with<Q, A>(
-    channel: &Channel,
+    channel: &impl Connection,
     path: &str,
     requests: Request<impl tokio_stream::Stream<Item = Q> + Send + 'static>,
 ) -> Result<Streaming<A>, Status>
@@ -94,7 +89,7 @@ where
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
-    let mut grpc = client(channel).await?;
+    let mut grpc = client(channel);
     let path = PathAndQuery::try_from(path).expect("a path");
     let codec = tonic_prost::ProstCodec::<Q, A>::default();
     Ok(grpc.streaming(requests, path, codec).await?.into_inner())
@@ -102,7 +97,7 @@ where
 
 /// Sends one request and opens the stream of its answers.
 pub async fn server_streaming<Q, A>(
-    channel: &Channel,
+    channel: &impl Connection,
     path: &str,
     request: Q,
 ) -> Result<Streaming<A>, Status>
@@ -110,7 +105,7 @@ where
     Q: Message + 'static,
     A: Message + Default + 'static,
 {
-    let mut grpc = client(channel).await?;
+    let mut grpc = client(channel);
     let path = PathAndQuery::try_from(path).expect("a path");
     let codec = tonic_prost::ProstCodec::<Q, A>::default();
     Ok(grpc.server_streaming(Request::new(request), path, codec).await?.into_inner())

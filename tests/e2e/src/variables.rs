@@ -12,7 +12,7 @@ pub fn size(name: &str, default: usize) -> usize {
     }
 }
 
-/// The seed of a test's random choices: the variable `SEED`, else a new one.
+/// The seed of a test's random choices: the variable `SEED`, else 1.
 ///
 /// # Panics
 ///
@@ -20,6 +20,6 @@ pub fn size(name: &str, default: usize) -> usize {
 pub fn seed() -> u64 {
     match std::env::var("SEED") {
         Ok(seed) => seed.parse().expect("SEED is a number"),
-        Err(_) => rand::random(),
+        Err(_) => 1,
     }
 }

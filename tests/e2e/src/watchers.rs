@@ -18,7 +18,7 @@ use rand::{Rng, SeedableRng};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::Status;
 
-use crate::addresses::Addresses;
+use crate::addresses::{Address, Addresses};
 use crate::check::{AFTER_ELECTION, SOON, eventually, within};
 use crate::history::{self, text};
 use crate::timestamp;
@@ -199,7 +199,7 @@ impl Watchers {
 /// What all clients share.
 pub struct Run {
     seed: u64,
-    endpoints: Vec<String>,
+    endpoints: Vec<Address>,
     /// Makes every written value unique.
     next_value: AtomicU64,
     writes: Mutex<Writes>,
@@ -238,7 +238,7 @@ impl Run {
         let behind = cluster.size() + READERS;
         Arc::new(Run {
             seed,
-            endpoints: cluster.endpoints(),
+            endpoints: cluster.all().to_vec(),
             next_value: AtomicU64::new(0),
             writes: Mutex::default(),
             stop_writing: AtomicBool::new(false),
@@ -365,7 +365,7 @@ impl Run {
     /// Compacts up to what the slowest reader has seen, again and again, on any member.
     async fn compact(self: Arc<Run>) {
         let mut random = self.random(900);
-        let wires: Vec<WireClient> = self.endpoints.iter().map(|e| WireClient::lazy(e)).collect();
+        let wires: Vec<WireClient> = self.endpoints.iter().map(WireClient::lazy).collect();
         while self.last.load(Ordering::Relaxed) == 0 {
             tokio::time::sleep(COMPACT_EVERY).await;
             let behind = self.seen.iter().map(|s| s.load(Ordering::Relaxed)).min();
@@ -573,8 +573,7 @@ impl Reader {
             watch.record.steps.push(Step::Began { from: watch.next });
         }
         let endpoint = &self.run.endpoints[member];
-        let call =
-            async { WireClient::with_window(endpoint, WINDOW_BYTES).await?.watch(requests).await };
+        let call = async { WireClient::with_window(endpoint, WINDOW_BYTES).watch(requests).await };
         let call = tokio::time::timeout(TIMEOUT, call).await;
         call.unwrap_or_else(|_| Err(Status::deadline_exceeded("no stream")))
     }

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use crate::addresses::{Address, INVALID_TOKEN, Link};
 pub use crate::pb::etcdserverpb::request_op::Request as Op;
 pub use crate::pb::etcdserverpb::watch_request::RequestUnion;
 pub use crate::pb::etcdserverpb::*;
@@ -70,31 +70,30 @@ pub fn create(create: WatchCreateRequest) -> WatchRequest {
 /// Calls over one connection.
 #[derive(Debug, Clone)]
 pub struct WireClient {
-    channel: Channel,
+    channel: Link,
 }
 
 impl WireClient {
     /// Connects to one member.
     pub async fn connect(endpoint: &str) -> WireClient {
-        WireClient { channel: raw::channel(endpoint).await }
+        WireClient { channel: raw::channel(endpoint).await.into() }
     }
 
-    /// As [`WireClient::connect`], for a client that buffers at most `bytes` of unread data.
-    ///
-    /// # Errors
-    ///
-    /// If the member does not listen.
-    pub async fn with_window(endpoint: &str, bytes: u32) -> Result<WireClient, Status> {
-        Ok(WireClient { channel: raw::channel_with_window(endpoint, bytes).await? })
+    /// As [`WireClient::lazy`], for a client that buffers at most `bytes`. Further unread data stays on the member.
+    pub fn with_window(address: impl Into<Address>, bytes: u32) -> WireClient {
+        let channel = address.into().link_with(|endpoint| {
+            endpoint.initial_stream_window_size(bytes).initial_connection_window_size(bytes)
+        });
+        WireClient { channel }
     }
 
     /// As [`WireClient::connect`], made when first used: the member may be down.
-    pub fn lazy(endpoint: &str) -> WireClient {
-        WireClient { channel: raw::lazy_channel(endpoint) }
+    pub fn lazy(address: impl Into<Address>) -> WireClient {
+        WireClient { channel: address.into().link() }
     }
 
     /// The connection, for other calls.
-    pub fn channel(&self) -> &Channel {
+    pub fn channel(&self) -> &Link {
         &self.channel
     }
 
@@ -221,8 +220,15 @@ impl WatchCall {
     ///
     /// # Errors
     ///
-    /// The status the stream ended with; UNAVAILABLE when it ended without one.
+    /// The status the stream ended with; UNAVAILABLE when it ended without one; UNAUTHENTICATED when the member
+    /// has forgotten the token, which the next unary call of this user replaces.
     pub async fn next(&mut self) -> Result<WatchResponse, Status> {
-        self.answers.message().await?.ok_or_else(|| Status::unavailable("the stream ended"))
+        match self.answers.message().await? {
+            Some(answer) if answer.cancel_reason.ends_with(INVALID_TOKEN) => {
+                Err(Status::unauthenticated(answer.cancel_reason))
+            }
+            Some(answer) => Ok(answer),
+            None => Err(Status::unavailable("the stream ended")),
+        }
     }
 }

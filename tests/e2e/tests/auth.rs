@@ -1,19 +1,12 @@
 //! Users, roles and logins, as etcd's command line and a client library see them.
-//!
-//! etcd passes the same tests, except for the cleanup after a caller that disconnects.
-
-use std::time::Duration;
 
 use etcd_client::{
     Client, ConnectOptions, GetOptions, LockOptions, Permission, PutOptions,
     RoleRevokePermissionOptions, Txn, TxnOp, WatchOptions,
 };
-use holdfast_e2e::check::{Code, SOON, assert_pending, eventually, refused};
+use holdfast_e2e::check::{Code, SOON, eventually, refused};
 use holdfast_e2e::etcdctl::Output;
-use holdfast_e2e::{Cluster, Etcdctl, target_is_etcd, within};
-
-/// How long a test waits to show that something does not happen.
-const QUIET_PERIOD: Duration = Duration::from_millis(500);
+use holdfast_e2e::{Cluster, Etcdctl, within};
 
 /// Cheap hashes, so that the tests spend no time on them.
 const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];
@@ -212,13 +205,9 @@ async fn a_cancelled_lock_leaves_no_key_with_auth_enabled() {
     .await;
     waiter.abort();
     assert!(waiter.await.is_err(), "it waits no longer");
-    let gone = eventually(SOON, "its key is gone", || {
+    eventually(SOON, "its key is gone", || {
         let count = count(&root);
         async move { (count.await == 0).then_some(()) }
-    });
-    if target_is_etcd() {
-        assert_pending(QUIET_PERIOD, "etcd leaves the key to its lease", gone).await;
-    } else {
-        gone.await;
-    }
+    })
+    .await;
 }

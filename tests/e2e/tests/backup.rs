@@ -1,7 +1,6 @@
 //! Backup, restore, and migration from etcd, with real processes and files.
 //!
-//! Restoring uses Holdfast's own commands, so with etcd as the program under test only saving is
-//! checked. The import takes its file from a real etcd, which the variable `ETCD` names.
+//! The import takes its file from a real etcd, which the variable `ETCD` names.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +15,7 @@ use holdfast_e2e::check::{SOON, assert_pending};
 use holdfast_e2e::etcd_server::{Etcd, fill};
 use holdfast_e2e::process::{Exit, Finished, run_to_end};
 use holdfast_e2e::program::{command, etcd, program};
-use holdfast_e2e::{Cluster, Etcdctl, eventually, target_is_etcd, within};
+use holdfast_e2e::{Cluster, Etcdctl, eventually, within};
 use serde_json::Value;
 
 /// How many revisions `restore` and `import` skip by default.
@@ -113,9 +112,6 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
         assert!(writer.await.expect("a writer") > 0);
     }
     assert_eq!(fs::metadata(&file).expect("a file").len() % 512, 32);
-    if target_is_etcd() {
-        return;
-    }
 
     let saved = status(cluster.dir(), &file).await;
     let saved_at = saved["revision"].as_i64().expect("a revision");
@@ -235,9 +231,6 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
 
 #[tokio::test]
 async fn restore_refuses_what_it_must_not_use_and_leaves_nothing_behind() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start(1).await;
     let etcdctl = Etcdctl::member(&cluster, 0);
     etcdctl.ok(&["put", "a", "1"]);
@@ -282,9 +275,6 @@ async fn restore_refuses_what_it_must_not_use_and_leaves_nothing_behind() {
 /// A killed command leaves no output that looks valid, and succeeds when it is run again.
 #[tokio::test]
 async fn a_killed_save_or_restore_is_repeated() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start(1).await;
     cluster.extend_deadline(Duration::from_secs(240));
     let mut client = cluster.client(0).await;
@@ -295,6 +285,7 @@ async fn a_killed_save_or_restore_is_repeated() {
     let (endpoint, path) = (cluster.endpoint(0), file.display().to_string());
     let save = ["snapshot", "save", "--endpoints", &endpoint, &path].map(str::to_owned);
     let unfinished = cluster.dir().join("saved.unfinished");
+    let mut interrupted = 0;
     for kills in 0..4 {
         let mut running = command(program()).args(&save).spawn().expect("the process runs");
         let has_begun = || async { unfinished.exists().then_some(()) };
@@ -303,10 +294,11 @@ async fn a_killed_save_or_restore_is_repeated() {
         running.kill().expect("a child can be killed");
         running.wait().expect("a child can be waited for");
         // The command may have finished before the kill.
-        if fs::remove_file(&file).is_ok() {
-            break;
+        if fs::remove_file(&file).is_err() {
+            interrupted += 1;
         }
     }
+    assert!(interrupted > 0, "no kill has interrupted a save");
     succeeded(&run_to_end(cluster.dir(), &save, RESTORE_TIMEOUT).await.expect("the process exits"));
     assert!(!unfinished.exists());
 
@@ -315,6 +307,7 @@ async fn a_killed_save_or_restore_is_repeated() {
     fs::remove_dir_all(&data).expect("a folder");
     let mut restore = vec!["restore".to_owned(), path.clone()];
     restore.extend(cluster.identity(0));
+    let mut interrupted = 0;
     for kills in 0..4 {
         let mut running = command(program())
             .args(&restore)
@@ -328,8 +321,11 @@ async fn a_killed_save_or_restore_is_repeated() {
         running.wait().expect("a child can be waited for");
         if data.join("member.json").exists() {
             fs::remove_dir_all(&data).expect("a folder");
+        } else {
+            interrupted += 1;
         }
     }
+    assert!(interrupted > 0, "no kill has interrupted a restore");
     succeeded(
         &run_to_end(cluster.dir(), &restore, RESTORE_TIMEOUT).await.expect("the process exits"),
     );
@@ -344,9 +340,6 @@ async fn a_killed_save_or_restore_is_repeated() {
 
 #[tokio::test]
 async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.extend_deadline(Duration::from_secs(240));
     let mut etcd = Etcd::start(etcd(), &[]).await;

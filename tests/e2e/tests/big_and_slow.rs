@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use holdfast_e2e::Cluster;
 use holdfast_e2e::check::{Code, SOON, eventually, min_median_max, report, within};
 use holdfast_e2e::memory::{Growth, MIB, MemoryMonitor};
 use holdfast_e2e::raw::{self, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RawConnection};
@@ -22,7 +23,6 @@ use holdfast_e2e::wire::{
     self, Compare, EventType, KeyValue, Op, RangeRequest, RequestOp, RequestUnion, TxnRequest,
     WatchCall, WatchCancelRequest, WatchCreateRequest, WireClient,
 };
-use holdfast_e2e::{Cluster, target_is_etcd};
 use prost::Message;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
@@ -34,11 +34,8 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// The memory that one stream may cost a member: 1 MiB each for its queue and the response being
-/// built, the connection's buffer, and as much again for fragmentation. Go collects garbage when
-/// the heap has doubled, so etcd gets more.
-fn stream_bytes() -> u64 {
-    if target_is_etcd() { 1024 * MIB } else { 64 * MIB }
-}
+/// built, the connection's buffer, and as much again for fragmentation.
+const STREAM_BYTES: u64 = 64 * MIB;
 
 fn watch_of(key: &str, start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest {
@@ -62,8 +59,7 @@ fn under(prefix: &'static str) -> RangeRequest {
 
 /// Creates a watch on its own connection, which has a small flow-control window.
 async fn open_watch(cluster: &Cluster, create: WatchCreateRequest) -> WatchCall {
-    let wire =
-        WireClient::with_window(&cluster.endpoint(0), 64 << 10).await.expect("the member listens");
+    let wire = WireClient::with_window(&cluster.endpoint(0), 64 << 10);
     let mut call = wire.watch(vec![wire::create(create)]).await.expect("a stream");
     assert!(answer(&mut call).await.created);
     call
@@ -146,20 +142,19 @@ async fn a_watcher_that_never_reads_costs_little_and_loses_nothing() {
     let reading = open_watch(&cluster, watch_under("big/", 0)).await;
     let (written, followed) = tokio::join!(overwrite(puts, true), follow(reading, puts));
     assert!(written == followed, "the reading watcher missed something");
-    let growth = resident.within(stream_bytes() + 64 * VALUE_BYTES as u64, "a slow watcher");
+    let growth = resident.within(STREAM_BYTES + 64 * VALUE_BYTES as u64, "a slow watcher");
     let last = *written.last().expect("some");
     let (mut got, cancelled) =
         within(LONG_TIMEOUT, "the slow watcher wakes", read_until(&mut slow, last)).await;
     let before = got.len();
-    if let Some(from) = cancelled {
-        assert!(got.last().is_none_or(|r| *r < from), "it had {got:?} before {from}");
-        let mut rest = open_watch(&cluster, watch_under("big/", from)).await;
-        let (rest, again) = within(LONG_TIMEOUT, "it resumes", read_until(&mut rest, last)).await;
-        assert!(again.is_none(), "cancelled at its compact revision");
-        // What compaction took is missing, and nothing else.
-        got.extend(written.iter().filter(|r| **r < from).skip(before));
-        got.extend(rest);
-    }
+    let from = cancelled.expect("a compaction has overtaken the slow watcher");
+    assert!(got.last().is_none_or(|r| *r < from), "it had {got:?} before {from}");
+    let mut rest = open_watch(&cluster, watch_under("big/", from)).await;
+    let (rest, again) = within(LONG_TIMEOUT, "it resumes", read_until(&mut rest, last)).await;
+    assert!(again.is_none(), "cancelled at its compact revision");
+    // What compaction took is missing, and nothing else.
+    got.extend(written.iter().filter(|r| **r < from).skip(before));
+    got.extend(rest);
     assert!(got == written, "a gap: {got:?} of {written:?}");
     probe.finish("beside a slow watcher").await;
     report(&format!(
@@ -327,18 +322,10 @@ async fn a_range_over_very_many_keys_is_consistent_and_blocks_no_client() {
     let probe = LatencyProbe::start(&cluster, 0).await;
     let resident = MemoryMonitor::watch(cluster.pid(0));
     let sent_at = Instant::now();
-    let streamed = match stream_all(&wire, under("r/"), &stamps).await {
-        Ok(streamed) => {
-            let growth = resident.within(stream_bytes(), "a streamed range");
-            report(&format!("streamed in {:?}: {growth}", sent_at.elapsed()));
-            Some(streamed)
-        }
-        Err(status) if status.code() == Code::Unimplemented && target_is_etcd() => {
-            report(&format!("NOT TESTED: this server has no RangeStream: {}", status.message()));
-            None
-        }
-        Err(status) => panic!("a streamed range failed: {status:?}"),
-    };
+    let (revision, streamed) =
+        stream_all(&wire, under("r/"), &stamps).await.expect("a streamed range");
+    let growth = resident.within(STREAM_BYTES, "a streamed range");
+    report(&format!("streamed in {:?}: {growth}", sent_at.elapsed()));
     probe.finish("beside a streamed range").await;
 
     let probe = LatencyProbe::start(&cluster, 0).await;
@@ -355,9 +342,7 @@ async fn a_range_over_very_many_keys_is_consistent_and_blocks_no_client() {
     assert_eq!(whole.count, i64::try_from(keys).expect("the number fits"));
     assert!(!whole.more);
     check_range(&whole.kvs, whole.header.expect("a header").revision, keys, &stamps);
-    if let Some((revision, kvs)) = streamed {
-        check_range(&kvs, revision, keys, &stamps);
-    }
+    check_range(&streamed, revision, keys, &stamps);
     report(&format!("all in {:?}", began.elapsed()));
 }
 
@@ -465,8 +450,6 @@ async fn request_sizes(wire: &WireClient) {
     const REQUEST_BYTES: usize = 1_572_864;
     const MESSAGE_BYTES: usize = REQUEST_BYTES + (512 << 10);
     const TOO_LARGE: &str = "etcdserver: request is too large";
-    // etcd measures the request in the envelope that goes into its log.
-    let envelope = if target_is_etcd() { 64 } else { 0 };
     let sized = |bytes: usize| {
         let put = wire::put_op("sized", vec![b'v'; bytes - 100]);
         // Pads the request with an absent key, whose length prefix always takes one byte.
@@ -480,7 +463,7 @@ async fn request_sizes(wire: &WireClient) {
         txn
     };
     let revision = wire.revision().await.expect("a range");
-    wire.txn(sized(REQUEST_BYTES - envelope)).await.expect("exactly as large as it may be");
+    wire.txn(sized(REQUEST_BYTES)).await.expect("exactly as large as it may be");
     for bytes in [REQUEST_BYTES + 1, MESSAGE_BYTES] {
         let status = wire.txn(sized(bytes)).await.expect_err("a byte too large");
         assert_eq!((status.code(), status.message()), (Code::InvalidArgument, TOO_LARGE));
@@ -491,13 +474,6 @@ async fn request_sizes(wire: &WireClient) {
         assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, text.as_str()));
     }
     assert_eq!(wire.revision().await.expect("a range"), revision + 1);
-}
-
-/// etcd's lessor revokes a thousand leases a second.
-fn expiry_allowance(leases: usize) -> Duration {
-    let etcd = 2 * Duration::from_millis(leases as u64);
-    let allowance = Duration::from_secs(3);
-    if target_is_etcd() { etcd + allowance } else { allowance }
 }
 
 /// Renews all leases, and waits for the responses.
@@ -519,11 +495,11 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     const BATCH: usize = 2_000;
     /// With default flags.
     const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+    /// For the tick of the lessor, and for ending so many leases.
+    const ALLOWANCE: Duration = Duration::from_secs(4);
     let leases = size("LEASES", 10_000);
     let began = Instant::now();
-    // etcd syncs its database for each lease that ends, so the disk would decide whether it meets the bound.
-    let flags: &[&str] = if target_is_etcd() { &["--unsafe-no-fsync"] } else { &[] };
-    let mut cluster = Cluster::start_with(3, flags).await;
+    let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let member = cluster.others(leader)[0];
     let wire = WireClient::connect(&cluster.endpoint(member)).await;
@@ -550,8 +526,7 @@ async fn ten_thousand_leases_that_end_together_end_once_and_in_time() {
     let acknowledged = sent.elapsed();
 
     let ttl = Duration::from_secs(TTL as u64);
-    let bound =
-        acknowledged + ttl + ELECTION_TIMEOUT + Duration::from_secs(1) + expiry_allowance(leases);
+    let bound = acknowledged + ttl + ELECTION_TIMEOUT + ALLOWANCE;
     let mut ended: HashMap<Bytes, Duration> = HashMap::new();
     let reading = async {
         while ended.len() < leases {
@@ -613,7 +588,7 @@ where
     // The member detects a closed connection shortly after we close it.
     let settled = async || {
         let (after, growth) = (put_time(&wire).await, resident.growth());
-        let memory = growth.now_bytes <= growth.before_bytes + SLACK || target_is_etcd();
+        let memory = growth.now_bytes <= growth.before_bytes + SLACK;
         (memory && after <= before * 3 + PUT).then_some((after, growth))
     };
     let found: (Duration, Growth) =
@@ -704,8 +679,7 @@ async fn a_flood_of_keep_alives_with_unread_answers_meets_backpressure() {
     let wire = WireClient::connect(&cluster.endpoint(0)).await;
     wire.lease_grant(TTL, LEASE).await.expect("a lease");
     // So little that the client's own guard against many small unread frames stays quiet.
-    let flood =
-        WireClient::with_window(&cluster.endpoint(0), 1 << 10).await.expect("the member listens");
+    let flood = WireClient::with_window(&cluster.endpoint(0), 1 << 10);
     let probe = LatencyProbe::start(&cluster, 0).await;
     let resident = MemoryMonitor::watch(cluster.pid(0));
     let taken = Arc::new(AtomicUsize::new(0));
@@ -729,7 +703,7 @@ async fn a_flood_of_keep_alives_with_unread_answers_meets_backpressure() {
     })
     .await;
     assert!(held < total, "all {total} were taken, with no answer read");
-    let growth = resident.within(stream_bytes(), "a flood of keep-alives");
+    let growth = resident.within(STREAM_BYTES, "a flood of keep-alives");
     for n in 0..total {
         let answer = within(SOON, "an answer", answers.message()).await.expect("no error");
         let answer = answer.unwrap_or_else(|| panic!("the stream ended after {n} answers"));

@@ -6,11 +6,11 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use holdfast_e2e::Cluster;
 use holdfast_e2e::check::{eventually, report, within};
 use holdfast_e2e::traffic::call_concurrently;
 use holdfast_e2e::variables::size;
 use holdfast_e2e::wire::WireClient;
-use holdfast_e2e::{Cluster, target_is_etcd};
 use holdfast_harness::Proxy;
 use rand::RngCore;
 
@@ -80,9 +80,6 @@ async fn catch_up_under_load(cluster: &Cluster, limit: Duration, how: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_follower_catches_up_by_the_log_and_by_the_state() {
-    if target_is_etcd() {
-        return report("NOT TESTED: the test reads Holdfast's data directory");
-    }
     let total_mib = size("CATCH_UP_MIB", 160);
     let lag_mib = (total_mib / 2).min(MAX_LAG_MIB);
     let limit = Duration::from_secs(60 + total_mib as u64 / 8);

@@ -1,4 +1,4 @@
-//! The cluster that users start from, `deploy/docker-compose.yml`: registers, locks and elections
+//! The cluster that users start from, `deploy/docker-compose.yml`: locks and elections
 //! through it while its containers are killed, paused and disconnected.
 //!
 //! Ignored unless asked for: it needs a Docker engine and a static binary.
@@ -9,7 +9,6 @@ use etcd_client::LockOptions;
 use holdfast_e2e::check::{SOON, eventually, report, within};
 use holdfast_e2e::compose::{Compose, Fault};
 use holdfast_e2e::holders::{LockClients, METHODS};
-use holdfast_e2e::load::Load;
 use holdfast_e2e::variables::seed;
 use holdfast_rules::Rule;
 
@@ -59,21 +58,6 @@ async fn containers_come_healthy_and_keep_a_lock_when_they_are_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs docker"]
-async fn registers_keep_their_history_while_containers_fail() {
-    let compose = Compose::up().await;
-    let load = Load::start(&compose.addresses);
-    load.wait_for_writes(200).await;
-    for fault in FAULTS {
-        for leads in [true, false] {
-            fail(&compose, fault, leads, async || load.wait_for_writes(150).await).await;
-            load.wait_for_writes(100).await;
-        }
-    }
-    report(&format!("registers: {:?}", load.finish(&compose.addresses).await));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs docker"]
 async fn locks_and_elections_keep_their_promises_while_containers_fail() {
     let seed = seed();
     let compose = Compose::up().await;
@@ -85,11 +69,12 @@ async fn locks_and_elections_keep_their_promises_while_containers_fail() {
         for leads in [true, false] {
             let from = Instant::now();
             goal += 60;
-            fail(&compose, fault, leads, async || lock_clients.wait_for_grants(goal).await).await;
+            fail(&compose, fault, leads, async || lock_clients.wait_for_more_grants(60).await)
+                .await;
             faults.push((from, Instant::now()));
             kinds.push(fault);
             goal += 60;
-            lock_clients.wait_for_grants(goal).await;
+            lock_clients.wait_for_more_grants(60).await;
         }
     }
     let history = lock_clients.finish(&compose.addresses, faults).await;

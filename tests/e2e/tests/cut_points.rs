@@ -19,7 +19,7 @@ use holdfast_e2e::check::report;
 use holdfast_e2e::disk_model::{Disk, Survival};
 use holdfast_e2e::strace::{self, Operation, Recorded, now};
 use holdfast_e2e::variables::seed;
-use holdfast_e2e::{Cluster, Etcdctl, Exit, target_is_etcd};
+use holdfast_e2e::{Cluster, Etcdctl, Exit, program};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -176,9 +176,6 @@ async fn cut_power_during_start(cluster: &mut Cluster, file: &Path, rng: &mut St
 #[tokio::test]
 #[ignore = "needs strace"]
 async fn a_member_keeps_what_it_acknowledged_wherever_the_power_fails() {
-    if target_is_etcd() {
-        return;
-    }
     let mut rng = rng();
     let mut cluster = Cluster::prepare(1, &FLAGS);
     let dir = cluster.data_dir(0);
@@ -228,9 +225,6 @@ async fn record_restore(cluster: &mut Cluster) -> Vec<Recorded> {
 #[tokio::test]
 #[ignore = "needs strace"]
 async fn an_interrupted_restore_is_never_served() {
-    if target_is_etcd() {
-        return;
-    }
     let mut rng = rng();
     let mut cluster = Cluster::start_with(1, &FLAGS).await;
     let dir = cluster.data_dir(0);
@@ -262,4 +256,32 @@ async fn an_interrupted_restore_is_never_served() {
         }
     }
     report(&format!("refused {refused}, nothing there {new}, whole {whole}"));
+    assert!(refused > 0, "no cut has interrupted the restore");
+}
+
+/// A sync of the whole file system would make the log wait for the data of other programs.
+#[tokio::test]
+#[ignore = "needs strace"]
+async fn a_running_member_syncs_only_its_own_files() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.kill(0);
+    let file = cluster.dir().join("recording");
+    let mut traced = program::command(Path::new("strace"));
+    traced.args(["-D", "-f", "-e", "trace=sync,syncfs,open,openat", "-o"]);
+    traced.arg(&file).arg(program::program());
+    cluster.spawn_by(traced, 0);
+    cluster.wait_until_serving(0).await;
+    let count = |text| std::fs::read_to_string(&file).expect("a recording").matches(text).count();
+    // sled reads this file whenever it is opened.
+    let openings = || count("durability_cookie");
+    let syncs = || count(" syncfs(") + count(" sync(");
+    let (first_openings, first_syncs) = (openings(), syncs());
+    assert!(first_syncs > 0, "a start must sync what a killed member has left");
+
+    let mut client = cluster.client(0).await;
+    for _ in (0..500).take_while(|_| openings() == first_openings) {
+        client.put("large", vec![0; 1 << 20], None).await.expect("a write");
+    }
+    assert!(openings() > first_openings, "the database was not opened again");
+    assert_eq!(syncs(), first_syncs);
 }

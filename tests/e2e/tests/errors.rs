@@ -10,7 +10,7 @@ use etcd_client::{
 };
 use holdfast_e2e::check::{Code, SOON, assert_pending, refused};
 use holdfast_e2e::raw::{self, RawConnection};
-use holdfast_e2e::{Cluster, target_is_etcd, within};
+use holdfast_e2e::{Cluster, within};
 use prost::Message;
 
 const NO_KEY: &str = "etcdserver: key is not provided";
@@ -68,14 +68,11 @@ async fn a_lock_past_its_deadline_leaves_no_key() {
     let request = raw::LockRequest { name: b"name".to_vec(), lease: second };
     let (path, timeout) = ("/v3lockpb.Lock/Lock", [("grpc-timeout", "500m")]);
     let call = connection.call_with(path, &timeout, raw::grpc_frame(&request.encode_to_vec()));
-    match within(SOON, "the deadline", call).await {
-        Ok(status) => assert_eq!(
-            (status.code, status.message.as_str()),
-            (Code::DeadlineExceeded as i32, "context deadline exceeded")
-        ),
-        // etcd resets the stream, and leaves the error text to the client.
-        Err(error) => assert!(target_is_etcd(), "{error}"),
-    }
+    let status = within(SOON, "the deadline", call).await.expect("a status");
+    assert_eq!(
+        (status.code, status.message.as_str()),
+        (Code::DeadlineExceeded as i32, "context deadline exceeded")
+    );
     let key = format!("name/{second:x}");
     holdfast_e2e::eventually(SOON, "the waiter's key is gone", || {
         let (mut client, key) = (client.clone(), key.clone());
@@ -108,8 +105,7 @@ async fn election() {
     // With another value the key is rewritten. The header has that revision, in etcd 3.5.30 the key's.
     let other = client.campaign("job", "w", id).await.expect("elected");
     assert_eq!(revision(&mut client).await, before + 1);
-    let shown = if target_is_etcd() { leader.rev() } else { before + 1 };
-    assert_eq!(other.header().expect("a header").revision(), shown);
+    assert_eq!(other.header().expect("a header").revision(), before + 1);
 
     let wrong = leader.clone().with_rev(leader.rev() + 1);
     refused(client.proclaim("x", proclaim(wrong.clone())).await, Code::Unknown, NOT_ELECTED);

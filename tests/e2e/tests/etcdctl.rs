@@ -12,7 +12,7 @@ use std::time::Duration;
 use holdfast_e2e::check::{SOON, eventually_blocking};
 use holdfast_e2e::etcdctl::{Running, text};
 use holdfast_e2e::program::{command, program};
-use holdfast_e2e::{Cluster, Etcdctl, target_is_etcd};
+use holdfast_e2e::{Cluster, Etcdctl};
 use serde_json::Value;
 
 /// Sends each command to the next member.
@@ -313,10 +313,6 @@ fn lost_leases(ctl: &RoundRobin) {
 
 /// What `holdfast lock` does where etcdctl has these defects, with a command and without.
 fn lost_leases_end_our_command(ctl: &RoundRobin) {
-    // There is no such program where the one under test is etcd.
-    if target_is_etcd() {
-        return;
-    }
     for job in [&[][..], &["--", "sleep", "30"]] {
         let endpoints = format!("--endpoints={}", ctl.endpoints);
         let mut ours = command(program());

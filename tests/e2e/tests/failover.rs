@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_e2e::check::{AFTER_ELECTION, min_median_max, report};
 use holdfast_e2e::load::Load;
-use holdfast_e2e::{Cluster, target_is_etcd, within};
+use holdfast_e2e::{Cluster, within};
 
 /// Writes before each fault.
 const WRITES: usize = 100;
@@ -16,10 +16,6 @@ async fn a_killed_leader_is_replaced_before_any_timeout() {
     /// No election timeout fires within nine seconds of the last heartbeat.
     const TIMEOUT: Duration = Duration::from_secs(8);
     const KILLS: usize = 5;
-    if target_is_etcd() {
-        report("skipped: etcd waits for the election timeout");
-        return;
-    }
     let flags = ["--heartbeat-interval=100", "--election-timeout=10000"];
     let mut cluster = Cluster::start_with(3, &flags).await;
     let mut load = Load::start(&cluster);

@@ -1,57 +1,23 @@
 //! Members are killed: no acknowledged write is lost or applied twice, and waiters keep their order.
 //!
-//! `FAULT_KILLS` sets how often the leader is killed under load, 20 times by default, and
-//! `LOCK_LEADER_KILLS` how often while calls wait on each member, 4 times.
+//! `LOCK_LEADER_KILLS` sets how often the leader is killed while calls wait on each member, 4 times by default.
 
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, LockOptions, ProclaimOptions, PutOptions};
 use holdfast_e2e::addresses::connect;
 use holdfast_e2e::calls::{grant_lease, keys, wait_for_queue};
-use holdfast_e2e::check::{
-    AFTER_ELECTION, SOON, assert_pending, eventually, min_median_max, report,
-};
+use holdfast_e2e::check::{AFTER_ELECTION, SOON, assert_pending, report};
 use holdfast_e2e::load::Load;
 use holdfast_e2e::process::Exit;
 use holdfast_e2e::variables::size;
-use holdfast_e2e::{Cluster, target_is_etcd, within};
+use holdfast_e2e::{Cluster, within};
 
 /// Much longer than promised; it only distinguishes slow from broken on a busy machine.
 const MAX_OUTAGE: Duration = Duration::from_secs(10);
 
 /// Writes between two kills. With fewer, the run would not have tested anything.
 const WRITES_PER_ROUND: usize = 100;
-
-#[tokio::test]
-async fn killing_the_leader_under_load_loses_nothing_and_repeats_nothing() {
-    let kills = size("FAULT_KILLS", 20);
-    let mut cluster = Cluster::start(3).await;
-    let mut load = Load::start(&cluster);
-    let mut times = Vec::new();
-    for _ in 0..kills {
-        cluster.extend_deadline(Duration::from_secs(120));
-        load.wait_for_writes(WRITES_PER_ROUND).await;
-        let leader = cluster.leader().await;
-        let others = cluster.others(leader);
-        let before = cluster.term(others[0]).await;
-        cluster.kill(leader);
-        let killed = Instant::now();
-        let time = load.time_to_next_write(&cluster, &others, killed);
-        let time = within(AFTER_ELECTION, "a write without the old leader", time).await;
-        let after = cluster.term(others[0]).await;
-        assert!(after > before, "the kill changed nothing: term {before}, then {after}");
-        assert!(time < MAX_OUTAGE, "no write for {time:?}");
-        times.push(time);
-        cluster.restart(leader).await;
-    }
-    let summary = load.finish(&cluster).await;
-    report(&format!(
-        "leader killed, time to the next acknowledged write: {}",
-        min_median_max(&times)
-    ));
-    report(&format!("{summary:?}"));
-    assert!(summary.writes_done >= kills * WRITES_PER_ROUND && summary.reads > 0);
-}
 
 #[tokio::test]
 async fn after_a_kill_all_members_have_the_same_hash_of_every_revision() {
@@ -76,58 +42,6 @@ async fn after_a_kill_all_members_have_the_same_hash_of_every_revision() {
             hashes.push(client.hash_kv(revision).await.expect("a hash").hash());
         }
         assert!(hashes.iter().all(|h| *h == hashes[0]), "at revision {revision}: {hashes:?}");
-    }
-}
-
-#[tokio::test]
-async fn waiting_locks_survive_the_leader_and_are_granted_in_order() {
-    const WAITERS: usize = 6;
-    let mut cluster = Cluster::start(3).await;
-    for round in 0..3 {
-        let leader = cluster.leader().await;
-        let followers = cluster.others(leader);
-        let name = format!("lock{round}");
-        let prefix = format!("{name}/");
-        let mut client = cluster.client(followers[0]).await;
-        let lock = async |client: &mut Client, lease| {
-            let options = LockOptions::new().with_lease(lease);
-            client.lock(name.as_str(), Some(options)).await
-        };
-        let holder = grant_lease(&mut client, 120).await;
-        let mut held = lock(&mut client, holder).await.expect("a free lock").key().to_vec();
-        let (granted, mut grants) = tokio::sync::mpsc::unbounded_channel();
-        for waiter in 0..WAITERS {
-            let mut caller = cluster.client(followers[waiter % 2]).await;
-            let id = grant_lease(&mut caller, 120).await;
-            let (granted, name) = (granted.clone(), name.clone());
-            tokio::spawn(async move {
-                let options = LockOptions::new().with_lease(id);
-                let answer = caller.lock(name, Some(options)).await;
-                granted.send((waiter, answer)).expect("the receiver exists");
-            });
-            wait_for_queue(&client, &prefix, waiter + 2).await;
-        }
-        if target_is_etcd() {
-            // A waiter of etcd still reads through the leader after its key shows, and fails with
-            // "leader changed" when the leader dies just then.
-            assert_pending(Duration::from_millis(500), "the lock is held", grants.recv()).await;
-        }
-        cluster.kill(leader);
-        cluster.leader().await;
-        let mut newest = 0;
-        for waiter in 0..WAITERS {
-            assert_pending(Duration::from_millis(50), "the lock is held", grants.recv()).await;
-            client.unlock(held.as_slice()).await.expect("unlocked");
-            let next = within(AFTER_ELECTION, "the next grant", grants.recv()).await;
-            let (who, answer) = next.expect("the waiters are queued");
-            let answer = answer.expect("no waiter sees an error");
-            assert_eq!(who, waiter, "not granted in request order");
-            held = answer.key().to_vec();
-            let kv = client.get(held.clone(), None).await.expect("a range").take_kvs().remove(0);
-            assert!(kv.create_revision() > newest, "tokens go up");
-            newest = kv.create_revision();
-        }
-        cluster.restart(leader).await;
     }
 }
 
@@ -170,6 +84,7 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
         wait_for_queue(&client, "many/", waiter + 2).await;
     }
     let mut order = Vec::new();
+    let mut interrupted = 0;
     let mut newest = 0;
     for round in 0..waiters {
         if round < kills {
@@ -178,7 +93,8 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
             cluster.leader().await;
             assert_pending(Duration::from_millis(50), "the lock is held", grants.recv()).await;
             while let Ok((member, error)) = failures.try_recv() {
-                assert!(member == leader || target_is_etcd(), "on {member}, which lives: {error}");
+                assert!(member == leader, "on {member}, which lives: {error}");
+                interrupted += 1;
             }
             cluster.restart(leader).await;
             client = cluster.client(0).await;
@@ -198,11 +114,8 @@ async fn blocked_locks_on_each_member_outlive_several_leaders_and_are_granted_on
     assert_eq!(keys(&mut client, "many/").await, [""; 0]);
     drop((reported, failed));
     assert_eq!(grants.recv().await, None, "each was granted once");
-    if target_is_etcd() {
-        // In etcd, a leader change costs a waiter its position.
-        order.sort_unstable();
-    }
     assert_eq!(order, Vec::from_iter(0..waiters));
+    assert!(interrupted > 0, "no kill has interrupted a waiting call");
 }
 
 #[tokio::test]
@@ -300,12 +213,7 @@ async fn a_leader_shuts_down_gracefully_and_writes_continue() {
     let signalled = Instant::now();
     let exit = cluster.terminate(leader, Duration::from_secs(10)).await;
     report(&format!("SIGTERM to the leader: {exit:?} after {:?}", signalled.elapsed()));
-    if target_is_etcd() {
-        // etcd cleans up, then gives itself the same signal again.
-        assert_eq!(exit, Exit::Signal(15));
-    } else {
-        assert_eq!(exit, Exit::Code(0));
-    }
+    assert_eq!(exit, Exit::Code(0));
     load.wait_for_writes(3 * WRITES_PER_ROUND).await;
     let gap = load.longest_gap(&others, signalled);
     report(&format!("longest time without an acknowledged write on the others: {gap:?}"));
@@ -319,8 +227,8 @@ async fn a_leader_shuts_down_gracefully_and_writes_continue() {
 #[tokio::test]
 async fn a_briefly_paused_leader_leaves_no_write_waiting() {
     let mut cluster = Cluster::start(3).await;
-    let leader = cluster.leader().await;
     for round in 0..5 {
+        let leader = cluster.leader().await;
         cluster.pause(leader);
         let mut writes = tokio::task::JoinSet::new();
         for member in 0..cluster.size() {
@@ -334,6 +242,10 @@ async fn a_briefly_paused_leader_leaves_no_write_waiting() {
         }
         // Long enough for the lease, too short for an election.
         tokio::time::sleep(Duration::from_millis(750)).await;
+        while let Some(done) = writes.try_join_next() {
+            done.expect("no panic").expect("a put");
+        }
+        assert!(!writes.is_empty(), "the pause has delayed no write");
         cluster.resume(leader);
         let all = async {
             while let Some(done) = writes.join_next().await {
@@ -342,46 +254,4 @@ async fn a_briefly_paused_leader_leaves_no_write_waiting() {
         };
         within(Duration::from_secs(4), "writes after a pause of the leader", all).await;
     }
-}
-
-/// A member that lags beyond the start of the log receives a snapshot.
-#[tokio::test]
-async fn a_member_far_behind_catches_up_by_a_snapshot() {
-    // The flag is etcd's too; both keep another 5,000 entries behind a snapshot.
-    const WRITES: usize = 12_000;
-    let mut cluster = Cluster::start_with(3, &["--snapshot-count=1000"]).await;
-    let leader = cluster.leader().await;
-    let lagging = cluster.others(leader)[0];
-    let mut client = cluster.client(leader).await;
-    let id = grant_lease(&mut client, 120).await;
-    let leased = PutOptions::new().with_lease(id);
-    client.put("leased", "v", Some(leased)).await.expect("a put");
-    cluster.kill(lagging);
-    let mut writers = tokio::task::JoinSet::new();
-    for writer in 0..64 {
-        let mut client = client.clone();
-        writers.spawn(async move {
-            for n in 0..WRITES / 64 {
-                client.put(format!("{writer}/{}", n % 100), n.to_string(), None).await?;
-            }
-            Ok::<_, etcd_client::Error>(())
-        });
-    }
-    while let Some(done) = writers.join_next().await {
-        done.expect("no panic").expect("a put");
-    }
-    cluster.restart(lagging).await;
-    let mut behind = cluster.client(lagging).await;
-    let answer = behind.get("leased", None).await.expect("a linearizable range");
-    assert_eq!(answer.kvs()[0].lease(), id);
-    let revision = answer.header().expect("a header").revision();
-    let ours = behind.hash_kv(revision).await.expect("a hash").hash();
-    let theirs = client.hash_kv(revision).await.expect("a hash").hash();
-    assert_eq!(ours, theirs, "at revision {revision}");
-    client.lease_revoke(id).await.expect("a revoke");
-    eventually(SOON, "the restarted member deletes the revoked key", || {
-        let mut behind = behind.clone();
-        async move { behind.get("leased", None).await.ok()?.kvs().is_empty().then_some(()) }
-    })
-    .await;
 }

@@ -13,7 +13,7 @@ use holdfast_client::{Client, Config, Held, Request};
 use holdfast_e2e::check::{SOON, eventually_blocking};
 use holdfast_e2e::raw::{self, LockRequest, LockResponse};
 use holdfast_e2e::wire::{RangeRequest, WireClient};
-use holdfast_e2e::{Cluster, eventually, target_is_etcd, within};
+use holdfast_e2e::{Cluster, eventually, within};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -244,9 +244,6 @@ impl Holders {
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn a_database_accepts_living_readers_and_writers_and_refuses_those_that_were_succeeded() {
-    if target_is_etcd() {
-        return;
-    }
     let (accounts, holders) = (Accounts::create(), Holders::start().await);
     let older = holders.take(|client| client.read("alice")).await;
     let newer = holders.take(|client| client.read("alice")).await;
@@ -279,9 +276,6 @@ async fn a_database_accepts_living_readers_and_writers_and_refuses_those_that_we
 #[tokio::test]
 #[ignore = "needs postgres"]
 async fn a_database_refuses_a_former_holder_of_a_slot_while_an_older_holder_lives() {
-    if target_is_etcd() {
-        return;
-    }
     let (accounts, holders) = (Accounts::create(), Holders::start().await);
     let permit = || holders.take(|client| client.semaphore("exports", 2));
     let (oldest, expiring) = (permit().await, permit().await);

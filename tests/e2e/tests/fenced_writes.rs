@@ -1,6 +1,4 @@
 //! Writes that carry a fencing token: `holdfast-fence: NAME=TOKEN`.
-//!
-//! etcd ignores the header and always writes, which is what the tests expect of it.
 
 use std::fmt::Debug;
 
@@ -10,7 +8,7 @@ use holdfast_e2e::raw::{self, LockRequest, LockResponse};
 use holdfast_e2e::wire::{
     DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WireClient, WriteResponse, put_op,
 };
-use holdfast_e2e::{Cluster, target_is_etcd, within};
+use holdfast_e2e::{Cluster, within};
 use tonic::{Request, Response, Status};
 
 fn fenced<Q>(fences: &[&str], message: Q) -> Request<Q> {
@@ -56,10 +54,6 @@ fn pairs(pairs: &[(&'static str, &str)]) -> Vec<(Bytes, Bytes)> {
 #[track_caller]
 fn all_refused<T: Debug>(answers: Vec<Result<T, Status>>, code: Code, starts: &str) {
     for answer in answers {
-        if target_is_etcd() {
-            answer.expect("etcd ignores the header");
-            continue;
-        }
         let status = answer.expect_err("refused");
         assert_eq!(status.code(), code, "{status:?}");
         assert!(status.message().starts_with(starts), "{status:?}");
@@ -115,10 +109,8 @@ async fn only_the_current_holder_can_write_on_any_member() {
         ] {
             all_refused(write(&wire, fences, "stale").await, Code::FailedPrecondition, STALE);
         }
-        if !target_is_etcd() {
-            let untouched = [("data/delete", "old"), ("data/put", "first"), ("data/txn", "first")];
-            assert_eq!(data(&wire).await, pairs(&untouched), "a refused write leaves nothing");
-        }
+        let untouched = [("data/delete", "old"), ("data/put", "first"), ("data/txn", "first")];
+        assert_eq!(data(&wire).await, pairs(&untouched), "a refused write leaves nothing");
         for answer in write(&wire, &[&next], "second").await {
             answer.expect("the next holder writes");
         }
@@ -141,9 +133,7 @@ async fn a_malformed_fence_is_refused_and_writes_nothing() {
     }
     let too_many = vec![good.as_str(); 17];
     all_refused(write(&wire, &too_many, "bad").await, Code::InvalidArgument, "holdfast: ");
-    if !target_is_etcd() {
-        assert_eq!(data(&wire).await, []);
-    }
+    assert_eq!(data(&wire).await, []);
     for answer in write(&wire, &too_many[..16], "good").await {
         answer.expect("sixteen are not too many");
     }

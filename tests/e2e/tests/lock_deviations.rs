@@ -1,20 +1,18 @@
 //! Where Holdfast's locks and elections differ from etcd's on purpose.
 //!
-//! Each test reproduces a defect against etcd, and shows its absence against Holdfast. Those that
-//! need a minute run only before a release, and also have a short form.
+//! Each test shows the absence of a defect that etcd has. Those that need a minute run only before a release, and also
+//! have a short form.
 
 use std::time::{Duration, Instant};
 
-use etcd_client::{Client, LockOptions, PutOptions, ResignOptions};
+use etcd_client::{Client, LockOptions, PutOptions};
 use holdfast_e2e::calls::{grant_lease, wait_for_queue};
-use holdfast_e2e::check::{Code, SOON, assert_pending, eventually, refused, status_of};
+use holdfast_e2e::check::{Code, SOON, eventually, refused};
 use holdfast_e2e::pb::holdfast::v1;
 use holdfast_e2e::raw::{
     self, AnyResponse, LockRequest, LockResponse, UnlockRequest, UnlockResponse,
 };
-use holdfast_e2e::{Cluster, target_is_etcd, within};
-
-const QUIET_PERIOD: Duration = Duration::from_millis(500);
+use holdfast_e2e::{Cluster, within};
 
 async fn lock(mut client: Client, name: &str, lease: i64) -> Result<Vec<u8>, etcd_client::Error> {
     let options = LockOptions::new().with_lease(lease);
@@ -25,37 +23,24 @@ async fn lock(mut client: Client, name: &str, lease: i64) -> Result<Vec<u8>, etc
 async fn a_candidate_without_a_lease_is_never_elected() {
     let (_cluster, mut client) = Cluster::single().await;
     let (alice, bob) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
-    let won = client.campaign("job", "alice", alice).await.expect("elected");
+    client.campaign("job", "alice", alice).await.expect("elected");
     let mut candidate = client.clone();
-    let mut waits = tokio::spawn(async move { candidate.campaign("job", "bob", bob).await });
+    let waits = tokio::spawn(async move { candidate.campaign("job", "bob", bob).await });
     wait_for_queue(&client, "job/", 2).await;
     client.lease_revoke(bob).await.expect("a revoke");
-    if target_is_etcd() {
-        assert_pending(QUIET_PERIOD, "etcd lets it wait", &mut waits).await;
-        let resign = ResignOptions::new().with_leader(won.leader().expect("a key").clone());
-        client.resign(Some(resign)).await.expect("resigned");
-        let answer = within(SOON, "the phantom is elected", waits).await.expect("no panic");
-        let leader = answer.expect("elected").leader().expect("a key").clone();
-        assert_eq!(client.get(leader.key(), None).await.expect("a range").count(), 0);
-    } else {
-        let answer = within(SOON, "the candidate fails when its lease ends", waits).await;
-        refused(answer.expect("no panic"), Code::Unknown, "election: not leader");
-    }
+    let answer = within(SOON, "the candidate fails when its lease ends", waits).await;
+    refused(answer.expect("no panic"), Code::Unknown, "election: not leader");
 }
 
 #[tokio::test]
 async fn a_waiter_fails_at_once_when_its_lease_ends() {
     let (_cluster, mut client) = Cluster::single().await;
     let (holder, waiter) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
-    let held = lock(client.clone(), "m", holder).await.expect("the lock");
+    lock(client.clone(), "m", holder).await.expect("the lock");
     let waiting = client.clone();
-    let mut waits = tokio::spawn(async move { lock(waiting, "m", waiter).await });
+    let waits = tokio::spawn(async move { lock(waiting, "m", waiter).await });
     wait_for_queue(&client, "m/", 2).await;
     client.lease_revoke(waiter).await.expect("a revoke");
-    if target_is_etcd() {
-        assert_pending(QUIET_PERIOD, "etcd lets it wait", &mut waits).await;
-        client.unlock(held).await.expect("unlocked");
-    }
     let answer =
         within(SOON, "the waiter fails when its lease ends", waits).await.expect("no panic");
     refused(answer, Code::Unknown, "mutex: session is expired");
@@ -75,12 +60,8 @@ async fn a_lock_without_a_lease_reports_the_one_it_got() {
     assert_eq!(left.granted_ttl(), 60);
     let reported = ["holdfast-lease-id", "holdfast-lease-ttl", "holdfast-fence"]
         .map(|name| raw::metadata(&answer, name));
-    if target_is_etcd() {
-        assert_eq!(reported, [None, None, None]);
-    } else {
-        let fence = kv.create_revision().to_string();
-        assert_eq!(reported, [Some(kv.lease().to_string()), Some("60".to_owned()), Some(fence)]);
-    }
+    let fence = kv.create_revision().to_string();
+    assert_eq!(reported, [Some(kv.lease().to_string()), Some("60".to_owned()), Some(fence)]);
 }
 
 #[tokio::test]
@@ -94,19 +75,15 @@ async fn cancelling_a_waiter_revokes_its_server_made_lease() {
     assert_eq!(client.leases().await.expect("an answer").leases().len(), 2);
     waits.abort();
     wait_for_queue(&client, "m/", 1).await;
-    if target_is_etcd() {
-        assert_eq!(client.leases().await.expect("an answer").leases().len(), 2);
-    } else {
-        eventually(SOON, "the server's own lease is revoked", || {
-            let mut client = client.clone();
-            async move {
-                let leases = client.leases().await.expect("an answer");
-                let left: Vec<i64> = leases.leases().iter().map(|l| l.id()).collect();
-                (left == [holder]).then_some(())
-            }
-        })
-        .await;
-    }
+    eventually(SOON, "the server's own lease is revoked", || {
+        let mut client = client.clone();
+        async move {
+            let leases = client.leases().await.expect("an answer");
+            let left: Vec<i64> = leases.leases().iter().map(|l| l.id()).collect();
+            (left == [holder]).then_some(())
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -127,13 +104,13 @@ async fn unlock_deletes_only_lock_keys() {
     for key in ["config/settings", &foreign] {
         let reported = unlock(key).await;
         let left = client.get(key, None).await.expect("a range").count();
-        let expected = if target_is_etcd() { (None, 0) } else { (Some("false".to_owned()), 1) };
+        let expected = (Some("false".to_owned()), 1);
         assert_eq!((reported, left), expected, "{key}");
     }
     let key = lock(client.clone(), "m", id).await.expect("the lock");
     let key = String::from_utf8(key).expect("text");
     let reported = unlock(&key).await;
-    assert_eq!(reported, (!target_is_etcd()).then(|| "true".to_owned()));
+    assert_eq!(reported, Some("true".to_owned()));
     assert_eq!(client.get(key, None).await.expect("a range").count(), 0);
 }
 
@@ -141,13 +118,9 @@ async fn unlock_deletes_only_lock_keys() {
 async fn a_lock_does_not_wait_for_the_locks_below_its_name() {
     let (_cluster, mut client) = Cluster::single().await;
     let (below, above) = (grant_lease(&mut client, 60).await, grant_lease(&mut client, 60).await);
-    let held = lock(client.clone(), "jobs/1", below).await.expect("the lock");
+    lock(client.clone(), "jobs/1", below).await.expect("the lock");
     let asking = client.clone();
-    let mut waits = tokio::spawn(async move { lock(asking, "jobs", above).await });
-    if target_is_etcd() {
-        assert_pending(QUIET_PERIOD, "etcd waits for jobs/1", &mut waits).await;
-        client.unlock(held).await.expect("unlocked");
-    }
+    let waits = tokio::spawn(async move { lock(asking, "jobs", above).await });
     let key = within(SOON, "the lock on jobs", waits).await.expect("no panic").expect("granted");
     assert_eq!(key, format!("jobs/{above:x}").into_bytes());
 }
@@ -168,12 +141,8 @@ async fn partly_used_lease(client: &mut Client) -> (i64, i64) {
 
 async fn assert_remaining_ttl(mut client: Client, id: i64, left: i64) {
     let now = client.lease_time_to_live(id, None).await.expect("an answer").ttl();
-    if target_is_etcd() {
-        assert!(now >= 16, "etcd starts the countdown anew: {now}");
-    } else {
-        // The time without a leader does not count, and a tick's worth may be forgotten.
-        assert!((left - 5..=left + 2).contains(&now), "{left} s before, {now} after");
-    }
+    // The time without a leader does not count, and a tick's worth may be forgotten.
+    assert!((left - 5..=left + 2).contains(&now), "{left} s before, {now} after");
 }
 
 #[tokio::test]
@@ -221,11 +190,7 @@ async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
     let key = within(SOON, "the waiter's turn", waits).await.expect("no panic").expect("granted");
     assert_eq!(key, format!("m/{other:x}").into_bytes());
     let left = client.lease_time_to_live(other, None).await.expect("an answer").ttl();
-    if target_is_etcd() {
-        assert!(left <= 56, "etcd never renews it: {left}");
-    } else {
-        assert!((58..=60).contains(&left), "{left} s at the grant");
-    }
+    assert!((58..=60).contains(&left), "{left} s at the grant");
 }
 
 /// Waits for longer than the 60 s that a server-made lease lives.
@@ -235,7 +200,7 @@ async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
 #[tokio::test]
 #[ignore = "slow: waits for more than a minute"]
 async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
-    let flags: &[&str] = if target_is_etcd() { &[] } else { &["--holdfast-lease0=connection"] };
+    let flags: &[&str] = &["--holdfast-lease0=connection"];
     let cluster = Cluster::start_with(1, flags).await;
     cluster.extend_deadline(Duration::from_secs(240));
     let mut client = cluster.client(0).await;
@@ -253,20 +218,16 @@ async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
         async |key: &[u8]| client.clone().get(key, None).await.expect("a range").count() == 1;
     // Renewed last when its connection ended, so it has had its 60 s too.
     assert!(!exists(&unattended).await, "its client has disconnected");
-    assert_eq!(exists(&kept).await, !target_is_etcd());
+    assert!(exists(&kept).await, "its connection is open");
     drop(attended);
     client.clone().unlock(held).await.expect("unlocked");
     let answer = within(SOON, "the waiter's turn", waits).await.expect("no panic");
-    if target_is_etcd() {
-        refused(answer, Code::Unknown, "mutex: session is expired");
-    } else {
-        let key = answer.expect("granted");
-        assert!(exists(&key).await, "it holds what it was given");
-        eventually(Duration::from_secs(70), "the lock of a closed connection ends", || async {
-            (!exists(&kept).await).then_some(())
-        })
-        .await;
-    }
+    let key = answer.expect("granted");
+    assert!(exists(&key).await, "it holds what it was given");
+    eventually(Duration::from_secs(70), "the lock of a closed connection ends", || async {
+        (!exists(&kept).await).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -281,18 +242,11 @@ async fn a_candidacy_without_a_lease_reports_the_one_it_got() {
     assert_eq!(leader.key(), format!("job/{:x}", leader.lease()).into_bytes());
     let reported = ["holdfast-lease-id", "holdfast-lease-ttl", "holdfast-fence"]
         .map(|name| raw::metadata(&answer, name));
-    if target_is_etcd() {
-        assert_eq!(reported, [None, None, None]);
-    } else {
-        let fence = leader.create_revision().to_string();
-        assert_eq!(
-            reported,
-            [Some(leader.lease().to_string()), Some("60".to_owned()), Some(fence)]
-        );
-    }
+    let fence = leader.create_revision().to_string();
+    assert_eq!(reported, [Some(leader.lease().to_string()), Some("60".to_owned()), Some(fence)]);
 }
 
-/// The same on both: holds are counted in our own service only, and there only if they are named.
+/// As in etcd: holds are counted in our own service only, and there only if they are named.
 #[tokio::test]
 async fn a_lock_taken_twice_with_one_lease_is_released_once() {
     let (_cluster, mut client) = Cluster::single().await;
@@ -336,23 +290,10 @@ async fn our_own_services_have_a_code_for_each_refusal() {
         let status = answer.expect_err("refused");
         (status.code(), status.message().to_owned())
     });
-    if target_is_etcd() {
-        assert!(reported.iter().all(|(code, _)| *code == Code::Unimplemented), "{reported:?}");
-    } else {
-        let text = |t: &str| t.to_owned();
-        let expected = [
-            (Code::NotFound, text("holdfast: lease not found")),
-            (Code::FailedPrecondition, text("holdfast: stale token")),
-        ];
-        assert_eq!(reported, expected);
-    }
-}
-
-#[tokio::test]
-async fn the_codes_of_a_lock_and_a_plain_call_differ_as_in_etcd() {
-    let (_cluster, mut client) = Cluster::single().await;
-    let text = "etcdserver: requested lease not found".to_owned();
-    let locked = lock(client.clone(), "m", 4711).await;
-    assert_eq!(status_of(locked), (Code::Unknown, text.clone()));
-    assert_eq!(status_of(client.lease_revoke(4711).await), (Code::NotFound, text));
+    let text = |t: &str| t.to_owned();
+    let expected = [
+        (Code::NotFound, text("holdfast: lease not found")),
+        (Code::FailedPrecondition, text("holdfast: stale token")),
+    ];
+    assert_eq!(reported, expected);
 }

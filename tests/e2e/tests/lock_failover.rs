@@ -69,6 +69,8 @@ async fn the_lock_of_a_dead_holder_is_granted_after_its_lease_though_the_leader_
         client.lock(name.as_str(), Some(options)).await.expect("the lock");
         let waiter = waiter(&cluster, follower, &name, waiter_lease);
         wait_until_queued(&client, &name, 2).await;
+
+        assert!(!waiter.is_finished(), "the lease has ended before the kill");
         cluster.kill(leader);
         let next = within(LEASE + AFTER_ELECTION, "the next grant", waiter).await;
         let after = next.expect("no panic").duration_since(granted);
@@ -108,6 +110,7 @@ async fn a_lock_that_is_handed_over_while_the_leader_dies_is_granted_once() {
         let sent = Instant::now();
         let unlocking = tokio::spawn(async move { unlocker.unlock(key).await });
         tokio::task::yield_now().await;
+        assert!(!unlocking.is_finished(), "the unlock has ended before the kill");
         cluster.kill(leader);
         let unlocked = within(AFTER_ELECTION, "the unlock ends", unlocking).await;
         if unlocked.expect("no panic").is_err() {

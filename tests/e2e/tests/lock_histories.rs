@@ -10,18 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use holdfast_e2e::Cluster;
 use holdfast_e2e::check::{min_median_max, report};
 use holdfast_e2e::holders::{LockClients, METHODS};
 use holdfast_e2e::variables::{seed, size};
-use holdfast_e2e::{Cluster, target_is_etcd};
 use holdfast_rules::Rule;
-
-/// The known defects of etcd: it elects candidates whose lease has ended, does not notify such waiters, leaves keys
-/// of cancelled calls, and deletes keys of retried calls.
-const ETCD_DEFECTS: [Rule; 4] = [Rule::NoPhantom, Rule::WaitEnds, Rule::NoGhost, Rule::Lasting];
-
-/// etcd does not repeat a write that it has forwarded to a dead leader. The call fails after this time.
-const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_and_elections_keep_their_promises_under_cancellations_and_kills() {
@@ -33,19 +26,18 @@ async fn locks_and_elections_keep_their_promises_under_cancellations_and_kills()
     let lock_clients = LockClients::start(&cluster, clients, names, METHODS, seed);
     let began = Instant::now();
     let mut faults = Vec::new();
-    for kill in 1..=kills {
+    for _ in 0..kills {
         // The run is bounded by requiring a grant every minute.
         cluster.extend_deadline(Duration::from_secs(3600));
-        lock_clients.wait_for_grants(goal * kill / (kills + 1)).await;
+        lock_clients.wait_for_more_grants(goal / (kills + 1)).await;
         let leader = cluster.leader().await;
         let from = Instant::now();
         cluster.kill(leader);
         cluster.leader().await;
         cluster.restart(leader).await;
-        let stalled_until = if target_is_etcd() { from + ETCD_REQUEST_TIMEOUT } else { from };
-        faults.push((from, Instant::now().max(stalled_until)));
+        faults.push((from, Instant::now()));
     }
-    lock_clients.wait_for_grants(goal).await;
+    lock_clients.wait_for_more_grants(goal / (kills + 1)).await;
     let took = began.elapsed();
     let run = lock_clients.run.clone();
     let history = lock_clients.finish(&cluster, faults).await;
@@ -65,12 +57,6 @@ async fn locks_and_elections_keep_their_promises_under_cancellations_and_kills()
     for b in &broken {
         by_rule.entry(b.rule).or_default().push(&b.details);
     }
-    if target_is_etcd() {
-        for rule in ETCD_DEFECTS {
-            let found = by_rule.remove(&rule).unwrap_or_default();
-            report(&format!("etcd, {rule:?}: {}, such as {:?}", found.len(), found.first()));
-        }
-    }
     for (rule, what) in &by_rule {
         eprintln!("{rule:?}, {} times:", what.len());
         for what in what.iter().take(5) {
@@ -89,5 +75,5 @@ async fn locks_and_elections_keep_their_promises_under_cancellations_and_kills()
     assert!(summary.elections.observations > 0, "{summary:?}");
     let has_decimal_keys =
         history.changes.iter().any(|c| c.lease > 9 && c.key.ends_with(&format!("/{}", c.lease)));
-    assert!(has_decimal_keys || target_is_etcd(), "no client used a decimal key");
+    assert!(has_decimal_keys, "no client used a decimal key");
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use holdfast_e2e::check::{AFTER_ELECTION, SOON, eventually, within};
-use holdfast_e2e::{Cluster, Exit, target_is_etcd};
+use holdfast_e2e::{Cluster, Exit};
 
 /// Longer than founders need to bootstrap a cluster.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
@@ -33,9 +33,6 @@ fn lose_data(cluster: &Cluster, member: usize) {
 /// m2 has never run, m1 has lost its data, and m3 boots more slowly than they do.
 #[tokio::test]
 async fn founders_without_data_wait_for_the_one_that_has_it() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::prepare(3, &BEGIN_AT_ONCE);
     for member in [0, 2] {
         cluster.spawn(member);
@@ -77,9 +74,6 @@ async fn founders_without_data_wait_for_the_one_that_has_it() {
 /// m1 and m2 have lost their data, and are configured to start without m3.
 #[tokio::test]
 async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start_with(3, &BEGIN_AT_ONCE).await;
     put(&cluster, 0, "old", 30).await;
     cluster.wait_until_serving(2).await;
@@ -92,6 +86,11 @@ async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
         cluster.wait_until_serving(member).await;
     }
     put(&cluster, 0, "new", 10).await;
+    // After a restart, only a cluster with a quorum stops them as false founders.
+    for member in [0, 1] {
+        cluster.kill(member);
+        cluster.restart(member).await;
+    }
 
     cluster.spawn(2);
     for member in [0, 1, 2] {

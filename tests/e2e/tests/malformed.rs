@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_e2e::Cluster;
 use holdfast_e2e::check::{SOON, report, within};
 use holdfast_e2e::raw::{RAW_CALL_TIMEOUT, RawConnection, grpc_frame};
 use holdfast_e2e::variables::seed;
 use holdfast_e2e::wire::PutRequest;
-use holdfast_e2e::{Cluster, target_is_etcd};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -54,22 +54,22 @@ fn after_preface(rest: &[Vec<u8>]) -> Vec<u8> {
     bytes
 }
 
-/// Sends all of it, or as much as is taken, and reads what comes for a moment.
+/// Sends all of it unless the member hangs up, and then reads what comes for a moment.
 async fn send_raw(port: u16, bytes: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.expect("the member listens");
     let (mut reader, mut writer) = stream.split();
     let writing = async {
-        // The member may well hang up before it has all.
-        let _ = writer.write_all(bytes).await;
+        let written =
+            within(SOON, "the member takes the input or hangs up", writer.write_all(bytes));
+        if written.await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     };
     let mut answer = Vec::new();
-    let reading = reader.read_to_end(&mut answer);
-    let _ = tokio::time::timeout(Duration::from_millis(100), async {
-        tokio::join!(writing, async {
-            let _ = reading.await;
-        })
-    })
-    .await;
+    tokio::select! {
+        () = writing => {}
+        _hung_up = reader.read_to_end(&mut answer) => {}
+    }
 }
 
 /// The same process as before serves a put and a get.
@@ -292,11 +292,7 @@ async fn frames_that_are_not_grpc_are_refused() {
     }
     let encoding = [("grpc-encoding", "no-such-encoding")];
     let call = connection.call_with(PUT, &encoding, good);
-    let answer = within(RAW_CALL_TIMEOUT, "an unknown encoding", call).await;
-    if target_is_etcd() {
-        // Go's server looks at the encoding only when the message says it is compressed.
-        assert!(answer.is_ok(), "{answer:?}");
-    }
+    within(RAW_CALL_TIMEOUT, "an unknown encoding", call).await.expect("a status");
     still_serves(&mut cluster, "an unknown encoding").await;
 }
 

@@ -6,7 +6,8 @@ use etcd_client::{Client, GetOptions, MemberAddOptions};
 use holdfast_e2e::check::{AFTER_ELECTION, SOON, refused, report};
 use holdfast_e2e::load::Load;
 use holdfast_e2e::process::{Finished, run_to_end};
-use holdfast_e2e::{Cluster, Etcdctl, Exit, eventually, status_of, target_is_etcd, within};
+use holdfast_e2e::{Cluster, Etcdctl, Exit, eventually, status_of, within};
+use holdfast_harness::Proxy;
 use tonic::Code;
 
 /// A cluster is healthy, and takes changes, when its members have been connected for five seconds.
@@ -130,9 +131,7 @@ async fn write_until_log_is_purged(cluster: &Cluster, member: usize) {
     }
     within(Duration::from_secs(60), "the entries", writers.join_all()).await;
     let is_gone = || async { (first_segment(cluster, member) != first).then_some(()) };
-    if !target_is_etcd() {
-        eventually(SOON, "the beginning of the log is gone", is_gone).await;
-    }
+    eventually(SOON, "the beginning of the log is gone", is_gone).await;
 }
 
 /// The name of the oldest file of a member's log.
@@ -192,11 +191,9 @@ async fn invalid_adds_and_updates_are_refused() {
     refused(client.member_update(7, ["nonsense".to_owned()]).await, Code::NotFound, NOT_FOUND);
     let update = client.member_update(added.id(), [taken.clone()]).await;
     refused(update, Code::FailedPrecondition, URL_EXISTS);
-    if !target_is_etcd() {
-        // etcd takes them, and stops when it uses them.
-        let update = client.member_update(added.id(), ["nonsense".to_owned()]).await;
-        refused(update, Code::InvalidArgument, BAD_URLS);
-    }
+    // etcd takes them, and stops when it uses them.
+    let update = client.member_update(added.id(), ["nonsense".to_owned()]).await;
+    refused(update, Code::InvalidArgument, BAD_URLS);
     let moved =
         client.member_update(added.id(), ["http://127.0.0.1:5".to_owned()]).await.expect("moved");
     let now = moved.members().iter().find(|member| member.id() == added.id()).expect("it exists");
@@ -338,7 +335,6 @@ async fn a_dead_member_is_replaced_under_load() {
     let dead_id = id(&cluster, dead, dead).await;
     let others = cluster.others(dead);
     cluster.kill(dead);
-    // etcd's other members still count a dead leader.
     let asked = cluster.leader().await;
     // Without its data it is another member.
     std::fs::remove_dir_all(cluster.dir().join(cluster.name(dead))).expect("removed");
@@ -371,11 +367,9 @@ async fn a_learner_installs_a_snapshot_serves_only_local_reads_and_is_promoted()
         async move { client.get("load/m0w0k0", local()).await.ok()?.kvs().first().map(drop) }
     })
     .await;
-    assert!(target_is_etcd() || installed_snapshot(&cluster, learner));
+    assert!(installed_snapshot(&cluster, learner));
     let status = client.status().await.expect("a status");
     assert!(status.is_learner() && status.leader() != 0);
-    // Holdfast gives the code of etcd 3.5 only to the Go clients that expect it.
-    let code = if target_is_etcd() { Code::Unavailable } else { Code::FailedPrecondition };
     for refusal in [
         client.get("a", None).await.map(drop),
         client.put("a", "b", None).await.map(drop),
@@ -383,7 +377,8 @@ async fn a_learner_installs_a_snapshot_serves_only_local_reads_and_is_promoted()
         client.lease_grant(10, None).await.map(drop),
         client.hash_kv(0).await.map(drop),
     ] {
-        refused(refusal, code, UNSUPPORTED_ON_LEARNER);
+        // Holdfast gives the code of etcd 3.5 only to the Go clients that expect it.
+        refused(refusal, Code::FailedPrecondition, UNSUPPORTED_ON_LEARNER);
     }
     let (own, is_learner) = find_member(&cluster, 0, learner).await.expect("it is a member");
     assert!(is_learner);
@@ -421,23 +416,32 @@ async fn a_learner_installs_a_snapshot_serves_only_local_reads_and_is_promoted()
 
 #[tokio::test]
 async fn a_member_behind_the_purged_log_installs_a_snapshot() {
-    let mut cluster = Cluster::start_with(3, &["--snapshot-count", "200"]).await;
+    /// At this rate a transfer takes more than a minute.
+    const SLOW_BYTES_PER_SECOND: u64 = 1 << 20;
+    const FAST_BYTES_PER_SECOND: u64 = 1 << 30;
+    let lagging = 2;
+    let mut cluster = Cluster::prepare(3, &["--snapshot-count", "200"]);
+    let proxy = Proxy::start(format!("127.0.0.1:{}", cluster.peer_port(lagging))).await;
+    cluster.advertise_peer(lagging, &proxy.url());
+    cluster.start_all().await;
     let load = Load::start(&cluster);
     load.wait_for_writes(100).await;
-    let leader = cluster.leader().await;
-    let lagging = cluster.others(leader)[0];
     cluster.kill(lagging);
+    proxy.throttle_requests(SLOW_BYTES_PER_SECOND);
+    let leader = cluster.leader().await;
     write_until_log_is_purged(&cluster, leader).await;
     load.wait_for_writes(50).await;
     // An interrupted transfer starts again.
-    for wait in [50, 150, 300] {
-        cluster.spawn(lagging);
-        tokio::time::sleep(Duration::from_millis(wait)).await;
-        cluster.kill(lagging);
-    }
+    let staged = cluster.data_dir(lagging).join("state/state-2");
+    cluster.spawn(lagging);
+    let has_begun = || async { staged.exists().then_some(()) };
+    eventually(AFTER_ELECTION, "the transfer begins", has_begun).await;
+    cluster.kill(lagging);
+    assert!(!installed_snapshot(&cluster, lagging), "the transfer has ended before the kill");
+    proxy.throttle_requests(FAST_BYTES_PER_SECOND);
     cluster.restart(lagging).await;
     load.wait_for_writes(100).await;
-    assert!(target_is_etcd() || installed_snapshot(&cluster, lagging));
+    assert!(installed_snapshot(&cluster, lagging));
     report(&format!("{:?}", load.finish(&cluster).await));
 }
 
@@ -461,17 +465,12 @@ async fn a_removed_member_exits_cannot_rejoin_and_causes_no_election() {
         let exit = cluster.wait_for_exit(gone, AFTER_ELECTION).await;
         let printed = cluster.log(gone);
         assert!(printed.contains("removed"), "{printed}");
-        if !target_is_etcd() {
-            assert_eq!(exit, Exit::Code(2));
-            let last = printed.lines().last().unwrap_or_default();
-            assert!(last.contains("permanently removed from the cluster"), "{last}");
-        }
+        assert_eq!(exit, Exit::Code(2));
+        let last = printed.lines().last().unwrap_or_default();
+        assert!(last.contains("permanently removed from the cluster"), "{last}");
     }
     put(&mut client, "undisturbed").await;
     assert_eq!(client.status().await.expect("a status").raft_term(), term, "no election");
-    if target_is_etcd() {
-        return;
-    }
     // Without its data it is refused too, both as a founder and as a joining member.
     std::fs::remove_dir_all(cluster.dir().join(cluster.name(gone))).expect("removed");
     let finished = run_to_end(cluster.dir(), cluster.arguments(gone), REFUSAL_TIMEOUT).await;
@@ -490,10 +489,8 @@ async fn a_removed_member_exits_cannot_rejoin_and_causes_no_election() {
 fn refuses(finished: Option<Finished>, reason: &str) {
     let finished = finished.expect("the member started although it must refuse");
     assert!(!matches!(finished.exit, Exit::Code(0) | Exit::Signal(_)), "{finished:?}");
-    if !target_is_etcd() {
-        let last = finished.stderr.lines().next_back().unwrap_or_default();
-        assert!(last.contains(reason), "{reason}: {finished:?}");
-    }
+    let last = finished.stderr.lines().next_back().unwrap_or_default();
+    assert!(last.contains(reason), "{reason}: {finished:?}");
 }
 
 #[tokio::test]
@@ -532,12 +529,10 @@ async fn an_unexpected_member_cannot_join() {
     cluster.spawn(0);
     cluster.wait_until_serving(new).await;
     put(&mut cluster.client(new).await, "restarted").await;
-    if !target_is_etcd() {
-        cluster.kill(new);
-        std::fs::remove_dir_all(cluster.dir().join(&name)).expect("removed");
-        let finished = run_to_end(cluster.dir(), &joining(&both), REFUSAL_TIMEOUT).await;
-        refuses(finished, "has lost its data");
-    }
+    cluster.kill(new);
+    std::fs::remove_dir_all(cluster.dir().join(&name)).expect("removed");
+    let finished = run_to_end(cluster.dir(), &joining(&both), REFUSAL_TIMEOUT).await;
+    refuses(finished, "has lost its data");
 }
 
 #[tokio::test]
@@ -571,16 +566,10 @@ async fn an_added_member_that_has_not_started_costs_no_quorum() {
     let new = cluster.prepare_another(&[]);
     let variables = add(&cluster, 0, new, false).await;
     let mut client = cluster.client(0).await;
-    if target_is_etcd() {
-        // etcd counts it at once, and accepts no write until it starts.
-        let stuck = tokio::time::timeout(Duration::from_secs(3), client.put("k", "v", None)).await;
-        assert!(stuck.is_err());
-    } else {
-        put(&mut client, "k").await;
-        cluster.kill(0);
-        cluster.restart(0).await;
-        put(&mut client, "k").await;
-    }
+    put(&mut client, "k").await;
+    cluster.kill(0);
+    cluster.restart(0).await;
+    put(&mut client, "k").await;
     cluster.set_environment(new, variables);
     cluster.spawn(new);
     cluster.wait_until_serving(new).await;
@@ -593,7 +582,7 @@ async fn an_added_member_that_has_not_started_costs_no_quorum() {
 async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
     let mut cluster = Cluster::start_with(3, &["--strict-reconfig-check=false"]).await;
     let load = Load::start(&cluster);
-    let (mut made, mut reported) = (0, 0);
+    let (mut interrupted, mut made, mut reported) = (0, 0, 0);
     for round in 0..8u64 {
         cluster.extend_deadline(Duration::from_secs(120));
         load.wait_for_writes(20).await;
@@ -603,18 +592,13 @@ async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
         let url = format!("http://127.0.0.1:{}", round + 1);
         let change = tokio::spawn({
             let url = url.clone();
-            // A voter would cost etcd its quorum.
             let learner = MemberAddOptions::new().with_is_learner();
             async move { asked.member_add([url], Some(learner)).await }
         });
         tokio::time::sleep(Duration::from_millis(round * 2)).await;
+        interrupted += usize::from(!change.is_finished());
         cluster.kill(leader);
-        let answer = match tokio::time::timeout(SOON, change).await {
-            Ok(answer) => answer.expect("no panic").ok(),
-            // etcd waits forever for a lost proposal.
-            Err(_) if target_is_etcd() => None,
-            Err(_) => panic!("no answer"),
-        };
+        let answer = within(SOON, "an answer", change).await.expect("no panic").ok();
         cluster.restart(leader).await;
         let mut found = Vec::new();
         for member in 0..3 {
@@ -643,16 +627,13 @@ async fn a_change_is_made_once_or_not_at_all_when_the_leader_dies() {
         }
     }
     report(&format!("of 8 changes {made} were made, {reported} were acknowledged"));
+    assert!(interrupted > 0 && made > 0, "{interrupted} changes were open at a kill");
     report(&format!("{:?}", load.finish(&cluster).await));
 }
 
 /// All Pods of a StatefulSet share their flags, so none can be told to join.
 #[tokio::test]
 async fn a_founder_that_was_removed_and_added_joins_with_its_flags_but_only_once() {
-    if target_is_etcd() {
-        // etcd needs --initial-cluster-state=existing.
-        return;
-    }
     let mut cluster = Cluster::start(3).await;
     put(&mut cluster.client(0).await, "before").await;
     let founder = id(&cluster, 0, 2).await;

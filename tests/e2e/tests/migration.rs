@@ -14,7 +14,7 @@ use holdfast_e2e::check::{SOON, assert_pending};
 use holdfast_e2e::etcd_server::{Etcd, fill};
 use holdfast_e2e::process::{Exit, Finished, run_to_end};
 use holdfast_e2e::program::etcd;
-use holdfast_e2e::{Cluster, Etcdctl, eventually, target_is_etcd, within};
+use holdfast_e2e::{Cluster, Etcdctl, eventually, within};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -61,9 +61,6 @@ async fn log_in(endpoint: &str, user: &str, password: &str) -> Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
-    if target_is_etcd() {
-        return;
-    }
     let (program, etcdutl) = programs();
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.extend_deadline(Duration::from_secs(240));
@@ -161,9 +158,6 @@ async fn move_to_etcd(cluster: &Cluster, (program, etcdutl): (&Path, PathBuf)) -
 
 #[tokio::test]
 async fn etcd_renews_a_restored_lease_for_its_full_ttl() {
-    if target_is_etcd() {
-        return;
-    }
     let cluster = member_at_latest_version().await;
     let client = cluster.client(0).await;
     let lease = client.clone().lease_grant(100, None).await.expect("a lease").id();
@@ -185,9 +179,6 @@ async fn etcd_renews_a_restored_lease_for_its_full_ttl() {
 /// A branch of the file has room for 123 leaves. bbolt panics if the 124th is alone in its branch and shrinks.
 #[tokio::test]
 async fn etcd_compacts_a_restored_history_that_just_overflows_a_branch() {
-    if target_is_etcd() {
-        return;
-    }
     let cluster = member_at_latest_version().await;
     let mut client = cluster.client(0).await;
     for leaf in 0..123 {

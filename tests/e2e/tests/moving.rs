@@ -5,7 +5,7 @@ use std::time::Duration;
 use holdfast_e2e::check::{AFTER_ELECTION, SOON, eventually, within};
 use holdfast_e2e::ports::Port;
 use holdfast_e2e::process::{Exit, run_to_end};
-use holdfast_e2e::{Cluster, Etcdctl, target_is_etcd};
+use holdfast_e2e::{Cluster, Etcdctl};
 
 /// The timeout for a start that must fail.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -121,17 +121,10 @@ async fn a_member_of_a_new_cluster_waits_for_an_address_that_an_old_cluster_has(
     new.set_flag(1, "--initial-cluster", &initial);
     start_at(&mut new, 0, &format!("http://127.0.0.1:{address}"));
     new.spawn(1);
-    if target_is_etcd() {
-        eventually(SOON, "it has found the other", || async {
-            new.log(1).contains("cluster ID mismatch").then_some(())
-        })
-        .await;
-    } else {
-        eventually(SOON, "it has found the other", || async {
-            new.log(1).contains("a member of another cluster").then_some(())
-        })
-        .await;
-    }
+    eventually(SOON, "it has found the other", || async {
+        new.log(1).contains("a member of another cluster").then_some(())
+    })
+    .await;
     old.kill(0);
     new.spawn(0);
     new.wait_until_serving(0).await;

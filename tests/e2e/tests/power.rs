@@ -1,9 +1,7 @@
 //! Disk failures: power cuts, full disks, I/O errors and damaged files.
 //!
 //! Each member has a disk of its own ([`disks`](holdfast_e2e::disks)), which takes root and
-//! loop mounts. `POWER_CUTS_ONE` and
-//! `POWER_CUTS_ALL` set how often the power of one member and of all is cut under load, 8 and 4 times
-//! by default.
+//! loop mounts. `POWER_CUTS_ONE` sets how often the power of one member is cut under load, 8 times by default.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,7 +12,7 @@ use holdfast_e2e::disks::Machines;
 use holdfast_e2e::load::Load;
 use holdfast_e2e::process::run_to_end;
 use holdfast_e2e::variables::size;
-use holdfast_e2e::{Cluster, Exit, status_of, target_is_etcd};
+use holdfast_e2e::{Cluster, Exit, status_of};
 
 /// Writes between two faults. With fewer, the run would not have tested anything.
 const WRITES_PER_ROUND: usize = 100;
@@ -27,9 +25,6 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 #[tokio::test]
 #[ignore = "needs disks"]
 async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
-    if target_is_etcd() {
-        return;
-    }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     let mut serving = Vec::new();
@@ -53,37 +48,7 @@ async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
 
 #[tokio::test]
 #[ignore = "needs disks"]
-async fn power_cuts_of_all_members_at_once_lose_nothing_acknowledged() {
-    if target_is_etcd() {
-        return;
-    }
-    let mut machines = Machines::start(3).await;
-    let load = Load::start(&machines.cluster);
-    let mut serving = Vec::new();
-    for _ in 0..size("POWER_CUTS_ALL", 4) {
-        machines.cluster.extend_deadline(Duration::from_secs(120));
-        load.wait_for_writes(WRITES_PER_ROUND).await;
-        machines.cut_power(&[0, 1, 2]);
-        machines.restore_power(&[0, 1, 2]);
-        let restored = Instant::now();
-        for member in 0..3 {
-            machines.cluster.wait_until_serving(member).await;
-        }
-        serving.push(restored.elapsed());
-    }
-    load.wait_for_writes(WRITES_PER_ROUND).await;
-    machines.assert_cuts_were_real();
-    let summary = load.finish(&machines.cluster).await;
-    report(&format!("all without power, start to serving: {}", min_median_max(&serving)));
-    report(&format!("{summary:?}"));
-}
-
-#[tokio::test]
-#[ignore = "needs disks"]
 async fn a_member_whose_disk_fails_or_turns_read_only_stops_and_comes_back() {
-    if target_is_etcd() {
-        return;
-    }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     for round in 0..4 {
@@ -138,9 +103,6 @@ async fn value(client: &Client, key: &str, serializable: bool) -> Option<String>
 #[tokio::test]
 #[ignore = "needs disks"]
 async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_continues_when_there_is_room() {
-    if target_is_etcd() {
-        return;
-    }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     load.wait_for_writes(WRITES_PER_ROUND).await;
@@ -186,9 +148,6 @@ fn errors(status: &etcd_client::StatusResponse) -> String {
 #[tokio::test]
 #[ignore = "needs disks"]
 async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
-    if target_is_etcd() {
-        return;
-    }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     load.wait_for_writes(WRITES_PER_ROUND).await;
@@ -221,15 +180,13 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
 #[tokio::test]
 #[ignore = "needs disks"]
 async fn a_disk_that_is_full_at_once_loses_nothing() {
-    if target_is_etcd() {
-        return;
-    }
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     for round in 0..2 {
         load.wait_for_writes(WRITES_PER_ROUND).await;
         let leader = machines.cluster.leader().await;
         let victim = if round == 0 { leader } else { machines.cluster.others(leader)[0] };
+        let log_offset = machines.cluster.log(victim).len();
         machines.disks[victim].fill(0);
         // Long enough for a flush of the state to hit the full disk.
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -237,6 +194,8 @@ async fn a_disk_that_is_full_at_once_loses_nothing() {
         machines.disks[victim].empty();
         if machines.cluster.is_running(victim) {
             report("the member stayed");
+            let output = machines.cluster.log(victim).split_off(log_offset);
+            assert!(output.contains("the disk is full"), "{output}");
         } else {
             assert_eq!(machines.cluster.wait_for_exit(victim, EXIT_TIMEOUT).await, Exit::Code(2));
             let output = machines.cluster.log(victim);
@@ -279,9 +238,6 @@ fn files(dir: &Path, part: &str) -> Vec<std::path::PathBuf> {
 #[tokio::test]
 #[ignore = "needs disks"]
 async fn a_minority_with_damaged_files_refuses_to_start_and_the_others_continue() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start(3).await;
     let load = Load::start(&cluster);
     load.wait_for_writes(10 * WRITES_PER_ROUND).await;

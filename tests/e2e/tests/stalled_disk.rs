@@ -10,7 +10,7 @@ use etcd_client::GetOptions;
 use holdfast_e2e::check::{AFTER_ELECTION, SOON, report};
 use holdfast_e2e::load::Load;
 use holdfast_e2e::shell::run;
-use holdfast_e2e::{Cluster, target_is_etcd, within};
+use holdfast_e2e::{Cluster, within};
 
 const DISK_BYTES: u64 = 1 << 30;
 const WRITES: usize = 100;
@@ -97,15 +97,13 @@ async fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     report(&format!("longest time without an acknowledged write on the others: {gap:?}"));
     assert!(gap < MAX_OUTAGE);
     // It still reads what it has. In etcd, such a read can hang with the disk.
-    if !target_is_etcd() {
-        let serializable = GetOptions::new().with_serializable().with_count_only().with_prefix();
-        let read = cluster.client(leader).await;
-        let read = async move { read.kv_client().get("load/", Some(serializable)).await };
-        let found = within(SOON, "a serializable read", read).await.expect("a range");
-        assert!(found.count() > 0);
-        let page = within(SOON, "the metrics", cluster.metrics(leader)).await.expect("metrics");
-        assert!(page.contains("\nholdfast_disk_stalled 1\n"), "{page}");
-    }
+    let serializable = GetOptions::new().with_serializable().with_count_only().with_prefix();
+    let read = cluster.client(leader).await;
+    let read = async move { read.kv_client().get("load/", Some(serializable)).await };
+    let found = within(SOON, "a serializable read", read).await.expect("a range");
+    assert!(found.count() > 0);
+    let page = within(SOON, "the metrics", cluster.metrics(leader)).await.expect("metrics");
+    assert!(page.contains("\nholdfast_disk_stalled 1\n"), "{page}");
 
     disks[leader].thaw();
     cluster.wait_until_serving(leader).await;

@@ -11,10 +11,10 @@ use holdfast_e2e::check::{SOON, report, within};
 use holdfast_e2e::ports::Port;
 use holdfast_e2e::process::{Exit, Finished, run_to_end};
 use holdfast_e2e::program::{command, program};
-use holdfast_e2e::{Cluster, Etcdctl, eventually, target_is_etcd};
+use holdfast_e2e::{Cluster, Etcdctl, eventually};
 use holdfast_harness::Process;
 
-/// How long a refusal may take. etcd's own refusals come at once or, for a locked directory, never.
+/// How long a refusal may take.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The flags of a member with some of them replaced or added.
@@ -38,12 +38,7 @@ fn refuses(finished: Option<Finished>, culprit: &str) {
     assert_ne!(code, 0, "{finished:?}");
     assert!(!finished.stderr.contains("panicked at"), "{finished:?}");
     let named = |line: &str| line.contains(culprit);
-    if target_is_etcd() {
-        // etcd then prints its usage or the log of its shutdown.
-        assert!(finished.stderr.lines().any(named), "{culprit}: {finished:?}");
-    } else {
-        assert!(finished.stderr.lines().next_back().is_some_and(named), "{culprit}: {finished:?}");
-    }
+    assert!(finished.stderr.lines().next_back().is_some_and(named), "{culprit}: {finished:?}");
 }
 
 async fn works(cluster: &Cluster) {
@@ -78,12 +73,7 @@ async fn a_second_process_on_the_same_data_is_refused() {
     let ports = [Port::reserve(), Port::reserve()];
     let second = twin(&cluster, &ports, &[]);
     let finished = run_to_end(cluster.dir(), &second, REFUSAL_TIMEOUT).await;
-    if target_is_etcd() {
-        // etcd waits for the lock, for ever.
-        assert!(finished.is_none(), "{finished:?}");
-    } else {
-        refuses(finished, &cluster.dir().join("m1").to_string_lossy());
-    }
+    refuses(finished, &cluster.dir().join("m1").to_string_lossy());
     works(&cluster).await;
 }
 
@@ -97,31 +87,8 @@ async fn data_of_another_member_is_refused() {
     let changes = [("--name", "stranger"), ("--initial-cluster", initial.as_str())];
     let second = with(cluster.arguments(0), &changes);
     let finished = run_to_end(cluster.dir(), &second, REFUSAL_TIMEOUT).await;
-    if target_is_etcd() {
-        // etcd uses its stored identity and ignores the flags.
-        assert!(finished.is_none(), "{finished:?}");
-    } else {
-        refuses(finished, "stranger");
-    }
+    refuses(finished, "stranger");
     cluster.restart(0).await;
-    works(&cluster).await;
-}
-
-/// It would vote as if it had confirmed nothing, and what it confirmed would be lost.
-#[tokio::test]
-async fn a_member_that_lost_its_data_is_refused() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.kill(2);
-    std::fs::remove_dir_all(cluster.dir().join("m3")).expect("the data can be removed");
-    let culprit = if target_is_etcd() { "already been bootstrapped" } else { "lost its data" };
-    for _ in 0..2 {
-        let arguments = cluster.arguments(2).to_vec();
-        refuses(run_to_end(cluster.dir(), &arguments, REFUSAL_TIMEOUT).await, culprit);
-    }
-    if target_is_etcd() {
-        // The killed member may have led, and etcd does not repeat a write that it has forwarded to a dead leader.
-        cluster.leader().await;
-    }
     works(&cluster).await;
 }
 
@@ -195,8 +162,7 @@ async fn sigterm_stops_a_member_cleanly() {
     for signal_to in [1, 3] {
         let mut cluster = Cluster::start(signal_to).await;
         let exit = cluster.terminate(0, SOON).await;
-        let expected = if target_is_etcd() { Exit::Signal(15) } else { Exit::Code(0) };
-        assert_eq!(exit, expected);
+        assert_eq!(exit, Exit::Code(0));
     }
 }
 

@@ -3,8 +3,6 @@
 //! A hundred clients hold watches, leases, locks and elections. Some require a leader, some know one member and
 //! some know all. A stream may end only when the member behind it goes down; its client then resumes it, and must
 //! find that it has missed nothing, sees nothing twice, and still holds what it held.
-//!
-//! The same runs against etcd, which has no streams of `holdfast.v1` and may refuse a stream during an election.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -21,7 +19,7 @@ use holdfast_e2e::raw::{
     UnlockRequest,
 };
 use holdfast_e2e::wire::{self, EventType, RangeRequest, WatchRequest, WatchResponse, WireClient};
-use holdfast_e2e::{Cluster, Etcdctl, history, target_is_etcd};
+use holdfast_e2e::{Cluster, Etcdctl, history};
 use holdfast_rules::watches::{Record, Step, WatchSpec, Witness};
 use prost::Message;
 use tokio::sync::mpsc;
@@ -63,8 +61,6 @@ enum Kind {
 
 const KINDS: [Kind; 6] =
     [Kind::Watch, Kind::Lease, Kind::Lock, Kind::Observe, Kind::Hold, Kind::WatchLock];
-/// How many of them etcd has.
-const KINDS_OF_ETCD: usize = 4;
 
 /// A counter per member. It is odd from the moment the test stops the member until it serves again.
 #[derive(Default)]
@@ -177,7 +173,7 @@ struct Client {
 impl Client {
     /// The clients are spread over the kinds, what they require, what they know, and the members.
     fn new(number: usize, run: &Run) -> Client {
-        let kinds = if target_is_etcd() { KINDS_OF_ETCD } else { KINDS.len() };
+        let kinds = KINDS.len();
         let (kind, rest) = (KINDS[number % kinds], number / kinds);
         Client {
             number,
@@ -227,9 +223,7 @@ impl Client {
             };
             let Err(status) = ended else { break };
             let was_open = run.last_round[self.number].load(Ordering::SeqCst) > 0;
-            // etcd refuses a stream that requires a leader while there is none.
-            let may_be_refused = target_is_etcd() && !was_open;
-            if !run.is_excused(opened) && !may_be_refused {
+            if !run.is_excused(opened) {
                 run.record_violation(format!(
                     "{self:?}, last message in round {before}, on member {member}: {status:?}"
                 ));
@@ -421,8 +415,7 @@ impl Watched {
 /// Writes watched keys through each member in turn. A write with an unknown outcome is not retried:
 /// the history shows what happened.
 async fn write(run: Arc<Run>) {
-    let wires: Vec<WireClient> =
-        run.endpoints.iter().map(|endpoint| WireClient::lazy(endpoint)).collect();
+    let wires: Vec<WireClient> = run.endpoints.iter().map(WireClient::lazy).collect();
     for n in 0.. {
         if run.stop.load(Ordering::SeqCst) {
             return;
@@ -468,13 +461,11 @@ impl Commands {
             (0..cluster.size()).map(|member| Etcdctl::member(cluster, member)).collect();
         let all = Etcdctl::all(cluster);
         ctls.extend((0..4).map(|_| all.clone()));
-        // etcd takes 8 s to stop while streams are open. A lock with etcdctl's default TTL of 10 s can expire meanwhile.
-        let lock_ttl = format!("--ttl={}", if target_is_etcd() { TTL } else { 10 });
         let (mut watches, mut holders) = (Vec::new(), Vec::new());
         for (n, ctl) in ctls.iter().enumerate() {
             let name = |kind: &str| format!("{HELD}{kind}-{n}");
             watches.push(ctl.spawn(&["watch", WATCHED, "--prefix", &from]));
-            holders.push(ctl.spawn(&["lock", &lock_ttl, &name("lock")]));
+            holders.push(ctl.spawn(&["lock", &name("lock")]));
             holders.push(ctl.spawn(&["elect", &name("elect"), "me"]));
             let mut client = cluster.client(0).await;
             let lease = client.lease_grant(TTL, None).await.expect("a lease").id();
@@ -491,14 +482,9 @@ impl Commands {
 
     /// All values that the watches received up to `last`.
     fn seen(&mut self, last: &str) -> Vec<Vec<String>> {
-        self.watches.retain_mut(|watch| {
-            let Some(errors) = watch.errors_if_ended() else { return true };
-            // etcd refuses a watch that reconnects during an election, and etcdctl does not try again.
-            let is_refused = target_is_etcd() && errors.contains("etcdserver: no leader");
-            assert!(is_refused, "etcdctl watch has ended: {errors}");
-            false
-        });
-        assert!(!self.watches.is_empty(), "all watches of etcdctl have ended");
+        for watch in &mut self.watches {
+            assert_eq!(watch.errors_if_ended(), None, "etcdctl watch has ended");
+        }
         let values = |watch: &Running| {
             let mut values = Vec::new();
             while values.last().is_none_or(|value| value != last) {

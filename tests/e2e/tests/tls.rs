@@ -1,6 +1,4 @@
 //! TLS for clients and peers, and users identified by their certificates.
-//!
-//! etcd passes the same tests.
 
 use std::process::Command;
 
@@ -9,7 +7,7 @@ use holdfast_e2e::check::{SOON, eventually};
 use holdfast_e2e::etcdctl::Output;
 use holdfast_e2e::ports::Port;
 use holdfast_e2e::program::program;
-use holdfast_e2e::{Cluster, Etcdctl, target_is_etcd};
+use holdfast_e2e::{Cluster, Etcdctl};
 
 struct TlsCluster {
     cluster: Cluster,
@@ -46,6 +44,10 @@ impl TlsCluster {
                 .map(|pair| (pair[0].clone(), pair[1].replace("http://", "https://")))
                 .collect();
             urls.iter().for_each(|(flag, value)| cluster.set_flag(member, flag, value));
+            // The certificate names only the first address.
+            let port = cluster.client_port(member);
+            let both = format!("https://127.0.0.1:{port},https://127.0.0.2:{port}");
+            cluster.set_flag(member, "--listen-client-urls", &both);
             cluster.spawn(member);
         }
         let secure = TlsCluster { cluster, authority };
@@ -116,26 +118,25 @@ async fn members_and_clients_ask_each_other_for_certificates() {
     anonymous.fails(&[["--cacert", &ca].as_slice(), &short].concat());
     Etcdctl::at(&secure.cluster.endpoint(0)).fails(&short);
 
-    if !target_is_etcd() {
-        let run = |arguments: &[&str]| {
-            let mut command = Command::new(program());
-            command.args(arguments).args(["--endpoints", &secure.endpoint(1), "--cacert", &ca]);
-            command.args(["--cert", &secure.authority.file("alice")]);
-            command.args(["--key", &secure.authority.file("alice.key")]);
-            command
-        };
-        let health = run(&["health"]).output().expect("the process runs");
-        assert!(health.status.success(), "{health:?}");
-        let locked =
-            run(&["lock", "jobs"]).args(["--", "true"]).output().expect("the process runs");
-        assert!(locked.status.success(), "{locked:?}");
-        // The certificate is that of another host.
-        let elsewhere = secure.endpoint(1).replace("127.0.0.1", "127.0.0.2");
-        let health = Command::new(program())
-            .args(["health", "--endpoints", &elsewhere, "--cacert", &ca])
-            .output();
-        assert!(!health.expect("the process runs").status.success());
-    }
+    let run = |arguments: &[&str], endpoint: &str| {
+        let mut command = Command::new(program());
+        command.args(arguments).args(["--endpoints", endpoint, "--cacert", &ca]);
+        command.args(["--cert", &secure.authority.file("alice")]);
+        command.args(["--key", &secure.authority.file("alice.key")]);
+        command
+    };
+    let health = run(&["health"], &secure.endpoint(1)).output().expect("the process runs");
+    assert!(health.status.success(), "{health:?}");
+    let locked = run(&["lock", "jobs"], &secure.endpoint(1))
+        .args(["--", "true"])
+        .output()
+        .expect("the process runs");
+    assert!(locked.status.success(), "{locked:?}");
+    // The certificate is that of another host.
+    let elsewhere = secure.endpoint(1).replace("127.0.0.1", "127.0.0.2");
+    let health = run(&["health"], &elsewhere).output().expect("the process runs");
+    let printed = format!("{health:?}");
+    assert!(!health.status.success() && printed.contains("certificate"), "{printed}");
 }
 
 /// Members first listen with and without TLS, then are called with TLS, then drop the plain

@@ -11,7 +11,7 @@ use holdfast_e2e::memory::{MIB, MemoryMonitor};
 use holdfast_e2e::process::{Finished, run_program_to_end};
 use holdfast_e2e::program::{etcd, program};
 use holdfast_e2e::variables::size;
-use holdfast_e2e::{Cluster, Etcdctl, Exit, eventually, target_is_etcd};
+use holdfast_e2e::{Cluster, Etcdctl, Exit, eventually};
 use holdfast_harness::Release;
 use serde_json::{Value, json};
 
@@ -94,9 +94,6 @@ async fn lock_traffic(cluster: &Cluster, bytes: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_small_quota_serves_a_hundred_times_its_size_in_lock_traffic() {
-    if target_is_etcd() {
-        return;
-    }
     let quota = size("SOAK_QUOTA_BYTES", 1 << 20);
     let cluster = Cluster::start_with(3, &[&format!("--quota-backend-bytes={quota}")]).await;
     cluster.extend_deadline(Duration::from_secs(600) * quota.div_ceil(1 << 20) as u32);
@@ -127,9 +124,6 @@ async fn a_small_quota_serves_a_hundred_times_its_size_in_lock_traffic() {
 
 #[tokio::test]
 async fn live_data_raise_an_alarm_that_survives_a_restart_and_ends_when_they_are_deleted() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start_with(1, &[QUOTA]).await;
     has_latest_version(&cluster).await;
     assert!(overflows(&mut cluster.client(0).await, |n| format!("live/{n}")).await);
@@ -152,9 +146,6 @@ async fn live_data_raise_an_alarm_that_survives_a_restart_and_ends_when_they_are
 #[tokio::test]
 #[ignore = "needs releases"]
 async fn an_upgraded_cluster_keeps_its_history_and_its_alarm() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start_program(&Release::named("0.2.0").program(), 1, &[QUOTA]).await;
     assert!(overflows(&mut cluster.client(0).await, |_| "one".to_owned()).await);
     health_fails_for_no_space(&cluster).await;
@@ -179,11 +170,11 @@ async fn an_upgraded_cluster_keeps_its_history_and_its_alarm() {
 #[tokio::test]
 #[ignore = "needs releases"]
 async fn a_restored_cluster_compacts_if_the_saved_one_did() {
-    if target_is_etcd() {
-        return;
-    }
-    for (founder, compacts) in [(program(), 1.0), (&Release::named("0.2.0").program(), 0.0)] {
-        let saved = Cluster::start_program(founder, 1, &[]).await;
+    // Clusters compact by default since the release that brought sessions.
+    let releases = Release::all().into_iter();
+    let founders = releases.map(|release| (release.program(), f64::from(release.has_sessions())));
+    for (founder, compacts) in founders.chain([(program().to_owned(), 1.0)]) {
+        let saved = Cluster::start_program(&founder, 1, &[]).await;
         let file = saved.dir().join("saved").display().to_string();
         assert_eq!(ask(&saved, &["snapshot", "save", &file]).await.exit, Exit::Code(0));
         let mut cluster = Cluster::prepare(1, &[]);
@@ -201,9 +192,6 @@ async fn a_restored_cluster_compacts_if_the_saved_one_did() {
 
 #[tokio::test]
 async fn status_names_dead_members_without_a_quorum_and_without_a_login() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start(3).await;
     let mut client = cluster.client(0).await;
     let lease = client.lease_grant(600, None).await.expect("a lease").id();
@@ -234,24 +222,26 @@ async fn status_names_dead_members_without_a_quorum_and_without_a_login() {
 #[tokio::test]
 #[ignore = "needs releases"]
 async fn status_works_with_earlier_releases_and_etcd() {
-    if target_is_etcd() {
-        return;
+    let releases = Release::all();
+    let mut mixed = Cluster::prepare(1 + releases.len(), &[]);
+    for (member, release) in (1..).zip(&releases) {
+        mixed.set_program(member, &release.program());
     }
-    let [first, second] = &["0.1.0", "0.2.0"].map(|name| Release::named(name).program());
-    let mut mixed = Cluster::prepare(3, &[]);
-    mixed.set_program(1, first);
-    mixed.set_program(2, second);
     mixed.start_all().await;
     let shown = column(&status(&mixed, |status| status["healthy"] == true).await, "release");
-    assert_eq!([&shown[1], &shown[2]], ["0.1.0", "0.2.0"]);
+    for (member, release) in (1..).zip(&releases) {
+        assert_eq!(shown[member], release.name);
+    }
     drop(mixed);
 
-    let others = [(first.as_path(), "0.1.0"), (second, "0.2.0"), (etcd(), "etcd 3.")];
-    for (program, release) in others {
-        let mut cluster = Cluster::start_program(program, 3, &[]).await;
+    let released = releases.iter().map(|it| (it.program(), it.name, it.has_sessions()));
+    for (program, release, counts_locks) in released.chain([(etcd().to_owned(), "etcd 3.", false)])
+    {
+        let mut cluster = Cluster::start_program(&program, 3, &[]).await;
         let well = status(&cluster, |status| status["healthy"] == true).await;
         assert!(well["members"][2]["release"].as_str().unwrap().starts_with(release), "{well}");
-        assert_eq!((&well["failureTolerance"], &well["locksHeld"]), (&json!(1), &Value::Null));
+        assert_eq!(well["failureTolerance"], 1);
+        assert_eq!(well["locksHeld"], json!(counts_locks.then_some(0)));
         assert_eq!(ask(&cluster, &["health"]).await.exit, Exit::Code(0));
         cluster.kill(2);
         status(&cluster, |status| status["problems"] == json!(["m3: it does not answer"])).await;

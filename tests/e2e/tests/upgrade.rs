@@ -21,7 +21,7 @@ use holdfast_e2e::process::{Exit, Finished, run_program_to_end};
 use holdfast_e2e::program::program;
 use holdfast_e2e::variables::seed;
 use holdfast_e2e::watchers::Watchers;
-use holdfast_e2e::{Cluster, Etcdctl, eventually, raw, target_is_etcd, within};
+use holdfast_e2e::{Cluster, Etcdctl, eventually, raw, within};
 use holdfast_harness::Release;
 use serde_json::Value;
 use tokio::task::block_in_place;
@@ -127,7 +127,7 @@ async fn check_downgrade(cluster: &mut Cluster, earlier: Release) {
     cluster.spawn(0);
     let is_supported = version <= earlier.cluster_version.into();
     assert_eq!(cluster.serves_or_exits(0).await, is_supported, "{earlier:?} at version {version}");
-    cluster.kill(0);
+    cluster.kill_unless_ended(0);
     cluster.set_program(0, &later);
     cluster.restart(0).await;
     check_agreement(cluster).await;
@@ -173,14 +173,13 @@ async fn replace_under_load(cluster: &mut Cluster, release: Release, passes: &[P
         lock_clients.add_sessions(2);
     }
 
-    let (mut replaced, mut grants) = (Vec::new(), 0);
+    let mut replaced = Vec::new();
     for (number, pass) in passes.iter().enumerate() {
         let before = cluster.metric(0, CLUSTER_VERSION).await.unwrap_or(0.0);
         hold_version(cluster, pass.holds);
         let mut left: HashSet<usize> = (0..cluster.size()).collect();
         while !left.is_empty() {
-            grants += GRANTS;
-            lock_clients.wait_for_grants(grants).await;
+            lock_clients.wait_for_more_grants(GRANTS).await;
             load.wait_for_writes(WRITES).await;
             let (member, led, began) =
                 replace_next(cluster, &mut left, pass.order, pass.program).await;
@@ -198,6 +197,9 @@ async fn replace_under_load(cluster: &mut Cluster, release: Release, passes: &[P
         }
     }
 
+    if release.has_sessions() {
+        lock_clients.wait_for_session_grants(1).await;
+    }
     assert!(waits.is_running(), "the waiter gave up");
     assert_eq!(block_in_place(|| holds.release()), Some(0), "the lock was lost");
     let (_, second) = block_in_place(|| waits.granted()).expect("the lock, in its turn");
@@ -218,27 +220,35 @@ async fn replace_under_load(cluster: &mut Cluster, release: Release, passes: &[P
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
-async fn writes_and_locks_continue_while_released_members_are_upgraded_and_downgraded() {
-    if target_is_etcd() {
-        return;
+async fn writes_and_locks_continue_from_the_latest_release_and_back() {
+    upgrade_and_downgrade(latest_release()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
+async fn writes_and_locks_continue_from_each_older_release_and_back() {
+    for release in Release::all().into_iter().rev().skip(1) {
+        upgrade_and_downgrade(release).await;
     }
-    for release in Release::all() {
-        let released = &release.program();
-        let mut cluster = released_cluster(release, 3).await;
-        let passes = [
-            Pass { program: program(), order: Order::LeaderFirst, holds: true },
-            Pass { program: released, order: Order::LeaderLast, holds: true },
-        ];
-        replace_under_load(&mut cluster, release, &passes).await;
-    }
+}
+
+fn latest_release() -> Release {
+    Release::all().pop().expect("there are releases")
+}
+
+async fn upgrade_and_downgrade(release: Release) {
+    let released = &release.program();
+    let mut cluster = released_cluster(release, 3).await;
+    let passes = [
+        Pass { program: program(), order: Order::LeaderFirst, holds: true },
+        Pass { program: released, order: Order::LeaderLast, holds: true },
+    ];
+    replace_under_load(&mut cluster, release, &passes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
 async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
-    if target_is_etcd() {
-        return;
-    }
     for release in Release::all() {
         upgrade_watched_members(release).await;
     }
@@ -254,7 +264,7 @@ async fn upgrade_watched_members(release: Release) {
         watchers.wait_for_revisions(REVISIONS).await;
         replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
     }
-    // No release supports more.
+    // This build supports version 3. A cluster of 0.4.0 has that already, so its members can return without a hold.
     wait_for_version_above(&cluster, 2.0).await;
     watchers.wait_for_revisions(REVISIONS).await;
     let reported = watchers.stop().await;
@@ -278,9 +288,6 @@ async fn sessions_begin_after_an_upgrade_from_the_second_release() {
 
 /// Upgrades the members of a release under load, while Hold and `etcdctl lock` each keep a lock.
 async fn upgrade_to_sessions(release: &str) {
-    if target_is_etcd() {
-        return;
-    }
     let seed = seed();
     report(&format!("upgrade to sessions: SEED={seed}"));
     let mut cluster = released_cluster(Release::named(release), 3).await;
@@ -299,7 +306,7 @@ async fn upgrade_to_sessions(release: &str) {
 
     let (mut left, mut replaced) = ((0..cluster.size()).collect::<HashSet<_>>(), Vec::new());
     while !left.is_empty() {
-        clients.wait_for_grants(GRANTS * (1 + replaced.len())).await;
+        clients.wait_for_more_grants(GRANTS).await;
         for member in 0..cluster.size() {
             assert_eq!(
                 open_session(&cluster, member).await,
@@ -376,9 +383,6 @@ async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
 async fn released_commands_work_with_members_of_this_build() {
-    if target_is_etcd() {
-        return;
-    }
     for release in Release::all() {
         use_commands_of(release).await;
     }
@@ -425,9 +429,6 @@ async fn use_commands_of(release: Release) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
 async fn released_holders_keep_their_locks_while_the_majority_is_away() {
-    if target_is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start(2).await;
     cluster.extend_deadline(Duration::from_secs(120));
     let (at, mut holders, mut waiters) = (cluster.only(&[0]), Vec::new(), Vec::new());
@@ -447,6 +448,7 @@ async fn released_holders_keep_their_locks_while_the_majority_is_away() {
     cluster.kill(1);
     // Longer than the member waits for a leader, plus the quick refusals that a holder of 0.2.0 survives.
     tokio::time::sleep(Duration::from_secs(15)).await;
+    assert!(!cluster.serves(0).await, "the member still has a majority");
     cluster.restart(1).await;
     for (holder, mut waiter) in holders.into_iter().zip(waiters) {
         assert_eq!(block_in_place(|| holder.release()), Some(0), "the lock was lost");
@@ -472,56 +474,64 @@ fn contents(cluster: &Cluster) -> [Value; 4] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
 async fn data_and_snapshots_of_either_version_open_in_the_other() {
-    if target_is_etcd() {
-        return;
+    for release in Release::all() {
+        let released = &release.program();
+        open_in_the_other(Cluster::prepare(1, &[]), released, program()).await;
+        open_in_the_other(Cluster::prepare(1, &[]), program(), released).await;
     }
-    let released: Vec<_> = Release::all().into_iter().map(Release::program).collect();
-    for (writer, reader) in released.iter().flat_map(|it| [(&**it, program()), (program(), it)]) {
-        let mut cluster = Cluster::prepare(1, &[]);
-        hold_version(&mut cluster, true);
-        cluster.set_program(0, writer);
-        cluster.start_all().await;
-        let etcdctl = Etcdctl::member(&cluster, 0);
-        etcdctl.ok(&["user", "add", "alice:secret"]);
-        etcdctl.ok(&["role", "add", "app"]);
-        etcdctl.ok(&["role", "grant-permission", "app", "readwrite", "app/", "--prefix=true"]);
-        let mut client = cluster.client(0).await;
-        let lease = client.lease_grant(600, None).await.expect("a lease").id();
-        for n in 0..300 {
-            let options = PutOptions::new().with_lease(if n % 10 == 0 { lease } else { 0 });
-            client.put(format!("app/{}", n % 70), n.to_string(), Some(options)).await.expect("put");
-        }
-        client.delete("app/3", None).await.expect("a delete");
-        client.compact(150, None).await.expect("a compaction");
-        let options = LockOptions::new().with_lease(lease);
-        client.lock("held", Some(options)).await.expect("the lock");
-        let expected = contents(&cluster);
-        let online = cluster.dir().join("online").display().to_string();
-        etcdctl.ok(&["snapshot", "save", &online]);
-        let hash = client.hash_kv(200).await.expect("a hash").hash();
+}
+
+/// A new cluster that holds its version stays at 0, but a rollback finds the version of its release.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
+async fn the_latest_release_opens_what_this_build_writes_at_its_cluster_version() {
+    let mut cluster = released_cluster(latest_release(), 1).await;
+    cluster.kill(0);
+    open_in_the_other(cluster, program(), &latest_release().program()).await;
+}
+
+async fn open_in_the_other(mut cluster: Cluster, writer: &Path, reader: &Path) {
+    hold_version(&mut cluster, true);
+    cluster.set_program(0, writer);
+    cluster.start_all().await;
+    let etcdctl = Etcdctl::member(&cluster, 0);
+    etcdctl.ok(&["user", "add", "alice:secret"]);
+    etcdctl.ok(&["role", "add", "app"]);
+    etcdctl.ok(&["role", "grant-permission", "app", "readwrite", "app/", "--prefix=true"]);
+    let mut client = cluster.client(0).await;
+    let lease = client.lease_grant(600, None).await.expect("a lease").id();
+    for n in 0..300 {
+        let options = PutOptions::new().with_lease(if n % 10 == 0 { lease } else { 0 });
+        client.put(format!("app/{}", n % 70), n.to_string(), Some(options)).await.expect("put");
+    }
+    client.delete("app/3", None).await.expect("a delete");
+    client.compact(150, None).await.expect("a compaction");
+    let options = LockOptions::new().with_lease(lease);
+    client.lock("held", Some(options)).await.expect("the lock");
+    let expected = contents(&cluster);
+    let online = cluster.dir().join("online").display().to_string();
+    etcdctl.ok(&["snapshot", "save", &online]);
+    let hash = client.hash_kv(200).await.expect("a hash").hash();
+    cluster.kill(0);
+
+    let offline = cluster.dir().join("offline").display().to_string();
+    let data = cluster.data_dir(0).display().to_string();
+    let saved = run(reader, &cluster, &["snapshot", "save", "--data-dir", &data, &offline]).await;
+    assert_eq!(saved.exit, Exit::Code(0), "{saved:?}");
+    cluster.set_program(0, reader);
+    cluster.restart(0).await;
+    assert_eq!(contents(&cluster), expected, "{} opens the data", reader.display());
+    let now = cluster.client(0).await.hash_kv(200).await.expect("a hash").hash();
+    assert_eq!(now, hash, "{} has the same history", reader.display());
+
+    for file in [&online, &offline] {
         cluster.kill(0);
-
-        let offline = cluster.dir().join("offline").display().to_string();
-        let data = cluster.data_dir(0).display().to_string();
-        let saved =
-            run(reader, &cluster, &["snapshot", "save", "--data-dir", &data, &offline]).await;
-        assert_eq!(saved.exit, Exit::Code(0), "{saved:?}");
-        cluster.set_program(0, reader);
+        fs::remove_dir_all(cluster.data_dir(0)).expect("a directory");
+        let identity = cluster.identity(0);
+        let identity: Vec<&str> = identity.iter().map(String::as_str).collect();
+        let restored = run(reader, &cluster, &[&["restore", file][..], &identity].concat()).await;
+        assert_eq!(restored.exit, Exit::Code(0), "{restored:?}");
         cluster.restart(0).await;
-        assert_eq!(contents(&cluster), expected, "{} opens the data", reader.display());
-        let now = cluster.client(0).await.hash_kv(200).await.expect("a hash").hash();
-        assert_eq!(now, hash, "{} has the same history", reader.display());
-
-        for file in [&online, &offline] {
-            cluster.kill(0);
-            fs::remove_dir_all(cluster.data_dir(0)).expect("a directory");
-            let identity = cluster.identity(0);
-            let identity: Vec<&str> = identity.iter().map(String::as_str).collect();
-            let restored =
-                run(reader, &cluster, &[&["restore", file][..], &identity].concat()).await;
-            assert_eq!(restored.exit, Exit::Code(0), "{restored:?}");
-            cluster.restart(0).await;
-            assert_eq!(contents(&cluster), expected, "{} restores {file}", reader.display());
-        }
+        assert_eq!(contents(&cluster), expected, "{} restores {file}", reader.display());
     }
 }

@@ -5,13 +5,19 @@ use std::fmt;
 use std::str::FromStr;
 
 use clap::ValueEnum;
+use holdfast_harness::Release;
 use serde::{Deserialize, Serialize};
 
 /// The default cluster size.
 pub const DEFAULT_MEMBERS: usize = 3;
 
+/// A shorter run needs only one fault.
+const LONG_SECONDS: u64 = 30;
+
 /// The name suffix of a cell whose members run two versions.
 const MIXED: &str = "+mixed";
+/// The name suffix of a cell without TLS and logins.
+const PLAIN: &str = "+plain";
 
 /// What clients do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -33,12 +39,16 @@ pub enum Workload {
     Member,
     /// Jobs under `holdfast lock` and `holdfast elect`, whose wrappers are also killed and stopped.
     Command,
-    /// The Rust client in all modes, beside `etcdctl lock`, Hold and the clients of `lock` on the same names. Not with
-    /// members of a release.
+    /// The Rust client in all modes, beside `etcdctl lock`, Hold and the clients of `lock` on the same names.
     Session,
-    /// Shards in Python, Go and Rust, and locks that these share with HTTP callers and `etcdctl lock`. Not with members
-    /// of a release.
+    /// Shards in Python, Go and Rust, and locks that these share with HTTP callers and `etcdctl lock`.
     Libraries,
+    /// All libraries and `holdfast lock` at their default settings, which must keep their locks when one member fails.
+    Holders,
+    /// The same behind nginx and HAProxy, with the settings that the manual prints.
+    Proxied,
+    /// All libraries and `holdfast lock --once` on the same ids, with work that fails and workers that are killed.
+    Once,
 }
 
 /// What happens to the members.
@@ -50,6 +60,8 @@ pub enum Fault {
     Kill,
     /// SIGSTOP to the leader, a follower, or a majority.
     Pause,
+    /// SIGTERM to one member after the other, as in a planned restart.
+    Restart,
     /// The leader is cut off from the others.
     PartitionLeader,
     /// One follower, or two of five members, is cut off from the others.
@@ -98,7 +110,8 @@ pub enum Fault {
 }
 
 /// A workload under a fault: `lock:partition-leader`; with a cluster size: `lock:kill@5`; with some
-/// members of the released version: `lock:kill+mixed` or `lock:kill@5+mixed`.
+/// members of the released version: `lock:kill+mixed` or `lock:kill@5+mixed`; without TLS and logins:
+/// `lock:kill+plain` or `lock:kill+mixed+plain`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cell {
     pub workload: Workload,
@@ -107,18 +120,21 @@ pub struct Cell {
     pub members: Option<usize>,
     /// Whether some members, chosen by the seed, run the released binary.
     pub mixed: bool,
+    /// Whether the cluster has neither TLS nor users, instead of the settings of `holdfast init`.
+    pub plain: bool,
 }
 
 impl FromStr for Cell {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Cell, String> {
+        let (text, plain) = text.strip_suffix(PLAIN).map_or((text, false), |text| (text, true));
         let (text, mixed) = match text.strip_suffix(MIXED) {
             Some(text) => (text, true),
             None => (text, false),
         };
         let (workload, fault) =
-            text.split_once(':').ok_or("a cell is WORKLOAD:FAULT[@MEMBERS][+mixed]")?;
+            text.split_once(':').ok_or("a cell is WORKLOAD:FAULT[@MEMBERS][+mixed][+plain]")?;
         let (fault, members) = match fault.split_once('@') {
             None => (fault, None),
             Some((fault, members)) => (
@@ -127,7 +143,7 @@ impl FromStr for Cell {
             ),
         };
         let workload = Workload::from_str(workload, false)?;
-        Ok(Cell { workload, fault: Fault::from_str(fault, false)?, members, mixed })
+        Ok(Cell { workload, fault: Fault::from_str(fault, false)?, members, mixed, plain })
     }
 }
 
@@ -136,7 +152,8 @@ impl fmt::Display for Cell {
         let (workload, fault) = self.names();
         write!(f, "{workload}:{fault}")?;
         self.members.map_or(Ok(()), |members| write!(f, "@{members}"))?;
-        f.write_str(if self.mixed { MIXED } else { "" })
+        f.write_str(if self.mixed { MIXED } else { "" })?;
+        f.write_str(if self.plain { PLAIN } else { "" })
     }
 }
 
@@ -165,6 +182,14 @@ impl Fault {
     pub const AGAINST_LEASES: [Fault; 5] =
         [Fault::Narrow, Fault::Distant, Fault::Lag, Fault::LeaderSurvives, Fault::FollowerSurvives];
 
+    /// Whether this kills, freezes or restarts its targets.
+    pub fn stops_members(self) -> bool {
+        matches!(
+            self,
+            Fault::Kill | Fault::Pause | Fault::Restart | Fault::Upgrade | Fault::PowerCut
+        )
+    }
+
     /// Whether this is a disk fault, for which each member needs its own disk.
     pub fn needs_disks(self) -> bool {
         matches!(
@@ -180,6 +205,25 @@ impl Fault {
 }
 
 impl Workload {
+    /// Whether its holders must outlast the failure of any one member.
+    pub fn keeps_locks(self) -> bool {
+        matches!(self, Workload::Holders | Workload::Proxied)
+    }
+
+    /// The release that `seed` chooses among those that can serve this workload.
+    pub fn release(self, seed: u64) -> Release {
+        let mut releases = Release::all();
+        releases.retain(|release| match self {
+            Workload::Session | Workload::Libraries => release.has_sessions(),
+            // The manual promises `once` from release 0.4.0 on.
+            Workload::Once => release.cluster_version >= 3,
+            // Before this version, sessions do not remember their logins, so holders depend on how fast they can log in.
+            Workload::Holders | Workload::Proxied => release.cluster_version >= 3,
+            _ => true,
+        });
+        releases[seed as usize % releases.len()]
+    }
+
     /// The minimum of successful operations per second, before any fault, for a valid run. Lease
     /// clients mostly wait, most transfers fail their comparison, each job starts several processes, and sessions
     /// hold their locks for a while.
@@ -187,7 +231,7 @@ impl Workload {
         match self {
             Workload::Lease | Workload::Txn => 200.0,
             Workload::Command => 3.0,
-            Workload::Libraries => 1.0,
+            Workload::Libraries | Workload::Holders | Workload::Proxied | Workload::Once => 1.0,
             Workload::Session => 30.0,
             _ => 300.0,
         }
@@ -216,12 +260,35 @@ pub struct Setup {
     /// In a mixed-version cluster, the released binary that some members run instead of `binary`.
     #[serde(default)]
     pub released: Option<String>,
+    #[serde(default)]
+    pub plain: bool,
 }
 
 impl Setup {
+    /// The release of a mixed-version cluster.
+    pub fn release(&self) -> Option<Release> {
+        self.released.as_ref().map(|_| self.workload.release(self.seed))
+    }
+
+    /// The number of faults in a valid run, which lasts longer than `seconds` if they need that.
+    pub fn least_faults(&self) -> usize {
+        match self.fault {
+            Fault::None => 0,
+            Fault::Snapshot => 1,
+            _ if self.seconds < LONG_SECONDS => 1,
+            // One for each member.
+            fault if fault.stops_members() && self.workload.keeps_locks() => self.members,
+            _ => 2,
+        }
+    }
+
+    pub fn is_etcd(&self) -> bool {
+        self.version.starts_with("etcd")
+    }
+
     pub fn cell(&self) -> Cell {
         let members = (self.members != DEFAULT_MEMBERS).then_some(self.members);
         let mixed = self.released.is_some() && self.fault != Fault::Upgrade;
-        Cell { workload: self.workload, fault: self.fault, members, mixed }
+        Cell { workload: self.workload, fault: self.fault, members, mixed, plain: self.plain }
     }
 }

@@ -43,7 +43,6 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use holdfast_e2e::{program, timestamp};
-use holdfast_harness::Release;
 
 use cell::{Cell, Fault, Setup, Workload};
 use matrix::Matrix;
@@ -75,6 +74,9 @@ enum Command {
         /// Run a released program from HOLDFAST_RELEASES on some members. The seed chooses both.
         #[arg(long)]
         mixed: bool,
+        /// Run without TLS and logins, instead of with the settings of `holdfast init`. etcd always does.
+        #[arg(long)]
+        plain: bool,
         /// Where the record goes.
         #[arg(long)]
         out: PathBuf,
@@ -137,9 +139,9 @@ fn main() -> ExitCode {
 
 fn execute(command: Command) -> Result<u8, String> {
     match command {
-        Command::Run { workload, fault, mixed, out, options } => {
+        Command::Run { workload, fault, mixed, plain, out, options } => {
             let members = Some(options.members);
-            run_cell(Cell { workload, fault, members, mixed }, &out, &options)
+            run_cell(Cell { workload, fault, members, mixed, plain }, &out, &options)
         }
         Command::Matrix(matrix) => matrix::run(&matrix),
         Command::Overload(options) => overload::run(&options),
@@ -168,9 +170,6 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     if options.rate.is_some() && cell.workload != Workload::Register {
         return Err("only register can be given a rate".to_owned());
     }
-    if matches!(cell.workload, Workload::Session | Workload::Libraries) && cell.needs_release() {
-        return Err("a cluster with members of a release has no sessions; use lock".to_owned());
-    }
     let binary = match &options.binary {
         Some(binary) => binary.canonicalize().map_err(|e| format!("{}: {e}", binary.display()))?,
         None => program::program().to_owned(),
@@ -178,7 +177,7 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     namespaces::enter(&binary)?;
     timestamp::origin();
     let seed = options.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    let setup = Setup {
+    let mut setup = Setup {
         workload: cell.workload,
         fault: cell.fault,
         seconds: options.seconds,
@@ -190,12 +189,16 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
         retention: options.retention,
         version: run::version_of(&binary)?,
         binary: binary.to_string_lossy().into_owned(),
-        released: cell.needs_release().then(|| {
-            let all = Release::all();
-            all[seed as usize % all.len()].program().to_string_lossy().into_owned()
-        }),
+        released: cell
+            .needs_release()
+            .then(|| cell.workload.release(seed).program().to_string_lossy().into_owned()),
+        plain: cell.plain,
     };
+    setup.plain |= setup.is_etcd();
     println!("{} for {} s, seed {}, {}", setup.cell(), setup.seconds, setup.seed, setup.version);
+    if let Some(release) = setup.release() {
+        println!("    with members of {}", release.name);
+    }
     std::fs::create_dir_all(out).map_err(|e| format!("{}: {e}", out.display()))?;
     let out = out.canonicalize().map_err(|e| e.to_string())?;
     let runtime =

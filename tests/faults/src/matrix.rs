@@ -16,12 +16,15 @@ pub const INVALID: u8 = 3;
 
 #[derive(Args)]
 pub struct Matrix {
-    /// WORKLOAD:FAULT[@MEMBERS][+mixed], with spaces between them.
+    /// WORKLOAD:FAULT[@MEMBERS][+mixed][+plain], with spaces between them.
     #[arg(long, required_unless_present_any = ["turn", "all"], default_value = "")]
     cells: String,
-    /// Without --cells: run the twelve cells of this turn of the rotation.
+    /// Without --cells: run the fourteen cells of this turn of the rotation.
     #[arg(long)]
     turn: Option<usize>,
+    /// How many turns run, beginning with --turn.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    turns: u8,
     /// Run all turns of the rotation: every workload under every fault.
     #[arg(long, conflicts_with_all = ["cells", "turn"])]
     all: bool,
@@ -59,7 +62,7 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
     let expected = expected?;
     if cells.is_empty() {
         cells = match matrix.turn {
-            Some(turn) => rotation::turn(turn),
+            Some(turn) => (turn..).take(matrix.turns.into()).flat_map(rotation::turn).collect(),
             None if matrix.all => rotation::all(),
             None => return Err("--cells names no cell".to_owned()),
         };
@@ -212,6 +215,9 @@ pub fn start(cell: Cell, dir: &Path, options: &Options) -> Result<Child, String>
     }
     if cell.mixed {
         command.arg("--mixed");
+    }
+    if cell.plain {
+        command.arg("--plain");
     }
     if options.treat_serializable_as_linearizable {
         command.arg("--treat-serializable-as-linearizable");

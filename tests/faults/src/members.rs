@@ -8,20 +8,25 @@ use std::time::Duration;
 
 use holdfast_e2e::addresses::Addresses;
 use holdfast_e2e::program::command;
-use holdfast_harness::{Process, founder_flags};
+use holdfast_harness::{Exit, Init, Process, founder_flags};
 use rustix::process::Signal;
 
+use crate::cell::Setup;
 use crate::net::{Net, address};
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 /// A member's data directory, within its mount.
 const DATA_DIR: &str = "member-data";
+/// A member must exit within this time after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The cluster's processes. They are killed when the runner exits or this is dropped.
 #[derive(Debug)]
 pub struct Members {
+    /// With the login of root, unless the cluster is plain.
     addresses: Addresses,
+    scheme: &'static str,
     members: Vec<Member>,
     programs: Vec<PathBuf>,
     processes: Processes,
@@ -54,21 +59,27 @@ struct Member {
 }
 
 impl Members {
-    /// Chooses flags and directories below `dir`, and starts nothing. Each member runs the first
-    /// program until [`Members::change_program`] is called.
-    pub fn prepare(
-        dir: &Path,
-        programs: Vec<PathBuf>,
-        net: &Net,
-        size: usize,
-        flags: &[&str],
-    ) -> Members {
-        let url = |member, port: u16| format!("http://{}:{port}", address(member));
+    /// Chooses flags and directories below `dir`, and starts nothing. Each member runs the release, if there is one,
+    /// until [`Members::change_program`] is called.
+    pub fn prepare(dir: &Path, setup: &Setup, net: &Net, flags: &[&str]) -> Members {
+        let size = setup.members;
+        let programs = setup.released.iter().chain([&setup.binary]).map(PathBuf::from).collect();
+        let places = (0..size).map(|m| format!("{}={}", name(m), address(m)));
+        let init =
+            (!setup.plain).then(|| Init::run(setup.binary.as_ref(), dir.join("data/init"), places));
+        let reads_init = setup.release().is_none_or(|release| release.has_init());
+        let scheme = if setup.plain { "http" } else { "https" };
+        let url = |member, port: u16| format!("{scheme}://{}:{port}", address(member));
         let founders: Vec<_> = (0..size).map(|m| (name(m), url(m, PEER_PORT))).collect();
         let members = (0..size).map(|m| {
             let data = dir.join("data").join(name(m));
             let mut arguments =
                 founder_flags(&founders, m, &url(m, CLIENT_PORT), &data.join(DATA_DIR), "faults");
+            match &init {
+                Some(init) if reads_init => arguments = init.flags(&name(m), &data.join(DATA_DIR)),
+                Some(init) => arguments.extend(init.tls_flags(&name(m))),
+                None => {}
+            }
             arguments.extend(flags.iter().map(|f| (*f).to_owned()));
             Member {
                 program: 0,
@@ -81,7 +92,11 @@ impl Members {
             }
         });
         Members {
-            addresses: Addresses::new((0..size).map(|m| url(m, CLIENT_PORT)).collect()),
+            addresses: match &init {
+                Some(init) => init.addresses(),
+                None => Addresses::new((0..size).map(|m| url(m, CLIENT_PORT)).collect()),
+            },
+            scheme,
             members: members.collect(),
             programs,
             processes: Processes(Arc::new((0..size).map(|_| AtomicU32::new(0)).collect())),
@@ -97,11 +112,13 @@ impl Members {
         self.members[member].environment.push((variable.to_owned(), value.to_owned()));
     }
 
-    /// Changes the value of a flag, effective from the member's next start.
+    /// Sets a flag, effective from the member's next start.
     pub fn set_flag(&mut self, member: usize, flag: &str, value: &str) {
         let arguments = &mut self.members[member].arguments;
-        let at = arguments.iter().position(|a| a.strip_prefix("--") == Some(flag));
-        arguments[1 + at.expect("every member is started with it")] = value.to_owned();
+        match arguments.iter().position(|a| a.strip_prefix("--") == Some(flag)) {
+            Some(at) => arguments[at + 1] = value.to_owned(),
+            None => arguments.extend([format!("--{flag}"), value.to_owned()]),
+        }
     }
 
     /// Switches a member to the next program in the list, effective from its next start.
@@ -117,7 +134,7 @@ impl Members {
 
     /// The URL at which a member's peers reach it.
     pub fn peer_url(&self, member: usize) -> String {
-        format!("http://{}:{PEER_PORT}", address(member))
+        format!("{}://{}:{PEER_PORT}", self.scheme, address(member))
     }
 
     /// The directory, or the mount, with the data of a member.
@@ -178,6 +195,49 @@ impl Members {
         Some(exit.to_string())
     }
 
+    /// Sends SIGTERM to a member, and waits until it is gone.
+    ///
+    /// # Errors
+    ///
+    /// Unless it has exited in time and with code 0. It is gone then too.
+    pub async fn stop(&mut self, member: usize) -> Result<(), String> {
+        let process = self.members[member].process.as_ref().ok_or("it does not run")?;
+        process.signal(Signal::TERM);
+        let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
+        while process.exit().is_none() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let exit = process.exit();
+        self.kill(member);
+        match exit {
+            Some(Exit::Code(0)) => Ok(()),
+            Some(exit) => Err(format!("member {member} ended with {exit} after SIGTERM")),
+            None => Err(format!("member {member} did not end within {STOP_TIMEOUT:?} of SIGTERM")),
+        }
+    }
+
+    /// Whether the kernel refuses connections to a member's client port.
+    pub fn is_unreachable(&self, member: usize) -> bool {
+        let connection = std::net::TcpStream::connect((address(member), CLIENT_PORT));
+        connection.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+    }
+
+    /// Fails unless the process of each member is the program that it was given.
+    pub fn confirm_programs(&self) -> Result<(), String> {
+        for member in 0..self.size() {
+            let actual = self
+                .pid(member)
+                .and_then(|pid| std::fs::read_link(format!("/proc/{pid}/exe")).ok());
+            if actual.as_deref() != Some(self.program(member)) {
+                return Err(format!(
+                    "member {member} runs {actual:?}, not {}",
+                    self.program(member).display()
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Kills a member, if it runs, and waits until it is gone.
     pub fn kill(&mut self, member: usize) {
         self.processes.set(member, 0);
@@ -210,20 +270,17 @@ impl Members {
     /// that did not.
     pub async fn not_serving(&self, among: &[usize], limit: Duration) -> Vec<usize> {
         let deadline = tokio::time::Instant::now() + limit;
-        let mut unavailable = Vec::new();
-        for member in among {
-            loop {
-                if self.addresses.serves(*member).await {
-                    break;
-                }
+        // All at once, because each restarted member needs a login first.
+        let waits = among.iter().map(|&member| async move {
+            while !self.addresses.serves(member).await {
                 if tokio::time::Instant::now() > deadline {
-                    unavailable.push(*member);
-                    break;
+                    return Some(member);
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
-        }
-        unavailable
+            None
+        });
+        futures::future::join_all(waits).await.into_iter().flatten().collect()
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_e2e::timestamp;
 use holdfast_rules::agreement::KvHash;
+use holdfast_rules::tenures::Tenure;
 use holdfast_rules::watches::Record;
 use holdfast_rules::{Call, Change, Outcome};
 use serde::de::DeserializeOwned;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::cell::{Fault, Setup};
 use crate::witness::Witnessed;
 use crate::workloads::command::{Disturbance, Job};
+use crate::workloads::once::{Attempt, Caller};
 
 pub const HISTORY: &str = "history.jsonl";
 pub const NEMESIS: &str = "nemesis.jsonl";
@@ -47,6 +49,12 @@ pub enum Line {
     Job(Job),
     /// The wrapper of such a job was disturbed.
     Disturbed(Disturbance),
+    /// A long hold of the `holders` workload.
+    Tenure(Tenure),
+    /// A call of the `once` workload.
+    Once(Caller),
+    /// No lock client of this kind has had a grant.
+    NeverGranted { kind: String },
     /// A client received an unusable response, or timed out on a required one.
     Failed { what: String },
 }
@@ -77,12 +85,10 @@ impl Line {
                 outcome: call.outcome(),
             }),
             Line::Wrote(span) => Some(*span),
-            Line::Job(job) => Some(Span {
-                member: None,
-                began: job.began,
-                ended: job.ended,
-                outcome: Outcome::Done,
-            }),
+            Line::Job(Job { began, ended, .. })
+            | Line::Once(Caller { attempt: Some(Attempt { began, ended, .. }), .. }) => {
+                Some(Span { member: None, began: *began, ended: *ended, outcome: Outcome::Done })
+            }
             _ => None,
         }
     }

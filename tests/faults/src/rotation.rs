@@ -1,6 +1,6 @@
-//! Divides all cells into turns of twelve, so that running every turn covers everything. Each turn
-//! has all workloads, twelve faults, clusters of three and five members, and clusters with members
-//! of the released version.
+//! Divides all cells into turns of fourteen, so that running every turn covers everything. Each turn
+//! has all workloads, fourteen faults, clusters of three and five members, plain clusters, and
+//! clusters with members of a release.
 //!
 //! The last cell of a turn has one of the long faults against leases. Few calls succeed during those, so
 //! they are paired only with the workloads that depend on leases.
@@ -14,11 +14,13 @@ use crate::cell::{Cell, Fault, Workload};
 use crate::{disks, nemesis, packet_delay};
 
 /// Cells of one turn, without the last one.
-const CELLS_PER_TURN: usize = 11;
+const CELLS_PER_TURN: usize = 13;
 /// One cell in this many has five members; which ones changes with each cycle.
 const FIVE_MEMBERS_EVERY: usize = 4;
 /// Likewise, one cell in this many has a mixed-version cluster.
 const MIXED_EVERY: usize = 3;
+/// Likewise, one cell in this many has neither TLS nor logins, as a cluster that is started with etcd's flags.
+const PLAIN_EVERY: usize = 5;
 
 /// The cells of turn `number`. Any number is valid.
 pub fn turn(number: usize) -> Vec<Cell> {
@@ -26,7 +28,7 @@ pub fn turn(number: usize) -> Vec<Cell> {
     let (long, faults): (Vec<Fault>, Vec<Fault>) =
         faults.partition(|fault| Fault::AGAINST_LEASES.contains(fault));
     (number * CELLS_PER_TURN..(number + 1) * CELLS_PER_TURN)
-        .map(|index| runnable(cell(&faults, index)))
+        .map(|index| cell(&faults, index))
         .chain([long_cell(&long, number)])
         .collect()
 }
@@ -52,18 +54,7 @@ fn long_cell(faults: &[Fault], turn: usize) -> Cell {
     let variants =
         [(Workload::Lease, false), (Workload::Lock, false), (Workload::Lease, has_released())];
     let (workload, mixed) = variants[turn / faults.len() % variants.len()];
-    Cell { workload, fault: faults[turn % faults.len()], members: None, mixed }
-}
-
-/// A cluster with members of a release has no sessions, so their members restart with the same program.
-fn runnable(cell: Cell) -> Cell {
-    match (cell.workload, cell.fault) {
-        (Workload::Session | Workload::Libraries, Fault::Upgrade) => {
-            Cell { fault: Fault::Kill, mixed: false, ..cell }
-        }
-        (Workload::Session | Workload::Libraries, _) => Cell { mixed: false, ..cell },
-        _ => cell,
-    }
+    Cell { workload, fault: faults[turn % faults.len()], members: None, mixed, plain: false }
 }
 
 /// Whether this machine and the available binaries support `fault`.
@@ -90,9 +81,14 @@ fn cell(faults: &[Fault], index: usize) -> Cell {
     let (row, column) = (index / workloads.len() % faults.len(), index % workloads.len());
     // Within a row, each workload gets a different fault. The next row advances each by one.
     let fault = faults[(row + column * faults.len() / workloads.len()) % faults.len()];
-    let five = (index + cycle).is_multiple_of(FIVE_MEMBERS_EVERY);
+    let five = (row + column + cycle).is_multiple_of(FIVE_MEMBERS_EVERY);
     let mixed = (row + column + cycle) % MIXED_EVERY == 1 && has_released();
-    Cell { workload: workloads[column], fault, members: five.then_some(5), mixed }
+    let plain = (index + cycle) % PLAIN_EVERY == 2;
+    let mut cell =
+        Cell { workload: workloads[column], fault, members: five.then_some(5), mixed, plain };
+    // Each wrapper of `command` logs in, and members up to 0.4.0 check too few passwords a second for its load.
+    cell.plain |= cell.workload == Workload::Command && cell.needs_release();
+    cell
 }
 
 #[cfg(test)]
@@ -105,7 +101,7 @@ mod tests {
             let faults = &Fault::value_variants()[..count];
             let all = 0..count * Workload::value_variants().len();
             let pairs = all.map(|index| cell(faults, index));
-            let pairs = pairs.map(|c| Cell { members: None, mixed: false, ..c });
+            let pairs = pairs.map(|c| Cell { members: None, mixed: false, plain: false, ..c });
             let pairs: HashSet<String> = pairs.map(|cell| cell.to_string()).collect();
             assert_eq!(pairs.len(), count * Workload::value_variants().len());
         }
@@ -130,11 +126,19 @@ mod tests {
     }
 
     #[test]
-    fn sessions_never_meet_members_of_a_release() {
-        for fault in Fault::value_variants().iter().copied() {
-            let cell = Cell { workload: Workload::Session, fault, members: None, mixed: true };
-            assert!(!runnable(cell).needs_release(), "{cell}");
-            assert!(runnable(Cell { workload: Workload::Lock, ..cell }).needs_release(), "{cell}");
+    fn sessions_meet_each_release_that_has_them() {
+        let chosen =
+            HashSet::<_>::from_iter((0..99).map(|seed| Workload::Session.release(seed).name));
+        for release in holdfast_harness::Release::all() {
+            assert_eq!(chosen.contains(release.name), release.has_sessions(), "{release:?}");
+        }
+    }
+
+    #[test]
+    fn a_turn_has_some_plain_cells_and_its_names_can_be_read_back() {
+        for cells in (0..40).map(turn) {
+            assert!((2..=5).contains(&cells.iter().filter(|cell| cell.plain).count()), "{cells:?}");
+            assert!(cells.iter().all(|cell| cell.to_string().parse() == Ok(*cell)), "{cells:?}");
         }
     }
 

@@ -1,10 +1,11 @@
 //! One run of one cell, from the network to the record.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_e2e::addresses::Addresses;
+use holdfast_e2e::eventually;
 use holdfast_e2e::program::command;
 use holdfast_rules::membership::MAX_LEARNERS;
 use tokio::time::Instant;
@@ -65,12 +66,7 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
             revisions,
         ]);
     }
-    let programs = [Some(&setup.binary), setup.released.as_ref()];
-    let programs = programs.into_iter().flatten().map(PathBuf::from).collect();
-    let mut members = Members::prepare(dir, programs, &net, setup.members, &flags);
-    if setup.released.is_some() {
-        nemesis::mix_versions(&mut members, setup.seed);
-    }
+    let mut members = Members::prepare(dir, setup, &net, &flags);
     let mut disks = Vec::new();
     if setup.fault.needs_disks() {
         for member in 0..setup.members {
@@ -81,21 +77,45 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     if setup.fault == Fault::ClockJump {
         nemesis::prepare_clocks(&mut members)?;
     }
-    let all_members: Vec<usize> = (0..setup.members).collect();
-    for member in &all_members {
-        members.start(*member)?;
-    }
-    let unavailable = members.not_serving(&all_members, START_TIMEOUT).await;
-    if !unavailable.is_empty() {
-        return Err(format!(
-            "members {unavailable:?} do not serve; see the logs in {}",
-            dir.display()
-        ));
-    }
+    let started = start_cluster(setup, &mut members).await;
+    started.map_err(|error| format!("{error}; see the logs in {}", dir.display()))?;
     let sampler = Sampler::start(dir, &members)?;
     let history = run_workload(setup, dir, &mut members, &net, &disks, &log).await?;
     drop(sampler);
     record::write(&dir.join(HISTORY), &history)
+}
+
+/// A mixed cluster is founded by the release, and then half upgraded. So it has the release's cluster version.
+async fn start_cluster(setup: &Setup, members: &mut Members) -> Result<(), String> {
+    for member in 0..setup.members {
+        members.start(member)?;
+    }
+    if let Some(release) = setup.release() {
+        let anonymous = members.anonymous();
+        if let Some((_, password)) = members.address(0).login().filter(|_| !release.has_init()) {
+            // Such a release does not create root by itself.
+            let serves = || async { anonymous.serves(0).await.then_some(()) };
+            eventually(START_TIMEOUT, "the release serves", serves).await;
+            anonymous.enable_auth(password).await;
+        }
+        anonymous.wait_for_version(release.cluster_version).await;
+        for member in nemesis::mix_versions(members, setup.seed) {
+            wait_until_serving(members).await?;
+            members.stop(member).await?;
+            members.start(member)?;
+        }
+    }
+    wait_until_serving(members).await?;
+    members.confirm_programs()
+}
+
+async fn wait_until_serving(members: &Members) -> Result<(), String> {
+    let unavailable = members.not_serving(&Vec::from_iter(0..members.size()), START_TIMEOUT).await;
+    if unavailable.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("members {unavailable:?} do not serve"))
+    }
 }
 
 async fn run_workload(
@@ -118,7 +138,12 @@ async fn run_workload(
     let until = began + Duration::from_secs(setup.seconds);
     let mut nemesis = Nemesis::new(members, net, disks, witnesses.as_ref(), log, setup);
     if setup.fault != Fault::None {
-        while Instant::now() + COOL_DOWN < until && nemesis.round().await {}
+        for round in 0.. {
+            let is_due = round < setup.least_faults() || Instant::now() + COOL_DOWN < until;
+            if !is_due || !nemesis.round().await {
+                break;
+            }
+        }
     }
     tokio::time::sleep_until(until.max(Instant::now() + COOL_DOWN)).await;
     log.record(EventKind::Finished);

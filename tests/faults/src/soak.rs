@@ -22,8 +22,13 @@ use crate::verdict::{Judgement, Verdict};
 const TABLE: &str = "soak.md";
 
 /// The cell that lasts for the whole time.
-const LONG: Cell =
-    Cell { workload: Workload::Register, fault: Fault::All, members: None, mixed: false };
+const LONG: Cell = Cell {
+    workload: Workload::Register,
+    fault: Fault::All,
+    members: None,
+    mixed: false,
+    plain: false,
+};
 
 /// How many revisions the long cell's members keep: more than a member's witness misses while that
 /// member is down.

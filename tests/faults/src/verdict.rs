@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use holdfast_e2e::timestamp::since_origin;
 use holdfast_e2e::{holders, load, watchers};
 use holdfast_rules::agreement::hashes_diverge;
 use holdfast_rules::membership::{self, Assumptions};
+use holdfast_rules::tenures::{self, DEFAULT_TTL, Outage};
 use holdfast_rules::transactions::check_balances;
 use holdfast_rules::{Call, History, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
 
-use crate::cell::{Fault, Setup, Workload};
+use crate::cell::{Setup, Workload};
 use crate::record::{Event, EventKind, Line, calls, changes, comparable, faults, millis, seen};
 use crate::resources::{Sample, Usage, growth, usages};
-use crate::workloads::{command, lease, member, txn};
+use crate::workloads::{command, lease, libraries, member, once, txn};
 
 /// The file that holds the judgement.
 pub const VERDICT: &str = "verdict.json";
@@ -24,10 +25,6 @@ pub const VERDICT: &str = "verdict.json";
 /// How soon all watches must reach the final revision. Two seconds are promised; the rest allows
 /// for a machine that is busy with the run itself.
 const CATCH_UP_LIMIT_MS: u64 = 8000;
-
-/// The minimum number of faults in a valid run of at least [`LONG_SECONDS`].
-const MIN_FAULTS: usize = 2;
-const LONG_SECONDS: u64 = 30;
 
 /// Resource usage must not grow in a run that lasts at least this long and compacts its history.
 const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
@@ -59,6 +56,15 @@ pub enum Verdict {
 }
 
 impl Verdict {
+    /// A violation counts even in an invalid run.
+    pub fn of(violations: &[String], invalid: &[String]) -> Verdict {
+        match (violations.is_empty(), invalid.is_empty()) {
+            (false, _) => Verdict::Violated,
+            (true, false) => Verdict::Invalid,
+            (true, true) => Verdict::Passed,
+        }
+    }
+
     /// The exit code; 2 is that of a wrong command line, 4 of a run that could not be set up.
     pub fn code(self) -> u8 {
         match self {
@@ -128,16 +134,13 @@ pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Jud
     };
     let (rate, acknowledged) = judge.check_load();
     let faults = judge.check_faults();
+    judge.check_load_has_lasted();
     let resources = judge.check_resources(samples);
     judge.check_clients();
     judge.check_workload();
     let Judge { setup, violations, invalid, facts, .. } = judge;
     let violations = examples(violations);
-    let verdict = match (violations.is_empty(), invalid.is_empty()) {
-        (false, _) => Verdict::Violated,
-        (true, false) => Verdict::Invalid,
-        (true, true) => Verdict::Passed,
-    };
+    let verdict = Verdict::of(&violations, &invalid);
     let (cell, seed) = (setup.cell().to_string(), setup.seed);
     Ok(Judgement {
         verdict,
@@ -221,6 +224,18 @@ impl Judge<'_> {
         (rate, acknowledged)
     }
 
+    /// Checks that the clients still worked when the last fault began. If an earlier one had cost them their logins for
+    /// good, it would have met no load.
+    fn check_load_has_lasted(&mut self) {
+        let faults = faults(self.events);
+        let [_, .., (_, last, _)] = faults[..] else { return };
+        let mut spans = self.lines.iter().filter_map(Line::span);
+        if !spans.any(|span| span.outcome == Outcome::Done && span.began > since_origin(last)) {
+            self.invalid
+                .push("no operation was acknowledged once the last fault had begun".to_owned());
+        }
+    }
+
     /// Checks that every fault took effect and that the cluster served in time. Returns the number
     /// of confirmed faults.
     fn check_faults(&mut self) -> usize {
@@ -272,12 +287,7 @@ impl Judge<'_> {
             let hours = finished.at.saturating_duration_since(began.at).as_secs_f64() / 3600.0;
             self.facts.push(format!("{count} faults, {:.0} an hour", count as f64 / hours));
         }
-        let minimum = match (self.setup.fault, self.setup.seconds >= LONG_SECONDS) {
-            (Fault::None, _) => 0,
-            (Fault::Snapshot, _) => 1,
-            (_, true) => MIN_FAULTS,
-            (_, false) => 1,
-        };
+        let minimum = self.setup.least_faults();
         if count < minimum {
             self.invalid
                 .push(format!("{count} faults took effect, at least {minimum} are required"));
@@ -347,6 +357,9 @@ impl Judge<'_> {
         for line in self.lines {
             match line {
                 Line::Failed { what } => self.violations.push(what.clone()),
+                Line::NeverGranted { kind } => {
+                    self.invalid.push(format!("the clients of {kind} had no grant"))
+                }
                 Line::Differs { member, witnessed } => self.violations.push(format!(
                     "members report different histories: member {member} at {}: {:?}",
                     witnessed.revision, witnessed.changes
@@ -384,11 +397,52 @@ impl Judge<'_> {
             Workload::Lease => self.check_leases(&calls),
             Workload::Lock | Workload::Election | Workload::Session => self.check_locks(calls),
             Workload::Member => self.check_membership(&calls),
-            Workload::Command | Workload::Libraries => self.check_jobs(),
+            Workload::Command | Workload::Libraries => self.check_jobs(command::TTL),
+            Workload::Once => self.check_once(),
+            Workload::Holders | Workload::Proxied => {
+                self.check_jobs(DEFAULT_TTL);
+                self.check_tenures();
+            }
         }
     }
 
-    fn check_jobs(&mut self) {
+    fn check_once(&mut self) {
+        let callers = self.lines.iter().filter_map(|line| match line {
+            Line::Once(caller) => Some(caller),
+            _ => None,
+        });
+        let changes = changes(self.lines, libraries::PREFIX);
+        let (summary, violations) = once::check(&Vec::from_iter(callers), &changes);
+        self.violations.extend(violations);
+        self.invalid.extend(summary.shortcomings());
+        self.facts.push(format!("{summary:?}"));
+    }
+
+    fn check_tenures(&mut self) {
+        let tenures = self.lines.iter().filter_map(|line| match line {
+            Line::Tenure(tenure) => Some(tenure.clone()),
+            _ => None,
+        });
+        let tenures = Vec::from_iter(tenures);
+        let outages = faults(self.events).into_iter().map(|(fault, from, until)| {
+            let mut during = self.events.iter().filter(|event| (from..=until).contains(&event.at));
+            let member = during.find_map(|event| match &event.kind {
+                EventKind::Injected { targets, .. } if targets.len() == 1 => Some(targets[0]),
+                _ => None,
+            });
+            Outage {
+                began: since_origin(from),
+                ended: since_origin(until),
+                member: member.filter(|_| fault.stops_members()),
+            }
+        });
+        let outages = Vec::from_iter(outages);
+        if self.report(tenures::check(&tenures, &outages)).untested > 0 || tenures.is_empty() {
+            self.invalid.push("no lock was held when a fault began".to_owned());
+        }
+    }
+
+    fn check_jobs(&mut self, ttl: Duration) {
         let (mut jobs, mut disturbances) = (Vec::new(), BTreeMap::<_, usize>::new());
         for line in self.lines {
             match line {
@@ -408,9 +462,12 @@ impl Judge<'_> {
             outages.map(|(_, from, until)| (since_origin(from), since_origin(until))).collect();
         let finished = self.events.iter().find(|event| matches!(event.kind, EventKind::Finished));
         let end = finished.map(|event| since_origin(event.at)).unwrap_or_default();
-        let (summary, violations) = command::check(jobs, &outages, end);
+        let (summary, violations) = command::check(jobs, &outages, end, ttl);
         self.violations.extend(violations);
         self.facts.push(format!("{summary:?}, disturbed: {disturbances:?}"));
+        if summary.names < command::NAMES && self.setup.workload == Workload::Command {
+            self.invalid.push(format!("only {} names had a job", summary.names));
+        }
         if disturbances.is_empty() && self.setup.workload == Workload::Command {
             self.invalid.push("no wrapper was disturbed".to_owned());
         }

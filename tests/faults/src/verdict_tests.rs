@@ -6,6 +6,7 @@ use holdfast_e2e::timestamp;
 use holdfast_rules::{Change, Pair, Request, Response};
 
 use super::*;
+use crate::cell::Fault;
 use crate::witness::Witnessed;
 
 const KEY: &str = "load/k";
@@ -38,6 +39,7 @@ fn good() -> (Vec<Line>, Vec<Event>) {
         binary: String::new(),
         version: String::new(),
         released: None,
+        plain: false,
     };
     let mut lines = Vec::new();
     for n in 0..500 {
@@ -154,6 +156,42 @@ fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
         .collect();
     let judgement = judge(&few, &good, &[]).expect("a record");
     assert!(judgement.invalid.iter().any(|reason| reason.contains("a second")), "{judgement:?}");
+}
+
+#[test]
+fn clients_that_are_never_served_or_not_served_again_make_a_run_invalid() {
+    let (lines, mut events) = good();
+    let with = |line| [&lines[..], &[line]].concat();
+    assert_eq!(
+        verdict(&with(Line::NeverGranted { kind: "Hold".to_owned() }), &events),
+        Verdict::Invalid
+    );
+    events.insert(9, event(9000, EventKind::Injecting { fault: Fault::Kill, leader: 1 }));
+    assert_eq!(verdict(&lines, &events), Verdict::Invalid);
+    assert_eq!(verdict(&with(read(9500, 501, 501, "v499")), &events), Verdict::Passed);
+}
+
+#[test]
+fn a_lost_lock_is_a_violation_if_only_one_member_was_stopped() {
+    let judged = |fault, targets: &[usize], loss: Option<&str>| {
+        let (mut lines, mut events) = good();
+        let EventKind::Setup(setup) = &mut events[0].kind else { panic!("the first line") };
+        setup.workload = Workload::Holders;
+        events[2].kind = EventKind::Injecting { fault, leader: 0 };
+        events[3].kind =
+            EventKind::Injected { targets: targets.to_vec(), description: String::new() };
+        assert_eq!(verdict(&lines, &events), Verdict::Invalid, "without a holder");
+        let [began, ended] = [1, 9].map(Duration::from_secs);
+        let loss = loss.map(str::to_owned);
+        lines.push(Line::Tenure(tenures::Tenure { holder: "go".to_owned(), began, ended, loss }));
+        verdict(&lines, &events)
+    };
+    for fault in [Fault::Kill, Fault::Pause, Fault::Restart] {
+        assert_eq!(judged(fault, &[0], None), Verdict::Passed);
+        assert_eq!(judged(fault, &[0], Some("lost")), Verdict::Violated);
+        assert_eq!(judged(fault, &[0, 1], Some("lost")), Verdict::Passed);
+    }
+    assert_eq!(judged(Fault::SlowDisk, &[0], Some("lost")), Verdict::Passed);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use holdfast_e2e::addresses::Addresses;
+use holdfast_e2e::addresses::{Address, Addresses};
 use holdfast_e2e::wire::WireClient;
 use holdfast_e2e::{history, timestamp};
 use holdfast_rules::Change;
@@ -59,7 +59,7 @@ impl Witnesses {
         let witnesses: Vec<Arc<MemberWitness>> =
             (0..cluster.size()).map(|_| Arc::default()).collect();
         let tasks = witnesses.iter().enumerate().map(|(member, witness)| {
-            let (endpoint, witness) = (cluster.endpoint(member), witness.clone());
+            let (endpoint, witness) = (cluster.address(member).clone(), witness.clone());
             tokio::spawn(async move { witness.follow(&endpoint).await })
         });
         Witnesses { tasks: tasks.collect(), witnesses }
@@ -134,7 +134,7 @@ fn merge(mut witnessed: Vec<BTreeMap<i64, (Vec<Change>, u64)>>, last: i64) -> Ve
 }
 
 impl MemberWitness {
-    async fn follow(&self, endpoint: &str) {
+    async fn follow(&self, endpoint: &Address) {
         while !self.stop.load(Ordering::SeqCst) {
             // The next stream resumes after the last received revision.
             if self.stream(endpoint).await.is_err() {
@@ -143,7 +143,7 @@ impl MemberWitness {
         }
     }
 
-    async fn stream(&self, endpoint: &str) -> Result<(), tonic::Status> {
+    async fn stream(&self, endpoint: &Address) -> Result<(), tonic::Status> {
         let everything = WatchSpec { prev_kv: false, ..WatchSpec::everything() };
         let from = 1 + self.last.load(Ordering::SeqCst);
         let create = history::watch_request(&everything, 1, from, false);

@@ -62,6 +62,8 @@ fn holdfast(endpoints: &str, arguments: &[&str]) -> Command {
     let split = arguments.iter().position(|argument| *argument == "--");
     let (own, rest) = arguments.split_at(split.unwrap_or(arguments.len()));
     command.args(own).arg("--endpoints").arg(endpoints).args(rest);
+    // The tests put the endpoint that fails first.
+    command.env("HOLDFAST_ENDPOINT_ORDER", "listed");
     command.stdin(Stdio::null()).kill_on_drop(true);
     // The wrapper keeps ignoring what its caller ignores, and the tests may run in the background.
     // SAFETY: `signal` is allowed between fork and exec.

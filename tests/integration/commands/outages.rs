@@ -215,7 +215,7 @@ async fn waiters_and_watches_leave_a_member_without_a_leader() {
 }
 
 /// A cluster, and for each member the proxy through which its peers reach it.
-async fn behind_peer_proxies(size: usize, flags: &[&str]) -> (Cluster, Vec<Proxy>) {
+pub async fn behind_peer_proxies(size: usize, flags: &[&str]) -> (Cluster, Vec<Proxy>) {
     let program = if is_etcd() { crate::etcd() } else { crate::program() };
     let mut cluster = Cluster::prepare_program(program, size, flags);
     let mut proxies = Vec::new();

@@ -12,7 +12,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use crate::{LIMIT, code, holdfast, member, program};
+use crate::outages::behind_peer_proxies;
+use crate::{LIMIT, code, holdfast, is_etcd, member, program};
 
 /// A member with one key.
 async fn filled() -> (Cluster, String) {
@@ -99,9 +100,20 @@ async fn saves_at_the_same_time_all_deliver() {
 
 #[tokio::test]
 async fn a_member_without_a_majority_is_not_saved() {
-    let (mut lost, (_healthy, other)) = (crate::cluster_of(2, &[]).await, filled().await);
-    lost.kill(1);
-    let (at, dir) = (format!("127.0.0.1:{}", lost.client_port(0)), TempDir::new().unwrap());
+    let (mut cluster, mut proxies) = behind_peer_proxies(3, &[]).await;
+    // The others no longer reach the first member, so it misses the key.
+    cluster.kill(0);
+    drop(proxies.remove(0));
+    cluster.wait_until_serving(1).await;
+    let put = PutRequest { key: "k".into(), ..Default::default() };
+    KvClient::new(cluster.channel(1)).put(put).await.expect("a put");
+    if is_etcd() {
+        // A member of etcd also receives entries over the connections that it opens itself.
+        proxies.iter().for_each(|proxy| proxy.break_after(std::iter::repeat_n(0, 100_000)));
+    }
+    cluster.spawn(0);
+    let (at, other) = (cluster.endpoint(0), cluster.endpoint(1));
+    let dir = TempDir::new().unwrap();
     assert_eq!(code(&save(&at, dir.path(), &["saved"]).await), Some(1));
     assert_eq!(names(dir.path()), [""; 0]);
     assert_eq!(code(&save(&format!("{at},{other}"), dir.path(), &["saved"]).await), Some(0));

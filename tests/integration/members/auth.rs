@@ -1,5 +1,8 @@
 //! Access rights, checked on any member. The expected answers are those of etcd 3.7.
 
+mod changes;
+mod logins;
+
 use std::future::ready;
 use std::io::Read;
 
@@ -7,6 +10,7 @@ use futures::StreamExt;
 use tonic::{Code, Request, Status};
 
 use super::*;
+use crate::machine::{AuthChange, Command, Principal};
 use crate::pb::authpb::Permission;
 use crate::pb::authpb::permission::Type;
 use crate::pb::etcdserverpb::auth_client::AuthClient;
@@ -82,6 +86,16 @@ pub(super) async fn guard(channel: &Channel) -> (String, String) {
     (root, token(channel, "u", "u's password").await.unwrap())
 }
 
+async fn apply(node: &Node, change: AuthChange) {
+    node.propose(Some(Principal::Server), Command::Auth(change)).await.unwrap();
+}
+
+/// Gives `u` the password `new`.
+async fn change_password(node: &Node) {
+    let password_hash = crate::machine::PasswordHash(bcrypt::hash("new", 4).unwrap());
+    apply(node, AuthChange::UserChangePassword { name: "u".into(), password_hash }).await;
+}
+
 fn put(key: &str) -> PutRequest {
     PutRequest { key: key.as_bytes().to_vec().into(), value: "v".into(), ..Default::default() }
 }
@@ -107,6 +121,7 @@ const DENIED: &str = "PermissionDenied etcdserver: permission denied";
 
 /// If each keep-alive needed its own entry, the leases would expire in the meantime.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn keep_alives_of_a_stream_share_entries_with_authentication_enabled() {
     const RENEWALS: usize = 300;
     let cluster = cluster(1, &FLAGS).await;
@@ -124,6 +139,7 @@ async fn keep_alives_of_a_stream_share_entries_with_authentication_enabled() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn every_service_authenticates_its_callers() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;
@@ -232,6 +248,7 @@ async fn every_service_authenticates_its_callers() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn locks_and_elections_authenticate_their_callers() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;
@@ -353,6 +370,7 @@ async fn created(channel: &Channel, token: &str, watches: &[(&str, &str)]) -> Ve
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_denied_watch_is_cancelled_and_the_stream_continues() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;
@@ -375,6 +393,7 @@ async fn a_denied_watch_is_cancelled_and_the_stream_continues() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_login_is_valid_on_every_member_until_it_is_invalidated() {
     let cluster = cluster(3, &FLAGS).await;
     let mut channels = Vec::new();
@@ -422,6 +441,7 @@ async fn a_login_is_valid_on_every_member_until_it_is_invalidated() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_key_of_a_cancelled_call_is_deleted_even_if_its_user_was_removed() {
     let cluster = cluster(3, &FLAGS).await;
     let channel = cluster[1].connect().await;
@@ -447,6 +467,7 @@ async fn the_key_of_a_cancelled_call_is_deleted_even_if_its_user_was_removed() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_log_contains_no_passwords_and_no_tokens() {
     let cluster = cluster(1, &FLAGS).await;
     let channel = cluster[0].connect().await;
@@ -471,6 +492,7 @@ async fn the_log_contains_no_passwords_and_no_tokens() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_password_can_be_changed_to_a_given_bcrypt_hash() {
     use base64::engine::{Engine as _, general_purpose::STANDARD};
 

@@ -238,6 +238,7 @@ async fn send<S: api::dispatch::Services>(
 }
 
 #[test]
+#[ignore = "real clock"]
 fn a_damaged_request_to_any_method_is_refused_or_answered() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let member = runtime.block_on(cluster(1, &[])).remove(0);

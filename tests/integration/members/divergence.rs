@@ -49,6 +49,7 @@ async fn disarm(channel: Channel, alarm: Alarm) {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_diverged_member_stops_and_the_others_continue() {
     for differing_leads in [false, true] {
         let mut cluster = cluster(3, &[]).await;
@@ -88,6 +89,7 @@ async fn a_diverged_member_stops_and_the_others_continue() {
 
 /// Members of earlier releases may still participate, and they have only one alarm for both cases.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_replaced() {
     for differing_leads in [false, true] {
         let flags = ["--strict-reconfig-check=false", "--holdfast-hold-version=true"];
@@ -136,6 +138,7 @@ async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_rep
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn two_diverged_members_both_raise_the_alarm_and_continue() {
     let cluster = cluster(2, &[]).await;
     let channel = cluster[0].connect().await;
@@ -157,6 +160,7 @@ async fn two_diverged_members_both_raise_the_alarm_and_continue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "real clock"]
 async fn all_members_return_the_same_hash_for_every_readable_revision() {
     const WRITES: i64 = 150;
     let cluster = cluster(3, &["--snapshot-count=100"]).await;

@@ -35,6 +35,7 @@ async fn next(stream: &mut Streaming<ObserveResponse>) -> (i64, String) {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn an_election_is_won_observed_and_resigned_and_an_observer_resumes() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;
@@ -98,6 +99,7 @@ async fn an_election_is_won_observed_and_resigned_and_an_observer_resumes() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn an_observer_resumes_on_another_member() {
     let cluster = cluster(3, &[]).await;
     let mut clients = Vec::new();

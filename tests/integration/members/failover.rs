@@ -45,6 +45,7 @@ fn id(member: &Running) -> MemberId {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn broken_connections_do_not_depose_a_running_leader() {
     // A check of the leader may take a tenth of the election timeout, and this machine may be busy.
     let (members, proxies) = proxied(&["--election-timeout=10000"]).await;
@@ -74,6 +75,7 @@ async fn broken_connections_do_not_depose_a_running_leader() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_dead_leader_is_replaced_before_the_election_timeout() {
     // No member can start an election by timeout within nine seconds after the last heartbeat.
     const TIMEOUT: Duration = Duration::from_secs(9);
@@ -102,6 +104,7 @@ async fn a_dead_leader_is_replaced_before_the_election_timeout() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn an_isolated_member_does_not_raise_the_term() {
     let mut members = cluster(3, &[]).await;
     let leader = leader_of(&members).await;
@@ -244,6 +247,7 @@ impl Drop for UnblockOnDrop {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_leader_with_a_stalled_disk_is_replaced_and_later_follows() {
     let mut disks = Vec::new();
     let members = cluster_of(3, &[], async |setup| {
@@ -282,6 +286,7 @@ async fn a_leader_with_a_stalled_disk_is_replaced_and_later_follows() {
 
 /// The disks need longer than an election timeout for all pending writes.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn slow_disks_do_not_change_the_leader() {
     const BYTES_PER_SECOND: u64 = 3 << 20;
     const CLIENTS: usize = 64;
@@ -324,6 +329,7 @@ async fn slow_disks_do_not_change_the_leader() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_follower_with_a_stalled_disk_serves_reads_and_writes() {
     let mut disks = Vec::new();
     let members = cluster_of(3, &[], async |setup| {
@@ -351,6 +357,7 @@ async fn a_follower_with_a_stalled_disk_serves_reads_and_writes() {
 
 /// The target may be removed just before the transfer begins.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_leader_writes_again_after_a_transfer_that_cannot_succeed() {
     let members = cluster(1, &["--election-timeout=500"]).await;
     let node = members[0].node();

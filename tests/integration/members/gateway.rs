@@ -57,6 +57,7 @@ async fn ask(member: &Running, path: &str, body: Value) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_watch_reports_each_change_when_it_happens() {
     let cluster = cluster(1, &[]).await;
     let mut kv = KvClient::new(cluster[0].connect().await);
@@ -73,6 +74,7 @@ async fn a_watch_reports_each_change_when_it_happens() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_lock_call_returns_a_fencing_token_and_is_cancelled_when_its_client_disconnects() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -116,6 +118,7 @@ async fn a_lock_call_returns_a_fencing_token_and_is_cancelled_when_its_client_di
 
 /// The end of the request may arrive much later, or never.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_watch_ends_when_its_client_disconnects_in_the_middle_of_the_request() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -138,6 +141,7 @@ async fn a_watch_ends_when_its_client_disconnects_in_the_middle_of_the_request()
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_caller_can_set_a_timeout() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -156,6 +160,7 @@ async fn a_caller_can_set_a_timeout() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_slow_reader_does_not_make_the_server_buffer_its_answers() {
     const PAIRS: usize = 60;
     let cluster = cluster(1, &[]).await;
@@ -183,6 +188,7 @@ async fn a_slow_reader_does_not_make_the_server_buffer_its_answers() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_large_pair_is_accepted_and_a_larger_one_refused() {
     let cluster = cluster(1, &[]).await;
     let value = "YWFh".repeat(500_000);

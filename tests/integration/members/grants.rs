@@ -38,6 +38,7 @@ async fn unlock(channel: &Channel, lease: i64) {
 
 /// The leader's answer arrives after the lease has ended and the next caller has the lock.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
     const TTL: i64 = 6;
     let (members, proxies) = proxied(&[]).await;
@@ -80,6 +81,7 @@ async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_member_that_stops_keeps_the_keys_of_waiting_calls_that_have_a_lease() {
     let mut members = cluster(3, &[]).await;
     let stops = members.remove(0);

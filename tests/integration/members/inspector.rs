@@ -63,6 +63,7 @@ fn names(survey: &Value) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn our_own_calls_and_streams_work_in_json_and_errors_have_their_reason() {
     let cluster = cluster(1, &[]).await;
     let member = &cluster[0];
@@ -104,6 +105,7 @@ async fn our_own_calls_and_streams_work_in_json_and_errors_have_their_reason() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_new_routes_refuse_foreign_origins_and_hosts() {
     let flags = ["--cors=https://admin.example", "--host-whitelist=here"];
     let (open, narrow) = tokio::join!(cluster(1, &[]), cluster(1, &flags));
@@ -136,6 +138,7 @@ async fn the_new_routes_refuse_foreign_origins_and_hosts() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn only_browsers_are_led_to_the_page_and_a_flag_turns_it_off() {
     let (on, off) = tokio::join!(cluster(1, &[]), cluster(1, &["--holdfast-ui=false"]));
     let browser = "Accept: text/html,*/*\r\n";
@@ -155,6 +158,7 @@ async fn only_browsers_are_led_to_the_page_and_a_flag_turns_it_off() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_survey_has_the_longest_waits_first_and_only_what_its_caller_may_read() {
     let cluster = cluster(1, &["--bcrypt-cost=4"]).await;
     let member = &cluster[0];
@@ -205,6 +209,7 @@ async fn a_survey_has_the_longest_waits_first_and_only_what_its_caller_may_read(
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn every_member_has_the_same_history_also_after_the_loss_of_the_leader() {
     let mut cluster = cluster(3, &[]).await;
     let leader = cluster.remove(leader_of(&cluster).await);
@@ -235,6 +240,7 @@ async fn every_member_has_the_same_history_also_after_the_loss_of_the_leader() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn there_is_no_history_before_cluster_version_2() {
     let cluster = cluster(1, &["--holdfast-hold-version"]).await;
     let refused = call(&cluster[0], "Inspector/History", json!({ "name": encoded("n") })).await;
@@ -242,6 +248,7 @@ async fn there_is_no_history_before_cluster_version_2() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn both_versions_of_reflection_describe_the_services_of_clients() {
     let cluster = cluster(1, &[]).await;
     // The versions have equal messages in different packages.

@@ -25,6 +25,7 @@ async fn end_of<T>(stream: &mut tonic::Streaming<T>) -> Status {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn calls_that_wait_or_watch_end_and_the_stream_of_a_holder_stays_open() {
     let mut cluster = cluster(2, &["--election-timeout=500", "--heartbeat-interval=50"]).await;
     let (node, channel) = (cluster[0].node().clone(), cluster[0].connect().await);

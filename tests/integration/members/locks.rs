@@ -88,6 +88,7 @@ pub(super) fn open(name: &'static str, owner: &str) -> Open {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_lock_is_taken_seen_and_given_up() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -133,6 +134,7 @@ async fn a_lock_is_taken_seen_and_given_up() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_lock_is_held_until_each_of_its_counted_holds_is_released() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -160,6 +162,7 @@ async fn a_lock_is_held_until_each_of_its_counted_holds_is_released() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn too_large_requests_are_refused_and_the_longest_allowed_name_works() {
     const MAX_BYTES: usize = 6 << 20;
     let cluster = cluster(2, &[&format!("--max-request-bytes={MAX_BYTES}")]).await;
@@ -210,6 +213,7 @@ async fn too_large_requests_are_refused_and_the_longest_allowed_name_works() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn refusals_have_suitable_codes() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -247,6 +251,7 @@ async fn refusals_have_suitable_codes() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn recipes_and_etcds_service_share_queues_with_this_service_and_are_listed() {
     let cluster = cluster(1, &[]).await;
     latest(&cluster[0]).await;
@@ -298,6 +303,7 @@ async fn recipes_and_etcds_service_share_queues_with_this_service_and_are_listed
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn callers_of_etcds_services_are_listed_with_address_and_times() {
     let cluster = cluster(1, &[]).await;
     let (node, channel) = (cluster[0].node(), cluster[0].connect().await);
@@ -326,6 +332,7 @@ async fn callers_of_etcds_services_are_listed_with_address_and_times() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_hold_is_queued_granted_renewed_and_released() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -382,6 +389,7 @@ async fn a_hold_is_queued_granted_renewed_and_released() {
 
 /// A client may have renewed its lease some time ago, and expects the stream to renew it from now on.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_lease_of_a_waiting_hold_is_renewed_at_once() {
     // A third of the TTL is longer than a test waits.
     const TTL: i64 = 600;
@@ -400,6 +408,7 @@ async fn the_lease_of_a_waiting_hold_is_renewed_at_once() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_holder_is_notified_when_it_loses_the_lock() {
     let cluster = cluster(1, &[]).await;
     latest(&cluster[0]).await;
@@ -466,6 +475,7 @@ async fn a_holder_is_notified_when_it_loses_the_lock() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_holder_that_does_not_ping_is_warned_before_its_lease_ends() {
     let cluster = cluster(1, &[]).await;
     let mut locks = client(&cluster[0]).await;
@@ -485,6 +495,7 @@ async fn a_holder_that_does_not_ping_is_warned_before_its_lease_ends() {
 /// A client that was paused finds two facts in its socket: the warning, and in it the end of its time. Both
 /// must be before the next grant.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_paused_holder_is_warned_before_the_next_client_gets_the_lock() {
     let cluster = cluster(3, &[]).await;
     let (mut here, mut there) = (client(&cluster[1]).await, client(&cluster[2]).await);
@@ -511,6 +522,7 @@ async fn a_paused_holder_is_warned_before_the_next_client_gets_the_lock() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn any_member_forwards_release_requests_and_reports_changes() {
     let cluster = cluster(3, &[]).await;
     let mut clients = Vec::new();
@@ -577,6 +589,7 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_holder_is_warned_in_time_when_no_leader_can_confirm_its_lease() {
     let mut cluster = cluster(3, &[]).await;
     let mut locks = client(&cluster[0]).await;

@@ -7,6 +7,7 @@ use crate::pb::etcdserverpb::{DefragmentRequest, HashRequest, SnapshotRequest};
 use crate::types::LeaseId;
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn answers_have_headers_like_in_etcd_and_all_members_return_the_same_hash() {
     let cluster = cluster(3, &[]).await;
     let put = Put {

@@ -1,6 +1,7 @@
 //! Tests of whole members in one process, through real listeners, logs and engines.
 //!
-//! They are compiled as the module `server::tests` of the library: `cargo test --features integration --lib server::tests`.
+//! They are compiled as the module `server::tests` of the library. Each is ignored, because it uses the real clock:
+//! `.ci/run integration` runs them.
 
 mod auth;
 mod backup;
@@ -11,6 +12,7 @@ mod edges;
 mod elections;
 mod failover;
 mod fences;
+mod fleets;
 mod gateway;
 mod grants;
 mod grpc;

@@ -32,6 +32,7 @@ fn plain_put(key: impl Into<bytes::Bytes>) -> PutRequest {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn every_answer_contains_the_lease_its_ttl_and_the_fencing_token() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;
@@ -54,6 +55,7 @@ async fn every_answer_contains_the_lease_its_ttl_and_the_fencing_token() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_key_that_lost_its_lease_is_not_granted_and_a_waiter_cannot_proclaim() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;
@@ -101,6 +103,7 @@ async fn a_key_that_lost_its_lease_is_not_granted_and_a_waiter_cannot_proclaim()
 /// Before the call checks again, its key is deleted, another key with the same name is created, and that key
 /// becomes the first.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_call_whose_key_was_replaced_ends() {
     let cluster = cluster(1, &[]).await;
     let node = cluster[0].node();
@@ -129,6 +132,7 @@ async fn a_call_whose_key_was_replaced_ends() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn unlock_deletes_any_key_only_if_configured_like_etcd() {
     for (flags, deleted) in [(&["--holdfast-unlock=etcd"][..], "true"), (&[][..], "false")] {
         let cluster = cluster(1, flags).await;
@@ -156,6 +160,7 @@ impl io::Write for Log {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn an_unlock_without_effect_logs_the_key() {
     let log = Log::default();
     let writer = log.clone();
@@ -184,6 +189,7 @@ async fn an_unlock_without_effect_logs_the_key() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_lease_made_for_a_connection_is_renewed_until_the_connection_closes() {
     let cluster = cluster(1, &["--holdfast-lease0=connection"]).await;
     let (holder, observer) = (cluster[0].connect().await, cluster[0].connect().await);
@@ -206,6 +212,7 @@ async fn a_lease_made_for_a_connection_is_renewed_until_the_connection_closes() 
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn leases_made_by_the_server_are_counted() {
     let cluster = cluster(1, &[]).await;
     let channel = cluster[0].connect().await;

@@ -93,6 +93,7 @@ async fn give_up(call: LockCall) {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_cancelled_call_does_not_undo_the_repeated_one() {
     let scene = Fixture::without_commits().await;
     let other = scene.new_lease().await;
@@ -118,6 +119,7 @@ async fn a_cancelled_call_does_not_undo_the_repeated_one() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn calls_that_were_all_cancelled_leave_no_key() {
     let scene = Fixture::without_commits().await;
     scene.stall(true);
@@ -137,6 +139,7 @@ async fn acquire(channel: &Channel, lease: i64) -> Result<AcquireResponse, Statu
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_holder_that_repeats_its_call_is_not_refused() {
     let scene = Fixture::without_commits().await;
     let held = acquire(&scene.channel, scene.lease).await.unwrap();
@@ -151,6 +154,7 @@ async fn a_holder_that_repeats_its_call_is_not_refused() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_holder_that_repeats_its_call_without_a_majority_gets_an_unknown_outcome() {
     let mut cluster = cluster(2, &[]).await;
     let channel = cluster[0].connect().await;
@@ -165,6 +169,7 @@ async fn a_holder_that_repeats_its_call_without_a_majority_gets_an_unknown_outco
 
 /// After its stream broke, a holder opens another one with the same lease, only to release the lock.
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_release_before_the_grant_is_known_frees_the_lock() {
     let scene = Fixture::without_commits().await;
     let mut locks = LocksClient::new(scene.channel.clone());
@@ -185,6 +190,7 @@ async fn a_release_before_the_grant_is_known_frees_the_lock() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_grant_that_its_caller_does_not_receive_is_undone() {
     let scene = Fixture::without_commits().await;
     let node = scene.cluster[0].node();

@@ -170,6 +170,7 @@ async fn three() -> Vec<Running> {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_semaphore_is_shared_through_all_members_and_excludes_the_lock_service() {
     let members = three().await;
     let [mut a, mut b, mut c] = [
@@ -223,6 +224,7 @@ async fn a_semaphore_is_shared_through_all_members_and_excludes_the_lock_service
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_session_continues_on_another_member_after_the_leader_dies() {
     let mut members = three().await;
     let mut old = Stream::open(&members[1]).await;
@@ -249,6 +251,7 @@ async fn a_session_continues_on_another_member_after_the_leader_dies() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn streams_outlive_their_leaders_and_each_command_takes_effect_once() {
     let members = three().await;
     let mut streams = futures::future::join_all(members.iter().map(Stream::open)).await;
@@ -278,6 +281,7 @@ fn too_large_for_a_full_log(id: u64) -> Enter {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn requests_that_arrive_one_by_one_at_a_full_log_share_one_turn() {
     let members = cluster(1, &[]).await;
     let (mut stream, node) = (Stream::open(&members[0]).await, members[0].node());
@@ -297,6 +301,7 @@ async fn requests_that_arrive_one_by_one_at_a_full_log_share_one_turn() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -313,6 +318,7 @@ async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn unread_answers_count_against_the_budgets_of_follower_and_leader() {
     let members = three().await;
     let (mut stream, name) = (Stream::open(&members[1]).await, "n".repeat(500_000));
@@ -334,6 +340,7 @@ async fn unread_answers_count_against_the_budgets_of_follower_and_leader() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_latest_of_several_requests_to_release_is_sent() {
     let members = cluster(1, &[]).await;
     let (mut stream, node) = (Stream::open(&members[0]).await, members[0].node());
@@ -360,7 +367,8 @@ async fn the_latest_of_several_requests_to_release_is_sent() {
 }
 
 #[tokio::test]
-async fn the_last_token_of_a_session_only_keeps_it_until_the_password_changes() {
+#[ignore = "real clock"]
+async fn the_last_token_of_a_session_serves_only_it_until_the_password_changes() {
     let members = cluster(1, &FLAGS).await;
     let (member, node) = (&members[0], members[0].node());
     let (root, user) = guard(&member.connect().await).await;
@@ -374,8 +382,13 @@ async fn the_last_token_of_a_session_only_keeps_it_until_the_password_changes() 
     let (mut stream, _) = Stream::attach(member, &user, first.lease, 2).await.unwrap();
     assert!(matches!(stream.ask(Request::Ping(Ping { id: 1 })).await, Response::Renewed(_)));
     stream.leave(1).await;
-    stream.send(Request::Enter(enter(2, &[("rw", WRITE)])));
-    assert_eq!(stream.end().await, refused);
+    stream.take(2, &[("rw", WRITE)]).await;
+    stream.refusal(Request::Enter(enter(3, &[("rd", WRITE)]))).await;
+    let mut other = Stream::begin(member, &user, Request::Open(Open::default()), 0).await.unwrap();
+    assert_eq!(other.end().await, refused);
+    let put = PutRequest { key: "rw".into(), lease: first.lease, ..PutRequest::default() };
+    let written = KvClient::new(member.connect().await).put(by(&user, put)).await;
+    assert_eq!(written.unwrap_err().code(), Code::Unauthenticated);
 
     let (mut stream, _) = Stream::attach(member, &user, first.lease, 3).await.unwrap();
     let change = AuthChange::UserChangePassword {
@@ -389,6 +402,7 @@ async fn the_last_token_of_a_session_only_keeps_it_until_the_password_changes() 
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_user_without_rights_is_neither_granted_nor_renewed_but_holds_until_its_lease_ends() {
     let members = cluster(1, &FLAGS).await;
     let member = &members[0];
@@ -410,6 +424,7 @@ async fn a_user_without_rights_is_neither_granted_nor_renewed_but_holds_until_it
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_stream_is_invited_back_only_by_a_member_that_follows_a_new_leader() {
     let mut members = three().await;
     let is_invited = async |stream: &mut Stream| {
@@ -435,6 +450,7 @@ async fn a_stream_is_invited_back_only_by_a_member_that_follows_a_new_leader() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_waiters_of_a_client_that_is_gone_are_skipped() {
     let members = three().await;
     let mut holder = Stream::open(&members[0]).await;
@@ -454,6 +470,7 @@ async fn the_waiters_of_a_client_that_is_gone_are_skipped() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
     let members = three().await;
     let mut bystander = Stream::open(&members[1]).await;
@@ -477,6 +494,7 @@ async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn attached_confirms_only_the_listed_grants_that_nothing_has_disturbed() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -526,6 +544,7 @@ async fn attached_confirms_only_the_listed_grants_that_nothing_has_disturbed() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_loss_is_sent_before_a_later_renewal() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -551,6 +570,7 @@ async fn a_loss_is_sent_before_a_later_renewal() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn commands_take_effect_in_order_and_bad_ones_are_refused() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -598,6 +618,7 @@ async fn commands_take_effect_in_order_and_bad_ones_are_refused() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn observers_see_exclusive_places_lead_and_waiters_can_be_asked() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
@@ -646,6 +667,7 @@ async fn observers_see_exclusive_places_lead_and_waiters_can_be_asked() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_session_belongs_to_its_user() {
     let members = cluster(1, &FLAGS).await;
     let member = &members[0];
@@ -676,6 +698,7 @@ async fn a_session_belongs_to_its_user() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_client_at_the_peer_port_is_sent_to_the_client_port() {
     let members = cluster(1, &[]).await;
     let url = members[0].node().members()[0].peer_urls[0].clone();
@@ -685,6 +708,7 @@ async fn a_client_at_the_peer_port_is_sent_to_the_client_port() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn an_earlier_cluster_version_has_no_sessions() {
     let members = cluster(1, &["--holdfast-hold-version"]).await;
     let refused = Stream::begin(&members[0], "", Request::Open(Open::default()), 0).await;
@@ -692,6 +716,7 @@ async fn an_earlier_cluster_version_has_no_sessions() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_requests_of_a_session_queue_in_their_order_whatever_their_sizes() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;

@@ -40,6 +40,7 @@ fn request(action: AlarmAction, member_id: u64, alarm: AlarmType) -> AlarmReques
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_full_store_refuses_writes_until_it_is_compacted() {
     let cluster = cluster(3, &[QUOTA, KEEPS_HISTORY]).await;
     for member in &cluster {
@@ -137,6 +138,7 @@ async fn delete_all(kv: &mut KvClient<Channel>) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_burst_of_large_writes_on_all_members_waits_for_compactions() {
     let cluster = cluster(3, &[QUOTA]).await;
     let writers = (0..6).map(async |writer| {
@@ -155,6 +157,7 @@ async fn a_burst_of_large_writes_on_all_members_waits_for_compactions() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn deleting_keys_ends_the_alarm_and_watches_follow() {
     let cluster = cluster(1, &[QUOTA]).await;
     let mut kv = fill(&cluster[0]).await;
@@ -175,6 +178,7 @@ async fn deleting_keys_ends_the_alarm_and_watches_follow() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_cluster_that_keeps_its_history_has_room_after_a_compaction_at_a_large_delete() {
     let cluster = cluster(1, &[QUOTA, KEEPS_HISTORY]).await;
     let mut kv = fill(&cluster[0]).await;
@@ -185,6 +189,7 @@ async fn a_cluster_that_keeps_its_history_has_room_after_a_compaction_at_a_large
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn the_leader_clears_the_alarm_of_a_dead_member_and_leaves_that_of_an_operator() {
     let mut cluster = cluster(3, &[QUOTA]).await;
     fill(&cluster[2]).await;
@@ -200,6 +205,7 @@ async fn the_leader_clears_the_alarm_of_a_dead_member_and_leaves_that_of_an_oper
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn a_write_that_can_never_fit_is_refused_without_an_alarm() {
     let cluster = cluster(1, &[QUOTA]).await;
     let mut kv = KvClient::new(cluster[0].connect().await);
@@ -208,6 +214,7 @@ async fn a_write_that_can_never_fit_is_refused_without_an_alarm() {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn without_a_quota_nothing_is_refused() {
     let cluster = cluster(1, &["--quota-backend-bytes=-1"]).await;
     let channel = cluster[0].connect().await;
@@ -227,6 +234,7 @@ fn noise(seed: &mut u64, len: usize) -> bytes::Bytes {
 }
 
 #[tokio::test]
+#[ignore = "real clock"]
 async fn compacted_data_is_removed_from_disk_without_a_restart() {
     const TXNS: usize = 400;
     const PUTS: usize = 100;

@@ -16,9 +16,10 @@ use rand::Rng;
 use turmoil::Sim;
 
 use super::lock::NAME;
+use super::login::{PASSWORD, USER};
 use crate::client::{Client, done};
 use crate::determinism;
-use crate::member::{self, CLIENT_PORT};
+use crate::member::{self, PASSWORD_PORT};
 use crate::record::Record;
 
 const PROCESSES: usize = 3;
@@ -33,6 +34,7 @@ pub fn sessions(sim: &mut Sim<'_>, record: Rc<Record>, members: usize, seed: u64
     let long_name = "long".to_owned();
     let settings =
         Settings { names, long_name, fenced_prefix: "fenced/", ttl_seconds: TTL_SECONDS, pause };
+    let has_logins = record.has_logins.get();
     let programs = Rc::new(Programs::new(Shared(record), settings));
     let seeds = Rc::new(Cell::new(seed));
     let hosts = (0..PROCESSES).map(|number| {
@@ -41,8 +43,12 @@ pub fn sessions(sim: &mut Sim<'_>, record: Rc<Record>, members: usize, seed: u64
         sim.host(name.clone(), move || {
             let (programs, seed) = (programs.clone(), seeds.replace(seeds.get().wrapping_add(1)));
             async move {
+                let mut config = config(number, members);
+                if has_logins {
+                    config = config.login(USER, PASSWORD);
+                }
                 // The session stays open, or its end would remove the places that no task wants.
-                let _client = programs.run(config(number, members), process, seed).await;
+                let _client = programs.run(config, process, seed).await;
                 std::future::pending().await
             }
         });
@@ -54,7 +60,9 @@ pub fn sessions(sim: &mut Sim<'_>, record: Rc<Record>, members: usize, seed: u64
 pub(super) fn config(process: usize, members: usize) -> Config {
     let addresses = (process..process + members).map(|n| member::address(n % members));
     Config::default()
-        .endpoints(addresses.map(|address| format!("http://{address}:{CLIENT_PORT}")))
+        .endpoints(addresses.map(|address| format!("http://{address}:{PASSWORD_PORT}")))
+        // A random order would not be in the seed.
+        .listed_order(true)
         .owner(format!("program{process}"))
         .connector(member::connect)
         .clock(now)

@@ -17,9 +17,7 @@
 //!   stream reports no progress. So [`super::watches`] cancels it in etcd.
 //! - Pairs with equal sort keys keep key order in Holdfast. In etcd they do so among twelve at most,
 //!   so [`super::generate`] makes no more.
-//! - Pairs of a range with `keys_only` have no lease in Holdfast, as in etcd 3.7; in 3.5.30 they have one. So the
-//!   lease of a pair without a value is not compared. Sort options that do not exist are refused as in 3.7, and
-//!   [`super::generate`] makes none.
+//! - Sort options that do not exist are refused as in etcd 3.7, and [`super::generate`] makes none.
 //! - Transactions that change a key twice, which etcd should refuse and does not, are not made: see
 //!   [`super::duplicates`].
 
@@ -137,8 +135,6 @@ fn normalize_pairs<'a>(pairs: impl IntoIterator<Item = &'a mut mvccpb::KeyValue>
 fn normalize_range(range: &mut pb::RangeResponse, picked: &[i64]) {
     normalize_header(&mut range.header);
     normalize_pairs(&mut range.kvs, picked);
-    let without_value = range.kvs.iter_mut().filter(|pair| pair.value.is_empty());
-    without_value.for_each(|pair| pair.lease = 0);
 }
 
 fn normalize_put(put: &mut pb::PutResponse, picked: &[i64]) {

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use holdfast_rules::{Request, Response, Wait};
@@ -18,9 +17,12 @@ const WAIT: &str = "20s";
 
 const HOLD_MS: std::ops::Range<u64> = 20..300;
 
+const KIND: &str = "holdfast lock";
+
 impl LockClients {
     /// Adds `clients` clients that run the commands of `program`.
     pub fn add_commands(&mut self, cluster: &Addresses, program: &Path, clients: usize) {
+        self.run.expect_grant(KIND);
         for client in 0..clients {
             let (run, cluster, program) = (self.run.clone(), cluster.clone(), program.to_owned());
             self.clients.spawn(run.lock_by_command(cluster, program, client));
@@ -84,7 +86,7 @@ impl Run {
             granted,
             began,
         );
-        self.granted.fetch_add(1, Ordering::Relaxed);
+        self.count_grant(KIND);
         std::thread::sleep(hold);
         let leaves = Instant::now();
         // Ignore the exit code: the rules find a lost lock in the history.

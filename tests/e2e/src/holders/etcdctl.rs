@@ -1,7 +1,6 @@
 //! Clients that run `etcdctl lock` on the shared names.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use holdfast_rules::{Request, Response, Wait};
@@ -14,10 +13,15 @@ use crate::etcdctl::{Etcdctl, text};
 
 /// The time between two commands of a client. Starting one takes as much CPU as hundreds of calls.
 const PAUSE_MS: std::ops::Range<u64> = 100..500;
+/// With a password it logs in for each stream, which would take most of the members' time.
+const LOGIN_PAUSE_MS: std::ops::Range<u64> = 1_000..3_000;
+
+const KIND: &str = "etcdctl lock";
 
 impl LockClients {
     /// Adds `clients` clients that run `etcdctl lock`.
     pub fn add_etcdctl(&mut self, clients: usize) {
+        self.run.expect_grant(KIND);
         for client in 0..clients {
             let run = self.run.clone();
             self.clients.spawn_blocking(move || run.lock_by_etcdctl(client));
@@ -29,18 +33,22 @@ impl Run {
     fn lock_by_etcdctl(self: Arc<Self>, client: usize) {
         let mut random =
             StdRng::seed_from_u64(self.seed.wrapping_mul(11).wrapping_add(client as u64));
-        let etcdctl = Etcdctl::at(&self.endpoints.join(","));
+        let etcdctl = Etcdctl::of(&self.endpoints);
+        let pause_ms = if self.endpoints[0].login().is_some() { LOGIN_PAUSE_MS } else { PAUSE_MS };
         while !self.stopped() {
             let name = format!("{QUEUES}{}", random.random_range(0..self.names));
             let began = Instant::now();
-            let command = etcdctl.spawn(&["lock", "--write-out=json", &name]);
+            // Its default of 2 s includes the login, which can take longer on a busy machine.
+            let command = etcdctl.spawn(&["lock", "--dial-timeout=20s", "--write-out=json", &name]);
             let response = command.line_within(ACQUIRE_TIMEOUT).map(|line| granted(&line));
-            self.granted.fetch_add(usize::from(response.is_some()), Ordering::Relaxed);
+            if response.is_some() {
+                self.count_grant(KIND);
+            }
             // What it prints is a read of its key. How soon it notices its turn is up to its own retries.
             let request = Request::Acquire { name, key: None, value: None, wait: Wait::Never };
             self.push(request, response.unwrap_or(Response::Unknown), began);
             command.interrupt_within(TIMEOUT);
-            std::thread::sleep(Duration::from_millis(random.random_range(PAUSE_MS)));
+            std::thread::sleep(Duration::from_millis(random.random_range(pause_ms.clone())));
         }
     }
 }

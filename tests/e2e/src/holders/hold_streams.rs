@@ -1,7 +1,6 @@
 //! Clients that take the shared names through Hold streams, on leases of the server.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use holdfast_rules::{Request, Response, Wait};
@@ -15,9 +14,12 @@ use crate::hold_stream::HoldStream;
 const TTL_SECONDS: i64 = 60;
 const HOLD_MS: std::ops::Range<u64> = 0..20;
 
+const KIND: &str = "Hold";
+
 impl LockClients {
     /// Adds `clients` clients of Hold.
     pub fn add_hold_streams(&mut self, clients: usize) {
+        self.run.expect_grant(KIND);
         for client in 0..clients {
             self.clients.spawn(self.run.clone().lock_by_hold(client));
         }
@@ -45,7 +47,7 @@ impl Run {
             let granted =
                 Response::Granted { key: key.clone(), token: Some(token), revision: None };
             self.push(request, granted, began);
-            self.granted.fetch_add(1, Ordering::Relaxed);
+            self.count_grant(KIND);
             self.write(&mut link, &Hold { name, key, token, lease }).await;
             tokio::time::sleep(Duration::from_millis(random.random_range(HOLD_MS))).await;
             if !matches!(tokio::time::timeout(TIMEOUT, stream.release()).await, Ok(Ok(()))) {

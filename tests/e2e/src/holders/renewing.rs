@@ -26,6 +26,7 @@ const RENEWED_EVERY: Duration = Duration::from_secs(1);
 /// How long a holder works, in milliseconds: often for longer than its lease lasts without renewals.
 const WORK_MS: std::ops::Range<u64> = 500..4500;
 
+pub(super) const KIND: &str = "renewed leases";
 const NAMES: usize = 4;
 /// One to hold and one to wait, for each name.
 pub(super) const CLIENTS: usize = 2 * NAMES;
@@ -141,7 +142,7 @@ impl Run {
             began,
         );
         let Response::Granted { key, token, .. } = response else { return None };
-        self.granted.fetch_add(1, Ordering::Relaxed);
+        self.count_grant(KIND);
         self.build_hold(&mut link.clone(), method, name, key, token).await
     }
 

@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use holdfast_client::Config;
 use holdfast_rules::{Call, Response};
 use holdfast_workloads::{Process, Programs, Recorder, Settings};
 
 use super::{FENCED, LockClients, QUEUES, Run};
-use crate::{eventually, timestamp};
+use crate::{eventually, library, timestamp};
 
-/// Shorter than many faults, and longer than a busy machine stalls.
+/// Shorter than the default and than many faults, so that leases expire and holders could overlap. Longer than a busy
+/// machine stalls.
 const TTL_SECONDS: u32 = 6;
+/// Longer than any fault.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl LockClients {
@@ -28,12 +30,14 @@ impl LockClients {
         };
         let shared = Arc::new(Programs::new(Shared(self.run.clone()), settings));
         for program in 0..programs {
-            let mut endpoints = self.run.endpoints.clone();
-            endpoints.rotate_left(program % self.run.endpoints.len());
+            let config = library::config(&self.run.endpoints, program);
             let (shared, seed) = (shared.clone(), self.run.seed.wrapping_add(program as u64));
             self.clients.spawn(async move {
-                let config = Config::default().endpoints(endpoints);
-                let client = shared.run(config, Process::Lasting, seed).await;
+                let client = shared.client(config);
+                // The rules would count the first login as the delay of a grant.
+                eventually(OPEN_TIMEOUT, "a session opens", || async { client.ready().await.ok() })
+                    .await;
+                let client = shared.run_on(client, Process::Lasting, seed).await;
                 client.close().await.expect("all members serve at the end of a run");
             });
         }

@@ -9,8 +9,6 @@ mod site;
 
 use std::time::{Duration, Instant, SystemTime};
 
-use holdfast_e2e::program::target_is_etcd;
-
 use page::Page;
 use site::{ETCD_MACHINES, MACHINES, Site, Terminal};
 
@@ -51,9 +49,6 @@ fn revision_by_the_clock() -> u64 {
 #[test]
 #[ignore = "needs root namespaces"]
 fn the_readme_leads_to_a_lock() {
-    if target_is_etcd() {
-        return;
-    }
     let mut page = Page::read("README.md");
     let site = Site::new(":".to_owned());
     let (mut second, mut third) = (site.terminal(MACHINES[0]), site.terminal(MACHINES[0]));
@@ -82,9 +77,6 @@ fn the_readme_leads_to_a_lock() {
 #[test]
 #[ignore = "needs root namespaces"]
 fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
-    if target_is_etcd() {
-        return;
-    }
     let mut page = Page::read("docs/operate/backup.md");
     let site = Site::new(flags());
     let members = site.start(&MACHINES, MEMBER);
@@ -114,9 +106,6 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
 #[test]
 #[ignore = "needs root namespaces"]
 fn the_data_outlive_a_lost_member_and_a_lost_majority() {
-    if target_is_etcd() {
-        return;
-    }
     let (mut page, mut backup) =
         (Page::read("docs/recovery.md"), Page::read("docs/operate/backup.md"));
     let site = Site::new(flags());
@@ -160,9 +149,6 @@ fn the_data_outlive_a_lost_member_and_a_lost_majority() {
 #[test]
 #[ignore = "needs root namespaces"]
 fn revisions_continue_from_etcd_to_holdfast_and_back() {
-    if target_is_etcd() {
-        return;
-    }
     let mut page = Page::read("docs/operate/migrate.md");
     let site = Site::new(flags() + "\n" + &page.take("Move from etcd to Holdfast, and back"));
     let start_etcd = |data_dir: &str| {

@@ -61,7 +61,7 @@ impl Member {
         }
         let (locks, memory) = (cluster.client(0).await, MemoryMonitor::watch(cluster.pid(0)));
         let mut member = Member { cluster, wire, locks, memory };
-        member.lock_and_unlock().await;
+        assert!(member.lock_and_unlock().await, "an idle member refuses a lock");
         member
     }
 
@@ -69,7 +69,8 @@ impl Member {
         self.cluster.client_port(0)
     }
 
-    async fn lock_and_unlock(&mut self) {
+    /// Returns whether the lock was granted and released.
+    async fn lock_and_unlock(&mut self) -> bool {
         let cycle = async {
             let lease = self.locks.lease_grant(60, None).await?.id();
             let options = etcd_client::LockOptions::new().with_lease(lease);
@@ -78,10 +79,13 @@ impl Member {
             self.locks.lease_revoke(lease).await
         };
         match within(LONG_TIMEOUT, "a lock", cycle).await {
-            Ok(_) => {}
+            Ok(_) => true,
             // The limit of writes on a machine that is too slow. The budget has another text.
             Err(etcd_client::Error::GRpcStatus(it))
-                if it.message() == "etcdserver: too many requests" => {}
+                if it.message() == "etcdserver: too many requests" =>
+            {
+                false
+            }
             Err(error) => panic!("a lock is not served: {error}\n{}", self.cluster.log(0)),
         }
     }
@@ -95,6 +99,7 @@ impl Member {
     ) -> T {
         let mut clients = std::pin::pin!(futures::future::maybe_done(clients));
         let (mut peak_bytes, mut risen_at, mut slowest) = (0, Instant::now(), Duration::ZERO);
+        let mut grants = 0;
         while clients.as_mut().output_mut().is_none() || risen_at.elapsed() < LEVEL_AFTER {
             let (began, is_running) = (Instant::now(), clients.as_mut().output_mut().is_none());
             let running = async {
@@ -102,7 +107,7 @@ impl Member {
                 std::future::pending().await
             };
             tokio::select! {
-                () = self.lock_and_unlock() => {}
+                is_granted = self.lock_and_unlock() => grants += usize::from(is_granted),
                 () = running => {}
             }
             slowest = slowest.max(began.elapsed());
@@ -114,13 +119,34 @@ impl Member {
         let (refused, closed) =
             (self.metric("refusals_total").await, self.metric("closed_connections_total").await);
         self.check_peak(&format!(
-            "{what} (budget {} of {} MiB, {refused} refused, {closed} closed, slowest lock {slowest:.1?})",
+            "{what} (budget {} of {} MiB, {refused} refused, {closed} closed, {} waiting, slowest lock {slowest:.1?})",
             self.metric("used_bytes").await / MIB,
-            self.metric("limit_bytes").await / MIB,
+            self.metric("limit_bytes").await / MIB, self.metric("waiting_calls").await,
         ));
+        assert!(grants > 0, "no lock was granted beside {what}");
         let log = self.cluster.log(0);
         assert!(!log.contains("raising alarm"), "{log}");
         clients.take_output().expect("they have finished")
+    }
+
+    /// As [`Member::serves_locks_beside`], for a flood. It counts only if the budget has delayed or refused a call, or
+    /// closed a connection.
+    pub async fn withstands<T>(&mut self, what: &str, flood: impl Future<Output = T>) -> T {
+        let addresses = self.cluster.only(&[0]);
+        let has_met_budget = || async {
+            for effect in ["waiting_calls", "refusals_total", "closed_connections_total"] {
+                if addresses.metric(0, &format!("holdfast_client_memory_{effect}")).await? > 0.0 {
+                    return Some(());
+                }
+            }
+            None
+        };
+        let clients = async {
+            let connections = flood.await;
+            eventually(LONG_TIMEOUT, "the flood meets the budget", has_met_budget).await;
+            connections
+        };
+        self.serves_locks_beside(what, clients).await
     }
 
     /// Asserts that the member has kept its limit, and prints its peak.
@@ -144,6 +170,6 @@ impl Member {
     /// A metric of the client budget.
     pub async fn metric(&self, name: &str) -> u64 {
         let name = format!("holdfast_client_memory_{name}");
-        self.cluster.metric(0, &name).await.unwrap_or_default() as u64
+        self.cluster.metric(0, &name).await.expect("the member reports its budget") as u64
     }
 }

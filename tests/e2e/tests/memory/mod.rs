@@ -1,7 +1,6 @@
 //! Whatever its clients do, a member with 512 MiB stays alive, serves locks, and raises no alarm.
 //!
-//! Each test prints the member's peak. Those with very many calls or much data run only in `.ci/run slow`. etcd has no
-//! such bound.
+//! Each test prints the member's peak. Those with very many calls or much data run only in `.ci/run slow`.
 
 mod member;
 mod stalled;
@@ -14,7 +13,6 @@ use holdfast_e2e::check::{Code, eventually, within};
 use holdfast_e2e::memory::MIB;
 use holdfast_e2e::pb::holdfast::v1::{SessionRequest, session_request};
 use holdfast_e2e::raw::{LeaseKeepAliveRequest, LockRequest, grpc_frame};
-use holdfast_e2e::target_is_etcd;
 use holdfast_e2e::wire::{
     self, DeleteRangeRequest, Op, PutRequest, RequestOp, TxnRequest, WatchCreateRequest, WireClient,
 };
@@ -27,16 +25,6 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
-
-/// Starts a member with this many large values, or ends the test if it runs against etcd.
-macro_rules! member {
-    ($values:expr) => {
-        match target_is_etcd() {
-            true => return,
-            false => Member::with_values($values).await,
-        }
-    };
-}
 
 fn framed(message: &impl Message) -> Bytes {
     grpc_frame(&message.encode_to_vec())
@@ -67,10 +55,10 @@ fn watch_values(start_revision: i64) -> wire::WatchRequest {
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn unfinished_requests_do_not_keep_the_budget() {
-    let mut member = member!(10);
+    let mut member = Member::with_values(10).await;
     let whole = framed(&put(1_400_000));
     let puts = streams(4, 150, PUT, whole.slice(..whole.len() - 1)).begin(member.port());
-    let stalled = member.serves_locks_beside("600 unfinished puts", puts).await;
+    let stalled = member.withstands("600 unfinished puts", puts).await;
     member.serves_values(10).await;
     drop(stalled);
     let is_free = || async { (member.metric("used_bytes").await < 2 * MIB).then_some(()) };
@@ -80,28 +68,28 @@ async fn unfinished_requests_do_not_keep_the_budget() {
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn unfinished_json_requests() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     let body = format!("{{\"key\":\"aw==\",\"value\":\"{}", "A".repeat(2_000_000));
     let request = stalled::post("/v3/kv/put", &body, 2);
     let puts = stalled::sockets(member.port(), 400, &request);
-    member.serves_locks_beside("400 unfinished JSON puts", puts).await;
+    member.withstands("400 unfinished JSON puts", puts).await;
 }
 
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn unfinished_metadata() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     // One value of 1 MB, in HEADERS and CONTINUATION frames.
     let first = (1, b"\x00\x01x\x7f\xc1\x83\x3d".to_vec());
     let bytes = stalled::frames([first].into_iter().chain(vec![(9, vec![b'x'; 16_000]); 60]));
     let heads = stalled::sockets(member.port(), 600, &bytes);
-    member.serves_locks_beside("600 unfinished heads", heads).await;
+    member.withstands("600 unfinished heads", heads).await;
 }
 
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn requests_that_grow_when_they_are_decoded() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     // 700,000 empty comparisons in lists of a permitted length.
     let list = TxnRequest { compare: vec![Default::default(); 100], ..TxnRequest::default() };
     let lists = txn(vec![Op::RequestTxn(list); 100]);
@@ -119,15 +107,15 @@ async fn requests_that_grow_when_they_are_decoded() {
         let metadata = vec![("grpc-encoding", "gzip".to_owned())];
         Calls { metadata, ..streams(1, count, path, body.into()) }.begin(member.port())
     }));
-    member.serves_locks_beside("compressed transactions and puts", clients).await;
+    member.withstands("compressed transactions and puts", clients).await;
 }
 
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn unread_ranges_do_not_keep_the_budget() {
-    let mut member = member!(40);
+    let mut member = Member::with_values(40).await;
     let ranges = calls(2, 20, RANGE, framed(&values(20))).begin(member.port());
-    let _stalled = member.serves_locks_beside("40 unread ranges of 20 MB", ranges).await;
+    let _stalled = member.withstands("40 unread ranges of 20 MB", ranges).await;
     member.serves_values(20).await;
     assert!(member.metric("closed_connections_total").await > 0);
     assert!(member.cluster.log(0).contains("reads a large message too slowly"));
@@ -136,38 +124,38 @@ async fn unread_ranges_do_not_keep_the_budget() {
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn unread_json_ranges() {
-    let mut member = member!(20);
+    let mut member = Member::with_values(20).await;
     let request = stalled::post("/v3/kv/range", r#"{"key":"dg==","range_end":"dw=="}"#, 0);
     let ranges = stalled::sockets(member.port(), 40, &request);
-    member.serves_locks_beside("40 unread JSON ranges of 20 MB", ranges).await;
+    member.withstands("40 unread JSON ranges of 20 MB", ranges).await;
 }
 
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn unread_answers_of_writes() {
-    let mut member = member!(20);
+    let mut member = Member::with_values(20).await;
     let write = txn([Op::RequestPut(put(1)), Op::RequestRange(values(20))]);
     let writes = calls(2, 20, TXN, framed(&write)).begin(member.port());
-    member.serves_locks_beside("40 unread transactions of 20 MB", writes).await;
+    member.withstands("40 unread transactions of 20 MB", writes).await;
 }
 
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn unread_watches_range_streams_and_snapshots() {
-    let mut member = member!(5);
+    let mut member = Member::with_values(5).await;
     let port = member.port();
     let clients = join_all([
         streams(2, 100, WATCH, framed(&watch_values(1))).begin(port),
         calls(2, 200, "/etcdserverpb.KV/RangeStream", framed(&values(0))).begin(port),
         calls(1, 50, "/etcdserverpb.Maintenance/Snapshot", framed(&())).begin(port),
     ]);
-    member.serves_locks_beside("200 unread watches and 400 range streams", clients).await;
+    member.withstands("200 unread watches and 400 range streams", clients).await;
 }
 
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn clients_that_read_are_all_served_although_they_exceed_the_budget() {
-    let mut member = member!(10);
+    let mut member = Member::with_values(10).await;
     let wire = WireClient::connect(&member.cluster.endpoint(0)).await;
     // The unread events fill the window of the first connection.
     let writer = member.wire.clone();
@@ -196,7 +184,7 @@ async fn clients_that_read_are_all_served_although_they_exceed_the_budget() {
 #[tokio::test]
 #[ignore = "needs namespaces"]
 async fn a_lone_answer_may_exceed_the_budget_but_not_the_memory() {
-    let mut member = member!(100);
+    let mut member = Member::with_values(100).await;
     let wire = member.wire.clone();
     let is_small = || async { (member.metric("limit_bytes").await < 120 * MIB).then_some(()) };
     eventually(LONG_TIMEOUT, "the budget follows the size of the store", is_small).await;
@@ -222,9 +210,9 @@ async fn a_lone_answer_may_exceed_the_budget_but_not_the_memory() {
 #[tokio::test]
 #[ignore = "slow: writes 200 MB"]
 async fn reads_raise_no_alarm_on_a_nearly_full_member() {
-    let mut member = member!(200);
+    let mut member = Member::with_values(200).await;
     let ranges = calls(9, 3, RANGE, framed(&values(20))).begin(member.port());
-    let _stalled = member.serves_locks_beside("200 MB of data and unread ranges", ranges).await;
+    let _stalled = member.withstands("200 MB of data and unread ranges", ranges).await;
     member.serves_values(20).await;
     member.serves_locks_beside("after them", async {}).await;
 }
@@ -232,7 +220,7 @@ async fn reads_raise_no_alarm_on_a_nearly_full_member() {
 #[tokio::test]
 #[ignore = "slow: takes much CPU time"]
 async fn very_many_watches() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     let wire = WireClient::connect(&member.cluster.endpoint(0)).await;
     let clients = async {
         let mut streams = Vec::new();
@@ -254,42 +242,43 @@ async fn very_many_watches() {
         }
         streams
     };
-    member.serves_locks_beside("up to 1,000,000 watches", clients).await;
+    member.withstands("up to 1,000,000 watches", clients).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: takes much CPU time"]
 async fn very_many_calls() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     let metadata = vec![("x", "x".repeat(3_000))];
     let heads = Calls { metadata, ..streams(5, 30_000, PUT, Bytes::from_static(b"\0")) };
     let heads = heads.begin(member.port());
-    member.serves_locks_beside("150,000 calls without a request", heads).await;
+    member.withstands("150,000 calls without a request", heads).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: takes much CPU time"]
 async fn very_many_waiters() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     let lock = framed(&LockRequest { name: "contended".into(), lease: 0 });
     let waiters = calls(5, 10_000, "/v3lockpb.Lock/Lock", lock).begin(member.port());
-    member.serves_locks_beside("50,000 waiters", waiters).await;
+    member.withstands("50,000 waiters", waiters).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: takes much CPU time"]
 async fn very_many_unread_keep_alives() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
+    member.wire.lease_grant(600, i64::MAX).await.expect("a lease");
     let renewals = framed(&LeaseKeepAliveRequest { id: i64::MAX }).repeat(10_000).into();
     let floods = streams(20, 250, "/etcdserverpb.Lease/LeaseKeepAlive", renewals);
     let floods = floods.begin(member.port());
-    member.serves_locks_beside("5,000 floods of keep-alives", floods).await;
+    member.withstands("5,000 floods of keep-alives", floods).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: needs 16,000 file descriptors"]
 async fn very_many_connections() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     let (port, preface) = (member.port(), stalled::frames([]));
     let clients = async {
         let mut sockets = Vec::new();
@@ -298,7 +287,7 @@ async fn very_many_connections() {
         }
         sockets
     };
-    let _idle = member.serves_locks_beside("15,000 idle connections", clients).await;
+    let _idle = member.withstands("15,000 idle connections", clients).await;
     WireClient::connect(&member.cluster.endpoint(0))
         .await
         .put("k", "v")
@@ -309,7 +298,7 @@ async fn very_many_connections() {
 #[tokio::test]
 #[ignore = "slow: writes 2 GB"]
 async fn large_writes_to_one_key() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     let wire = member.wire.clone();
     let writers = join_all((0..50).map(async |_| {
         for _ in 0..40 {
@@ -324,7 +313,7 @@ async fn large_writes_to_one_key() {
 #[tokio::test]
 #[ignore = "slow: takes much CPU time"]
 async fn very_many_observers_of_a_large_election() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     let (port, wire) = (member.port(), member.wire.clone());
     let name = Bytes::from(vec![b'e'; 4_000]);
     let clients = async {
@@ -338,25 +327,25 @@ async fn very_many_observers_of_a_large_election() {
         let observe = framed(&LockRequest { name: name.to_vec(), lease: 0 });
         (candidates, calls(2, 300, "/v3electionpb.Election/Observe", observe).begin(port).await)
     };
-    member.serves_locks_beside("600 observers of 300 candidates", clients).await;
+    member.withstands("600 observers of 300 candidates", clients).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: takes much CPU time"]
 async fn very_many_unread_sessions() {
-    let mut member = member!(0);
+    let mut member = Member::with_values(0).await;
     let message = |request| framed(&SessionRequest { request: Some(request) }).to_vec();
     let open = message(session_request::Request::Open(Default::default()));
     let ping = message(session_request::Request::Ping(session_request::Ping { id: u64::MAX }));
     let body = [open, ping.repeat(5_000)].concat().into();
     let sessions = streams(20, 250, "/holdfast.v1.Locks/Session", body).begin(member.port());
-    member.serves_locks_beside("5,000 unread sessions", sessions).await;
+    member.withstands("5,000 unread sessions", sessions).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: fills the store"]
 async fn large_writes_that_fill_the_store_raise_the_alarm_in_time() {
-    let member = member!(0);
+    let member = Member::with_values(0).await;
     let writers = (0..50).map(async |writer| {
         for number in 0.. {
             match member.wire.put(format!("{writer}/{number}"), vec![0; VALUE_BYTES]).await {

@@ -17,7 +17,8 @@ use super::{attempt, items, read, repository, run};
 
 const CHART: &str = "deploy/helm/holdfast";
 const MANIFESTS: [&str; 2] = ["holdfast.yaml", "backup.yaml"];
-const RELEASE_0_2_0: &str = "6d7d8d7";
+/// A release from before the chart and the latest one, each with its commit and a namespace.
+const RELEASES: [[&str; 3]; 2] = [["0.2.0", "6d7d8d7", "early"], ["0.4.0", "b0b9a07", "latest"]];
 const ALL: [usize; 3] = [0, 1, 2];
 
 #[test]
@@ -70,25 +71,27 @@ fn memory_follows_the_quota_and_values_that_cannot_work_are_refused() {
 #[ignore = "needs docker kubernetes releases"]
 async fn clusters_run_with_the_settings_that_kubernetes_stores() {
     let server = ApiServer::start().await;
-    the_plain_manifests_upgrade_those_of_0_2_0(server.namespace("plain"));
+    for [release, commit, namespace] in RELEASES {
+        the_plain_manifests_upgrade_those_of(release, commit, server.namespace(namespace));
+    }
     let snapshot =
         the_default_chart_is_upgraded_and_loses_a_volume(server.namespace("default-values"));
     a_chart_with_own_secrets_begins_from_a_snapshot(server.namespace("own-values"), &snapshot);
 }
 
-fn the_plain_manifests_upgrade_those_of_0_2_0(namespace: Namespace) {
+fn the_plain_manifests_upgrade_those_of(release: &str, commit: &str, namespace: Namespace) {
     let apply = |file: &Path| {
         run(namespace.kubectl().args(["apply", "--validate=strict", "--filename"]).arg(file))
     };
     let released = TempDir::new().expect("a directory");
     for file in MANIFESTS {
-        let object = format!("{RELEASE_0_2_0}:deploy/kubernetes/{file}");
+        let object = format!("{commit}:deploy/kubernetes/{file}");
         let manifest = run(Command::new("git").current_dir(repository("")).args(["show", &object]));
         fs::write(released.path().join(file), manifest).expect("written");
     }
     apply(released.path());
     let pods = Pods::new(namespace, "holdfast");
-    ALL.into_iter().for_each(|member| pods.start(member, &Release::named("0.2.0").program()));
+    ALL.into_iter().for_each(|member| pods.start(member, &Release::named(release).program()));
     pods.wait_until_ready(&ALL);
     pods.eventually(0, &["etcdctl", "put", "key", "kept"]);
 

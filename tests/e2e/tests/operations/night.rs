@@ -244,7 +244,9 @@ impl Night {
     }
 
     fn check_log(&self) {
-        let log = self.log();
+        let mut log = self.log();
+        // Only a program with assertions prints this at its start.
+        log.retain(|(_, line)| !line.contains("this is a debug build"));
         for (member, line) in &log {
             println!("{} {line}", self.cluster.name(*member));
         }

@@ -35,7 +35,7 @@ impl<'a> Pods<'a> {
         let id = format!("holdfast-test-{}-{}", std::process::id(), namespace.name);
         let pods = Pods { namespace, name, id, dir: TempDir::new().expect("a directory") };
         let image = pods.dir.path().join("image");
-        for folder in ["bin", "data"] {
+        for folder in ["bin", "data", "lib/holdfast"] {
             fs::create_dir_all(image.join(folder)).expect("made");
         }
         for file in ["holdfast", "bin/etcdctl", "ca-certificates.crt"] {

@@ -179,7 +179,7 @@ impl Nemesis<'_> {
         }
     }
 
-    fn report_broken_promise(&self, result: Result<(), String>) {
+    pub(super) fn report_broken_promise(&self, result: Result<(), String>) {
         if let Err(what) = result {
             self.log.record(EventKind::Broken { what });
         }

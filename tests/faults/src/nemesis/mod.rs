@@ -9,7 +9,8 @@
 //!
 //! | fault | confirmed by |
 //! | --- | --- |
-//! | `kill`, `upgrade`, `leader-survives`, `follower-survives` | no process |
+//! | `kill`, `restart`, `leader-survives`, `follower-survives` | refused connections |
+//! | `upgrade` | refused connections; afterwards the process is the other program |
 //! | `pause` | process state `T` |
 //! | partitions, `lossy` | packets that nftables has dropped |
 //! | `narrow` | frames that the relay has delayed |
@@ -18,7 +19,7 @@
 //! | `slow-disk` | a slow sync |
 //! | `full-disk` | ENOSPC for another writer |
 //! | `io-error` | the member has exited by itself |
-//! | `power-cut`, `power-cut-all` | no process; at least one cut in the run lost an unsynced write |
+//! | `power-cut`, `power-cut-all` | refused connections; at least one cut in the run lost an unsynced write |
 //! | `member` | the new member lists itself as a voter with another id |
 //! | `clock-jump` | `date` shows the offset under the member's clock settings |
 //! | `corruption` | if checksummed files were damaged, a member refused to start at least once in the run |
@@ -37,6 +38,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use holdfast_rules::agreement::{KvHash, hashes_diverge};
+use holdfast_rules::tenures::DEFAULT_TTL;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -65,6 +67,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const ALL_FAULTS: &[Fault] = &[
     Fault::Kill,
     Fault::Pause,
+    Fault::Restart,
     Fault::PartitionLeader,
     Fault::PartitionMinority,
     Fault::PartitionOneWay,
@@ -93,6 +96,8 @@ pub struct Nemesis<'a> {
     rounds: usize,
     /// The faults that remain in the current cycle of `all`.
     remaining_faults: Vec<Fault>,
+    /// The members that [`Nemesis::next_in_turn`] has not chosen in its current cycle.
+    spared: Vec<usize>,
 }
 
 /// An active fault.
@@ -170,6 +175,7 @@ impl<'a> Nemesis<'a> {
             setup,
             rounds: 0,
             remaining_faults: Vec::new(),
+            spared: Vec::new(),
         }
     }
 
@@ -198,7 +204,11 @@ impl<'a> Nemesis<'a> {
         let ActiveFault { targets, description, healthy, required, least_duration, undo } =
             injected;
         self.log.record(EventKind::Injected { targets: targets.clone(), description });
-        let hold = Duration::from_millis(self.random.random_range(FAULT_DURATION_MS));
+        let hold = match fault {
+            // A holder would outlast a shorter fault without moving to another member.
+            Fault::Kill | Fault::Pause if self.setup.workload.keeps_locks() => DEFAULT_TTL,
+            _ => Duration::from_millis(self.random.random_range(FAULT_DURATION_MS)),
+        };
         let hold = tokio::time::sleep(hold.max(least_duration));
         let availability = async {
             if required > 0 {
@@ -225,6 +235,9 @@ impl<'a> Nemesis<'a> {
         let all_serving = unavailable.is_empty();
         if all_serving {
             self.log.record(EventKind::Serving);
+            if let Err(reason) = self.members.confirm_programs() {
+                self.log.record(EventKind::Unconfirmed { reason });
+            }
             if let Some((member, before)) = expected_snapshot {
                 self.confirm_snapshot(member, &before);
             }
@@ -287,6 +300,7 @@ impl<'a> Nemesis<'a> {
             }
             Fault::Kill => Ok(self.kill(leader)),
             Fault::Pause => self.pause(leader),
+            Fault::Restart => Ok(self.stop(leader).await),
             Fault::PartitionLeader
             | Fault::PartitionMinority
             | Fault::PartitionOneWay
@@ -458,13 +472,25 @@ impl<'a> Nemesis<'a> {
         *self.others(&[leader]).choose(&mut self.random).expect("there are followers")
     }
 
-    /// The leader in the first round, afterwards the leader or a follower at random.
+    /// The leader in the first round, afterwards the leader or a follower at random. Under `holders`, each in turn.
     fn leader_or_follower(&mut self, leader: usize) -> usize {
-        if self.rounds == 0 || self.random.random_bool(0.5) {
+        if self.setup.workload.keeps_locks() {
+            self.next_in_turn(leader)
+        } else if self.rounds == 0 || self.random.random_bool(0.5) {
             leader
         } else {
             self.random_follower(leader)
         }
+    }
+
+    /// Each member once in a cycle, and by turns the leader and a follower where that is possible.
+    fn next_in_turn(&mut self, leader: usize) -> usize {
+        if self.spared.is_empty() {
+            self.spared = self.others(&[]);
+        }
+        let wants_leader = self.rounds.is_multiple_of(2);
+        let preferred = self.spared.iter().position(|member| (*member == leader) == wants_leader);
+        self.spared.remove(preferred.unwrap_or(0))
     }
 
     /// How many members may fail without loss of quorum.

@@ -1,4 +1,4 @@
-//! Process faults: SIGKILL and SIGSTOP.
+//! Process faults: SIGKILL, SIGTERM and SIGSTOP.
 
 use rand::Rng;
 use rustix::process::Signal;
@@ -8,7 +8,7 @@ use super::{ActiveFault, Nemesis, Undo};
 impl Nemesis<'_> {
     /// Kills the leader, a follower, or all members at once.
     pub(super) fn kill(&mut self, leader: usize) -> ActiveFault {
-        let all = self.rounds > 0 && self.random.random_range(0..4) == 0;
+        let all = self.strikes_several();
         let targets: Vec<usize> = match all {
             true => (0..self.members.size()).collect(),
             false => vec![self.leader_or_follower(leader)],
@@ -21,16 +21,35 @@ impl Nemesis<'_> {
         ActiveFault::new(targets.clone(), description, healthy, Undo::Restart(targets))
     }
 
+    /// Stops the next member as an operator would.
+    pub(super) async fn stop(&mut self, leader: usize) -> ActiveFault {
+        let target = self.next_in_turn(leader);
+        let stopped = self.members.stop(target).await;
+        self.report_broken_promise(stopped);
+        let description = format!("SIGTERM to {target}, leader {leader}");
+        ActiveFault::new(
+            vec![target],
+            description,
+            self.others(&[target]),
+            Undo::Restart(vec![target]),
+        )
+    }
+
+    /// Never under `holders`, where that would excuse the losses in the next fault too.
+    fn strikes_several(&mut self) -> bool {
+        !self.setup.workload.keeps_locks() && self.rounds > 0 && self.random.random_range(0..4) == 0
+    }
+
     pub(super) fn confirm_killed(&mut self, targets: &[usize]) -> Result<String, String> {
-        match targets.iter().find(|m| self.members.pid(**m).is_some()) {
-            None => Ok(format!("no process of {targets:?}")),
+        match targets.iter().find(|m| !self.members.is_unreachable(**m)) {
+            None => Ok(format!("connections to {targets:?} are refused")),
             Some(member) => Err(format!("member {member} runs")),
         }
     }
 
     /// Stops the leader, a follower, or a majority with SIGSTOP.
     pub(super) fn pause(&mut self, leader: usize) -> Result<ActiveFault, String> {
-        let pause_majority = self.rounds > 0 && self.random.random_range(0..4) == 0;
+        let pause_majority = self.strikes_several();
         let mut targets = vec![self.leader_or_follower(leader)];
         if pause_majority {
             let more = self.others(&targets);

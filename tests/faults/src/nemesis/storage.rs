@@ -6,12 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_e2e::addresses::connect;
-use holdfast_e2e::program::target_is_etcd;
 use holdfast_e2e::shell::run;
 use holdfast_e2e::wire::WireClient;
 use rand::Rng;
 use rand::seq::SliceRandom;
-use rustix::process::Signal;
 
 use super::{ActiveFault, Nemesis, RECOVERY_TIMEOUT, Undo};
 use crate::record::EventKind;
@@ -182,8 +180,8 @@ impl Nemesis<'_> {
         self.members.kill(target);
         let mut fillers = tokio::task::JoinSet::new();
         for _ in 0..FILLERS {
-            let wire = WireClient::lazy(&self.members.endpoint(leader));
-            let mut client = connect(&self.members.endpoint(leader)).await;
+            let wire = WireClient::lazy(self.members.address(leader));
+            let mut client = connect(self.members.address(leader)).await;
             fillers.spawn(async move {
                 // Commands that arrive together share an entry, so track the log index instead of
                 // counting calls.
@@ -200,8 +198,7 @@ impl Nemesis<'_> {
         }
         let mut description = format!("{ENTRIES_BEHIND} entries without member {target}");
         if revision > 1 {
-            let compacted =
-                WireClient::lazy(&self.members.endpoint(leader)).compact(revision).await;
+            let compacted = WireClient::lazy(self.members.address(leader)).compact(revision).await;
             compacted.map_err(|e| format!("compaction: {e}"))?;
             description += &format!(", compacted to {revision}");
         }
@@ -209,30 +206,20 @@ impl Nemesis<'_> {
         tokio::time::sleep(PURGE_DELAY).await;
         // The leader may retain the entries that it still tries to send to the target. A former
         // follower has retained none.
-        self.restart_leader(leader).await?;
+        let stopped = self.members.stop(leader).await;
+        // etcd ends by raising the signal again.
+        if !self.setup.is_etcd() {
+            stopped?;
+        }
+        self.members.start(leader)?;
         let healthy = self.others(&[target]);
         let undo = Undo::Snapshot(target, before);
         Ok(ActiveFault::new(vec![target], description, healthy, undo))
     }
 
-    /// Stops the leader gracefully, so that it transfers leadership, and starts it again.
-    async fn restart_leader(&mut self, leader: usize) -> Result<(), String> {
-        self.members.signal(leader, Signal::TERM)?;
-        let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
-        while self.members.exit_status(leader).is_none() {
-            if tokio::time::Instant::now() > deadline {
-                return Err(format!(
-                    "leader {leader} did not end within {RECOVERY_TIMEOUT:?} of SIGTERM"
-                ));
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        self.members.start(leader)
-    }
-
     /// The name of the member's current state. Installing a snapshot changes it.
     fn state_name(&self, member: usize) -> Result<String, String> {
-        if target_is_etcd() {
+        if self.setup.is_etcd() {
             let count = self.members.log(member).matches("applied snapshot").count();
             return Ok(count.to_string());
         }

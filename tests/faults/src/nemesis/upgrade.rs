@@ -7,9 +7,9 @@ use rand::{Rng, SeedableRng};
 use super::{ActiveFault, Nemesis, Undo};
 use crate::members::Members;
 
-/// Gives half of the members, chosen by the seed, the other program. The cluster version is held,
-/// so that either program can read what the other has written.
-pub fn mix_versions(members: &mut Members, seed: u64) {
+/// Gives half of the members, chosen by the seed, the other program. Returns them. From their next start
+/// on, all members hold the cluster version, so that either program can read what the other has written.
+pub fn mix_versions(members: &mut Members, seed: u64) -> Vec<usize> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut all: Vec<usize> = (0..members.size()).collect();
     for member in &all {
@@ -18,9 +18,11 @@ pub fn mix_versions(members: &mut Members, seed: u64) {
     all.shuffle(&mut random);
     // For an odd number, rounds up or down at random.
     let half = (all.len() + random.random_range(0..2)) / 2;
-    for member in &all[..half] {
+    all.truncate(half);
+    for member in &all {
         members.change_program(*member);
     }
+    all
 }
 
 impl Nemesis<'_> {

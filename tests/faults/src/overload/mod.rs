@@ -1,229 +1,151 @@
-//! Holders beside a noisy neighbour, or in a failover, on members with little processor time.
+//! Holders beside a noisy neighbour, or while a member fails, on members with little processor time.
 //!
-//! The rules: no holder that renews on time loses its lock, and no neighbour causes an election. The time of a modest
-//! client's free lock is printed, but is no rule. All clients log in as one user, so only their connections separate them.
+//! Each case has a new cluster from `holdfast init`. The holders are a restricted user, with our Rust library at its
+//! default settings. None of them may lose its lock.
 
+mod failover;
+mod fleet;
+mod flood;
 mod neighbour;
 mod quota;
+mod table;
 
 use std::time::Duration;
 
-use clap::Args;
-use etcd_client::{ConnectOptions, LeaseGrantOptions, LockOptions, PutOptions, Txn, TxnOp};
-use futures::future::{join_all, try_join_all};
-use holdfast_client::{Client, Config, Held};
-use holdfast_e2e::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use holdfast_e2e::{Cluster, raw, target_is_etcd};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use clap::{Args, ValueEnum};
+use holdfast_client::{Client, Held};
+use holdfast_e2e::addresses::Addresses;
+use holdfast_e2e::program::program;
+use holdfast_e2e::{Cluster, library};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use self::neighbour::Neighbour;
+use self::failover::Failure;
 use self::quota::Quota;
+use crate::matrix::worst_exit_code;
 use crate::verdict::Verdict;
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const PASSWORD: &str = "secret";
-const TTL: Duration = Duration::from_secs(10);
-/// The lease of the data that neighbours read.
-const DATA_LEASE: i64 = 7;
-const MODEST_INTERVAL: Duration = Duration::from_millis(100);
-const FAILOVER: &str = "failover";
+const MEMBERS: usize = 3;
+/// The limit for all of a case but its stress.
+const SET_UP_TIMEOUT: Duration = Duration::from_secs(600);
+/// How soon a member must answer once its stress and its limit have ended.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub struct Overload {
-    /// Names from tests/faults/neighbours, or `failover`. All if none is given. HOLDFAST_BIN may name etcd.
+    /// Names from tests/faults/neighbours, `failover`, `frozen-leader`, `rolling-restart` or `fleet`. If none is
+    /// given, all of them.
     cases: Vec<String>,
     /// The processor time of each member. Unlimited if not given.
     #[arg(long)]
     cores: Option<f64>,
-    /// How long each case lasts. A holder gives up after 7.5 s without a renewal.
+    /// How long each flood or fault lasts. A holder gives up after 7.5 s without a renewal.
     #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// Neighbours call a follower instead of the leader.
     #[arg(long)]
     at_follower: bool,
-    /// The holders in `failover`.
-    #[arg(long, default_value_t = 600)]
+    /// The holders in the cases in which a member fails. `fleet` has so many for each member.
+    #[arg(long, default_value_t = 200)]
     sessions: usize,
 }
 
-/// Returns the exit code.
+/// The result of one case.
+#[derive(Default)]
+struct Findings {
+    facts: String,
+    violations: Vec<String>,
+    /// Why the case has not tested what it should.
+    invalid: Vec<String>,
+}
+
+/// Runs all cases, and returns the worst exit code.
 pub fn run(options: &Overload) -> Result<u8, String> {
-    let find = |name: &str| neighbour::ALL.iter().find(|it| it.name == name);
-    let mut cases = Vec::from_iter(options.cases.iter().map(String::as_str));
-    if let Some(unknown) = cases.iter().find(|it| **it != FAILOVER && find(it).is_none()) {
+    let neighbours = table::read().map_err(|error| error.to_string())?;
+    let failures = Failure::value_variants().iter().filter_map(Failure::to_possible_value);
+    let mut cases = Vec::from_iter(neighbours.iter().map(|it| it.name.clone()));
+    cases.extend(failures.map(|it| it.get_name().to_owned()));
+    cases.push(fleet::NAME.to_owned());
+    if let Some(unknown) = options.cases.iter().find(|name| !cases.contains(name)) {
         return Err(format!("tests/faults/neighbours has no {unknown}"));
     }
-    if cases.is_empty() {
-        cases.extend(neighbour::ALL.iter().map(|it| it.name).chain([FAILOVER]));
-    }
-    cases.retain(|it| !target_is_etcd() || find(it).is_some_and(Neighbour::is_served_by_etcd));
-    let mut verdict = Verdict::Passed;
-    for name in cases {
+    let mut codes = Vec::new();
+    for name in if options.cases.is_empty() { &cases } else { &options.cases } {
         // Its end stops all clients of the case.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|it| it.to_string())?;
-        let judged = match find(name) {
-            Some(neighbour) => runtime.block_on(options.beside(neighbour)),
-            None => runtime.block_on(options.failover()),
+        let findings = match neighbours.iter().find(|it| it.name == *name) {
+            Some(neighbour) => runtime.block_on(neighbour::run(options, neighbour)),
+            None if name == fleet::NAME => runtime.block_on(fleet::run(options)),
+            None => runtime.block_on(failover::run(options, Failure::from_str(name, false)?)),
         };
-        let (has_passed, facts) = judged.map_err(|error| format!("{name}: {error}"))?;
-        println!(
-            "{} {name}: {facts}",
-            if has_passed { Verdict::Passed } else { Verdict::Violated }
-        );
-        verdict = if has_passed { verdict } else { Verdict::Violated };
+        let findings = findings.inspect_err(|error| println!("{name} could not be run: {error}"));
+        codes.push(findings.ok().map(|it| it.print(name).code().into()));
     }
-    Ok(verdict.code())
+    Ok(worst_exit_code(&codes))
 }
 
 impl Overload {
-    fn confine(&self, cluster: &Cluster) -> Outcome<Vec<Quota>> {
-        cluster.extend_deadline(Duration::from_secs(self.seconds + 120));
-        let quotas = self
-            .cores
-            .iter()
-            .flat_map(|cores| (0..3).map(|member| Quota::set(cluster.pid(member), *cores)));
-        Ok(quotas
-            .collect::<Result<_, _>>()
-            .map_err(|error| format!("cannot create a cgroup: {error}"))?)
+    fn duration(&self) -> Duration {
+        Duration::from_secs(self.seconds)
     }
 
-    async fn beside(&self, neighbour: &'static Neighbour) -> Outcome<(bool, String)> {
-        let mut cluster = Cluster::start(3).await;
-        let leader = cluster.leader().await;
-        let (target, term) =
-            ((leader + usize::from(self.at_follower)) % 3, cluster.term(leader).await);
-        fill(cluster.client(leader).await).await?;
-        cluster.enable_auth(PASSWORD).await;
-        let login = AuthenticateRequest { name: "root".into(), password: PASSWORD.into() };
-        let channel = raw::channel(&cluster.endpoint(target)).await;
-        let AuthenticateResponse { token, .. } =
-            raw::unary(&channel, "/etcdserverpb.Auth/Authenticate", login).await?.into_inner();
-        let login = ConnectOptions::new().with_user("root", PASSWORD);
-        let mut etcd =
-            etcd_client::Client::connect([cluster.endpoint(target)], Some(login)).await?;
-        let lease = etcd.lease_grant(TTL.as_secs().cast_signed(), None).await?.id();
-        etcd.lock("held", Some(LockOptions::new().with_lease(lease))).await?;
-        let renewing = tokio::spawn(renew(etcd.clone(), lease));
-        let (mut held, mut modest) = (Vec::new(), None);
-        if !target_is_etcd() {
-            held = hold(&cluster, 3, 334).await?;
-            modest = Some(session(&cluster, target).await?);
+    async fn start_cluster(&self, flags: &[&str]) -> Cluster {
+        let cluster = Cluster::init(program(), MEMBERS, flags).await;
+        cluster.extend_deadline(self.duration() + SET_UP_TIMEOUT);
+        cluster
+    }
+
+    fn confine(&self, cluster: &Cluster, member: usize) -> Outcome<Option<Quota>> {
+        let quota = self.cores.map(|cores| Quota::set(cluster.pid(member), cores)).transpose();
+        Ok(quota.map_err(|error| format!("cannot create a cgroup: {error}"))?)
+    }
+
+    fn confine_all(&self, cluster: &Cluster) -> Outcome<Vec<Option<Quota>>> {
+        (0..MEMBERS).map(|member| self.confine(cluster, member)).collect()
+    }
+}
+
+impl Findings {
+    fn check_holders(&mut self, held: &[Held]) {
+        let losses = Vec::from_iter(held.iter().filter_map(|lock| lock.check().err()));
+        if let Some(first) = losses.first() {
+            self.violations.push(format!(
+                "{} of {} locks were lost: {first}",
+                losses.len(),
+                held.len()
+            ));
         }
-
-        let (quotas, began) = (self.confine(&cluster)?, Instant::now());
-        let flood = neighbour.start(cluster.client_port(target), &token)?;
-        let timed = async |number: u32| {
-            let due = began + number * MODEST_INTERVAL;
-            sleep_until(due).await;
-            let granted = timeout(TTL, take_free_lock(modest.as_ref(), etcd.clone(), number)).await;
-            granted.ok().and_then(Result::ok).map_or(TTL, |at| at - due)
-        };
-        let count =
-            Duration::from_secs(self.seconds).div_duration_f64(MODEST_INTERVAL).round() as u32;
-        let mut waits = join_all((1..=count).map(timed)).await;
-        let (calls, lost) =
-            (flood.calls(), count_lost(&held) + usize::from(renewing.is_finished()));
-        drop((flood, quotas));
-        if calls == 0 {
-            return Err("the neighbour has made no call".into());
-        }
-
-        waits.sort_unstable();
-        let [p50, p99] =
-            [50, 99].map(|percent| waits[(waits.len() * percent).div_ceil(100) - 1].as_millis());
-        let elections = timeout(3 * TTL, etcd.status()).await??.raft_term() - term;
-        let facts = format!(
-            "{lost} locks lost, {elections} elections; a free lock takes {p50} ms, p99 {p99} ms, beside {calls} calls"
-        );
-        Ok((lost == 0 && elections == 0, facts))
     }
 
-    /// Kills the leader after the logins of all holders have expired.
-    async fn failover(&self) -> Outcome<(bool, String)> {
-        let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=5", "--auth-token-ttl=3"]).await;
-        let leader = cluster.leader().await;
-        cluster.enable_auth(PASSWORD).await;
-        let held = hold(&cluster, self.sessions, 1).await?;
-        sleep(Duration::from_secs(4)).await;
-        let _quotas = self.confine(&cluster)?;
-        cluster.kill(leader);
-        sleep(Duration::from_secs(self.seconds)).await;
-        let lost = count_lost(&held);
-        Ok((lost == 0, format!("{lost} of {} locks lost", held.len())))
+    fn print(&self, name: &str) -> Verdict {
+        let verdict = Verdict::of(&self.violations, &self.invalid);
+        println!("{verdict} {name}: {}", self.facts);
+        self.invalid.iter().for_each(|reason| println!("    INVALID: {reason}"));
+        self.violations.iter().for_each(|violation| println!("    VIOLATED: {violation}"));
+        verdict
     }
 }
 
-async fn fill(mut client: etcd_client::Client) -> Outcome<()> {
-    client.lease_grant(3_600, Some(LeaseGrantOptions::new().with_id(DATA_LEASE))).await?;
-    for part in 0..100 {
-        let put = |key| {
-            TxnOp::put(
-                format!("data/{part}-{key}"),
-                [b'v'; 100],
-                Some(PutOptions::new().with_lease(DATA_LEASE)),
-            )
-        };
-        client.txn(Txn::new().and_then(Vec::from_iter((0..100).map(put)))).await?;
-    }
-    Ok(())
-}
-
-/// A client of our library that begins at `member`.
-async fn session(cluster: &Cluster, member: usize) -> Outcome<Client> {
-    let endpoints = (member..member + 3).map(|it| cluster.endpoint(it % 3));
-    let config = Config::default().endpoints(endpoints).login("root", PASSWORD).ttl(TTL);
-    Ok(config.runtime(tokio::runtime::Handle::current()).connect().await?)
-}
-
-async fn hold(cluster: &Cluster, sessions: usize, locks: usize) -> Outcome<Vec<Held>> {
-    let mut held = Vec::new();
-    for number in 0..sessions {
-        let client = session(cluster, number).await?;
-        held.extend(
-            try_join_all(
-                (0..locks).map(|lock| client.lock(format!("held-{number}-{lock}")).acquire()),
-            )
-            .await?,
-        );
-    }
-    Ok(held)
-}
-
-fn count_lost(held: &[Held]) -> usize {
-    held.iter().filter(|it| !it.valid()).count()
-}
-
-/// Renews as etcd's clients do. Returns when the lease may have ended.
-async fn renew(mut client: etcd_client::Client, lease: i64) -> Outcome<()> {
-    let mut valid_until = Instant::now() + TTL;
-    let (mut keeper, mut answers) = client.lease_keep_alive(lease).await?;
+/// The term of a member, which may still be busy with what the case has sent.
+async fn final_term(cluster: &Cluster, member: usize) -> Outcome<u64> {
+    let mut client = cluster.client(member).await;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        sleep_until(valid_until - 2 * TTL / 3).await;
-        let sent_at = Instant::now();
-        keeper.keep_alive().await?;
-        tokio::time::timeout_at(valid_until, answers.message())
-            .await??
-            .filter(|it| it.ttl() > 0)
-            .ok_or("it has ended")?;
-        valid_until = sent_at + TTL;
+        match timeout_at(deadline, client.status()).await? {
+            Ok(status) => return Ok(status.raft_term()),
+            Err(error) if Instant::now() + RETRY_PAUSE >= deadline => return Err(error.into()),
+            Err(_) => sleep(RETRY_PAUSE).await,
+        }
     }
 }
 
-/// Returns the time of the grant. Without a session it calls etcd's Lock service.
-async fn take_free_lock(
-    session: Option<&Client>,
-    mut etcd: etcd_client::Client,
-    number: u32,
-) -> Outcome<Instant> {
-    let name = format!("modest-{number}");
-    if let Some(session) = session {
-        return Ok(session.lock(name).acquire().await.map(|_| Instant::now())?);
-    }
-    let lock = etcd.lock(name, Some(LockOptions::new().with_lease(DATA_LEASE))).await?;
-    tokio::spawn(async move { etcd.unlock(lock.key()).await });
-    Ok(Instant::now())
+/// A client whose endpoints begin at `member`. It shares the case's thread, because there can be hundreds.
+async fn session(user: &Addresses, member: usize) -> Outcome<Client> {
+    let config = library::config(user.all(), member);
+    Ok(config.runtime(tokio::runtime::Handle::current()).connect().await?)
 }

@@ -1,148 +1,201 @@
-//! A client that makes one kind of call as fast as it can, and abandons those that take long.
+//! The cases with a noisy neighbour.
+//!
+//! It may cause no election, and a modest client must be granted each free lock within a TTL. A case is invalid unless the
+//! flood has had its effect, and has used up its member's processor time.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use bytes::Bytes;
-use h2::client::SendRequest;
-use tokio::net::TcpStream;
-use tokio::runtime::{Builder, Runtime};
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use etcd_client::{LeaseGrantOptions, LockOptions, PutOptions, Txn, TxnOp};
+use futures::future::{join_all, try_join_all};
+use holdfast_client::{Client, Held};
+use holdfast_e2e::addresses::Addresses;
+use holdfast_rules::tenures::DEFAULT_TTL as TTL;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::Outcome;
+use super::flood::{Flood, Tally};
+use super::table::Neighbour;
+use super::{Findings, MEMBERS, Outcome, Overload, final_term, session};
 
-pub const ALL: &[Neighbour] = include!(concat!(env!("OUT_DIR"), "/neighbours.rs"));
+// The header of the file `neighbours` describes these data.
+const DATA_LEASE: i64 = 7;
+const EMPTY_LEASE: i64 = 8;
+const DATA_KEYS: usize = 10_000;
+const STOCKS: usize = 200;
+const STOCK_KEYS: usize = 1_000;
+const LOCKS_PER_MEMBER: usize = 334;
 
-const PATIENCE: Duration = Duration::from_secs(3);
-const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(20);
+/// Below the members' limit of 128.
+const PUTS_PER_TXN: usize = 100;
+const MODEST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A line of the file `neighbours`.
-pub struct Neighbour {
-    pub name: &'static str,
-    connections: usize,
-    calls: usize,
-    path: &'static str,
-    is_grpc: bool,
-    first: &'static [u8],
-    repeated: &'static [u8],
+pub async fn run(options: &Overload, neighbour: &Neighbour) -> Outcome<Findings> {
+    let mut cluster = options.start_cluster(&[]).await;
+    let app = cluster.add_user("app", &["held", "modest-", "data/"]).await;
+    let noisy = match neighbour.user.as_str() {
+        "root" => Addresses::clone(&cluster),
+        "app" => app.clone(),
+        name => cluster.add_user(name, &["held", "modest-", "data/", "noise", "stock/"]).await,
+    };
+    let mut root = cluster.client(0).await;
+    fill(&mut root, "data/", DATA_KEYS, DATA_LEASE).await?;
+    fill(&mut root, "", 0, EMPTY_LEASE).await?;
+    if neighbour.name.starts_with("bulk-") {
+        for stock in 1..=STOCKS {
+            fill(&mut root, &format!("stock/{stock}/"), STOCK_KEYS, format!("100{stock}").parse()?)
+                .await?;
+        }
+    }
+    let held = hold(&app).await?;
+    let leader = cluster.leader().await;
+    let term = cluster.term(leader).await;
+    let target = (leader + usize::from(options.at_follower)) % MEMBERS;
+    let token = noisy.address(target).token().await?.ok_or("the neighbour has no login")?;
+    let modest = session(&app, target).await?;
+    let mut etcd = app.client(target).await;
+    let lease = etcd.lease_grant(TTL.as_secs().cast_signed(), None).await?.id();
+    etcd.lock("held", Some(LockOptions::new().with_lease(lease))).await?;
+    let renewing = tokio::spawn(renew(etcd, lease));
+
+    let quotas = options.confine_all(&cluster)?;
+    let mut flood = Flood::start(neighbour, noisy.address(target), token)?;
+    let probes = probe(&modest, options.duration()).await;
+    flood.stop();
+
+    let mut findings = Findings::default();
+    findings.check_holders(&held);
+    findings.check_probes(&probes);
+    findings.check_flood(flood.tally());
+    if renewing.is_finished() {
+        findings.violations.push(format!("etcd's client lost its lock: {:?}", renewing.await?));
+    }
+    if let Some(quota) = &quotas[target] {
+        let percent = quota.exhausted_percent()?;
+        findings.facts += &format!("; the member was at its limit for {percent} % of the time");
+        if percent == 0 {
+            findings.invalid.push("the member had time to spare".to_owned());
+        }
+    }
+    drop(quotas);
+    let elections = final_term(&cluster, target).await? - term;
+    if elections > 0 {
+        findings.violations.push(format!("the term rose by {elections}"));
+    }
+    Ok(findings)
 }
 
-struct Target {
-    neighbour: &'static Neighbour,
-    port: u16,
-    token: String,
-    calls: AtomicU64,
-}
-
-/// A neighbour at work, on a thread of its own so that it does not delay the measured clients.
-pub struct Flood(Option<Runtime>, Arc<Target>);
-
-impl Neighbour {
-    pub fn is_served_by_etcd(&self) -> bool {
-        self.is_grpc && !self.path.starts_with("holdfast.")
+impl Findings {
+    fn check_probes(&mut self, probes: &[Outcome<Duration>]) {
+        let mut waits = Vec::from_iter(probes.iter().flatten());
+        waits.sort_unstable();
+        if let Some(first) = probes.iter().find_map(|probe| probe.as_ref().err()) {
+            let failed = probes.len() - waits.len();
+            self.violations
+                .push(format!("{failed} of {} free locks were not granted: {first}", probes.len()));
+        }
+        if waits.is_empty() {
+            return self.invalid.push("no free lock was timed".to_owned());
+        }
+        let [p50, p99] =
+            [50, 99].map(|percent| waits[(waits.len() * percent).div_ceil(100) - 1].as_millis());
+        self.facts += &format!("a free lock takes {p50} ms, p99 {p99} ms; ");
     }
 
-    pub fn start(&'static self, port: u16, token: &str) -> Outcome<Flood> {
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let target = Arc::new(Target {
-            neighbour: self,
-            port,
-            token: token.to_owned(),
-            calls: AtomicU64::new(0),
+    fn check_flood(&mut self, tally: &Tally) {
+        let [calls, effects, shed] =
+            [&tally.calls, &tally.effects, &tally.shed].map(|count| count.load(Relaxed));
+        self.facts += &format!("{calls} calls, {effects} effects, {shed} refused for overload");
+        if effects == 0 {
+            self.invalid.push("the flood has had no effect".to_owned());
+        }
+        self.invalid.extend(tally.mistake.get().cloned());
+    }
+}
+
+/// Puts `keys` keys below `prefix`, on a new lease with this id.
+async fn fill(
+    client: &mut etcd_client::Client,
+    prefix: &str,
+    keys: usize,
+    lease: i64,
+) -> Outcome<()> {
+    client.lease_grant(3_600, Some(LeaseGrantOptions::new().with_id(lease))).await?;
+    let options = PutOptions::new().with_lease(lease);
+    for part in 0..keys / PUTS_PER_TXN {
+        let put =
+            |key| TxnOp::put(format!("{prefix}{part}-{key}"), [b'v'; 100], Some(options.clone()));
+        let txn = Txn::new().and_then(Vec::from_iter((0..PUTS_PER_TXN).map(put)));
+        client.txn(txn).await?;
+    }
+    Ok(())
+}
+
+/// Takes many locks, on a session at each member.
+async fn hold(user: &Addresses) -> Outcome<Vec<Held>> {
+    let mut held = Vec::new();
+    for member in 0..MEMBERS {
+        let client = session(user, member).await?;
+        let acquire = |lock| client.lock(format!("held-{member}-{lock}")).acquire();
+        held.extend(try_join_all((0..LOCKS_PER_MEMBER).map(acquire)).await?);
+    }
+    Ok(held)
+}
+
+/// Takes free locks at a fixed rate. Returns the time from when each was due until its grant.
+async fn probe(client: &Client, duration: Duration) -> Vec<Outcome<Duration>> {
+    let began = Instant::now();
+    let take = async |number: u32| -> Outcome<Duration> {
+        let due = began + number * MODEST_INTERVAL;
+        sleep_until(due).await;
+        let _held = timeout(TTL, client.lock(format!("modest-{number}")).acquire()).await??;
+        Ok(due.elapsed())
+    };
+    let count = duration.div_duration_f64(MODEST_INTERVAL).round() as u32;
+    join_all((1..=count).map(take)).await
+}
+
+/// Renews as etcd's clients do. Returns when the lease may have ended.
+async fn renew(mut client: etcd_client::Client, lease: i64) -> Outcome<()> {
+    let mut valid_until = Instant::now() + TTL;
+    let (mut keeper, mut answers) = timeout(TTL, client.lease_keep_alive(lease)).await??;
+    loop {
+        sleep_until(valid_until - 2 * TTL / 3).await;
+        let sent_at = Instant::now();
+        keeper.keep_alive().await?;
+        let answer = timeout_at(valid_until, answers.message()).await??;
+        answer.filter(|it| it.ttl() > 0).ok_or("it has ended")?;
+        valid_until = sent_at + TTL;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::verdict::Verdict;
+
+    fn verdict(probes: &[Outcome<Duration>], effects: u64, mistake: Option<&str>) -> Verdict {
+        let mistake = mistake.map(|text| text.to_owned().into()).unwrap_or_default();
+        let mut findings = Findings::default();
+        findings.check_probes(probes);
+        findings.check_flood(&Tally {
+            calls: 9.into(),
+            effects: effects.into(),
+            shed: 1.into(),
+            mistake,
         });
-        for target in std::iter::repeat_n(target.clone(), self.connections) {
-            runtime.spawn(async move {
-                loop {
-                    if target.use_connection().await.is_err() {
-                        sleep(PAUSE_AFTER_ERROR).await;
-                    }
-                }
-            });
-        }
-        Ok(Flood(Some(runtime), target))
-    }
-}
-
-impl Flood {
-    pub fn calls(&self) -> u64 {
-        self.1.calls.load(Relaxed)
-    }
-}
-
-impl Drop for Flood {
-    fn drop(&mut self) {
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
-    }
-}
-
-impl Target {
-    async fn use_connection(self: &Arc<Self>) -> Outcome<()> {
-        let socket = TcpStream::connect(("127.0.0.1", self.port)).await?;
-        socket.set_nodelay(true)?;
-        socket.set_zero_linger()?;
-        let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(1 << 20).initial_connection_window_size(256 << 20);
-        let (sender, connection) =
-            builder.max_local_error_reset_streams(None).handshake(socket).await?;
-        let mut callers = JoinSet::new();
-        for (target, sender) in
-            std::iter::repeat_n((self.clone(), sender), self.neighbour.calls.max(1))
-        {
-            callers.spawn(async move {
-                loop {
-                    if let Ok(Err(_)) = timeout(PATIENCE, target.call(sender.clone())).await {
-                        sleep(PAUSE_AFTER_ERROR).await;
-                    }
-                    if target.neighbour.calls == 0 {
-                        return;
-                    }
-                }
-            });
-        }
-        tokio::select! {
-            ended = connection => Ok(ended?),
-            _ = callers.join_next() => Ok(()),
-        }
+        findings.print("a case")
     }
 
-    async fn call(&self, sender: SendRequest<Bytes>) -> Outcome<()> {
-        let &Neighbour { path, is_grpc, first, repeated, .. } = self.neighbour;
-        let request = http::Request::builder()
-            .method(if first.is_empty() { "GET" } else { "POST" })
-            .uri(format!("http://127.0.0.1:{}/{path}", self.port))
-            .header("content-type", if is_grpc { "application/grpc" } else { "application/json" })
-            .header("te", "trailers");
-        let request = match is_grpc {
-            true => request.header("token", &self.token),
-            false => request.header("authorization", format!("Bearer {}", self.token)),
-        };
-        let (response, mut stream) =
-            sender.ready().await?.send_request(request.body(())?, false)?;
-        stream.send_data(Bytes::from_static(first), repeated.is_empty())?;
-        self.calls.fetch_add(1, Relaxed);
-        let sending = async {
-            loop {
-                stream.reserve_capacity(1);
-                while stream.capacity() == 0 {
-                    std::future::poll_fn(|context| stream.poll_capacity(context))
-                        .await
-                        .ok_or("it has ended")??;
-                }
-                stream.send_data(Bytes::from_static(repeated), false)?;
-            }
-        };
-        let receiving = async {
-            let mut body = response.await?.into_body();
-            while let Some(piece) = body.data().await {
-                body.flow_control().release_capacity(piece?.len())?;
-            }
-            Ok(())
-        };
-        tokio::select! {
-            failed = sending, if !repeated.is_empty() => failed,
-            ended = receiving => ended,
-        }
+    #[test]
+    fn one_probe_without_a_grant_is_a_violation() {
+        assert_eq!(verdict(&[Ok(TTL)], 5, None), Verdict::Passed);
+        assert_eq!(verdict(&[Ok(TTL), Err("late".into())], 5, None), Verdict::Violated);
+        assert_eq!(verdict(&[Err("late".into())], 5, None), Verdict::Violated);
+    }
+
+    #[test]
+    fn a_flood_without_effects_or_with_wrong_calls_is_invalid() {
+        assert_eq!(verdict(&[Ok(TTL)], 0, None), Verdict::Invalid);
+        assert_eq!(verdict(&[Ok(TTL)], 5, Some("400 Bad Request")), Verdict::Invalid);
     }
 }

@@ -24,6 +24,16 @@ impl Quota {
         fs::write(quota.group.join("cgroup.procs"), pid.to_string())?;
         Ok(quota)
     }
+
+    /// In which part of its periods the process has used up its time.
+    pub fn exhausted_percent(&self) -> io::Result<u64> {
+        let text = fs::read_to_string(self.group.join("cpu.stat"))?;
+        let count = |name: &str| {
+            let value = text.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+            value.ok_or_else(|| io::Error::other(format!("cpu.stat has no {name}")))
+        };
+        Ok(100 * count("nr_throttled ")? / count("nr_periods ")?.max(1))
+    }
 }
 
 impl Drop for Quota {

@@ -28,12 +28,14 @@ use tokio::task::JoinSet;
 
 use crate::record::Line;
 
-const NAMES: usize = 6;
+pub const PREFIX: &str = "job/";
+pub const NAMES: usize = 6;
 /// Each name has a holder and two standbys.
 const CLIENTS: usize = 3 * NAMES;
-const TTL: Duration = Duration::from_secs(4);
-/// How long a name may be without a job while a majority of the members runs.
-const IDLE_LIMIT: Duration = TTL.saturating_add(Duration::from_secs(8));
+/// Shorter than the default and than many faults, so that leases expire and jobs could overlap.
+pub const TTL: Duration = Duration::from_secs(4);
+/// How much longer than the TTL a name may be without a job while a majority of the members runs.
+const IDLE_MARGIN: Duration = Duration::from_secs(8);
 
 /// One job in this many is disturbed.
 const DISTURBED_EVERY: u32 = 60;
@@ -85,8 +87,9 @@ impl Clients {
         let (stop, mut clients) = (Arc::<AtomicBool>::default(), JoinSet::new());
         for number in 0..CLIENTS {
             let mut client = Client {
-                name: format!("job/{}", number % NAMES),
+                name: format!("{PREFIX}{}", number % NAMES),
                 endpoints: cluster.endpoints(),
+                variables: cluster.address(0).variables(),
                 notes: notes.clone(),
                 random: StdRng::seed_from_u64(seed.wrapping_mul(101).wrapping_add(number as u64)),
             };
@@ -109,12 +112,13 @@ impl Clients {
 
 pub fn read_jobs(notes: &Path) -> Vec<Line> {
     let notes = fs::read_to_string(notes).expect("the notes can be read");
-    jobs(&notes, monotonic() - timestamp::now()).map(Line::Job).collect()
+    jobs(&notes, monotonic_origin()).map(Line::Job).collect()
 }
 
 struct Client {
     name: String,
     endpoints: Vec<String>,
+    variables: Vec<(&'static str, String)>,
     notes: PathBuf,
     random: StdRng,
 }
@@ -126,6 +130,9 @@ impl Client {
         let disturbance = disturbance.filter(|_| self.random.random_ratio(1, DISTURBED_EVERY));
         self.endpoints.shuffle(&mut self.random);
         let mut wrapper = command(program());
+        wrapper.envs(self.variables.clone());
+        // The seed has chosen the order.
+        wrapper.env("HOLDFAST_ENDPOINT_ORDER", "listed");
         match self.random.random() {
             true => wrapper.args(["lock", &self.name]),
             false => wrapper.args(["elect", &self.name, "value"]),
@@ -196,6 +203,11 @@ fn monotonic() -> Duration {
     clock_gettime(ClockId::Monotonic).try_into().expect("it is not negative")
 }
 
+/// The start of the run by that clock.
+pub fn monotonic_origin() -> Duration {
+    monotonic() - timestamp::now()
+}
+
 /// A worker: appends `NAME=TOKEN MICROSECONDS` to `notes` again and again for `length`.
 pub fn work(notes: &Path, length: Duration) -> io::Result<()> {
     let fence = std::env::var("HOLDFAST_FENCE").map_err(io::Error::other)?;
@@ -230,21 +242,25 @@ fn jobs(notes: &str, origin: Duration) -> impl Iterator<Item = Job> {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Summary {
+    pub names: usize,
     pub hand_overs: usize,
     /// The longest time that a name was without a job while a majority ran.
     pub longest_idle: Duration,
 }
 
 /// Checks that each job of a name ends before the one with the next token begins, and that no name is idle for
-/// longer than [`IDLE_LIMIT`] before `end`. `outages` are the times without a majority, which do not count.
+/// longer than `ttl` plus [`IDLE_MARGIN`] before `end`. `outages` are the times without a majority, which do not
+/// count.
 pub fn check(
     mut jobs: Vec<&Job>,
     outages: &[(Duration, Duration)],
     end: Duration,
+    ttl: Duration,
 ) -> (Summary, Vec<String>) {
     let (mut summary, mut violations) = (Summary::default(), Vec::new());
     jobs.sort_by_key(|job| (&job.name, job.token));
     for jobs in jobs.chunk_by(|a, b| a.name == b.name) {
+        summary.names += 1;
         summary.hand_overs += jobs.len() - 1;
         for (job, next) in jobs.iter().zip(jobs[1..].iter().map(Some).chain([None])) {
             if let Some(next) = next.filter(|next| next.began <= job.ended) {
@@ -256,7 +272,7 @@ pub fn check(
                 .map(|(began, ended)| until.min(*ended).saturating_sub(from.max(*began)));
             let idle = until.saturating_sub(from).saturating_sub(excused.sum());
             summary.longest_idle = summary.longest_idle.max(idle);
-            if idle > IDLE_LIMIT {
+            if idle > ttl + IDLE_MARGIN {
                 violations.push(format!("TakesOver: no job ran for {idle:?} after {job:?}"));
             }
         }
@@ -274,7 +290,7 @@ mod tests {
             notes.iter().map(|(fence, at)| format!("{fence} {at}000000")).collect();
         let jobs: Vec<Job> = jobs(&notes.join("\n"), Duration::ZERO).collect();
         let [from, until, end] = [outage.0, outage.1, end].map(Duration::from_secs);
-        let (_, violations) = check(jobs.iter().collect(), &[(from, until)], end);
+        let (_, violations) = check(jobs.iter().collect(), &[(from, until)], end, TTL);
         violations.iter().map(|violation| violation.split(':').next().unwrap().to_owned()).collect()
     }
 

@@ -24,16 +24,17 @@ pub struct Clients {
 }
 
 struct Run {
-    endpoints: Vec<String>,
+    /// One for each member. With a connection for each lease, TLS handshakes would be most of the load.
+    connections: Vec<Client>,
     calls: Mutex<Vec<Call>>,
     stop: AtomicBool,
 }
 
 impl Clients {
-    pub fn start(cluster: &Addresses, seed: u64) -> Clients {
-        let endpoints = cluster.endpoints();
+    pub async fn start(cluster: &Addresses, seed: u64) -> Clients {
+        let connections = futures::future::join_all(cluster.all().iter().map(connect)).await;
         let run =
-            Arc::new(Run { endpoints, calls: Mutex::default(), stop: AtomicBool::new(false) });
+            Arc::new(Run { connections, calls: Mutex::default(), stop: AtomicBool::new(false) });
         let mut clients = JoinSet::new();
         for client in 0..cluster.size() * CLIENTS_PER_MEMBER {
             let random = StdRng::seed_from_u64(seed.wrapping_add(client as u64));
@@ -56,7 +57,7 @@ impl Run {
         while !self.stop.load(Ordering::Relaxed) {
             turn += 1;
             let lease = i64::try_from(client * 1_000_000 + turn).expect("the number fits") + 1;
-            let member = random.random_range(0..self.endpoints.len());
+            let member = random.random_range(0..self.connections.len());
             let mut session = Session { run: &self, member, lease, random: &mut random };
             session.work().await;
         }
@@ -71,15 +72,15 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    async fn client(&mut self) -> Client {
-        self.member = self.random.random_range(0..self.run.endpoints.len());
-        connect(&self.run.endpoints[self.member]).await
+    fn client(&mut self) -> Client {
+        self.member = self.random.random_range(0..self.run.connections.len());
+        self.run.connections[self.member].clone()
     }
 
     async fn work(&mut self) {
         let (lease, ttl) = (self.lease, self.random.random_range(2..5));
         let alive = || Response::Lease { id: lease, ttl_seconds: ttl };
-        let mut client = self.client().await;
+        let mut client = self.client();
         let mut leases = client.clone();
         let granted = self.record(Request::Grant { ttl_seconds: ttl }, async {
             let options = LeaseGrantOptions::new().with_id(lease);
@@ -129,7 +130,7 @@ impl Session<'_> {
             };
             match renewed {
                 Response::LeaseNotFound => return,
-                Response::Unknown => client = self.client().await,
+                Response::Unknown => client = self.client(),
                 _ => {}
             }
         }

@@ -1,42 +1,79 @@
-//! Workers in Python, Go and Rust on the shards of one group, and beside HTTP callers and `etcdctl lock`.
+//! The workloads of the libraries for Python, Go and Rust, which scripts in `tests/clients` run.
 //!
-//! `tests/clients/workers.py` runs them. Their notes and their rules are those of [`super::command`].
+//! `workload.py` there describes what a script reports. Its jobs have the notes and the rules of [`super::command`].
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use holdfast_e2e::addresses::Addresses;
+use holdfast_rules::tenures::Tenure;
+use tokio::task::block_in_place;
 
+use super::command::{monotonic_origin, read_jobs};
+use super::once::{Attempt, Caller};
 use crate::record::Line;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/workers.py");
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients");
+/// All keys of the scripts are under this prefix.
+pub const PREFIX: &str = "app/";
 
 pub struct Workers {
     script: Child,
+    reports: BufReader<ChildStdout>,
     notes: PathBuf,
 }
 
 impl Workers {
-    /// Needs the drivers and the Python that `.ci/run faults` puts into the target directory.
-    pub fn start(cluster: &Addresses, dir: &Path, seed: u64) -> io::Result<Workers> {
+    /// Waits until the clients of `script` have started. Needs the drivers and the Python that `.ci/run faults` puts
+    /// into the target directory.
+    pub fn start(script: &str, cluster: &Addresses, dir: &Path, seed: u64) -> io::Result<Workers> {
         let (notes, log) = (dir.join("jobs.txt"), File::create(dir.join("workers.log"))?);
         let target = std::env::current_exe()?.with_file_name("..");
         let mut command = Command::new(target.join("clients/venv/bin/python"));
-        command.args([SCRIPT, &cluster.endpoints().join(",")]).arg(&notes).arg(seed.to_string());
+        command.arg(Path::new(SCRIPTS).join(script)).arg(cluster.endpoints().join(","));
+        command.arg(&notes).arg(seed.to_string());
+        command.args(
+            cluster.address(0).variables().iter().map(|(name, value)| format!("{name}={value}")),
+        );
         command.env("PYTHONPYCACHEPREFIX", target.join("clients/cache/python"));
         command.env_remove("PYTHONDONTWRITEBYTECODE").env("CARGO_TARGET_DIR", target);
-        let script = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?;
-        Ok(Workers { script, notes })
+        let mut script =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn()?;
+        let mut reports = BufReader::new(script.stdout.take().expect("it is piped"));
+        if block_in_place(|| reports.read_line(&mut String::new()))? == 0 {
+            return Err(io::Error::other(format!("see workers.log: {}", script.wait()?)));
+        }
+        Ok(Workers { script, reports, notes })
     }
 
     pub async fn stop(self) -> Vec<Line> {
-        let Workers { mut script, notes } = self;
-        // Waiting closes its input.
-        match tokio::task::spawn_blocking(move || script.wait()).await {
-            Ok(Ok(status)) if status.success() => super::command::read_jobs(&notes),
+        match tokio::task::spawn_blocking(|| self.finish()).await {
+            Ok(Ok(lines)) => lines,
             failure => vec![Line::Failed { what: format!("see workers.log: {failure:?}") }],
         }
+    }
+
+    fn finish(mut self) -> io::Result<Vec<Line>> {
+        drop(self.script.stdin.take());
+        let reports = io::read_to_string(self.reports)?;
+        let status = self.script.wait()?;
+        if !status.success() {
+            return Err(io::Error::other(status.to_string()));
+        }
+        let mut lines = read_jobs(&self.notes);
+        let origin = monotonic_origin();
+        for report in reports.lines() {
+            let mut line = serde_json::from_str(report)?;
+            if let Line::Tenure(Tenure { began, ended, .. })
+            | Line::Once(Caller { attempt: Some(Attempt { began, ended, .. }), .. }) = &mut line
+            {
+                *began -= origin;
+                *ended -= origin;
+            }
+            lines.push(line);
+        }
+        Ok(lines)
     }
 }

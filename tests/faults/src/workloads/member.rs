@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Error, MemberAddOptions};
-use holdfast_e2e::addresses::{Addresses, connect};
+use holdfast_e2e::addresses::{Address, Addresses, connect};
 use holdfast_e2e::timestamp::now;
 use holdfast_e2e::wire::{self, WireClient};
 use holdfast_rules::membership::{MAX_LEARNERS, NOT_FOUND};
@@ -43,7 +43,7 @@ pub struct Clients {
 }
 
 struct Run {
-    endpoints: Vec<String>,
+    endpoints: Vec<Address>,
     calls: Mutex<Vec<Call>>,
     /// Counters that make URLs and keys unique.
     urls: AtomicUsize,
@@ -53,7 +53,7 @@ struct Run {
 
 impl Clients {
     pub fn start(cluster: &Addresses, seed: u64) -> Clients {
-        let endpoints = cluster.endpoints();
+        let endpoints = cluster.all().to_vec();
         let run = Arc::new(Run {
             endpoints,
             calls: Mutex::default(),

@@ -7,13 +7,14 @@ pub mod lease;
 pub mod libraries;
 pub mod member;
 pub mod observers;
+pub mod once;
 pub mod txn;
 
 use std::path::Path;
 
 use holdfast_e2e::addresses::Addresses;
-use holdfast_e2e::holders::{LockClients, Method};
-use holdfast_e2e::load::{Load, Reads};
+use holdfast_e2e::holders::{self, LockClients, Method};
+use holdfast_e2e::load::{self, Load, Reads};
 use holdfast_e2e::watchers::Watchers;
 use holdfast_rules::Outcome;
 
@@ -54,12 +55,27 @@ pub enum RunningWorkload {
 }
 
 impl RunningWorkload {
+    /// Starts the clients as a user with the fewest rights, unless the cluster is plain.
     pub async fn start(
-        cluster: &Addresses,
+        root: &Addresses,
         setup: &Setup,
         dir: &Path,
     ) -> Result<RunningWorkload, String> {
         let seed = setup.seed;
+        let cluster = &match prefix(setup.workload).filter(|_| !setup.plain) {
+            Some(prefix) => root.add_user("app", &[prefix]).await,
+            None => root.clone(),
+        };
+        // Otherwise the first calls would wait for these logins.
+        for member in cluster.all() {
+            member.token().await.map_err(|status| status.to_string())?;
+        }
+        let run_script = |name| {
+            let workers = libraries::Workers::start(name, cluster, dir, seed);
+            workers
+                .map(RunningWorkload::Libraries)
+                .map_err(|it| format!("cannot start {name}: {it}"))
+        };
         Ok(match setup.workload {
             Workload::Register => {
                 let reads = match setup.treat_serializable_as_linearizable {
@@ -70,7 +86,7 @@ impl RunningWorkload {
             }
             Workload::Txn => RunningWorkload::Txn(txn::Accounts::start(cluster, seed).await?),
             Workload::Watch => RunningWorkload::Watch(Watchers::start(cluster, seed)),
-            Workload::Lease => RunningWorkload::Lease(lease::Clients::start(cluster, seed)),
+            Workload::Lease => RunningWorkload::Lease(lease::Clients::start(cluster, seed).await),
             Workload::Lock => {
                 let methods = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
                 RunningWorkload::Lock(LockClients::without_witness(
@@ -92,12 +108,10 @@ impl RunningWorkload {
                 RunningWorkload::Election(lock_clients, observers)
             }
             Workload::Member => RunningWorkload::Member(member::Clients::start(cluster, seed)),
-            Workload::Libraries => {
-                let workers = libraries::Workers::start(cluster, dir, seed);
-                RunningWorkload::Libraries(
-                    workers.map_err(|it| format!("cannot start the workers: {it}"))?,
-                )
-            }
+            Workload::Libraries => run_script("workers.py")?,
+            Workload::Once => run_script("reserves.py")?,
+            Workload::Holders => run_script("holders.py")?,
+            Workload::Proxied => run_script("proxied.py")?,
             Workload::Command => {
                 RunningWorkload::Command(command::Clients::start(cluster, dir, seed)?)
             }
@@ -106,25 +120,44 @@ impl RunningWorkload {
 
     /// Stops the clients and returns their record. All members must serve.
     pub async fn stop(self, cluster: &Addresses) -> Vec<Line> {
-        let (calls, observers) = match self {
-            RunningWorkload::Register(load) => (load.stop().await, None),
-            RunningWorkload::Txn(accounts) => (accounts.stop().await, None),
+        let calls = match self {
+            RunningWorkload::Register(load) => load.stop().await,
+            RunningWorkload::Txn(accounts) => accounts.stop().await,
             RunningWorkload::Watch(watchers) => return stop_watchers(watchers).await,
-            RunningWorkload::Lease(clients) => (clients.stop().await, None),
-            RunningWorkload::Lock(mut lock_clients) => (lock_clients.stop().await, None),
-            RunningWorkload::Election(mut lock_clients, observers) => {
-                (lock_clients.stop().await, Some(observers))
+            RunningWorkload::Lease(clients) => clients.stop().await,
+            RunningWorkload::Lock(clients) => return stop_lock_clients(clients).await,
+            RunningWorkload::Election(clients, observers) => {
+                let mut lines = stop_lock_clients(clients).await;
+                lines.extend(observers.finish(cluster).await);
+                return lines;
             }
-            RunningWorkload::Member(clients) => (clients.stop().await, None),
+            RunningWorkload::Member(clients) => clients.stop().await,
             RunningWorkload::Libraries(workers) => return workers.stop().await,
             RunningWorkload::Command(clients) => return clients.stop().await,
         };
-        let mut lines: Vec<Line> = calls.into_iter().map(Line::Call).collect();
-        if let Some(observers) = observers {
-            lines.extend(observers.finish(cluster).await);
-        }
-        lines
+        calls.into_iter().map(Line::Call).collect()
     }
+}
+
+/// The keys that a workload's user may use. `None` if it must be root.
+fn prefix(workload: Workload) -> Option<&'static str> {
+    match workload {
+        Workload::Register => Some(load::PREFIX),
+        Workload::Txn => Some(txn::PREFIX),
+        Workload::Lease => Some(lease::PREFIX),
+        Workload::Lock | Workload::Election | Workload::Session => Some(holders::PREFIX),
+        Workload::Command => Some(command::PREFIX),
+        Workload::Libraries | Workload::Holders | Workload::Proxied | Workload::Once => {
+            Some(libraries::PREFIX)
+        }
+        // Only root may compact the history, or change the members.
+        Workload::Watch | Workload::Member => None,
+    }
+}
+
+async fn stop_lock_clients(mut clients: LockClients) -> Vec<Line> {
+    let calls = clients.stop().await.into_iter().map(Line::Call);
+    calls.chain(clients.idle_kinds().into_iter().map(|kind| Line::NeverGranted { kind })).collect()
 }
 
 async fn stop_watchers(watchers: Watchers) -> Vec<Line> {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use etcd_client::Client;
-use holdfast_e2e::addresses::{Addresses, connect};
+use holdfast_e2e::addresses::{Address, Addresses, connect};
 use holdfast_e2e::history;
 use holdfast_e2e::holders::QUEUES;
 use holdfast_e2e::timestamp::now;
@@ -33,7 +33,7 @@ pub struct Observers {
 impl Observers {
     pub fn start(cluster: &Addresses, names: usize) -> Observers {
         let observations: Arc<Mutex<Vec<Call>>> = Arc::default();
-        let endpoints = cluster.endpoints();
+        let endpoints = cluster.all().to_vec();
         let tasks = (0..names).map(|name| {
             let (observations, endpoints) = (observations.clone(), endpoints.clone());
             tokio::spawn(async move { observe(name, &endpoints, &observations).await })
@@ -86,7 +86,7 @@ impl Observers {
     }
 }
 
-async fn observe(name: usize, endpoints: &[String], observations: &Mutex<Vec<Call>>) {
+async fn observe(name: usize, endpoints: &[Address], observations: &Mutex<Vec<Call>>) {
     for stream in 0.. {
         let member = (name + stream) % endpoints.len();
         let mut client = connect(&endpoints[member]).await;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp, TxnOpResponse};
-use holdfast_e2e::addresses::{Addresses, connect};
+use holdfast_e2e::addresses::{Address, Addresses, connect};
 use holdfast_e2e::history::pair;
 use holdfast_e2e::timestamp::now;
 use holdfast_rules::transactions::amount;
@@ -58,7 +58,7 @@ impl Accounts {
         for worker in 0..cluster.size() * WORKERS_PER_MEMBER {
             let member = worker % cluster.size();
             let random = StdRng::seed_from_u64(seed.wrapping_add(worker as u64));
-            workers.spawn(run.clone().work(member, cluster.endpoint(member), random));
+            workers.spawn(run.clone().work(member, cluster.address(member).clone(), random));
         }
         Ok(Accounts { run, workers })
     }
@@ -71,7 +71,7 @@ impl Accounts {
 }
 
 impl Run {
-    async fn work(self: Arc<Run>, member: usize, endpoint: String, mut random: StdRng) {
+    async fn work(self: Arc<Run>, member: usize, endpoint: Address, mut random: StdRng) {
         let mut client = connect(&endpoint).await;
         let mut known: Vec<Pair> = Vec::new();
         while !self.stop.load(Ordering::Relaxed) {

@@ -1,7 +1,7 @@
 //! Records the files of a release with its binary.
 //!
 //! ```sh
-//! HOLDFAST_RELEASED=PATH cargo test --lib --features integration -- --ignored a_release_records_its_files
+//! HOLDFAST_RELEASED=PATH cargo test --lib -- --ignored a_release_records_its_files
 //! ```
 //!
 //! It writes `tests/formats/golden/data/VERSION`, which must not exist, because the files of a release never change.

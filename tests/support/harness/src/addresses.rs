@@ -7,11 +7,12 @@ use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
+use tonic::{Code, Status};
 
+use crate::link::CONNECT_TIMEOUT;
+pub use crate::link::{Address, INVALID_TOKEN, Link};
+use crate::messages::{GrantPermission, StatusResponse, Strings, SupportResponse};
 use crate::wait::{AFTER_ELECTION, SOON, eventually, within};
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long one attempt to observe a member may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,48 +20,71 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error for an anonymous call while authentication is enabled.
 const USER_REQUIRED: &str = "etcdserver: user name is empty";
 
-/// The client URLs of the members, numbered from zero.
+/// No restricted user may read this key.
+const PROBED_KEY: &str = "holdfast-test-ready";
+
+/// The members, numbered from zero, as one user reaches them.
 #[derive(Debug, Clone)]
 pub struct Addresses {
-    urls: Vec<String>,
+    members: Vec<Address>,
+    /// Set by [`Addresses::enable_auth`], after which only the harness logs in.
     root_password: OnceLock<String>,
+}
+
+impl FromIterator<Address> for Addresses {
+    fn from_iter<I: IntoIterator<Item = Address>>(members: I) -> Addresses {
+        Addresses { members: Vec::from_iter(members), root_password: OnceLock::new() }
+    }
 }
 
 impl Addresses {
     pub fn new(urls: Vec<String>) -> Addresses {
-        Addresses { urls, root_password: OnceLock::new() }
+        urls.iter().map(Address::from).collect()
     }
 
     /// Another member, at `url`.
     pub fn push(&mut self, url: String) {
-        self.urls.push(url);
+        self.members.push(Address::from(&url));
     }
 
     /// These members only, renumbered in this order.
     pub fn only(&self, members: &[usize]) -> Addresses {
-        let urls = members.iter().map(|member| self.urls[*member].clone()).collect();
-        Addresses { urls, root_password: self.root_password.clone() }
+        let members = members.iter().map(|member| self.members[*member].clone()).collect();
+        Addresses { members, root_password: self.root_password.clone() }
+    }
+
+    /// The same members, without a login.
+    pub fn anonymous(&self) -> Addresses {
+        self.members.iter().map(Address::anonymous).collect()
+    }
+
+    pub fn address(&self, member: usize) -> &Address {
+        &self.members[member]
+    }
+
+    pub fn all(&self) -> &[Address] {
+        &self.members
     }
 
     /// How many members the cluster has, running or not.
     pub fn size(&self) -> usize {
-        self.urls.len()
+        self.members.len()
     }
 
     /// The client URL of a member.
     pub fn endpoint(&self, member: usize) -> String {
-        self.urls[member].clone()
+        self.members[member].url().to_owned()
     }
 
     /// The client URLs of all members.
     pub fn endpoints(&self) -> Vec<String> {
-        self.urls.clone()
+        self.members.iter().map(|member| member.url().to_owned()).collect()
     }
 
     /// A client that talks to this member and no other.
     #[cfg(feature = "etcd-client")]
     pub async fn client(&self, member: usize) -> etcd_client::Client {
-        connect(&self.urls[member]).await
+        connect(self.address(member)).await
     }
 
     /// The members other than `member`.
@@ -71,7 +95,7 @@ impl Addresses {
     /// Whether a member answers a linearizable read within a second, which takes a leader and a
     /// quorum.
     pub async fn serves(&self, member: usize) -> bool {
-        let read = self.call::<()>(member, "KV/Range", ["holdfast-test-ready", ""], None);
+        let read = call::<()>(self.address(member), "KV/Range", Strings::of(PROBED_KEY, ""));
         match tokio::time::timeout(PROBE_TIMEOUT, read).await {
             Ok(Ok(())) => true,
             // The caller is checked only once the read could be served.
@@ -87,49 +111,71 @@ impl Addresses {
 
     /// Adds the user `root` with this password, and enables authentication.
     pub async fn enable_auth(&self, password: &str) {
-        for (method, request) in [
-            ("Auth/UserAdd", ["root", password]),
-            ("Auth/RoleAdd", ["root", ""]),
-            ("Auth/UserGrantRole", ["root", "root"]),
-            ("Auth/AuthEnable", ["", ""]),
-        ] {
-            let response = within(SOON, method, self.call::<()>(0, method, request, None)).await;
-            response.unwrap_or_else(|status| panic!("{method}: {status}"));
+        self.add_user_with_role("root", password).await;
+        self.administer("Auth/AuthEnable", Strings::default()).await;
+        // A member that has not applied this yet ignores tokens, so its callers' writes would be refused as anonymous.
+        for member in self.all() {
+            // Only the wait matters. A member that is down catches up before it serves.
+            let read = call::<()>(member, "KV/Range", Strings::of(PROBED_KEY, ""));
+            _ = tokio::time::timeout(PROBE_TIMEOUT, read).await;
         }
         self.root_password.get_or_init(|| password.to_owned());
     }
 
-    async fn status(&self, member: usize) -> Result<StatusResponse, Status> {
-        let mut token = None;
-        if let Some(password) = self.root_password.get() {
-            let login = self.call(member, "Auth/Authenticate", ["root", password], None);
-            token = Some(login.await.map(|AuthenticateResponse { token }| token)?);
+    /// Adds a user that may use only the keys below `prefixes`, and returns the members as that user reaches them.
+    ///
+    /// # Panics
+    ///
+    /// If the cluster does not restrict that user.
+    pub async fn add_user(&self, name: &str, prefixes: &[&str]) -> Addresses {
+        let password = format!("{name}-password");
+        self.add_user_with_role(name, &password).await;
+        for prefix in prefixes {
+            self.administer("Auth/RoleGrantPermission", GrantPermission::of(name, prefix)).await;
         }
-        self.call(member, "Maintenance/Status", ["", ""], token).await
+        let user: Addresses = self.members.iter().map(|it| it.for_user(name, &password)).collect();
+        let read = call::<()>(user.address(0), "KV/Range", Strings::of(PROBED_KEY, ""));
+        let refusal = within(SOON, "a read", read).await.expect_err("the user is restricted");
+        assert_eq!(refusal.code(), Code::PermissionDenied, "{refusal}");
+        user
     }
 
-    /// Calls a method of `etcdserverpb` over a new connection, with a request of at most two strings.
-    async fn call<A: Message + Default + 'static>(
-        &self,
-        member: usize,
-        method: &str,
-        request: [&str; 2],
-        token: Option<String>,
-    ) -> Result<A, Status> {
-        let [first, second] = request.map(str::to_owned);
-        let mut grpc = tonic::client::Grpc::new(lazy_channel(&self.urls[member]));
-        grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        let path = format!("/etcdserverpb.{method}").try_into().expect("a path");
-        let mut request = Request::new(Strings { first, second });
-        if let Some(token) = token {
-            request.metadata_mut().insert("token", token.parse().expect("a token is printable"));
+    async fn add_user_with_role(&self, name: &str, password: &str) {
+        self.administer("Auth/UserAdd", Strings::of(name, password)).await;
+        self.administer("Auth/RoleAdd", Strings::of(name, "")).await;
+        self.administer("Auth/UserGrantRole", Strings::of(name, name)).await;
+    }
+
+    async fn administer(&self, method: &str, request: impl Message + Clone + 'static) {
+        let response = within(SOON, method, call::<()>(self.address(0), method, request)).await;
+        response.unwrap_or_else(|status| panic!("{method}: {status}"));
+    }
+
+    /// Waits until all members have reached this cluster version.
+    pub async fn wait_for_version(&self, version: u32) {
+        // The release with version 0 does not have the method.
+        if version == 0 {
+            return;
         }
-        Ok(grpc.unary(request, path, tonic_prost::ProstCodec::default()).await?.into_inner())
+        for member in self.all() {
+            eventually(AFTER_ELECTION, "the cluster version rises", || async {
+                let support = member.link().unary("/holdfast.v1.Upgrade/Support", ());
+                let SupportResponse { cluster_version } = support.await.ok()?;
+                (cluster_version >= version).then_some(())
+            })
+            .await;
+        }
+    }
+
+    async fn status(&self, member: usize) -> Result<StatusResponse, Status> {
+        let address = self.address(member);
+        let root = self.root_password.get().map(|password| address.for_user("root", password));
+        call(root.as_ref().unwrap_or(address), "Maintenance/Status", Strings::default()).await
     }
 
     /// A member's response to `GET /metrics`.
     pub async fn metrics(&self, member: usize) -> Option<String> {
-        let address = self.urls[member].strip_prefix("http://").expect("plain HTTP");
+        let address = self.members[member].url().strip_prefix("http://").expect("plain HTTP");
         let mut stream = TcpStream::connect(address).await.ok()?;
         let ask = b"GET /metrics HTTP/1.0\r\nhost: x\r\nconnection: close\r\n\r\n";
         stream.write_all(ask).await.ok()?;
@@ -162,47 +208,38 @@ impl Addresses {
     }
 }
 
+/// Calls a method of `etcdserverpb` over a new connection, and once more if the member has forgotten the token.
+async fn call<A: Message + Default + 'static>(
+    address: &Address,
+    method: &str,
+    request: impl Message + Clone + 'static,
+) -> Result<A, Status> {
+    let link = address.link_with(|endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT));
+    let path = format!("/etcdserverpb.{method}");
+    match link.clone().unary(&path, request.clone()).await {
+        Err(status) if status.message().ends_with(INVALID_TOKEN) => {
+            link.unary(&path, request).await
+        }
+        response => response,
+    }
+}
+
 /// A connection to `endpoint`, made when first used: the member may be down.
 pub fn lazy_channel(endpoint: &str) -> Channel {
     let endpoint = Endpoint::from_shared(endpoint.to_owned()).expect("a URL");
     endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy()
 }
 
-/// A client of the member at `endpoint`.
+/// A client of the member at `address`, which connects when first used.
 #[cfg(feature = "etcd-client")]
-pub async fn connect(endpoint: &str) -> etcd_client::Client {
-    let options = etcd_client::ConnectOptions::new().with_connect_timeout(CONNECT_TIMEOUT);
-    etcd_client::Client::connect([endpoint], Some(options)).await.expect("connecting is lazy")
+pub async fn connect(address: impl Into<Address>) -> etcd_client::Client {
+    let channel = etcd_channel(&address.into());
+    etcd_client::Client::from_channel(channel, None).await.expect("connecting is lazy")
 }
 
-// The few fields that the harness needs. Generated stubs would lengthen the build of every test.
-
-#[derive(Message)]
-struct Strings {
-    #[prost(string, tag = "1")]
-    first: String,
-    #[prost(string, tag = "2")]
-    second: String,
-}
-
-#[derive(Message)]
-struct AuthenticateResponse {
-    #[prost(string, tag = "2")]
-    token: String,
-}
-
-#[derive(Message)]
-struct StatusResponse {
-    #[prost(message, optional, tag = "1")]
-    header: Option<ResponseHeader>,
-    #[prost(uint64, tag = "4")]
-    leader: u64,
-    #[prost(uint64, tag = "6")]
-    raft_term: u64,
-}
-
-#[derive(Message)]
-struct ResponseHeader {
-    #[prost(uint64, tag = "2")]
-    member_id: u64,
+#[cfg(feature = "etcd-client")]
+fn etcd_channel(address: &Address) -> etcd_client::Channel {
+    let link = address.link_with(|endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT));
+    let link = tower::ServiceExt::map_err(link, tower::BoxError::from);
+    etcd_client::Channel::Custom(tower::util::BoxCloneSyncService::new(link))
 }

@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 
 use crate::addresses::{Addresses, lazy_channel};
 use crate::certificates::Authority;
+use crate::init::Init;
 use crate::limits::{MemberPermit, Watchdog};
 use crate::ports::Port;
 use crate::process::{Exit, Process, read_log};
@@ -78,6 +79,22 @@ impl Cluster {
         cluster
     }
 
+    /// Starts the cluster that the manual recommends, from `holdfast init`. Its [`Addresses`] log in as root.
+    pub async fn init(program: &Path, size: usize, flags: &[&str]) -> Cluster {
+        let mut cluster = Cluster::prepare_program(program, size, &[]);
+        let place = |it: &Member| format!("{}=127.0.0.1:{}", it.name, it.client.number());
+        let init =
+            Init::run(program, cluster.dir().join("init"), cluster.members.iter().map(place));
+        cluster.addresses = init.addresses();
+        for member in 0..size {
+            cluster.members[member].arguments =
+                init.flags(cluster.name(member), &cluster.data_dir(member));
+            cluster.add_flags(member, flags);
+        }
+        cluster.start_all().await;
+        cluster
+    }
+
     /// Starts all members and waits until each of them serves linearizable reads.
     pub async fn start_all(&mut self) {
         for member in 0..self.size() {
@@ -134,13 +151,13 @@ impl Cluster {
     }
 
     fn push(&mut self, program: &Path) -> usize {
-        let client = Port::reserve();
+        let (client, peer) = Port::reserve_pair();
         self.addresses.push(client.url());
         self.members.push(Member {
             name: format!("m{}", self.members.len() + 1),
             program: program.to_owned(),
             client,
-            peer: Port::reserve(),
+            peer,
             tls: None,
             arguments: Vec::new(),
             environment: Vec::new(),
@@ -251,7 +268,8 @@ impl Cluster {
 
     /// The URL that a member serves other members on.
     pub fn peer_url(&self, member: usize) -> String {
-        self.members[member].peer.url()
+        let scheme = if self.address(member).ca().is_some() { "https" } else { "http" };
+        format!("{scheme}://127.0.0.1:{}", self.peer_port(member))
     }
 
     /// The flags a member is started with, for a test that starts another process much like it.
@@ -348,7 +366,17 @@ impl Cluster {
     }
 
     /// Kills a member with SIGKILL and waits until its process is gone.
+    ///
+    /// # Panics
+    ///
+    /// If it has ended by itself, so that the kill would hide a crash.
     pub fn kill(&mut self, member: usize) {
+        assert_eq!(self.process(member).exit(), None, "member {member} has ended before its kill");
+        self.kill_unless_ended(member);
+    }
+
+    /// As [`Cluster::kill`], for a member that has a reason to end by itself.
+    pub fn kill_unless_ended(&mut self, member: usize) {
         self.process(member).signal(Signal::KILL);
         self.members[member].process = None;
     }
@@ -370,6 +398,7 @@ impl Cluster {
 
     /// Pauses a member with SIGSTOP.
     pub fn pause(&self, member: usize) {
+        assert_eq!(self.process(member).exit(), None, "member {member} has ended before its pause");
         self.process(member).signal(Signal::STOP);
     }
 

@@ -3,8 +3,8 @@
 //! Most tests start a [`Cluster`]. Those that need their own command line or network run each member as a
 //! [`Process`]. Other languages use the program in `main.rs`.
 //!
-//! The harness starts a binary with etcd's flags and then uses only the network, so it also runs earlier releases and
-//! etcd. As in a test, a failure is a panic that says what was expected.
+//! The harness starts a binary with etcd's flags or the files of [`Init`], and then uses only the network. So it also
+//! runs earlier releases and etcd. As in a test, a failure is a panic that says what was expected.
 
 // Real processes, in real time.
 #![allow(clippy::disallowed_methods)]
@@ -12,7 +12,10 @@
 pub mod addresses;
 pub mod certificates;
 mod cluster;
+mod init;
 mod limits;
+mod link;
+mod messages;
 pub mod ports;
 mod process;
 pub mod program;
@@ -21,6 +24,7 @@ mod releases;
 pub mod wait;
 
 pub use cluster::{Cluster, founder_flags};
+pub use init::Init;
 pub use process::{Exit, Process};
 pub use proxy::Proxy;
 pub use releases::{RELEASES, Release};

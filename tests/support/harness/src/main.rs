@@ -10,11 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::panic::AssertUnwindSafe;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::FutureExt;
+use holdfast_harness::addresses::Address;
 use holdfast_harness::certificates::Authority;
 use holdfast_harness::program::program;
 use holdfast_harness::{Cluster, Exit};
@@ -65,6 +66,8 @@ struct Settings {
     client_certificates: bool,
     #[serde(default)]
     auth: bool,
+    /// Starts from `holdfast init`, and adds a user that may use only these prefixes.
+    init: Option<Vec<String>>,
 }
 
 struct Running {
@@ -74,6 +77,8 @@ struct Running {
     /// With TLS these are not the cluster's plain ones.
     endpoints: Vec<String>,
     paused: BTreeSet<usize>,
+    /// The restricted user of a cluster from `holdfast init`.
+    user: Option<Address>,
 }
 
 impl Running {
@@ -83,6 +88,9 @@ impl Running {
             Some(path) => std::path::absolute(path).expect("the program has a path"),
             None => program().to_owned(),
         };
+        if settings.init.is_some() {
+            return Running::init(&program, settings).await;
+        }
         let size = settings.members.get();
         let mut running = Running {
             cluster: Cluster::prepare_program(&program, size, &[]),
@@ -90,6 +98,7 @@ impl Running {
             settings,
             endpoints: Vec::new(),
             paused: BTreeSet::new(),
+            user: None,
         };
         running.cluster.extend_deadline(Duration::MAX);
         if let Some(authority) = &running.authority {
@@ -105,6 +114,18 @@ impl Running {
         running
     }
 
+    async fn init(program: &Path, settings: Settings) -> Running {
+        let has_switches = settings.tls || settings.client_certificates || settings.auth;
+        assert!(!has_switches, "init sets up TLS and users by itself: omit the switches");
+        let flags = Vec::from_iter(settings.flags.iter().map(String::as_str));
+        let cluster = Cluster::init(program, settings.members.get(), &flags).await;
+        cluster.extend_deadline(Duration::MAX);
+        let prefixes = Vec::from_iter(settings.init.iter().flatten().map(String::as_str));
+        let user = Some(cluster.add_user("app", &prefixes).await.address(0).clone());
+        let endpoints = cluster.endpoints();
+        Running { cluster, settings, authority: None, endpoints, paused: BTreeSet::new(), user }
+    }
+
     fn configure(&mut self, member: usize) {
         let Running { cluster, settings, authority, endpoints, .. } = self;
         cluster.add_flags(member, &settings.flags.iter().map(String::as_str).collect::<Vec<_>>());
@@ -118,6 +139,7 @@ impl Running {
 
     /// Prepares a member that joins all earlier ones.
     fn add(&mut self) {
+        assert!(self.user.is_none(), "the harness cannot add members to a cluster from init");
         let cluster = &mut self.cluster;
         let program = cluster.program(0).to_owned();
         let member = cluster.prepare_another_program(&program, &[]);
@@ -148,6 +170,12 @@ impl Running {
         if self.settings.auth {
             state["user"] = "root".into();
             state["password"] = ROOT_PASSWORD.into();
+        }
+        if let Some(user) = &self.user {
+            let (name, password) = user.login().expect("it has a login");
+            state["ca"] = json!(user.ca());
+            state["user"] = name.into();
+            state["password"] = password.into();
         }
         state
     }

@@ -40,6 +40,14 @@ impl Port {
         panic!("every port from {FIRST} to {LAST} is taken");
     }
 
+    /// Reserves a port and the next one, as `holdfast init` assigns them to a member.
+    pub fn reserve_pair() -> (Port, Port) {
+        let mut firsts = (FIRST..LAST).map(|_| Port::reserve());
+        let pair =
+            firsts.find_map(|first| Port::try_reserve(first.number + 1).map(|it| (first, it)));
+        pair.expect("two adjacent ports are free")
+    }
+
     /// Waits until exactly this port is free, for tests of the default ports.
     ///
     /// # Panics

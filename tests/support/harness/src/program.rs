@@ -75,15 +75,6 @@ pub fn command(path: &Path) -> Command {
     command
 }
 
-/// Whether the server under test is etcd, whose known defects are then expected of it.
-pub fn target_is_etcd() -> bool {
-    static IS_ETCD: OnceLock<bool> = OnceLock::new();
-    *IS_ETCD.get_or_init(|| {
-        let output = command(program()).arg("--version").output().expect("program runs");
-        String::from_utf8_lossy(&output.stdout).starts_with("etcd Version:")
-    })
-}
-
 pub(crate) fn existing(path: PathBuf, message: &str) -> PathBuf {
     assert!(path.is_file(), "{message}: {}", path.display());
     // Tests run programs in directories of their own.

@@ -39,6 +39,11 @@ impl Release {
         self.cluster_version >= 2
     }
 
+    /// Whether it reads the settings that `holdfast init` writes.
+    pub fn has_init(self) -> bool {
+        self.cluster_version >= 3
+    }
+
     /// Its program, in the folder `HOLDFAST_RELEASES`.
     ///
     /// # Panics

@@ -10,6 +10,8 @@
 //! | [`transactions`] | a write is applied at most once, atomically, and only if its compares hold |
 //! | [`locks`] | one holder at a time, in queue order, until it releases the lock or its lease ends |
 //! | [`sessions`] | the same for readers, semaphores and requests for several locks, as the client library reports them |
+//! | [`polls`] | a lock that was granted over plain HTTP lasts for as long as its answers have promised |
+//! | [`tenures`] | a holder with default settings keeps its lock when any one member fails |
 //! | [`waiters`] | waiters are woken in time, and abandoned calls leave no key |
 //! | [`elections`] | the reported leader is the first key of the queue |
 //! | [`fencing`] | a fenced write is applied only during its hold |
@@ -29,8 +31,10 @@ mod history;
 pub mod leases;
 pub mod locks;
 pub mod membership;
+pub mod polls;
 pub mod revisions;
 pub mod sessions;
+pub mod tenures;
 pub mod transactions;
 mod violation;
 pub mod waiters;

@@ -17,6 +17,8 @@ pub enum Rule {
     Write,
     /// No two clients hold a lock at the same revision.
     OneHolder,
+    /// A holder with default settings keeps its lock when any one member is killed, frozen or restarted.
+    NeverNone,
     /// A hold ends only by its client or with its lease, and a lease does not end early.
     Lasting,
     /// Grants follow the create revisions of the waiting keys.

@@ -62,6 +62,15 @@ impl Scenario {
         changes
     }
 
+    pub fn clock(&self) -> WallClock {
+        WallClock {
+            seen: self.changes.iter().map(|it| (it.revision, at(it.revision))).collect(),
+            faults: self.faults.clone(),
+            limits: Limits { wake_up: 500 * MS, clean_up: 500 * MS },
+            end: at(1000),
+        }
+    }
+
     fn check(&self) -> (Summary, Vec<Violation>) {
         self.check_in(|clock| clock)
     }
@@ -71,15 +80,9 @@ impl Scenario {
         environment: impl FnOnce(WallClock) -> E,
     ) -> (Summary, Vec<Violation>) {
         let changes = self.witness();
-        let clock = WallClock {
-            seen: changes.iter().map(|change| (change.revision, at(change.revision))).collect(),
-            faults: self.faults.clone(),
-            limits: Limits { wake_up: 500 * MS, clean_up: 500 * MS },
-            end: at(1000),
-        };
         let history =
             History::new(&self.calls, &changes).with_untracked(|c| c.key.starts_with("h/q/"));
-        holdfast_rules::check(&history, &environment(clock))
+        holdfast_rules::check(&history, &environment(self.clock()))
     }
 
     #[track_caller]

@@ -96,8 +96,17 @@ impl<R: Recorder> Programs<R> {
 
     /// Runs one program until the run stops, and returns its client with the session still open.
     pub async fn run(&self, config: Config, process: Process, seed: u64) -> Client {
+        self.run_on(self.client(config), process, seed).await
+    }
+
+    /// The client of a program, which has not connected yet.
+    pub fn client(&self, config: Config) -> Client {
         let config = config.ttl(Duration::from_secs(self.settings.ttl_seconds.into()));
-        let client = config.grace(GRACE).build().expect("the settings are valid");
+        config.grace(GRACE).build().expect("the settings are valid")
+    }
+
+    /// As [`Programs::run`], with a result of [`Programs::client`].
+    pub async fn run_on(&self, client: Client, process: Process, seed: u64) -> Client {
         let tasks = (0..TASKS).map(|number| {
             let random = StdRng::seed_from_u64(seed.wrapping_mul(TASKS).wrapping_add(number));
             self.repeat(Task { client: &client, process, holds_long: number == 0 }, random)

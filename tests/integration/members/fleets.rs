@@ -1,0 +1,162 @@
+//! Many sessions: their renewals, their moves between members, and the room for them.
+
+use futures::future::{join_all, select_all};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::auth::{FLAGS, by, guard};
+use super::failover::leader_of;
+use super::*;
+use crate::api::grpc::status::reason_of;
+use crate::pb::holdfastpb::locks_client::LocksClient;
+use crate::pb::holdfastpb::monitor_client::MonitorClient;
+use crate::pb::holdfastpb::session_request::{Attach, Open, Ping, Request};
+use crate::pb::holdfastpb::session_response::{Move, Response};
+use crate::pb::holdfastpb::{OverviewRequest, Reason, SessionRequest, SessionResponse};
+
+struct Session {
+    requests: mpsc::UnboundedSender<SessionRequest>,
+    responses: Streaming<SessionResponse>,
+    lease: i64,
+}
+
+impl Session {
+    async fn next(&mut self) -> Result<Response, Status> {
+        Ok(within("a message", self.responses.message()).await?.unwrap().response.unwrap())
+    }
+
+    fn send(&self, request: Request) {
+        self.requests.send(SessionRequest { request: Some(request) }).unwrap();
+    }
+
+    async fn renew(&mut self) {
+        self.send(Request::Ping(Ping { id: 1 }));
+        assert!(matches!(self.next().await, Ok(Response::Renewed(_))));
+    }
+
+    fn attach(&self) -> Request {
+        Request::Attach(Attach { lease: self.lease, epoch: 2, granted: Vec::new() })
+    }
+}
+
+/// A cluster with authentication. The leader is first.
+struct Fleet {
+    members: Vec<Running>,
+    token: String,
+}
+
+impl Fleet {
+    async fn start() -> Fleet {
+        let mut members = cluster(3, &FLAGS[..]).await;
+        join_all(members.iter().map(latest)).await;
+        let (_, token) = guard(&members[0].connect().await).await;
+        let leader = leader_of(&members).await;
+        members.swap(0, leader);
+        Fleet { members, token }
+    }
+
+    async fn begin(&self, at: usize, can_move: bool, first: Request) -> Result<Session, Status> {
+        let (requests, outgoing) = mpsc::unbounded_channel();
+        let mut call = by(&self.token, UnboundedReceiverStream::new(outgoing));
+        if can_move {
+            call.metadata_mut().insert("holdfast-can-move", "1".parse().unwrap());
+        }
+        let responses = LocksClient::new(self.members[at].connect().await).session(call).await?;
+        let mut session = Session { requests, responses: responses.into_inner(), lease: 0 };
+        session.send(first);
+        let Response::Attached(attached) = session.next().await? else { panic!("not attached") };
+        Ok(Session { lease: attached.lease, ..session })
+    }
+
+    async fn open(&self, at: usize, can_move: bool, count: usize) -> Vec<Session> {
+        join_all((0..count).map(async |_| self.begin(at, can_move, open()).await.unwrap())).await
+    }
+}
+
+fn open() -> Request {
+    Request::Open(Open { owner: "me".into(), ttl_seconds: 600 })
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn routine_renewals_share_entries() {
+    let fleet = Fleet::start().await;
+    let mut sessions = fleet.open(0, false, 60).await;
+    sessions.extend(fleet.open(1, false, 30).await);
+    // A renewal is routine after a quiet second.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let leader = fleet.members[0].node();
+    let (began, before) = (tokio::time::Instant::now(), leader.applied_index());
+    let renewals = sessions.iter_mut().zip(0..).map(async |(session, number)| {
+        tokio::time::sleep(number * Duration::from_millis(15)).await;
+        session.renew().await;
+    });
+    join_all(renewals).await;
+    let entries = leader.applied_index() - before;
+    let allowed = 10 + began.elapsed().as_millis() as u64 / 40;
+    assert!((1..=allowed).contains(&entries), "{entries} entries, not {allowed}");
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_stopping_member_asks_the_sessions_that_can_move_and_serves_them_meanwhile() {
+    let mut fleet = Fleet::start().await;
+    let mut movable = fleet.open(2, true, 2).await;
+    let mut fixed = fleet.open(2, false, 1).await;
+    let stopped = fleet.members.remove(2).terminate();
+    let clients = async {
+        for session in &mut movable {
+            assert_eq!(session.next().await.unwrap(), Response::Move(Move { stopping: true }));
+        }
+        movable[0].renew().await;
+        fleet.begin(0, true, movable[0].attach()).await.unwrap().renew().await;
+        for staying in [&mut movable[1], &mut fixed[0]] {
+            assert_eq!(reason_of(&staying.next().await.unwrap_err()), Some(Reason::Stopping));
+        }
+    };
+    within("the member stops", futures::future::join(stopped, clients)).await;
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn no_session_is_asked_when_all_members_stop() {
+    let fleet = Fleet::start().await;
+    let mut sessions = fleet.open(2, true, 1).await;
+    let stopped = join_all(fleet.members.into_iter().map(Running::terminate));
+    let (_, end) = tokio::join!(stopped, sessions[0].next());
+    end.unwrap_err();
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn an_overfull_member_asks_sessions_to_move_and_refuses_none() {
+    let fleet = Fleet::start().await;
+    let mut sessions = fleet.open(1, true, 30).await;
+    let (request, asked, _) = select_all(sessions.iter_mut().map(|it| Box::pin(it.next()))).await;
+    assert_eq!(request.unwrap(), Response::Move(Move { stopping: false }));
+    sessions[asked].renew().await;
+    fleet.open(1, true, 1).await;
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn full_members_warn_and_refuse_new_sessions_but_not_living_ones() {
+    let fleet = Fleet::start().await;
+    let mut monitor = MonitorClient::new(fleet.members[0].connect().await);
+    let mut overview = async || monitor.overview(OverviewRequest {}).await.unwrap().into_inner();
+    let mut sessions = Vec::new();
+    for at in 0..3 {
+        sessions.extend(fleet.open(at, false, 2).await);
+    }
+    assert_eq!(overview().await.warnings, [""; 0]);
+
+    fleet.members.iter().for_each(|it| it.node().client_budget().set_session_pool(150 << 10, 0));
+    let overview = overview().await;
+    assert!(overview.warnings[0].contains("only 4 of the 6 sessions"), "{overview:?}");
+    assert_eq!(overview.problems, [""; 0]);
+    let refusal = fleet.begin(1, false, open()).await.err().expect("it is refused");
+    assert_eq!(reason_of(&refusal), Some(Reason::TooManyRequests));
+    sessions[0] = fleet.begin(1, false, sessions[0].attach()).await.unwrap();
+    join_all(sessions.iter_mut().map(Session::renew)).await;
+}
