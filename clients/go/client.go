@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	"holdfast.invalid/holdfast/internal/protocol"
+	"holdfast.invalid/holdfast/internal/redirect"
 	"holdfast.invalid/holdfast/internal/rpc"
 )
 
@@ -19,7 +20,7 @@ type Client struct {
 	cluster   *rpc.Cluster
 	session   *session
 	close     func() error
-	published publications
+	published *publications
 	// closing ends with the call of Close.
 	closing    context.Context
 	endStreams context.CancelFunc
@@ -30,18 +31,10 @@ type Client struct {
 // It fails at once with a wrong Config or login, and otherwise when each endpoint has failed and [Config.Timeout] has
 // passed. Afterwards the client reconnects by itself until [Client.Close].
 func Connect(ctx context.Context, config Config) (*Client, error) {
-	config, err := config.completed()
+	c, err := NewClient(config)
 	if err != nil {
-		return nil, invalid("%w", err)
+		return nil, err
 	}
-	s, err := startSession(config)
-	if err != nil {
-		return nil, invalid("%w", err)
-	}
-	c := &Client{config: config, cluster: s.cluster, session: s}
-	c.published.turn, c.published.byKey = make(chan struct{}, 1), map[string]publication{}
-	c.closing, c.endStreams = context.WithCancel(context.Background())
-	c.close = sync.OnceValue(c.shutDown)
 	select {
 	case err = <-c.session.opened:
 	case <-ctx.Done():
@@ -49,13 +42,41 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	}
 	if err != nil {
 		c.session.halt()
+		redirect.Forget(c)
 		return nil, err
 	}
 	return c, nil
 }
 
+// NewClient is [Connect] without the wait for a session, so it fails only for a wrong Config. The wait of a [Lock] or
+// a [Once] then covers an outage at the start of the program too.
+func NewClient(config Config) (*Client, error) {
+	config, err := config.completed()
+	if err != nil {
+		return nil, invalid("%w", err)
+	}
+	c := &Client{}
+	if config.Endpoints, err = redirect.Admit(c, config.Endpoints); err != nil {
+		return nil, invalid("%w", err)
+	}
+	s, err := startSession(config)
+	if err != nil {
+		redirect.Forget(c)
+		return nil, invalid("%w", err)
+	}
+	c.config, c.cluster, c.session = config, s.cluster, s
+	c.published = newPublications(c)
+	c.closing, c.endStreams = context.WithCancel(context.Background())
+	c.close = sync.OnceValue(c.shutDown)
+	return c, nil
+}
+
 // SetEndpoints replaces the endpoints for all later connections. The session and its holds continue.
 func (c *Client) SetEndpoints(endpoints ...string) error {
+	endpoints, err := redirect.Admit(c, endpoints)
+	if err != nil {
+		return invalid("%w", err)
+	}
 	if err := c.cluster.SetEndpoints(endpoints); err != nil {
 		return invalid("%w", err)
 	}
@@ -103,10 +124,11 @@ func (c *Client) shutDown() error {
 	go func() {
 		ctx := context.Background()
 		err := cmp.Or(
-			s.await(ctx, forever, func() bool { return len(s.holds) == 0 }),
-			s.await(ctx, c.config.Timeout, func() bool { return s.halted }),
+			s.await(ctx, anyHandle, forever, func() bool { return len(s.holds) == 0 }),
+			s.await(ctx, anyHandle, c.config.Timeout, func() bool { return s.halted }),
 		)
 		s.halt()
+		redirect.Forget(c)
 		ended <- cmp.Or(s.stopErr, err)
 	}()
 	var err error

@@ -179,7 +179,9 @@ func TestAnAcquiredLockOutlivesTheContextOfItsWait(t *testing.T) {
 
 func TestCloseDoesNotRevokeALeaseUnderRunningWork(t *testing.T) {
 	m := startMember(t, nil)
-	hf := m.connect(t, Config{Grace: time.Millisecond, Timeout: 50 * time.Millisecond})
+	hf := m.connect(t, Config{Grace: time.Millisecond, Timeout: time.Minute})
+	// Only Close is meant to run out of time.
+	hf.config.Timeout = 50 * time.Millisecond
 	is(t, hf.Lock("a").Do(t.Context(), func(ctx context.Context, _ *Held) error {
 		if err := hf.Close(); err == nil || m.closes.Load()+m.leaves.Load() != 0 {
 			t.Fatalf("Close has returned %v", err)

@@ -24,6 +24,9 @@ type Config struct {
 	// Endpoints are HOST:PORT, http://HOST:PORT or https://HOST:PORT. List every member. The default is
 	// 127.0.0.1:2379. Without a scheme, https is used if one of the four TLS fields is set.
 	Endpoints []string
+	// ListedOrder tries the endpoints and their addresses in their order, and ignores requests to move for balance.
+	// By default the order is random, so that clients spread over the members.
+	ListedOrder bool
 
 	// CACert, Cert and Key are the paths of PEM files: the authorities to trust instead of the system's, and this
 	// client's certificate and key. They are read again for each connection.
@@ -47,7 +50,8 @@ type Config struct {
 	// overdue, the lease is not renewed, so that a stuck process loses all its locks.
 	Watchdog time.Duration
 
-	// DialTimeout limits each attempt to connect to a member. The default is 2 s.
+	// DialTimeout limits each attempt to connect to a member. The default is 2 s. Where several members are tried at
+	// once, as for the session, a TLS handshake may take longer.
 	DialTimeout time.Duration
 	// Timeout is how long calls that do not wait for a lock keep trying members. The default is 5 s.
 	Timeout time.Duration
@@ -62,7 +66,7 @@ type Config struct {
 
 // FromEnv returns the Config in etcdctl's variables: ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY, _USER (NAME or
 // NAME:PASSWORD), _PASSWORD, _INSECURE_TRANSPORT, _INSECURE_SKIP_TLS_VERIFY, _DIAL_TIMEOUT and _COMMAND_TIMEOUT.
-// [Connect] reports malformed values.
+// HOLDFAST_ENDPOINT_ORDER is listed or random. [Connect] reports malformed values.
 func FromEnv() Config {
 	config := Config{
 		Endpoints: strings.Fields(strings.ReplaceAll(os.Getenv("ETCDCTL_ENDPOINTS"), ",", " ")),
@@ -77,11 +81,19 @@ func FromEnv() Config {
 	}
 	config.DialTimeout = variable("ETCDCTL_DIAL_TIMEOUT", 0, time.ParseDuration, &config.err)
 	config.Timeout = variable("ETCDCTL_COMMAND_TIMEOUT", 0, time.ParseDuration, &config.err)
+	config.ListedOrder = variable("HOLDFAST_ENDPOINT_ORDER", false, parseOrder, &config.err)
 	skipVerify := variable("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", false, strconv.ParseBool, &config.err)
 	if plain := variable("ETCDCTL_INSECURE_TRANSPORT", true, strconv.ParseBool, &config.err); skipVerify || !plain {
 		config.TLS = &tls.Config{InsecureSkipVerify: skipVerify}
 	}
 	return config
+}
+
+func parseOrder(text string) (isListed bool, err error) {
+	if text != "listed" && text != "random" {
+		return false, fmt.Errorf("write listed or random, not %q", text)
+	}
+	return text == "listed", nil
 }
 
 func variable[T any](name string, unset T, parse func(string) (T, error), failure *error) T {

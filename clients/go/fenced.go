@@ -82,6 +82,8 @@ func fence(name string, token int64, shared bool) (key, value string) {
 // call makes a call that depends on the token. A refusal proves the loss, which the stream may not have reported yet.
 func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, error) {
 	s := h.lock.client.session
+	// A caller that gets ErrStale finds the context of its work ended.
+	defer h.cancelNow()
 	call.Check = func() error {
 		s.mu.Lock()
 		defer s.mu.Unlock()

@@ -40,6 +40,8 @@ type Held struct {
 	granted, released, yielded bool
 	// err is why the wait has failed or the hold has ended, other than by its release.
 	err error
+	// cause is that of ctx, from the moment at which its end is decided.
+	cause error
 	// generation is that of the cluster at the grant. writesUntil is set at a loss.
 	generation  int
 	writesUntil time.Time
@@ -90,6 +92,7 @@ func (c heldContext) Err() error {
 // Err returns nil while the lock is held, and afterwards a [*LostError], [ErrClosed] or [ErrReleased] for good.
 // It reads the clock, so it is right immediately after a pause or a suspension. It sends no request.
 func (h *Held) Err() error {
+	defer h.cancelNow()
 	s := h.lock.client.session
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -110,22 +113,39 @@ func (h *Held) Valid() bool {
 func (h *Held) Release() error {
 	s := h.lock.client.session
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	if !h.released {
 		s.step(protocol.Tick{})
 		h.released = true
-		h.cancel(ErrReleased)
+		h.cause = cmp.Or(h.cause, ErrReleased)
 		h.endDowngrade(ErrReleased)
+	}
+	s.mu.Unlock()
+	// The work must be cancelled before another client can get the lock.
+	h.cancelNow()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.holds[h.handle] != nil {
 		s.release(h)
 	}
 	return h.err
+}
+
+// cancelNow completes the end of the context, if that is decided. The caller must not have the session's mutex.
+func (h *Held) cancelNow() {
+	s := h.lock.client.session
+	s.mu.Lock()
+	cause := h.cause
+	s.mu.Unlock()
+	if cause != nil {
+		h.cancel(cause)
+	}
 }
 
 // WaitReleased waits until the cluster has carried out the release, so that other processes can find the lock free.
 // Call it after [Held.Release] or [Lock.Do]. It fails with [ErrUnavailable] after [Config.Timeout].
 func (h *Held) WaitReleased(ctx context.Context) error {
 	s := h.lock.client.session
-	return s.await(ctx, s.config.Timeout, func() bool { return !s.machine.Placed(h.handle) })
+	return s.await(ctx, h.handle, s.config.Timeout, func() bool { return !s.machine.Placed(h.handle) })
 }
 
 // OnLost calls abort in a goroutine of its own, with the cause, if [Held.Context] ends before the release: after a loss,
@@ -184,16 +204,19 @@ func (h *Held) Downgrade(ctx context.Context) error {
 
 // run runs work, releases, and combines the errors.
 func (h *Held) run(work Work) (err error) {
-	defer func() {
-		switch ended := h.Release(); {
-		case ended == nil || errors.Is(err, ended):
-		case err == nil || err == context.Canceled:
-			err = ended
-		default:
-			err = errors.Join(ended, err)
-		}
-	}()
+	defer func() { err = withEnd(err, h.Release()) }()
 	return work(h.Context(), h)
+}
+
+// withEnd combines the error of work with the reason why its hold has ended before, if it has.
+func withEnd(err, ended error) error {
+	switch {
+	case ended == nil || errors.Is(err, ended):
+		return err
+	case err == nil || err == context.Canceled:
+		return ended
+	}
+	return errors.Join(ended, err)
 }
 
 // interrupted reports whether the cluster has ended a released hold.
@@ -241,8 +264,17 @@ func (h *Held) fail(why any) {
 func (h *Held) end(err error) {
 	if h.err == nil && !h.released {
 		h.err = err
-		h.cancel(err)
+		h.cancelSoon(err)
 		h.endDowngrade(err)
+	}
+}
+
+// cancelSoon ends the context on another goroutine, because that visits every context that the work has derived, and
+// calls methods of the application's parent context.
+func (h *Held) cancelSoon(cause error) {
+	if h.cause == nil {
+		h.cause = cause
+		go h.cancel(cause)
 	}
 }
 
@@ -250,7 +282,7 @@ func (h *Held) ask(ask Ask) {
 	offer(h.asks, ask)
 	if h.lock.yields {
 		h.yielded = true
-		h.cancel(fmt.Errorf("%w by %q: %q", ErrAsked, ask.By, ask.Reason))
+		h.cancelSoon(fmt.Errorf("%w by %q: %q", ErrAsked, ask.By, ask.Reason))
 	}
 }
 

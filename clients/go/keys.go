@@ -7,16 +7,25 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
+	"strings"
+	"time"
 
 	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
 const (
-	// The number of keys in a page follows their size.
-	firstPageKeys = 4
-	maxPageKeys   = 10000
-	pageBytes     = 2 << 20
+	// The number of keys in a page follows their size and the speed of the link. Below minPageBytes, the time of a page
+	// is mostly latency, which a smaller one would not cure.
+	maxPageKeys                = 10000
+	minPageBytes, maxPageBytes = 32 << 10, 2 << 20
+	// pageTime is half of the shortest limit for a read.
+	pageTime = time.Second
+	// A page has at most so many times the keys of the previous one: at first, and after a failure.
+	firstGrowth, cautiousGrowth = 8, 2
+	// An error names at most so many keys.
+	maxNamedKeys = 8
 	// maxListings is how often a listing starts again after a compaction.
 	maxListings = 8
 )
@@ -51,6 +60,21 @@ func (c *Client) Delete(ctx context.Context, key string) (existed bool, err erro
 	return c.delete(ctx, c.call, key)
 }
 
+// DeletePrefix deletes all keys with this prefix, which must not be empty. It fails like [Client.Put].
+func (c *Client) DeletePrefix(ctx context.Context, prefix string) (deleted int, err error) {
+	if prefix == "" {
+		return 0, invalid("the prefix must not be empty")
+	}
+	_, err = c.published.overwrite(ctx, c.published.keysUnder(prefix), func() (bool, error) {
+		response, err := c.call(ctx, rpc.Call{Method: wire.DeleteMethod, Request: wire.EncodeDeletePrefix(prefix)})
+		if err == nil {
+			deleted, err = wire.DecodeDeletePrefix(response)
+		}
+		return err == nil, err
+	})
+	return deleted, needing(err, "write on the prefix", prefix)
+}
+
 // CompareAndSwap writes a key if it has the expected value. [Client.Transact] can expect that it does not exist.
 func (c *Client) CompareAndSwap(ctx context.Context, key, expected, value string) (swapped bool, err error) {
 	return c.Transact(ctx, Txn{Expect: map[string]string{key: expected}, Put: map[string]string{key: value}})
@@ -76,10 +100,26 @@ func (c *Client) call(ctx context.Context, call rpc.Call) ([]byte, error) {
 	return response, fromCall(err)
 }
 
+// needing adds the right that a call needs to its ErrDenied.
+func needing(err error, right string, names ...string) error {
+	if !errors.Is(err, ErrDenied) {
+		return err
+	}
+	names = slices.Compact(slices.Sorted(slices.Values(names)))
+	rest := ""
+	if len(names) > maxNamedKeys {
+		names, rest = names[:maxNamedKeys], " and others"
+	}
+	for i, name := range names {
+		names[i] = strconv.Quote(name)
+	}
+	return fmt.Errorf("%w: the user needs %s %s%s", err, right, strings.Join(names, ", "), rest)
+}
+
 func get(ctx context.Context, via caller, key string) (string, bool, error) {
 	response, err := via(ctx, rpc.Call{Method: wire.TxnMethod, Request: wire.EncodeGet(key), ReadOnly: true})
 	if err != nil {
-		return "", false, err
+		return "", false, needing(err, "read on the key", key)
 	}
 	return wire.DecodeGet(response)
 }
@@ -89,7 +129,7 @@ func (c *Client) put(ctx context.Context, via caller, key, value string) error {
 		_, err := via(ctx, rpc.Call{Method: wire.PutMethod, Request: wire.EncodePut(key, value)})
 		return err == nil, err
 	})
-	return err
+	return needing(err, "write on the key", key)
 }
 
 func (c *Client) delete(ctx context.Context, via caller, key string) (existed bool, err error) {
@@ -100,15 +140,17 @@ func (c *Client) delete(ctx context.Context, via caller, key string) (existed bo
 		}
 		return err == nil, err
 	})
-	return existed, err
+	return existed, needing(err, "write on the key", key)
 }
 
 func (c *Client) transact(ctx context.Context, via caller, txn Txn) (bool, error) {
-	return c.published.overwrite(ctx, slices.AppendSeq(slices.Clone(txn.Delete), maps.Keys(txn.Put)), func() (bool, error) {
+	written := slices.AppendSeq(slices.Clone(txn.Delete), maps.Keys(txn.Put))
+	return c.published.overwrite(ctx, written, func() (bool, error) {
 		request := wire.EncodeTxn(txn.Expect, txn.Absent, txn.Put, txn.Delete)
 		response, err := via(ctx, rpc.Call{Method: wire.TxnMethod, Request: request})
 		if err != nil {
-			return false, err
+			touched := slices.AppendSeq(slices.Concat(written, txn.Absent), maps.Keys(txn.Expect))
+			return false, needing(err, "readwrite on the keys", touched...)
 		}
 		return wire.DecodeTxn(response)
 	})
@@ -119,17 +161,19 @@ func (c *Client) list(ctx context.Context, prefix string) (found map[string]stri
 	found = map[string]string{}
 	start, end := wire.Span(prefix)
 	_, generation := c.cluster.Home()
-	for limit := firstPageKeys; ; {
+	for limit, growth := 1, firstGrowth; ; {
+		began := time.Now()
 		page, err := c.page(ctx, wire.EncodeRange(start, end, limit, revision))
 		var failure *rpc.Error
 		switch _, present := c.cluster.Home(); {
 		case errors.As(err, &failure) && failure.Compacted(), present != generation:
 			return nil, 0, errCompacted
-		case failure != nil && failure.TooLarge() && limit > 1:
-			limit /= 2
+		case failure != nil && (failure.TooLarge() || failure.Transient()) && limit > 1:
+			// Only the failure of a single key shows that the size was not the cause.
+			limit, growth = 1, cautiousGrowth
 			continue
 		case err != nil:
-			return nil, 0, err
+			return nil, 0, needing(err, "read on the prefix", prefix)
 		}
 		size := 0
 		for _, pair := range page.Pairs {
@@ -138,8 +182,15 @@ func (c *Client) list(ctx context.Context, prefix string) (found map[string]stri
 		if revision = cmp.Or(revision, page.Revision); !page.More || size == 0 {
 			return found, revision, nil
 		}
-		start, limit = start+"\x00", min(8*limit, pageBytes/(size/len(page.Pairs)+1)+1, maxPageKeys)
+		start, limit = start+"\x00", min(growth*limit, fittingKeys(limit, size, time.Since(began)))
 	}
+}
+
+// fittingKeys returns how many keys fit into a page, judging by the previous one.
+func fittingKeys(keys, sizeBytes int, took time.Duration) int {
+	inTime := float64(sizeBytes) * pageTime.Seconds() / took.Seconds()
+	room := min(max(inTime, minPageBytes), maxPageBytes)
+	return int(min(max(float64(keys)*room/float64(sizeBytes), 1), maxPageKeys))
 }
 
 func (c *Client) page(ctx context.Context, request []byte) (wire.Page, error) {

@@ -170,7 +170,7 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 func (l Lock) timedOut(ctx context.Context, held *Held) error {
 	s := l.client.session
 	answered := func() bool { return s.machine.Queued(held.handle) || held.granted || held.err != nil }
-	err := s.await(ctx, minAnswer-cmp.Or(l.wait, minAnswer), answered)
+	err := s.await(ctx, held.handle, minAnswer-cmp.Or(l.wait, minAnswer), answered)
 	return cmp.Or[error](s.outage(), err, &BusyError{Name: held.name()})
 }
 

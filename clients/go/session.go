@@ -19,6 +19,9 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
+// anyHandle stands for all steps in await. The handles of acquisitions begin at 1.
+const anyHandle protocol.Handle = 0
+
 // A session connects the protocol's machine to the clock, the network and the callers. Each of them steps the machine
 // itself, under mu. No action blocks or runs code of the application.
 type session struct {
@@ -36,27 +39,26 @@ type session struct {
 	// holds has the acquisitions that wait or are not released yet.
 	holds      map[protocol.Handle]*Held
 	lastHandle protocol.Handle
-	// stream is nil between two streams. It is, or the next one will be, a stream to member.
-	stream   *stream
+	// stream is nil between two streams. found is the attempt that was last offered to the machine.
+	stream, found *stream
+	search        search
+	// member has the next turn.
 	member   int
 	endpoint string
 	// failures has each member's latest failure since a stream was last attached.
-	failures map[string]*rpc.Error
-	timer    *time.Timer
-	tickAt   time.Duration
+	failures     map[string]*rpc.Error
+	failureCount int
+	timer        *time.Timer
+	tickAt       time.Duration
 	// closed refuses new acquisitions, and halted all steps.
 	closed, halted bool
 	// stopErr is why the machine has stopped without revoking the lease.
 	stopErr error
-	// stepped, if set, is closed after the next step.
-	stepped chan struct{}
+	// stepped has channels that are closed after the next step that touches their handle. If each step woke all
+	// callers, thousands of them would keep mu from the renewals.
+	stepped map[protocol.Handle]chan struct{}
 	// highest is the greatest token so far, and highestBefore that of the earlier sessions.
 	highest, highestBefore int64
-}
-
-type stream struct {
-	outbox *rpc.Outbox
-	cancel context.CancelCauseFunc
 }
 
 func startSession(config Config) (*session, error) {
@@ -66,12 +68,14 @@ func startSession(config Config) (*session, error) {
 		opened:   make(chan error, 1),
 		started:  time.Now(),
 		holds:    map[protocol.Handle]*Held{},
+		stepped:  map[protocol.Handle]chan struct{}{},
 		failures: map[string]*rpc.Error{},
 	}
 	s.logsAll = config.Logger != nil && config.Logger.Enabled(context.Background(), slog.LevelDebug)
 	s.machine = protocol.New(protocol.Settings{
 		Owner: config.Owner, TTL: config.TTL, Grace: config.Grace, Watchdog: config.Watchdog,
 		Endpoints: len(config.Endpoints), Patience: config.patience(), Jitter: rand.Float64(),
+		ListedOrder: config.ListedOrder,
 	})
 	var err error
 	s.cluster, err = rpc.New(rpc.Options{
@@ -82,7 +86,11 @@ func startSession(config Config) (*session, error) {
 		DialTimeout: config.DialTimeout,
 		Timeout:     config.Timeout,
 		Patience:    config.patience(),
-		Bound:       s.bound,
+		ListedOrder: config.ListedOrder,
+		LoginWait:   config.TTL / 20,
+		AttemptTime: config.TTL / 2,
+		CopyPause:   config.TTL / 50,
+		GiveUp:      s.giveUp,
 		Warn:        s.events.warn,
 	})
 	if err != nil {
@@ -99,15 +107,13 @@ func startSession(config Config) (*session, error) {
 	return s, nil
 }
 
-func (s *session) bound() bool {
+func (s *session) giveUp(isReplaced func() bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, held := range s.holds {
-		if held.granted && held.err == nil {
-			return true
-		}
+	if isReplaced() {
+		s.endSearch()
+		s.step(protocol.Replaced{})
 	}
-	return s.machine.Lease() != 0
 }
 
 // keep opens a session, and another whenever it ends.
@@ -117,15 +123,16 @@ func (s *session) keep() {
 	s.step(protocol.Keep{Endpoints: s.cluster.Size()})
 }
 
-// await waits for a condition, which it tests with mu after each step. It fails with the error of ctx, with ErrClosed,
-// or with ErrUnavailable after the limit.
-func (s *session) await(ctx context.Context, limit time.Duration, condition func() bool) error {
+// await waits for a condition, which it tests with mu after each step that touches the handle. It fails with the error
+// of ctx, with ErrClosed, or with ErrUnavailable after the limit.
+func (s *session) await(ctx context.Context, handle protocol.Handle, limit time.Duration, condition func() bool) error {
 	for timeout := time.After(limit); ; {
 		s.mu.Lock()
-		if s.stepped == nil {
-			s.stepped = make(chan struct{})
+		met, halted := condition(), s.halted
+		if !met && s.stepped[handle] == nil {
+			s.stepped[handle] = make(chan struct{})
 		}
-		met, halted, stepped := condition(), s.halted, s.stepped
+		stepped := s.stepped[handle]
 		s.mu.Unlock()
 		if met {
 			return nil
@@ -144,9 +151,15 @@ func (s *session) await(ctx context.Context, limit time.Duration, condition func
 
 // wakeAwaiting needs mu.
 func (s *session) wakeAwaiting() {
-	if s.stepped != nil {
-		close(s.stepped)
-		s.stepped = nil
+	handles := append(s.machine.Touched(), anyHandle)
+	if s.halted {
+		handles = slices.Collect(maps.Keys(s.stepped))
+	}
+	for _, handle := range handles {
+		if stepped := s.stepped[handle]; stepped != nil {
+			close(stepped)
+			delete(s.stepped, handle)
+		}
 	}
 }
 
@@ -159,6 +172,7 @@ func (s *session) step(event protocol.Event) {
 	for _, action := range s.machine.Step(now, event) {
 		s.perform(action)
 	}
+	s.steer()
 	s.wakeAwaiting()
 	if next := s.machine.NextTick(); !s.halted && (s.tickAt == 0 || next < s.tickAt) {
 		s.tickAt = next
@@ -169,29 +183,30 @@ func (s *session) step(event protocol.Event) {
 func (s *session) perform(action protocol.Action) {
 	switch action := action.(type) {
 	case protocol.Dial:
-		ctx, cancel := context.WithCancelCause(context.Background())
-		s.stream = &stream{rpc.NewOutbox(action.First.Encode()), cancel}
-		_, opens := action.First.(wire.Open)
-		if s.endpoint = s.cluster.Endpoint(s.member); opens {
+		s.stream = s.found
+		delete(s.search.attempts, s.stream)
+		s.endSearch()
+		s.member, s.endpoint = s.stream.member+1, s.stream.endpoint
+		if _, opens := action.First.(wire.Open); opens {
 			s.highestBefore = s.highest
 		}
-		s.streams.Add(1)
-		go s.run(ctx, s.stream, s.member, opens)
+		s.stream.line.Outbox.Send(action.First.Encode())
+	case protocol.Overdue:
+		s.cluster.NoteAttached(false)
+		s.record(s.endpoint, rpc.Silence(s.endpoint))
 	case protocol.Hangup:
+		s.cluster.NoteAttached(false)
 		if action.Silent {
 			s.stream.cancel(rpc.ErrSilent)
-			s.failed(&rpc.Error{
-				Endpoint: s.endpoint,
-				Code:     rpc.Unavailable,
-				Message:  rpc.ErrSilent.Error(),
-				Cause:    rpc.ErrSilent,
-			})
 		}
 		s.stream.cancel(nil)
 		s.stream = nil
 	case protocol.Send:
-		s.stream.outbox.Send(action.Request.Encode())
+		s.stream.line.Outbox.Send(action.Request.Encode())
 	case protocol.Ready:
+		s.cluster.NoteAttached(true)
+		s.cluster.Adopt(s.stream.line)
+		s.member = s.stream.member + 1
 		clear(s.failures)
 		s.events.note(slog.LevelInfo, "connected", "the session is attached", "endpoint", s.endpoint)
 		offer(s.opened, nil)
@@ -216,25 +231,6 @@ func (s *session) perform(action protocol.Action) {
 	}
 }
 
-// run is the goroutine of one stream.
-func (s *session) run(ctx context.Context, own *stream, member int, opens bool) {
-	defer s.streams.Done()
-	failure := s.cluster.Session(ctx, member, opens, own.outbox, func(message []byte) error {
-		response, err := wire.DecodeResponse(message)
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		if err == nil && s.stream == own {
-			s.step(protocol.Received{Response: response})
-		}
-		return err
-	})
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.stream == own {
-		s.step(s.failed(failure))
-	}
-}
-
 // granted starts the work of a hold, and warns if its token is not above those of earlier sessions.
 func (s *session) granted(held *Held, granted wire.Granted) {
 	if granted.Token <= s.highestBefore {
@@ -249,27 +245,31 @@ func (s *session) granted(held *Held, granted wire.Granted) {
 	}
 }
 
-// failed records the failure of the current stream, chooses the next member, and returns the event for the machine.
-func (s *session) failed(failure *rpc.Error) protocol.Broken {
+// brokenBy returns the event for the machine.
+func brokenBy(failure *rpc.Error) protocol.Broken {
 	broken := protocol.Broken{Err: fromCall(failure)}
-	repeated := s.failures[s.endpoint] != nil
-	s.failures[s.endpoint] = failure
-	s.events.note(slog.LevelWarn, "disconnected", "the session's stream has failed", "endpoint", s.endpoint, "error", failure.Message)
 	switch {
 	case failure.Reason == "SESSION_ENDED":
 		broken.Fault = protocol.SessionEnded
 	case errors.Is(broken.Err, ErrUnauthenticated), errors.Is(broken.Err, ErrDenied), errors.Is(broken.Err, ErrInvalid):
 		broken.Fault = protocol.Rejected
+	}
+	return broken
+}
+
+// record notes why the session has no stream at an endpoint, and ends Connect if that is hopeless.
+func (s *session) record(endpoint string, failure *rpc.Error) {
+	s.failures[endpoint] = failure
+	s.failureCount++
+	s.events.note(slog.LevelWarn, "disconnected", "the session's stream has failed", "endpoint", endpoint, "error", failure.Message)
+	if broken := brokenBy(failure); broken.Fault == protocol.Rejected {
 		offer(s.opened, broken.Err)
-	case !failure.Relogin || repeated:
-		s.member++
 	}
 	mayRecover := func(failure *rpc.Error) bool { return !failure.Misconfigured() }
-	if s.member >= s.cluster.Size() &&
+	if s.failureCount >= s.cluster.Size() &&
 		(time.Since(s.started) >= s.config.Timeout || !slices.ContainsFunc(slices.Collect(maps.Values(s.failures)), mayRecover)) {
 		offer(s.opened, s.describeOutage())
 	}
-	return broken
 }
 
 // outage returns why there is no attached stream, or nil if there is one.
@@ -288,7 +288,7 @@ func (s *session) describeOutage() error {
 		errs = append(errs, fromCall(s.failures[endpoint]))
 	}
 	if errs == nil {
-		return fmt.Errorf("%w: %s has not answered", ErrUnavailable, s.cluster.Endpoint(s.member))
+		return fmt.Errorf("%w: %s has not answered", ErrUnavailable, cmp.Or(s.endpoint, s.cluster.Endpoint(0)))
 	}
 	return errors.Join(errs...)
 }
@@ -313,6 +313,7 @@ func (s *session) halt() {
 	s.mu.Lock()
 	s.halted = true
 	s.timer.Stop()
+	s.endSearch()
 	s.wakeAwaiting()
 	if s.stream != nil {
 		s.stream.cancel(nil)
@@ -329,4 +330,10 @@ func offer[T any](channel chan T, value T) {
 	case channel <- value:
 	default:
 	}
+}
+
+func (s *session) isFresh() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.machine.IsFresh()
 }

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"holdfast.invalid/holdfast/internal/rpc"
@@ -15,10 +16,13 @@ import (
 // staleAfter is longer than it takes to replace a silent member.
 const staleAfter = 7 * time.Second
 
+// troubleInterval is how often a failure that lasts is logged.
+const troubleInterval = time.Minute
+
 // An Update is one state of the keys with a prefix.
 type Update struct {
-	// Values has all keys. The watch changes this map when the loop continues, so clone it to keep it or to pass it
-	// to another goroutine, and do not modify it.
+	// Values has all keys. The watch changes this map when the loop continues, so clone it to keep it, and do not
+	// modify it. Other goroutines need [Client.View].
 	Values map[string]string
 	// Changes has the keys that were written since the previous update.
 	Changes []Change
@@ -62,7 +66,7 @@ func (c *Client) Watch(ctx context.Context, prefix string) iter.Seq2[Update, err
 			case next := <-follower.news:
 				wanted = last.apply(next, yield)
 			case <-stale:
-				c.session.events.warn("stale", "watched keys may be out of date", "prefix", prefix)
+				follower.reportStale()
 				last.Changes, last.Stale = nil, true
 				wanted = yield(last, nil)
 			case err := <-failed:
@@ -120,7 +124,13 @@ type follower struct {
 	revision   int64
 	generation int
 	// Reading before every stream could hit the same silent member of a balancer each time.
-	hasRead bool
+	hasRead   bool
+	hasListed bool
+	// needsListing is set while its view is stale, because a stream does not say where its backlog ends.
+	needsListing atomic.Bool
+	// trouble is why the keys could last not be read.
+	trouble    error
+	reportedAt time.Time
 }
 
 func (f *follower) follow(ctx context.Context, generation int) error {
@@ -132,7 +142,7 @@ func (f *follower) follow(ctx context.Context, generation int) error {
 		// This renews an expired login, and shows that the member is up to date.
 		page, err := f.client.page(ctx, wire.EncodeRange(start, end, 0, 0))
 		if err != nil {
-			return err
+			return needing(err, "read on the prefix", f.prefix)
 		}
 		if page.Revision < f.revision {
 			f.revision = 0
@@ -140,17 +150,25 @@ func (f *follower) follow(ctx context.Context, generation int) error {
 	}
 	if f.revision == 0 {
 		listing, revision, err := f.client.list(ctx, f.prefix)
+		var failure *rpc.Error
+		if errors.Is(err, ErrUnavailable) || errors.As(err, &failure) && failure.Code == rpc.DataLoss {
+			f.reportTrouble(err)
+		}
 		if err == errCompacted {
 			return nil
 		} else if err != nil || !f.send(ctx, news{listing: listing, revision: revision}) {
 			return err
 		}
-		f.revision, f.generation = revision, generation
+		f.revision, f.generation, f.hasListed = revision, generation, true
 	}
 	f.hasRead = true
 	request := wire.EncodeWatchKeys(start, end, f.revision+1)
 	err := f.client.cluster.Stream(ctx, generation, wire.WatchKeysMethod, request, func(message []byte) bool {
 		f.hasRead = false
+		if f.needsListing.Load() {
+			f.revision = 0
+			return false
+		}
 		events, err := wire.DecodeEvents(message)
 		if err != nil || events.Compacted {
 			f.revision = 0
@@ -163,6 +181,18 @@ func (f *follower) follow(ctx context.Context, generation int) error {
 		f.revision, err = 0, nil
 	}
 	return err
+}
+
+func (f *follower) reportTrouble(err error) {
+	f.trouble = err
+	if time.Since(f.reportedAt) >= troubleInterval {
+		f.reportedAt = time.Now()
+		f.client.session.events.warn("cannot_watch", "cannot read a prefix (retrying)", "prefix", f.prefix, "error", err)
+	}
+}
+
+func (f *follower) reportStale() {
+	f.client.session.events.warn("stale", "watched keys may be out of date", "prefix", f.prefix)
 }
 
 func (f *follower) send(ctx context.Context, next news) bool {

@@ -1,6 +1,6 @@
 // Package holdfasttest starts a real, temporary member for the tests of your program.
 //
-//	member := holdfasttest.Start(t)
+//	member := holdfasttest.StartIsolated(t)
 //	hf := member.Connect(holdfast.Config{})
 package holdfasttest
 
@@ -15,6 +15,7 @@ import (
 	"testing"
 
 	"holdfast.invalid/holdfast"
+	"holdfast.invalid/holdfast/internal/redirect"
 )
 
 const cure = "put Holdfast 0.4.0 or later on the path, or name it in HOLDFAST_BIN"
@@ -34,6 +35,21 @@ type Member struct {
 // Start runs the program in HOLDFAST_BIN, or else holdfast on the path.
 func Start(t testing.TB) *Member {
 	t.Helper()
+	return start(t, false)
+}
+
+// StartIsolated is [Start] for a test that must not reach a real cluster.
+//
+// Until the test ends, no client of this process reaches another cluster. A new client connects to this member,
+// whatever its endpoints, unless they name a Member. While several such members run, they must name one. If a client of
+// another cluster is open already, the test fails here.
+func StartIsolated(t testing.TB) *Member {
+	t.Helper()
+	return start(t, true)
+}
+
+func start(t testing.TB, redirects bool) *Member {
+	t.Helper()
 	process := exec.Command(cmp.Or(os.Getenv("HOLDFAST_BIN"), "holdfast"), "test-member")
 	process.Stderr = os.Stderr
 	commands, inErr := process.StdinPipe()
@@ -51,6 +67,10 @@ func Start(t testing.TB) *Member {
 		t.Fatalf("holdfasttest: %s has not started a member: %s", process.Path, cure)
 	}
 	m.Endpoint = m.answers.Text()
+	if err := redirect.AddMember(m.Endpoint, redirects); err != nil {
+		t.Fatalf("holdfasttest: %v: close that client, and connect after StartIsolated", err)
+	}
+	t.Cleanup(func() { redirect.RemoveMember(m.Endpoint) })
 	return m
 }
 

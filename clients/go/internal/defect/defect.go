@@ -10,4 +10,5 @@ const (
 	IgnoreSilence      = "ignore-silence"
 	KeepRefusedToken   = "keep-refused-token"
 	IgnoreWatchdog     = "ignore-watchdog"
+	RepeatSuccess      = "repeat-success"
 )

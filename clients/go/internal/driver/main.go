@@ -26,6 +26,7 @@ import (
 const timeout = 20 * time.Second
 
 type command struct {
+	onceFields
 	Do, ID, Hold                    string
 	Name, Member, Owner, Key, Value string
 	TTL, Grace, Watchdog, Seconds   float64
@@ -51,6 +52,8 @@ type call struct {
 	release chan struct{}
 	// held is the latest guard.
 	held *holdfast.Held
+	// attempt is set in the work of once.
+	attempt *holdfast.Attempt
 }
 
 type driver struct {
@@ -120,6 +123,8 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 		d.client = hf
 	case "acquire":
 		err = lock(hf, c.command).Do(ctx, work)
+	case "once":
+		err = d.once(ctx, hf, c, done)
 	case "lead":
 		err = hf.Election(c.Name, c.Value).Lead(ctx, work)
 	case "shards":
@@ -145,6 +150,10 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 		}
 	case "valid":
 		done["valid"] = held.Valid()
+	case "view":
+		err = d.view(ctx, hf, c)
+	case "delete_prefix":
+		done["result"], err = hf.DeletePrefix(ctx, c.Key)
 	case "watch":
 		for update, err := range hf.Watch(ctx, c.Key) {
 			if err != nil {
@@ -304,7 +313,11 @@ func (d *driver) work(ctx context.Context, c *call, shard any, h *holdfast.Held)
 	for _, place := range h.Places {
 		places = append(places, event{"name": place.Name, "slot": place.Slot, "floor": place.Floor})
 	}
-	d.print(c, "granted", event{"shard": shard, "token": h.Token, "places": places})
+	granted := event{"shard": shard, "token": h.Token, "places": places}
+	if c.attempt != nil {
+		granted["run"], granted["attempt"] = c.attempt.ID, c.attempt.Number
+	}
+	d.print(c, "granted", granted)
 	defer d.print(c, "stopped", event{"shard": shard})
 	for cancelled := ctx.Done(); ; {
 		select {
@@ -341,6 +354,8 @@ func kind(err error) string {
 		{"lost", holdfast.ErrLost},
 		{"closed", holdfast.ErrClosed},
 		{"cancelled", context.Canceled},
+		{"exhausted", holdfast.ErrExhausted},
+		{"unrecorded", holdfast.ErrUnrecorded},
 		{"busy", holdfast.ErrBusy},
 		{"stale", holdfast.ErrStale},
 		{"denied", holdfast.ErrDenied},

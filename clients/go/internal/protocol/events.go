@@ -31,13 +31,22 @@ type (
 	Progress struct{ Handle Handle }
 	// Stale reports that the cluster has refused the fence of a hold.
 	Stale struct{ Handle Handle }
+	// Found offers a stream for the machine's Need. Dial takes it.
+	Found struct {
+		// OnlyKeeps means that its token cannot enter requests.
+		OnlyKeeps bool
+	}
+	// LoginRefused reports that NeedLogin cannot be met.
+	LoginRefused struct{ Err error }
 	// Received is a message of the latest stream.
 	Received struct{ Response wire.Response }
-	// Broken is the end of the latest stream.
+	// Broken is the end of the latest stream, or a refusal of the next one.
 	Broken struct {
 		Fault Fault
 		Err   error
 	}
+	// Replaced reports that another cluster has replaced that of the session, and may grant its locks.
+	Replaced struct{}
 	// Keep opens a session, and another whenever it ends. It also has the present number of endpoints.
 	Keep struct{ Endpoints int }
 	// Close ends the session as soon as all holds are released. It is answered by Stop.
@@ -60,7 +69,7 @@ const (
 type Action interface{ action() }
 
 type (
-	// Dial starts a stream. There is no other at that time.
+	// Dial starts the stream that was found. There is no other at that time.
 	Dial struct{ First wire.Request }
 	// Hangup ends the stream. No further event may come from it.
 	Hangup struct {
@@ -69,7 +78,9 @@ type (
 	}
 	// Send appends a message to the stream.
 	Send struct{ Request wire.Request }
-	// Ready reports that the stream is attached.
+	// Overdue reports that an answer is late. The stream stays.
+	Overdue struct{}
+	// Ready reports that the stream is attached, or that the late answer has come.
 	Ready struct{}
 	// Grant starts the work.
 	Grant struct {
@@ -100,20 +111,24 @@ type (
 	Stop struct{ Err error }
 )
 
-func (Tick) event()      {}
-func (Acquire) event()   {}
-func (Release) event()   {}
-func (Downgrade) event() {}
-func (Progress) event()  {}
-func (Stale) event()     {}
-func (Received) event()  {}
-func (Broken) event()    {}
-func (Keep) event()      {}
-func (Close) event()     {}
+func (Found) event()        {}
+func (LoginRefused) event() {}
+func (Tick) event()         {}
+func (Acquire) event()      {}
+func (Release) event()      {}
+func (Downgrade) event()    {}
+func (Progress) event()     {}
+func (Stale) event()        {}
+func (Received) event()     {}
+func (Broken) event()       {}
+func (Replaced) event()     {}
+func (Keep) event()         {}
+func (Close) event()        {}
 
 func (Dial) action()       {}
 func (Hangup) action()     {}
 func (Send) action()       {}
+func (Overdue) action()    {}
 func (Ready) action()      {}
 func (Grant) action()      {}
 func (Fail) action()       {}

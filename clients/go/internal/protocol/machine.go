@@ -43,6 +43,8 @@ type Settings struct {
 	Watchdog time.Duration
 	// Endpoints is the number of members that streams go to in turn.
 	Endpoints int
+	// ListedOrder ignores moves for balance.
+	ListedOrder bool
 	// Patience, if set, is how long a member may be silent while the application waits, however long the TTL is.
 	Patience time.Duration
 	// Jitter, from 0 to 1, spreads the attempts of different clients.
@@ -54,7 +56,7 @@ type link int
 const (
 	// idle has no stream and starts none until there is a new acquisition.
 	idle link = iota
-	// down starts a stream at retryAt.
+	// down needs a stream from retryAt.
 	down
 	// attaching has sent Open or Attach.
 	attaching
@@ -67,6 +69,7 @@ type Machine struct {
 	settings Settings
 	now      time.Duration
 	actions  []Action
+	touched  []Handle
 
 	// lease is 0 without a session.
 	lease int64
@@ -82,10 +85,15 @@ type Machine struct {
 	renewalAt  time.Duration
 	unanswered bool
 	lastPing   uint64
-	// silences counts the streams that were given up for silence since the last prompt answer.
+	// overdue means that its answer is late, and onlyKeeps that the stream's token cannot enter requests.
+	overdue, onlyKeeps bool
+	// Until moveUntil, the client looks for another member. From movesRefilledAt, it has all its moves again.
+	moveUntil, movesRefilledAt time.Duration
+	// silences counts the late answers since the last prompt answer.
 	silences int
 	// named has the ids that the server has reported in answer to the current Attach.
-	named map[uint64]bool
+	named  map[uint64]bool
+	window window
 
 	requests map[Handle]*request
 	byID     map[uint64]*request
@@ -93,8 +101,9 @@ type Machine struct {
 	// expired means that the time has ended all holds, and grants wait for a renewal.
 	expired bool
 
-	// leaving has the ids of the released requests that may still have places.
-	leaving map[uint64]Handle
+	// leaving has the ids of the released requests that may still have places, and isLeaving their handles.
+	leaving   map[uint64]Handle
+	isLeaving map[Handle]bool
 	// started counts the requests whose work has started.
 	started int
 	// expecting means that the application has been waiting since expectingSince, without any message.
@@ -107,13 +116,14 @@ type Machine struct {
 // New returns a machine that opens a session at its first step.
 func New(settings Settings) *Machine {
 	return &Machine{
-		settings: settings,
-		ttl:      settings.TTL,
-		link:     down,
-		requests: map[Handle]*request{},
-		byID:     map[uint64]*request{},
-		leaving:  map[uint64]Handle{},
-		expired:  true,
+		settings:  settings,
+		ttl:       settings.TTL,
+		link:      down,
+		requests:  map[Handle]*request{},
+		byID:      map[uint64]*request{},
+		leaving:   map[uint64]Handle{},
+		isLeaving: map[Handle]bool{},
+		expired:   true,
 	}
 }
 
@@ -122,7 +132,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 	if m.link == stopped {
 		return nil
 	}
-	m.now, m.actions = now, nil
+	m.now, m.actions, m.touched = now, nil, nil
 	// Before the event, so that a late renewal cannot revive a hold.
 	m.expire()
 	switch event := event.(type) {
@@ -140,9 +150,17 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 		if r := m.requests[event.Handle]; r != nil {
 			m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "the cluster has refused its fencing token"})
 		}
+	case Found:
+		m.found(event)
+	case LoginRefused:
+		m.loginRefused(event.Err)
 	case Received:
 		m.expecting = false
+		m.window.answered(event.Response)
 		m.receive(event.Response)
+		m.sendEnters()
+	case Replaced:
+		m.giveUp()
 	case Broken:
 		m.broken(event)
 	case Keep:
@@ -175,12 +193,17 @@ func (m *Machine) NextTick() time.Duration {
 
 // Attached reports whether the session has a working stream.
 func (m *Machine) Attached() bool {
-	return m.link == up
+	return m.link == up && !m.overdue
+}
+
+// IsFresh reports whether the holds last for another quarter of the TTL, even without a renewal.
+func (m *Machine) IsFresh() bool {
+	return m.cancelAt()-m.now >= m.ttl/4
 }
 
 // Lease returns that of the session while it is attached and confirmed, and otherwise 0.
 func (m *Machine) Lease() int64 {
-	if m.link != up || m.expired {
+	if !m.Attached() || m.expired {
 		return 0
 	}
 	return m.lease
@@ -202,7 +225,7 @@ func (m *Machine) pingAt() time.Duration {
 	return min(usual, max(m.renewalAt+waitingPing, m.expectingSince+m.settings.Patience/2))
 }
 
-// silentAt returns when the member is given up. A long TTL must not keep a caller at a silent one.
+// silentAt returns when the search for another member begins. A long TTL must not keep a caller at a silent one.
 func (m *Machine) silentAt() time.Duration {
 	if !m.expecting || m.ttl/6 <= m.settings.Patience {
 		return m.overdueAt()
@@ -220,7 +243,14 @@ func (m *Machine) overdueAt() time.Duration {
 		// No hold is at risk, and a cluster that is always slower must still be reached.
 		usual = m.renewalAt + m.ttl/6<<min(m.silences/max(m.settings.Endpoints, 1), maxDoublings)
 	}
-	if m.link != attaching || m.lease == 0 || m.silences > 0 || m.closing {
+	if m.link != attaching || m.lease == 0 || m.closing {
+		return usual
+	}
+	if m.silences > 0 {
+		// The whole cluster is probably slow, and would not answer another Attach in less time.
+		if m.holds() && m.cancelAt()-usual < min(m.ttl/6, maxCrowded) {
+			return max(usual, m.cancelAt())
+		}
 		return usual
 	}
 	reserve := m.ttl / 6 * time.Duration(max(m.settings.Endpoints/2, 1))
@@ -248,15 +278,19 @@ func (m *Machine) expire() {
 	}
 }
 
-// keepAlive replaces a silent stream and sends the renewal that is due.
+// keepAlive notices a silent stream and sends the renewal that is due.
 func (m *Machine) keepAlive() {
-	if m.unanswered && m.now >= m.silentAt() && !defect.On(defect.IgnoreSilence) {
+	silent := m.unanswered && m.now >= m.silentAt()
+	if defect.On(defect.IgnoreSilence) {
+		silent = false
+	}
+	if silent && !m.overdue {
 		m.silences++
-		m.retry(Hangup{Silent: true})
+		m.overdue, m.movesRefilledAt = true, 0
+		m.emit(Overdue{})
 	}
 	pingDue := m.link == up && !m.unanswered && m.now >= m.pingAt()
-	dialDue := m.link == down && m.now >= m.retryAt
-	if !pingDue && !dialDue {
+	if !pingDue && m.needUnlessStuck() == NeedNothing {
 		return
 	}
 	if m.stuck() {
@@ -266,25 +300,19 @@ func (m *Machine) keepAlive() {
 		}
 		return
 	}
-	m.renewalAt, m.unanswered = m.now, true
 	if pingDue {
+		m.renewalAt, m.unanswered = m.now, true
 		m.lastPing++
 		m.emit(Send{wire.Ping{ID: m.lastPing}})
-		return
-	}
-	m.link, m.named, m.closeSent = attaching, map[uint64]bool{}, false
-	if m.lease == 0 {
-		m.epoch = 1
-		m.emit(Dial{wire.Open{Owner: m.settings.Owner, TTLSeconds: int64(m.settings.TTL / time.Second)}})
-	} else {
-		m.epoch++
-		m.emit(Dial{wire.Attach{Lease: m.lease, Epoch: m.epoch}})
 	}
 }
 
 // stuck reports whether work with a place in this session is overdue with its Progress.
 func (m *Machine) stuck() bool {
-	if m.settings.Watchdog == 0 || defect.On(defect.IgnoreWatchdog) {
+	if defect.On(defect.IgnoreWatchdog) {
+		return false
+	}
+	if m.settings.Watchdog == 0 {
 		return false
 	}
 	for _, r := range m.byID {
@@ -302,6 +330,7 @@ func (m *Machine) renewed() {
 		from = m.now
 	}
 	m.until, m.unanswered = from+m.ttl/20*19, false
+	m.overdue = false
 	if m.now < m.renewalAt+m.ttl/6 {
 		m.silences = 0
 	}
@@ -314,6 +343,7 @@ func (m *Machine) renewed() {
 func (m *Machine) attached(attached wire.Attached) {
 	m.lease, m.ttl = attached.Lease, time.Duration(max(attached.TTLSeconds, 1))*time.Second
 	m.link, m.attachedAt = up, m.now
+	m.window = window{unanswered: map[uint64]int{}}
 	m.emit(Ready{})
 	m.reconcile()
 	m.renewed()
@@ -325,7 +355,7 @@ func (m *Machine) broken(broken Broken) {
 		return
 	}
 	wasUp := m.link == up
-	m.retry(Hangup{})
+	m.retry()
 	if broken.Fault != Rejected {
 		return
 	}
@@ -343,15 +373,22 @@ func (m *Machine) broken(broken Broken) {
 	}
 }
 
-// retry ends the stream and schedules the next one.
-func (m *Machine) retry(hangup Hangup) {
+func (m *Machine) hangUp() {
 	if m.link == up || m.link == attaching {
-		m.emit(hangup)
+		m.emit(Hangup{Silent: m.overdue})
 	}
+	m.unanswered, m.overdue, m.moveUntil = false, false, 0
+	m.window = window{}
+}
+
+// retry ends the stream and schedules the next one.
+func (m *Machine) retry() {
+	m.hangUp()
+	m.movesRefilledAt = 0
 	if m.link == up && m.now-m.attachedAt >= stableAfter {
 		m.failures = 0
 	}
-	m.link, m.unanswered, m.retryAt = down, false, m.now
+	m.link, m.retryAt = down, m.now
 	if m.failures > 0 {
 		pause := min(minBackoff<<min(m.failures-1, 10), maxBackoff, m.ttl/10)
 		m.retryAt += pause - time.Duration(float64(pause/2)*m.settings.Jitter)
@@ -359,11 +396,23 @@ func (m *Machine) retry(hangup Hangup) {
 	m.failures++
 }
 
+func (m *Machine) giveUp() {
+	for _, r := range m.inOrder() {
+		m.lose(r, wire.Lost{Cause: wire.CauseLeaseEnded, Reason: "another cluster has replaced its own"})
+	}
+	// A late answer of the old cluster must not attach a client that has followed the new one.
+	if m.link == attaching || m.overdue {
+		m.retry()
+	}
+}
+
 // endSession forgets the lease. Holds are lost, and waiters enter again in a new session.
 func (m *Machine) endSession() {
-	m.retry(Hangup{})
+	m.retry()
 	m.lease, m.link, m.expired = 0, idle, true
-	clear(m.leaving)
+	for id := range m.leaving {
+		m.left(id)
+	}
 	if m.kept {
 		m.wake()
 	}
@@ -394,7 +443,7 @@ func (m *Machine) finishClosing() {
 }
 
 func (m *Machine) stop(err error) {
-	m.retry(Hangup{})
+	m.retry()
 	m.link = stopped
 	m.emit(Stop{err})
 }

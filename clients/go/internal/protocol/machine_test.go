@@ -26,13 +26,17 @@ type script struct {
 	*Machine
 }
 
-// at steps the machine and requires exactly these actions. The texts of losses are not compared.
+// at steps the machine and requires exactly these actions. A stream is found at once if there is none.
+// The texts of losses are not compared.
 func (s script) at(now time.Duration, event any, want ...Action) {
 	s.Helper()
 	if _, ok := event.(Event); !ok {
 		event = Received{event}
 	}
 	got := s.Step(now, event.(Event))
+	if s.link == down {
+		got = append(got, s.Step(now, Found{})...)
+	}
 	for i, action := range got {
 		if lose, ok := action.(Lose); ok {
 			got[i] = lost1(lose.Lost.Cause)
@@ -69,9 +73,7 @@ func TestEachDeadlineIsExactAndHasATick(t *testing.T) {
 		actions []Action
 	}{
 		{4 * second, []Action{Send{wire.Ping{ID: 1}}}},
-		{6 * second, []Action{Hangup{Silent: true}, attach(2)}},
-		{8 * second, []Action{Hangup{Silent: true}}},
-		{8*second + minBackoff, []Action{attach(3)}},
+		{6 * second, []Action{Overdue{}}},
 		{9400 * time.Millisecond, []Action{lost1(wire.CauseUnconfirmed)}},
 	} {
 		s.at(deadline.at-1, Tick{})
@@ -100,8 +102,8 @@ func TestAnAttachAfterAnErrorWaitsLongerButLeavesTimeForOtherMembers(t *testing.
 		}
 		s.at(c.failedAt, doubt, Hangup{}, attach(2))
 		s.at(c.givenUpAt-1, Tick{})
-		s.at(c.givenUpAt, Tick{}, Hangup{Silent: true})
-		s.at(c.givenUpAt+minBackoff, Tick{}, attach(3))
+		s.at(c.givenUpAt, Tick{}, Overdue{})
+		s.at(c.givenUpAt, Found{}, Hangup{Silent: true}, attach(3))
 		if wait := s.silentAt() - s.now; wait != 2*second {
 			t.Fatalf("an Attach after silence gets %v", wait)
 		}
@@ -113,10 +115,7 @@ func TestAClientWithoutLocksOutwaitsAnOverloadedCluster(t *testing.T) {
 	var waits []time.Duration
 	for now := time.Duration(0); len(waits) < 7; now = max(m.silentAt(), m.retryAt) {
 		m.Step(now, Tick{})
-		if m.link == down {
-			now = m.retryAt
-			m.Step(now, Tick{})
-		}
+		m.Step(now, Found{})
 		waits = append(waits, (m.silentAt()-now)/second)
 	}
 	if want := []time.Duration{2, 2, 4, 4, 8, 8, 8}; !reflect.DeepEqual(waits, want) {
@@ -139,7 +138,7 @@ func TestTheBackoffIsBounded(t *testing.T) {
 	for epoch := uint64(3); epoch < 100; epoch++ {
 		s.at(now, doubt, Hangup{})
 		now += maxBackoff
-		if actions := s.Step(now, Tick{}); actions[len(actions)-1] != attach(epoch) {
+		if actions := s.Step(now, Found{}); actions[len(actions)-1] != attach(epoch) {
 			t.Fatalf("attempt %d: %#v", epoch, actions)
 		}
 	}
@@ -184,8 +183,7 @@ func TestStuckWorkLetsItsLeaseExpireAndWaitersContinue(t *testing.T) {
 	s.at(0, Acquire{Handle: 2, Wants: wants}, enter(2))
 	s.at(4*second, Tick{})
 	s.at(10*second, Tick{}, lost1(wire.CauseUnconfirmed))
-	s.at(12*second, Tick{}, Hangup{})
-	s.at(12*second, Tick{}, open)
+	s.at(12*second, Tick{}, Hangup{}, open)
 	s.at(12*second, wire.Attached{Lease: 8, TTLSeconds: 12}, Ready{}, enter(3))
 	s.at(16*second, Release{1}, Send{wire.Ping{ID: 1}})
 }
@@ -214,4 +212,28 @@ func TestCloseRenewsUntilTheWorkHasReturned(t *testing.T) {
 	s.at(4*second, attached, Ready{}, Send{wire.Close{}})
 	s.at(4*second, wire.Closed{}, Hangup{}, Stop{})
 	s.at(time.Hour, Tick{})
+}
+
+func TestOnlyAHolderBehindAProxyHurriesItsAttempts(t *testing.T) {
+	for addresses, want := range map[int]int{1: 15, 3: 4} {
+		s := holder(t, 0)
+		s.Step(4*second, Tick{})
+		s.at(6*second, Tick{}, Overdue{})
+		attempts := 0
+		for s.Need() == NeedReplace {
+			attempts++
+			s.Step(s.now+s.HeadStart(attempts, addresses), Tick{})
+		}
+		if attempts != want {
+			t.Errorf("%d attempts at %d addresses, want %d", attempts, addresses, want)
+		}
+	}
+}
+
+func TestAnAttachIsKeptIfAnotherWouldHaveNoTime(t *testing.T) {
+	s := holder(t, 0)
+	s.Step(4*second, Tick{})
+	s.at(6*second, Tick{}, Overdue{})
+	s.at(6*second, Found{}, Hangup{Silent: true}, attach(2))
+	s.at(9399*time.Millisecond, Tick{})
 }

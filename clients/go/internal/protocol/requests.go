@@ -46,12 +46,25 @@ func (m *Machine) Queued(handle Handle) bool {
 
 // Placed reports whether an acquisition may still have places.
 func (m *Machine) Placed(handle Handle) bool {
-	for _, leaving := range m.leaving {
-		if leaving == handle {
-			return true
-		}
+	return m.isLeaving[handle] || m.requests[handle] != nil && m.requests[handle].id != 0
+}
+
+// Touched returns the acquisitions that the latest step may have queued, granted, failed or removed.
+func (m *Machine) Touched() []Handle {
+	return m.touched
+}
+
+func (m *Machine) touch(handle Handle) {
+	m.touched = append(m.touched, handle)
+}
+
+// left notes that a released request has no places any more.
+func (m *Machine) left(id uint64) {
+	if handle, ok := m.leaving[id]; ok {
+		delete(m.leaving, id)
+		delete(m.isLeaving, handle)
+		m.touch(handle)
 	}
-	return m.requests[handle] != nil && m.requests[handle].id != 0
 }
 
 func (m *Machine) acquire(acquire Acquire) {
@@ -66,10 +79,8 @@ func (m *Machine) enter(r *request) {
 	if m.link != up {
 		return
 	}
-	m.lastID++
-	r.id = m.lastID
-	m.byID[r.id] = r
-	m.emit(Send{wire.Enter{ID: r.id, Wants: r.Wants, OnlyIfFree: r.Try}})
+	m.window.unsent = append(m.window.unsent, r)
+	m.sendEnters()
 }
 
 // leave gives up the places of a request. Without a stream, reconcile does that later.
@@ -83,6 +94,7 @@ func (m *Machine) leave(r *request) {
 func (m *Machine) forgetID(r *request) {
 	delete(m.byID, r.id)
 	r.id, r.granted = 0, nil
+	m.touch(r.Handle)
 }
 
 func (m *Machine) release(handle Handle) {
@@ -98,6 +110,9 @@ func (m *Machine) release(handle Handle) {
 	}
 	if r.id != 0 {
 		m.leaving[r.id] = handle
+		m.isLeaving[handle] = true
+	} else {
+		m.window.withdraw(r)
 	}
 	m.leave(r)
 	delete(m.requests, handle)
@@ -114,6 +129,7 @@ func (m *Machine) deliver(r *request) {
 	if r.state == waiting && r.granted != nil && m.link == up && !m.expired {
 		r.state, r.progressAt = holding, m.now
 		m.started++
+		m.touch(r.Handle)
 		m.emit(Grant{r.Handle, *r.granted})
 	}
 }
@@ -179,7 +195,11 @@ func (m *Machine) reconcile() {
 			m.enter(r)
 		}
 	}
-	maps.DeleteFunc(m.leaving, func(id uint64, _ Handle) bool { return !m.named[id] })
+	for id := range m.leaving {
+		if !m.named[id] {
+			m.left(id)
+		}
+	}
 	m.named = nil
 }
 
@@ -199,14 +219,18 @@ func (m *Machine) receive(response wire.Response) {
 		}
 	case wire.Renewed:
 		if m.link == up && m.unanswered && response.PingID == m.lastPing {
+			if m.overdue {
+				m.emit(Ready{})
+			}
 			m.renewed()
 		}
 	case wire.Queued:
 		if r := m.find(response.ID); r != nil {
 			r.queued = true
+			m.touch(r.Handle)
 		}
 	case wire.Left:
-		delete(m.leaving, response.ID)
+		m.left(response.ID)
 	case wire.Granted:
 		if r := m.find(response.ID); r != nil {
 			m.granted(r, response)
@@ -229,6 +253,8 @@ func (m *Machine) receive(response wire.Response) {
 		if r := m.find(response.ID); r != nil {
 			m.removed(r, response)
 		}
+	case wire.Move:
+		m.askedToMove(response)
 	case wire.Closed:
 		m.endSession()
 	}
@@ -254,9 +280,9 @@ func (m *Machine) refused(refused wire.Refused) {
 		m.endSession()
 	case refused.Command == wire.CommandLeave && refused.Reason != wire.ReasonUnknownID:
 		// The place would block its queue for as long as the session lives. The next Attach names it.
-		m.retry(Hangup{})
+		m.retry()
 	case refused.Command == wire.CommandLeave:
-		delete(m.leaving, refused.ID)
+		m.left(refused.ID)
 	case r == nil:
 	case refused.Command == wire.CommandEnter && r.state == waiting:
 		m.fail(r, refused)

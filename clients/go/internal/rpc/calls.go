@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net/http"
+	"net/netip"
 	"strings"
 	"time"
 )
@@ -71,7 +72,7 @@ func (c *Cluster) Stream(ctx context.Context, generation int, method string, req
 		metadata, failure = c.attempt(ctx, conn, exchange{method, heartbeat, framed(request), func(message []byte) bool {
 			_, present := c.Home()
 			return present == generation && receive(message)
-		}, maxSilence})
+		}, maxSilence, nil})
 		// Before release 0.4.0, a member has no incarnation to show, and no heartbeats.
 		if failure != nil && failure.Cause == ErrSilent && metadata != nil && !strings.Contains(conn.cluster, "-") {
 			return nil
@@ -111,7 +112,13 @@ func (c *Cluster) attempt(ctx context.Context, conn *conn, call exchange) (http.
 	c.mu.Lock()
 	login := c.login
 	c.mu.Unlock()
-	return login.run(ctx, conn, call)
+	metadata, failure := login.run(ctx, conn, call)
+	// A proxy that balances calls may give a stray member the first of each connection.
+	if single, ok := call.body.(*singleBody); ok && failure != nil && failure.Cluster != "" {
+		call.body = framed(single.message)
+		return login.run(ctx, conn, call)
+	}
+	return metadata, failure
 }
 
 // giveUp returns the error that ends a call after a failure. If there is none, it prepares the next attempt.
@@ -159,7 +166,7 @@ func (c *Cluster) connection(ctx context.Context) (*conn, *Error) {
 	c.connecting = c.connecting.orStart(func() (*conn, *Error) {
 		ctx, cancel := context.WithTimeoutCause(c.closed, max(c.options.Patience, c.options.DialTimeout), ErrSilent)
 		defer cancel()
-		conn, failure := c.connect(ctx, member)
+		conn, failure := c.connect(context.WithValue(ctx, soleAttempt{}, true), member, netip.AddrPort{})
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if c.shared = conn; failure != nil {

@@ -4,31 +4,35 @@
 package rpc
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net/netip"
 	"net/url"
 	"sync"
 	"time"
-
-	"holdfast.invalid/holdfast/internal/wire"
 )
 
 // ErrSilent is the cause with which a silent member is given up, also by the caller of Session.
 var ErrSilent = errors.New("no answer in time")
-
-var errStreamEnded = errors.New("the member has ended the stream")
 
 // Options describe a cluster and its user.
 type Options struct {
 	Endpoints      []string
 	TLS            TLS
 	User, Password string
-	// DialTimeout limits a connection and its handshake, Timeout a Call, and Patience one attempt of a read.
+	// DialTimeout limits a TCP connection, Timeout a Call, and Patience one attempt of a read.
 	DialTimeout, Timeout, Patience time.Duration
-	// Bound reports whether holds or an attached session keep the client from following a new cluster.
-	Bound func() bool
+	// LoginWait is how long a session waits for a new token before it attaches with its old one.
+	LoginWait time.Duration
+	// AttemptTime is how long a session may take to connect. When a member fails, its clients queue at the others, and
+	// must keep their turns.
+	AttemptTime time.Duration
+	// CopyPause is the time between two copies of an Attach.
+	CopyPause time.Duration
+	// ListedOrder keeps the order of endpoints and addresses, which is otherwise random.
+	ListedOrder bool
+	// GiveUp ends all holds if isReplaced returns true. The session must not attach between the two.
+	GiveUp func(isReplaced func() bool)
 	// Warn reports an event, and does not block.
 	Warn func(event, text string, attributes ...any)
 }
@@ -42,13 +46,18 @@ type Cluster struct {
 
 	mu      sync.Mutex
 	members []*url.URL
-	// A session stays with the login that has opened it.
-	login, sessionLogin *login
+	login   *login
+	session sessionLogin
 
 	// shared is the connection of the calls, or nil. The next one goes to the member current.
 	shared     *conn
 	connecting *flight[*conn]
 	current    int
+
+	// kept is the connection of a Session stream whose failure Stays, or nil. The next stream uses it.
+	kept *conn
+	// unused has the connections of the first census, until one of them is taken.
+	unused []*conn
 
 	// resolved has the latest addresses of each host, and failed those that have failed, the latest last.
 	resolved map[string][]netip.AddrPort
@@ -57,6 +66,8 @@ type Cluster struct {
 	home       string
 	generation int
 	census     *flight[struct{}]
+	inquiry    *inquiry
+	attached   bool
 	// absent has the members that have not answered at the start, and strays the reported clusters by host.
 	absent map[*url.URL]*Error
 	strays map[string]string
@@ -69,7 +80,7 @@ func New(options Options) (*Cluster, error) {
 		return nil, err
 	}
 	c.login = &login{user: options.User, password: options.Password}
-	c.sessionLogin = c.login
+	c.session.login = c.login
 	c.closed, c.Close = context.WithCancel(context.Background())
 	return c, nil
 }
@@ -89,6 +100,9 @@ func (c *Cluster) SetEndpoints(endpoints []string) error {
 			return err
 		}
 		members = append(members, member)
+	}
+	if !c.options.ListedOrder {
+		shuffle(members)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -124,41 +138,4 @@ func (c *Cluster) member(number int) *url.URL {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.members[number%len(c.members)]
-}
-
-// Session runs a Session stream until it fails, ctx ends or receive returns an error. It never returns nil.
-func (c *Cluster) Session(ctx context.Context, member int, opens bool, outbox *Outbox, receive func([]byte) error) *Error {
-	defer outbox.Close()
-	conn, failure := c.connect(ctx, c.member(member))
-	if failure != nil {
-		return failure
-	}
-	defer conn.retire()
-	// Now, because the next stream may start before this one has ended.
-	c.avoid(conn.address)
-	c.mu.Lock()
-	if opens || c.sessionLogin.user == "" {
-		c.sessionLogin = c.login
-	}
-	login := c.sessionLogin
-	c.current = member
-	c.mu.Unlock()
-
-	var err error
-	_, failure = login.run(ctx, conn, exchange{method: wire.SessionMethod, body: outbox, receive: func(message []byte) bool {
-		err = receive(message)
-		return err == nil
-	}})
-	failure = cmp.Or(failure, broken(conn.url.String(), cmp.Or(err, errStreamEnded)))
-	c.mu.Lock()
-	shared, isFormer := c.shared, login != c.login
-	c.mu.Unlock()
-	if context.Cause(ctx) == ErrSilent && shared != nil && shared.address == conn.address {
-		c.leave(shared)
-		shared.abandon()
-	}
-	if isFormer && (failure.Code == Unauthenticated || failure.Code == PermissionDenied) {
-		failure.Reason = "SESSION_ENDED"
-	}
-	return failure
 }

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/binary"
@@ -36,6 +35,7 @@ type conn struct {
 	url       *url.URL
 	address   netip.AddrPort
 	transport *http.Transport
+	plain     *watchedSocket
 	// cluster is what its calls are meant for, and generation is that of the Cluster at its start.
 	cluster    string
 	generation int
@@ -43,21 +43,31 @@ type conn struct {
 	abandon, close context.CancelFunc
 	abandoned      context.Context
 
-	mu      sync.Mutex
-	calls   int
+	mu    sync.Mutex
+	calls int
+	// claims counts the Session streams that use it or are about to.
+	claims  int
 	retired bool
 	heardAt time.Time
 	askedAt time.Time
 }
 
+// soleAttempt is a key in the context of an attempt that no other one overlaps. DialTimeout then covers TLS too, because
+// a frozen member still accepts TCP.
+type soleAttempt struct{}
+
 // open returns a connection that the caller must retire.
 func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.AddrPort) (*conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.options.DialTimeout)
-	defer cancel()
-	plain, address, err := c.dial(ctx, addresses)
+	if ctx.Value(soleAttempt{}) != nil {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, c.options.DialTimeout)
+		defer cancel()
+	}
+	dialed, address, err := c.dial(ctx, addresses)
 	if err != nil {
 		return nil, err
 	}
+	plain := &watchedSocket{Conn: dialed}
 	socket, err := c.handshake(ctx, member, plain)
 	if err != nil {
 		plain.Close()
@@ -76,7 +86,7 @@ func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.A
 	protocols.SetUnencryptedHTTP2(true)
 	closed, close := context.WithCancel(c.closed)
 	context.AfterFunc(closed, func() { plain.Close() })
-	conn := &conn{url: member, address: address, cluster: "?", close: close, heardAt: time.Now()}
+	conn := &conn{url: member, address: address, plain: plain, cluster: "?", close: close, heardAt: time.Now()}
 	conn.abandoned, conn.abandon = context.WithCancel(closed)
 	conn.transport = &http.Transport{
 		Protocols: &protocols, DialContext: once, DialTLSContext: once, DisableCompression: true,
@@ -87,6 +97,23 @@ func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.A
 // retire closes the connection after its last call.
 func (c *conn) retire() {
 	c.update(func() { c.retired = true })
+}
+
+// claim keeps the connection open until release. It reports false, and does nothing, if that is retired.
+func (c *conn) claim() (isOpen bool) {
+	c.update(func() {
+		if isOpen = !c.retired; isOpen {
+			c.claims++
+		}
+	})
+	return isOpen
+}
+
+func (c *conn) release() {
+	c.update(func() {
+		c.claims--
+		c.retired = c.retired || c.claims == 0
+	})
 }
 
 func (c *conn) update(change func()) {
@@ -131,6 +158,8 @@ type exchange struct {
 	receive func(message []byte) bool
 	// patience, if set, ends the call when no byte arrives for so long.
 	patience time.Duration
+	// accepted, if set, is called at the headers of the response, and returns whether the call continues.
+	accepted func() bool
 }
 
 // A timedReader runs its timer only while it waits, so a slow consumer is not taken for a silent member.
@@ -148,6 +177,15 @@ func (r timedReader) Read(into []byte) (int, error) {
 
 // run performs a call, and returns the metadata of the response.
 func (c *conn) run(ctx context.Context, call exchange, token string) (http.Header, *Error) {
+	metadata, failure := c.roundTrip(ctx, call, token)
+	// A member has answered here before, so the proxy is probably being reloaded. Earlier releases may lack a call.
+	if failure != nil && failure.fromProxy() && strings.Contains(c.cluster, "-") {
+		failure.Code = Unavailable
+	}
+	return metadata, failure
+}
+
+func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http.Header, *Error) {
 	endpoint := c.url.String()
 	var retired bool
 	c.update(func() { c.calls, retired = c.calls+1, c.retired })
@@ -159,7 +197,9 @@ func (c *conn) run(ctx context.Context, call exchange, token string) (http.Heade
 	defer cancel(nil)
 	silence := time.AfterFunc(cmp.Or(call.patience, math.MaxInt64), func() { cancel(ErrSilent) })
 	defer silence.Stop()
-	request, err := http.NewRequestWithContext(ctx, http.MethodPost, endpoint+call.method, call.body)
+	requestCtx, endRequest := c.plain.requestContext(ctx)
+	defer endRequest()
+	request, err := http.NewRequestWithContext(requestCtx, http.MethodPost, endpoint+call.method, call.body)
 	if err != nil {
 		return nil, broken(endpoint, err)
 	}
@@ -171,12 +211,19 @@ func (c *conn) run(ctx context.Context, call exchange, token string) (http.Heade
 	if token != "" {
 		request.Header.Set("Token", token)
 	}
+	single, isSingle := call.body.(*singleBody)
+	if isSingle {
+		request.ContentLength = single.unread.Size()
+	}
 	response, err := c.transport.RoundTrip(request)
-	if errors.Is(err, errSpent) {
-		c.retire()
-		return nil, unsent(endpoint, errSpent)
-	} else if err != nil {
-		return nil, broken(endpoint, cmp.Or(context.Cause(ctx), err))
+	if err != nil {
+		failure := broken(endpoint, cmp.Or(context.Cause(ctx), err))
+		failure.NoEffect = isSingle && single.withdraw()
+		if isSpent(err) {
+			c.retire()
+			failure = unsent(endpoint, errSpent)
+		}
+		return nil, failure
 	}
 	defer response.Body.Close()
 	if response.Header.Get("Grpc-Status") != "" {
@@ -184,6 +231,9 @@ func (c *conn) run(ctx context.Context, call exchange, token string) (http.Heade
 	}
 	if !strings.HasPrefix(response.Header.Get("Content-Type"), "application/grpc") {
 		return nil, notGRPC(endpoint, response.StatusCode)
+	}
+	if call.accepted != nil && !call.accepted() {
+		return nil, Silence(endpoint)
 	}
 	// The transport does not notice the end of ctx while it waits for an outbox.
 	defer context.AfterFunc(ctx, func() { response.Body.Close() })()
@@ -205,10 +255,6 @@ func (c *conn) run(ctx context.Context, call exchange, token string) (http.Heade
 			return response.Header, nil
 		}
 	}
-}
-
-func framed(message []byte) io.Reader {
-	return bytes.NewReader(appendFrame(nil, message))
 }
 
 func appendFrame(frames, message []byte) []byte {

@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"net/url"
@@ -63,10 +64,32 @@ func (c *Cluster) resolve(member *url.URL) error {
 			found = append(found, address)
 		}
 	}
+	if !c.options.ListedOrder {
+		shuffle(found)
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.resolved[member.Host] = found
 	return nil
+}
+
+func shuffle[T any](list []T) {
+	rand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
+}
+
+// AddressCount returns how many addresses the endpoints have. Only one family of a name counts, because a member may
+// have an address in each.
+func (c *Cluster) AddressCount() (count int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, member := range c.members {
+		families := map[bool]int{}
+		for _, address := range c.resolved[member.Host] {
+			families[address.Addr().Is4()]++
+		}
+		count += max(families[true], families[false], 1)
+	}
+	return count
 }
 
 // avoid makes an address the last of its name.
@@ -79,7 +102,7 @@ func (c *Cluster) avoid(address netip.AddrPort) {
 
 // dial connects to the first of the addresses that accepts.
 func (c *Cluster) dial(ctx context.Context, addresses []netip.AddrPort) (net.Conn, netip.AddrPort, error) {
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := context.WithTimeout(ctx, c.options.DialTimeout)
 	defer cancel()
 	type result struct {
 		socket  net.Conn

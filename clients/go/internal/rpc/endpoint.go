@@ -1,15 +1,20 @@
 package rpc
 
 import (
+	"crypto/rsa"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
 	"net/url"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 )
+
+// minRSABits is the limit of members, commands and the other libraries. Go itself accepts shorter keys.
+const minRSABits = 2048
 
 // TLS has the settings for https endpoints.
 type TLS struct {
@@ -48,7 +53,25 @@ func (t TLS) config(host string) (*tls.Config, error) {
 		}
 		config.Certificates = []tls.Certificate{identity}
 	}
+	applicationCheck := config.VerifyConnection
+	config.VerifyConnection = func(state tls.ConnectionState) error {
+		// With InsecureSkipVerify there are no chains.
+		if len(state.VerifiedChains) > 0 && !slices.ContainsFunc(state.VerifiedChains, hasLongKeys) {
+			return fmt.Errorf("the certificate of the member or of its authority has an RSA key of less than %d bits: replace it", minRSABits)
+		}
+		if applicationCheck != nil {
+			return applicationCheck(state)
+		}
+		return nil
+	}
 	return config, nil
+}
+
+func hasLongKeys(chain []*x509.Certificate) bool {
+	return !slices.ContainsFunc(chain, func(certificate *x509.Certificate) bool {
+		key, isRSA := certificate.PublicKey.(*rsa.PublicKey)
+		return isRSA && key.N.BitLen() < minRSABits
+	})
 }
 
 // parseEndpoint returns the URL of a member. As in etcdctl, any TLS setting makes https the default scheme.

@@ -49,6 +49,8 @@ type Error struct {
 	NoEffect bool
 	// Relogin means that only the token was refused, and that the next call logs in again.
 	Relogin bool
+	// Stays means that the session's next stream should use the same connection.
+	Stays bool
 	// InDoubt means that a write was sent and not answered.
 	InDoubt bool
 	// Cluster is that of a member for which the call was not meant.
@@ -67,6 +69,12 @@ func (e *Error) Unwrap() error {
 
 // Compacted reports whether the cluster does not have the revision of a read.
 func (e *Error) Compacted() bool { return e.says("has been compacted", "is a future revision") }
+
+// LeaseEnded reports whether the lease of a write has expired or was revoked.
+func (e *Error) LeaseEnded() bool { return e.says("requested lease not found") }
+
+// Alarm reports whether the cluster refuses the call until an alarm is cleared.
+func (e *Error) Alarm() bool { return e.Code == DataLoss || e.says("database space exceeded") }
 
 // TooLarge reports whether a read has failed for the size of its response.
 func (e *Error) TooLarge() bool { return e.Code == ResourceExhausted && !e.Transient() }
@@ -124,11 +132,18 @@ func status(endpoint string, trailers http.Header) *Error {
 		Message:  strings.TrimPrefix(message, "holdfast: "),
 	}
 	failure.NoEffect = failure.Code == ResourceExhausted || failure.Reason == "NO_LEADER" || failure.says("no leader")
+	failure.Stays = trailers.Get("Holdfast-Attach-Here") != ""
 	failure.Cluster = trailers.Get("Holdfast-Cluster")
 	if failure.Cluster != "" || failure.says("not supported for learner") {
 		failure.Code, failure.NoEffect = Unavailable, true
 	}
 	return failure
+}
+
+// fromProxy reports whether this refusal cannot be that of a member. A member serves all calls of this package, or names
+// a reason.
+func (e *Error) fromProxy() bool {
+	return e.Cause != nil || e.Code == Unimplemented && e.Reason == ""
 }
 
 // notGRPC returns the error for the answer of a proxy.
@@ -141,6 +156,11 @@ func notGRPC(endpoint string, status int) *Error {
 		failure.Code = PermissionDenied
 	}
 	return failure
+}
+
+// Silence returns the error for an endpoint that has not answered in time.
+func Silence(endpoint string) *Error {
+	return broken(endpoint, ErrSilent)
 }
 
 func unsent(endpoint string, cause error) *Error {

@@ -13,32 +13,33 @@ type answer struct {
 	failure *Error
 }
 
-// A census has the answers of all addresses of all endpoints.
-type census map[*url.URL]map[netip.AddrPort]answer
+// answers has those of all addresses of all endpoints.
+type answers map[*url.URL]map[netip.AddrPort]answer
 
 func sameCluster(one, other string) bool {
 	return one == other || strings.HasPrefix(one, other+"-") || strings.HasPrefix(other, one+"-")
 }
 
-// replaced reports whether most endpoints answer as the cluster next, and no address as the former one.
-func (c census) replaced(former, next string) bool {
+// hasMajority reports whether most endpoints answer as the other cluster. The addresses atHome have lately reached the
+// client's own cluster, so they count against it.
+func (a answers) hasMajority(other string, atHome map[netip.AddrPort]bool) bool {
 	votes := 0
-	for _, answers := range c {
+	for _, endpoint := range a {
 		// Most addresses of one family decide, because members often listen on only one.
-		lead := map[bool]int{}
-		for address, it := range answers {
-			switch {
-			case sameCluster(it.cluster, former):
-				return false
-			case sameCluster(it.cluster, next):
-				lead[address.Addr().Is4()]++
-			default:
-				lead[address.Addr().Is4()]--
+		lead, foreign, own := map[bool]int{}, 0, 0
+		for address, it := range endpoint {
+			vote := -1
+			if atHome[address] {
+				own++
+			} else if sameCluster(it.cluster, other) {
+				foreign++
+				vote = 1
 			}
+			lead[address.Addr().Is4()] += vote
 		}
-		if lead[true] > 0 || lead[false] > 0 {
+		if foreign > own && (lead[true] > 0 || lead[false] > 0) {
 			votes++
 		}
 	}
-	return 2*votes > len(c)
+	return 2*votes > len(a)
 }

@@ -20,12 +20,20 @@ type Outbox struct {
 	err     error
 }
 
-// NewOutbox returns an outbox with the first message of a stream.
-func NewOutbox(first []byte) *Outbox {
+// NewOutbox returns an empty outbox.
+func NewOutbox() *Outbox {
 	outbox := &Outbox{}
 	outbox.changed.L = &outbox.mu
-	outbox.Send(first)
 	return outbox
+}
+
+// clone returns another outbox with the same unsent messages.
+func (o *Outbox) clone() *Outbox {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	other := NewOutbox()
+	other.unsent.Write(o.unsent.Bytes())
+	return other
 }
 
 // Send appends a message. It is dropped if the stream has failed.

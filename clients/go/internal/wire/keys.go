@@ -29,12 +29,11 @@ func DecodeDelete(data []byte) (bool, error) {
 	return response.int(2) > 0, *response.err
 }
 
-// The values of Compare.target and Compare.result.
+// The values of Compare.target.
 const (
 	targetCreate = 1
 	targetValue  = 3
 	targetLease  = 4
-	notEqual     = 3
 )
 
 // EncodeLeasedPut returns a PutRequest with a lease.
@@ -42,10 +41,77 @@ func EncodeLeasedPut(key, value string, lease int64) []byte {
 	return encoder(EncodePut(key, value)).uint(3, uint64(lease))
 }
 
-// EncodeRepublish returns a TxnRequest that puts a key with a lease, unless the key has that lease.
-func EncodeRepublish(key, value string, lease int64) []byte {
-	missing := encoder{}.uint(1, notEqual).uint(2, targetLease).string(3, key).uint(8, uint64(lease))
-	return encoder{}.message(1, missing).message(2, encoder{}.message(2, EncodeLeasedPut(key, value, lease)))
+// A Condition is a Compare.
+type Condition encoder
+
+// IsMissing requires that a key does not exist.
+func IsMissing(key string) Condition {
+	return Condition(append(encoder{}.uint(2, targetCreate).string(3, key).tag(5, varintType), 0))
+}
+
+// HasLease requires that a key has this lease, which is not 0.
+func HasLease(key string, lease int64) Condition {
+	return Condition(encoder{}.uint(2, targetLease).string(3, key).uint(8, uint64(lease)))
+}
+
+// AppendPutIf adds a put with a condition of its own to a TxnRequest.
+func AppendPutIf(txn []byte, condition Condition, key, value string, lease int64) []byte {
+	put := encoder{}.message(2, EncodeLeasedPut(key, value, lease))
+	nested := encoder{}.message(1, encoder(condition)).message(2, put)
+	return encoder(txn).message(2, encoder{}.message(4, nested))
+}
+
+// EncodeReadLeases returns a TxnRequest that reads the keys, unless all have the expected lease.
+// It reads the doubted ones in any case.
+func EncodeReadLeases(keys, doubted []string, expected int64) []byte {
+	var txn encoder
+	for _, key := range doubted {
+		txn = txn.message(2, encoder{}.message(1, encoder{}.string(1, key)))
+	}
+	for _, key := range keys {
+		txn = txn.message(1, encoder(HasLease(key, expected)))
+		txn = txn.message(3, encoder{}.message(1, encoder{}.string(1, key)))
+	}
+	return txn
+}
+
+// Seen is the state of a key. If Revision is 0, only the lease is known.
+type Seen struct {
+	Lease, Revision int64
+	Value           string
+}
+
+// Unchanged requires that the key was not written since it was read.
+func (s Seen) Unchanged(key string) Condition {
+	return Condition(encoder{}.uint(2, targetModRevision).string(3, key).uint(6, uint64(s.Revision)))
+}
+
+// DecodeReadLeases returns those keys of EncodeReadLeases that exist.
+func DecodeReadLeases(data []byte, keys []string, expected int64) (map[string]Seen, error) {
+	response, found := decode(data), map[string]Seen{}
+	if response.uint(2) != 0 {
+		for _, key := range keys {
+			found[key] = Seen{Lease: expected}
+		}
+	}
+	for _, read := range response.repeated(3) {
+		for _, pair := range read.message(1).repeated(2) {
+			found[pair.string(1)] = Seen{Lease: pair.int(6), Revision: pair.int(3), Value: pair.string(5)}
+		}
+	}
+	return found, *response.err
+}
+
+// EncodeDeletePrefix returns a DeleteRangeRequest.
+func EncodeDeletePrefix(prefix string) []byte {
+	start, end := Span(prefix)
+	return encoder{}.string(1, start).string(2, end)
+}
+
+// DecodeDeletePrefix returns the number of keys that a DeleteRangeResponse reports.
+func DecodeDeletePrefix(data []byte) (int, error) {
+	response := decode(data)
+	return int(response.int(2)), *response.err
 }
 
 // EncodeTxn returns a TxnRequest.
@@ -56,7 +122,7 @@ func EncodeTxn(expect map[string]string, absent []string, puts map[string]string
 		read = EncodeGet(key)
 	}
 	for _, key := range absent {
-		txn = txn.message(1, append(encoder{}.uint(2, targetCreate).string(3, key).tag(5, varintType), 0))
+		txn = txn.message(1, encoder(IsMissing(key)))
 		read = EncodeGet(key)
 	}
 	for key, value := range puts {

@@ -122,6 +122,7 @@ type (
 	}
 	Left   struct{ ID uint64 }
 	Closed struct{}
+	Move   struct{ Stopping bool }
 )
 
 // A Command is the kind of request that was refused.
@@ -198,4 +199,5 @@ var responseVariants = map[uint64]func(decoder) Response{
 	},
 	10: func(d decoder) Response { return Left{ID: d.uint(1)} },
 	11: func(decoder) Response { return Closed{} },
+	12: func(d decoder) Response { return Move{Stopping: d.uint(1) != 0} },
 }

@@ -1,0 +1,54 @@
+//go:build conformance && linux
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"holdfast.invalid/holdfast"
+)
+
+// onceFields are the fields that only the command once has.
+type onceFields struct {
+	Run         string
+	Attempts    *int
+	Retention   *float64
+	Fail, Panic bool
+}
+
+func (d *driver) once(ctx context.Context, hf *holdfast.Client, c *call, done event) (err error) {
+	once := hf.Once(c.Name, c.Run)
+	if c.Attempts != nil {
+		once = once.Attempts(*c.Attempts)
+	}
+	if c.Wait != nil {
+		once = once.Wait(seconds(*c.Wait))
+	}
+	if c.Retention != nil {
+		once = once.Retention(seconds(*c.Retention))
+	}
+	if c.Panic {
+		defer func() { err = fmt.Errorf("recovered: %v", recover()) }()
+	}
+	result, err := once.Do(ctx, func(ctx context.Context, a *holdfast.Attempt) error {
+		c.attempt = a
+		err := d.work(ctx, c, nil, a.Held)
+		if c.Panic {
+			panic("the work has panicked")
+		}
+		if c.Fail {
+			return errors.New("the work has failed")
+		}
+		// Many programs end like this, which must not count as a success.
+		if ctx.Err() != nil {
+			return nil
+		}
+		return err
+	})
+	if err == nil {
+		done["ran"], done["attempt"] = result.Ran, result.Attempt
+	}
+	return err
+}

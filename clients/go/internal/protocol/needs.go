@@ -1,0 +1,129 @@
+package protocol
+
+import (
+	"time"
+
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+// A Need is why the session wants a new stream. The caller searches for one, and reports it with Found. A stream that
+// exists stays in use until then.
+type Need int
+
+const (
+	// NeedNothing ends a search.
+	NeedNothing Need = iota
+	// NeedOpen has no session yet.
+	NeedOpen
+	// NeedAttach has no stream, or a slow one without holds.
+	NeedAttach
+	// NeedReplace has a slow stream on which holds depend.
+	NeedReplace
+	// NeedMove has a member that has asked the client to leave.
+	NeedMove
+	// NeedLogin has requests that the stream's token cannot enter.
+	NeedLogin
+)
+
+const (
+	// FewestMembers is the size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
+	FewestMembers = 3
+	// When a member fails, all its clients connect at once, and further attempts would only add to that load.
+	maxHeadStart = 4 * time.Second
+	// Waiters are removed if their client stays away for 3 s.
+	maxWaitingHeadStart = 2 * time.Second
+	// A healthy member needs this long on a busy machine.
+	minHeadStart = 100 * time.Millisecond
+	// A client that finds no other member within moveTime stays.
+	moveTime = 5 * time.Second
+	// A client obeys maxMoves moves for balance in a row, and one more for each moveRefill. Its addresses may all lead
+	// to the same member.
+	maxMoves   = 3
+	moveRefill = 5 * time.Minute
+)
+
+// Need returns why the session wants a new stream after the latest step.
+func (m *Machine) Need() Need {
+	need := m.needUnlessStuck()
+	if need != NeedNothing && m.stuck() {
+		return NeedNothing
+	}
+	return need
+}
+
+func (m *Machine) needUnlessStuck() Need {
+	lacksStream := m.overdue || m.link == down && m.now >= m.retryAt
+	switch {
+	case lacksStream && m.lease == 0:
+		return NeedOpen
+	case m.overdue && m.holds():
+		return NeedReplace
+	case lacksStream:
+		return NeedAttach
+	case m.link != up || m.closeSent:
+		return NeedNothing
+	case m.now < m.moveUntil:
+		return NeedMove
+	case m.onlyKeeps && len(m.window.unsent) > 0:
+		return NeedLogin
+	}
+	return NeedNothing
+}
+
+func (m *Machine) holds() bool {
+	return m.started > 0 && !m.expired
+}
+
+// HeadStart returns how long the latest of the running attempts has before another one joins them.
+func (m *Machine) HeadStart(running, addresses int) time.Duration {
+	if !m.holds() {
+		return min(m.ttl/6, maxWaitingHeadStart) << min((running-1)/2, maxDoublings)
+	}
+	wanted := max((m.cancelAt()-m.now)/2, m.ttl/16)
+	if addresses < FewestMembers && (m.overdue || running > 1) {
+		// A proxy gives every third attempt to the member that hangs. A dozen fit into the time that remains.
+		wanted = m.ttl / 50
+	}
+	if len(m.requests) > m.started {
+		wanted = min(wanted, maxWaitingHeadStart)
+	}
+	return min(max(wanted, minHeadStart), maxHeadStart)
+}
+
+// found leaves the present stream, and begins the new one. Only now does the epoch rise.
+func (m *Machine) found(found Found) {
+	if m.Need() == NeedNothing {
+		return
+	}
+	m.hangUp()
+	m.link, m.named, m.closeSent = attaching, map[uint64]bool{}, false
+	m.renewalAt, m.unanswered = m.now, true
+	m.onlyKeeps = found.OnlyKeeps
+	if m.lease == 0 {
+		m.epoch = 1
+		m.emit(Dial{wire.Open{Owner: m.settings.Owner, TTLSeconds: int64(m.settings.TTL / time.Second)}})
+	} else {
+		m.epoch++
+		m.emit(Dial{wire.Attach{Lease: m.lease, Epoch: m.epoch}})
+	}
+}
+
+func (m *Machine) askedToMove(move wire.Move) {
+	refilledAt := max(m.movesRefilledAt, m.now) + moveRefill
+	switch {
+	case move.Stopping:
+		refilledAt = 0
+	case m.settings.ListedOrder || refilledAt > m.now+maxMoves*moveRefill:
+		return
+	}
+	m.movesRefilledAt = refilledAt
+	m.moveUntil = m.now + moveTime
+}
+
+// loginRefused fails only the requests that have waited for the login.
+func (m *Machine) loginRefused(err error) {
+	for _, r := range m.window.unsent {
+		m.fail(r, err)
+	}
+	m.window.unsent = nil
+}
