@@ -1,6 +1,7 @@
 """The driver for tests/clients: `python driver.py threads` or `python driver.py asyncio`."""
 
 import asyncio
+import ctypes
 import json
 import logging
 import os
@@ -38,6 +39,8 @@ ERRORS: dict[type[BaseException], str] = {
     holdfast.StillHeld: "held",
     holdfast.Unavailable: "unavailable",
     holdfast.Closed: "closed",
+    holdfast.Exhausted: "exhausted",
+    holdfast.Unrecorded: "unrecorded",
 }
 printing = threading.Lock()
 
@@ -76,19 +79,22 @@ class Call:
 
     @contextmanager
     def working(self, guard: Any, wake: Callable[[], object]) -> Iterator[dict[str, int]]:
-        shard = {"shard": guard.number} if hasattr(guard, "number") else {}
+        shard = {"shard": guard.number} if self.command["do"] == "shards" else {}
+        run = {"run": guard.id, "attempt": guard.number} if self.command["do"] == "once" else {}
         places = [{"name": n, "slot": p.slot, "floor": p.floor} for n, p in guard.places.items()]
         self.guard = guard
         self.wakers.add(wake)
         if self.command.get("abort"):
             guard.on_lost(self.abort)
-        self.emit("granted", token=guard.token, places=places, **shard)
+        self.emit("granted", token=guard.token, places=places, **shard, **run)
         try:
             yield shard
         finally:
             self.wakers.discard(wake)
             self.is_released = False
             self.emit("stopped", token=guard.token, **shard)
+        if self.command.get("fail"):
+            raise RuntimeError("the work has failed")
 
     def report_ask(self, ask: holdfast.Ask | None) -> None:
         if ask:
@@ -116,6 +122,18 @@ class Call:
             **shown,
         )
         return float(self.command.pop("seconds", 0))
+
+    def report_loaded(self, view: holdfast.View | aio.View) -> None:
+        first, began = view.snapshot(), time.thread_time()
+        reads = range(self.command.get("count", 0))
+        copies = sum(view.snapshot().values is not first.values for _ in reads)
+        self.emit("loaded", copies=copies, seconds=time.thread_time() - began)
+
+    def report_snapshot(self, it: holdfast.Snapshot) -> None:
+        values = None if self.command.get("quiet") else texts(it.values)
+        self.emit(
+            "update", count=len(it.values), revision=it.revision, stale=it.stale, values=values
+        )
 
     def cancelled_by(self, target: Any) -> Any:
         self.cancel = target.cancel
@@ -187,6 +205,10 @@ class Driver:
 
         return self.client.all(*map(one, command["wants"]), wait=command.get("wait"))
 
+    def once(self, command: Command, work: Callable[[Any], object]) -> Any:
+        options = {it: command[it] for it in ("attempts", "wait", "retention") if it in command}
+        return self.client.once(command["name"], command["run"], work, **options)
+
     def simple_call(self, command: Command) -> Any:
         target = self.calls[command["hold"]].guard if "hold" in command else self.client
         names = ("name", "key", "expected", "value", "changes")
@@ -208,6 +230,16 @@ class Driver:
         os.waitpid(pid, 0)
         with open(reading) as pipe:
             return dict(json.load(pipe))
+
+
+def block(command: Command) -> None:
+    if "gil" not in command:
+        time.sleep(command["seconds"])
+        return
+    # Such a call keeps the GIL, and needs no processor.
+    usleep = ctypes.PyDLL(None).usleep
+    for _ in range(round(command["seconds"] / command["gil"])):
+        usleep(round(command["gil"] * 1e6))
 
 
 def value_result(command: Command, answer: Any) -> Result:
@@ -258,6 +290,9 @@ class Threads(Driver):
                 call.lock = call.cancelled_by(self.request(command))
                 with call.lock as held:
                     self.work(call, held)
+            case "once":
+                done = self.once(command, lambda attempt: self.work(call, attempt))
+                return {"ran": done.ran, "attempt": done.attempt}
             case "lead":
                 for term in call.cancelled_by(client.lead(command["name"], value=command["value"])):
                     with term:
@@ -271,6 +306,14 @@ class Threads(Driver):
                 with client.group(command["name"], member=command["member"]) as group:
                     for members in call.cancelled_by(group):
                         call.emit("members", members=members)
+            case "view":
+                with client.view(command["key"], wait=command.get("wait", 30)) as view:
+                    call.cancel, snapshot = view.close, None
+                    call.report_loaded(view)
+                    while snapshot := view.next(snapshot):
+                        if "seconds" in command:
+                            time.sleep(command["seconds"])
+                        call.report_snapshot(snapshot)
             case "watch":
                 for update in call.cancelled_by(client.watch(command["key"])):
                     time.sleep(call.report_update(update))
@@ -278,7 +321,7 @@ class Threads(Driver):
                 for leader in call.cancelled_by(client.observe(command["name"])):
                     call.report_leader(leader)
             case "block":
-                time.sleep(command["seconds"])
+                block(command)
             case "fork":
                 return self.fork(command, self.child)
             case "close":
@@ -347,6 +390,9 @@ class Asyncio(Driver):
                 call.lock = self.request(command)
                 async with call.lock as held:
                     await work(held)
+            case "once":
+                done = await self.once(command, work)
+                return {"ran": done.ran, "attempt": done.attempt}
             case "lead":
                 await client.lead(command["name"], work, value=command["value"])
             case "shards":
@@ -356,6 +402,14 @@ class Asyncio(Driver):
                 async with client.group(command["name"], member=command["member"]) as group:
                     async for members in group:
                         call.emit("members", members=members)
+            case "view":
+                async with client.view(command["key"], wait=command.get("wait", 30)) as view:
+                    snapshot = None
+                    call.report_loaded(view)
+                    while snapshot := await view.next(snapshot):
+                        if "seconds" in command:
+                            await asyncio.sleep(command["seconds"])
+                        call.report_snapshot(snapshot)
             case "watch":
                 async for update in client.watch(command["key"]):
                     await asyncio.sleep(call.report_update(update))
@@ -363,7 +417,7 @@ class Asyncio(Driver):
                 async for leader in client.observe(command["name"]):
                     call.report_leader(leader)
             case "block":
-                time.sleep(command["seconds"])
+                block(command)
             case "fork":
                 return await asyncio.to_thread(
                     self.fork, command, lambda *arguments: asyncio.run(self.child(*arguments))

@@ -17,7 +17,7 @@ WANT = pb.Want(b"a", 1, 1)
 
 
 class Bench:
-    """A machine with a TTL of 12 s, a grace of 2 s and two endpoints."""
+    """A machine with a TTL of 12 s, a grace of 2 s and two endpoints. Streams are found at once."""
 
     def __init__(self, **options: Unpack[Options]) -> None:
         options.update({"ttl": 12, "grace": 2})
@@ -28,6 +28,8 @@ class Bench:
     def step(self, event: m.Event = None, after: float = 0) -> None:
         self.now += after
         self.actions = self.machine.step(self.now, event)
+        if self.machine.need():
+            self.actions += self.machine.step(self.now, m.Found())
         for connect in self.did(m.Connect):
             self.stream = connect.stream
         assert self.machine.deadline() > self.now or self.machine.phase is m.Phase.FINISHED
@@ -82,6 +84,14 @@ def test_an_attach_after_an_error_waits_longer_but_leaves_time_for_another_membe
     bench.step(after=waited + 0.001)
     assert bench.did(m.Connect)
     assert bench.machine.deadline() <= bench.now + 2
+
+
+def test_an_attach_is_kept_if_another_would_have_no_time() -> None:
+    bench = Bench().hold()
+    bench.step(after=4)
+    bench.step(after=2.001)
+    assert bench.did(m.Connect)
+    assert bench.machine.deadline() == pytest.approx(109.4)
 
 
 def test_retries_begin_at_once_and_slow_down_to_a_bound() -> None:

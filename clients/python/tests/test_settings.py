@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import holdfast_client as holdfast
-from holdfast_client._dial import names_host
 from holdfast_client._settings import Endpoint, resolve
+from holdfast_client._trust import names_host
 
 
 def test_endpoints_follow_the_rules_of_etcdctl() -> None:

@@ -19,6 +19,7 @@ from ._errors import (
     Cancelled,
     Cause,
     Closed,
+    Exhausted,
     HoldfastError,
     InvalidArgument,
     LockLost,
@@ -29,13 +30,16 @@ from ._errors import (
     StillHeld,
     Unauthenticated,
     Unavailable,
+    Unrecorded,
     Unsupported,
 )
 from ._groups import shard_owner
 from ._holds import Ask, Place
 from ._jobs import Contender, Leader, Queue
+from ._once import Done
 from ._settings import Options
 from ._threads import (
+    Attempt,
     Campaign,
     Client,
     Group,
@@ -45,15 +49,18 @@ from ._threads import (
     Shard,
     Shards,
     Term,
+    View,
     Watch,
     connect,
 )
+from ._view import Snapshot
 from ._watch import Update
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "Ask",
+    "Attempt",
     "Busy",
     "Campaign",
     "Cancelled",
@@ -61,6 +68,8 @@ __all__ = [
     "Client",
     "Closed",
     "Contender",
+    "Done",
+    "Exhausted",
     "Group",
     "Held",
     "HoldfastError",
@@ -77,14 +86,17 @@ __all__ = [
     "Refused",
     "Shard",
     "Shards",
+    "Snapshot",
     "StaleToken",
     "Status",
     "StillHeld",
     "Term",
     "Unauthenticated",
     "Unavailable",
+    "Unrecorded",
     "Unsupported",
     "Update",
+    "View",
     "Watch",
     "aio",
     "connect",

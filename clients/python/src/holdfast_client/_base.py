@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Generic, TypeVar, Unpack
 
-from . import _clock, _jobs
+from . import _clock, _jobs, _redirect
 from ._engine import Engine, Job, engines
-from ._errors import StillHeld
+from ._errors import Closed, StillHeld
 from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
 from ._keys import Fences, Keys
 from ._loop import Routine
@@ -52,12 +52,15 @@ L = TypeVar("L", bound=BaseLock)
 
 class BaseClient(KeyJobs, Generic[L]):
     _lock_type: type[L]
+    _exemption: _redirect.Exemption | None = None
 
     def __init__(
         self, endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]
     ) -> None:
-        self._engines: dict[int, Engine] = {}
+        self._engines: dict[_redirect.Scope, Engine] = {}
         self._settings = resolve(endpoints, options, os.environ)
+        if endpoints is not None:
+            self._exemption = _redirect.exempt(self._settings, self._scope().redirect)
 
     def __del__(self) -> None:
         # A hold whose guard was dropped lasts until the process ends.
@@ -90,8 +93,10 @@ class BaseClient(KeyJobs, Generic[L]):
 
     def set_endpoints(self, endpoints: str | Sequence[str]) -> None:
         """Replaces the endpoints for all later connections. The session and its holds continue."""
-        self._settings = self._settings.with_endpoints(endpoints)
-        self._engine().reconfigure(self._settings)
+        settings = self._settings.with_endpoints(endpoints)
+        self._exemption = _redirect.exempt(settings, self._scope().redirect)
+        self._settings = settings
+        self._engine().reconfigure(self._scope().adapt(self._settings, self._exemption))
 
     def set_login(self, user: str, password: str) -> None:
         """Replaces the credentials for the next login. Call it before the old ones stop working.
@@ -100,7 +105,7 @@ class BaseClient(KeyJobs, Generic[L]):
         """
         to_name("user", user), to_name("password", password)
         self._settings = replace(self._settings, user=user, password=password)
-        self._engine().reconfigure(self._settings)
+        self._engine().reconfigure(self._scope().adapt(self._settings, self._exemption))
 
     def lock(self, name: str, *, wait: float | None = None, value: str | bytes = b"") -> L:
         """Returns the exclusive lock `name`, to be used in a `with` statement.
@@ -135,13 +140,24 @@ class BaseClient(KeyJobs, Generic[L]):
         wants = [lock._spec.wants if isinstance(lock, BaseLock) else [want(lock)] for lock in locks]
         return self._lock_type(self, spec(wait, *(one for some in wants for one in some)))
 
+    def _scope(self) -> _redirect.Scope:
+        return _redirect.Scope(os.getpid(), _redirect.find(self._settings, self._exemption))
+
     def _engine(self) -> Engine:
-        """Returns this process's engine. A forked child gets a new one."""
-        pid = os.getpid()
-        if pid not in self._engines:
-            self._engines.setdefault(pid, Engine(self._settings))
-            _close_at_end_of_child(pid)
-        return self._engines[pid]
+        """Returns the present engine. A forked child and a test with a member get a new one."""
+        scope = self._scope()
+        if (engine := self._engines.get(scope)) is None:
+            settings = scope.adapt(self._settings, self._exemption)
+            engine = self._engines.setdefault(scope, Engine(settings))
+            _close_at_end_of_child(scope.pid)
+            if scope.redirect:
+                scope.redirect.engines.append(engine)
+        return engine
+
+    def _reopen(self) -> None:
+        """Lets a client that has closed begin again, with a new session."""
+        if self._engine().finished.is_done:
+            self._engines.pop(self._scope(), None)
 
     def _job(self, call: Callable[[Keys, Fences], Routine[T]]) -> Job[T]:
         engine = self._engine()
@@ -150,6 +166,10 @@ class BaseClient(KeyJobs, Generic[L]):
     def _list(self, prefix: str | bytes) -> Job[tuple[int, dict[str, bytes]]]:
         start = to_bytes("prefix", prefix)
         return self._job(lambda keys, _: keys.list(start))
+
+    def _delete_prefix(self, prefix: str | bytes) -> Job[int]:
+        start = to_name("prefix", prefix)
+        return self._job(lambda keys, fences: keys.delete_prefix(start, fences))
 
     def _publish(self, key: str | bytes, value: str | bytes) -> Job[None]:
         name, data = to_name("key", key), to_bytes("value", value)
@@ -219,10 +239,20 @@ def _close_at_end_of_child(pid: int) -> None:
         multiprocessing.util.Finalize(None, close, exitpriority=0)
 
 
+def _report_unless_closed(
+    report: Callable[[threading.ExceptHookArgs], object], failure: threading.ExceptHookArgs
+) -> None:
+    if not isinstance(failure.exc_value, Closed):
+        report(failure)
+
+
 @atexit.register
 def _close_at_exit() -> None:
     """Frees the locks at once. Only those of daemon threads that still run are left to expire."""
     closing, running = [], engines.copy()
+    if running:
+        # Daemon threads that wait or watch now end with `Closed`, which is no failure.
+        threading.excepthook = partial(_report_unless_closed, threading.excepthook)
     for engine in running:
         for ticket in _tickets(engine):
             if ticket.thread is threading.current_thread() or not ticket.thread.is_alive():

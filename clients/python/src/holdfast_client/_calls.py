@@ -1,11 +1,13 @@
 """The calls beside the session: their connection, time limits and retries.
 
-They share a connection of their own, so that no large value or unread stream delays a renewal.
+They share a connection and a thread of their own, so that no large value or unread stream delays
+a renewal. The session's thread opens that connection, because it has the route.
 """
 
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from . import _codec
@@ -13,8 +15,9 @@ from . import _errors as errors
 from ._errors import HoldfastError
 from ._http2 import Connection, Metadata, Stream
 from ._login import Login
-from ._loop import Routine, Task
+from ._loop import Loop, Routine, Task
 from ._route import Route
+from ._settings import Endpoint
 
 M = TypeVar("M")
 
@@ -29,8 +32,10 @@ _NEEDS_LEADER = ("hasleader", "true")
 
 
 class Calls:
-    def __init__(self, route: Route) -> None:
-        self.route, self.loop = route, route.loop
+    def __init__(self, route: Route, loop: Loop) -> None:
+        self.route, self.loop = route, loop
+        #: The route's generation. This copy changes only while the loop's tasks wait.
+        self.generation = 0
         self.login = Login(route.settings.user, route.settings.password)
         #: The index of the endpoint for the next connection.
         self.endpoint = 0
@@ -94,13 +99,13 @@ class Calls:
 
         It returns if the request is out of date, or the stream should simply be opened again.
         """
-        generation = self.route.generation
+        generation = self.generation
 
         async def attempt(connection: Connection, metadata: Metadata) -> None:
             with connection.open(method, (*metadata, ("holdfast-heartbeat", "true"))) as stream:
                 stream.send(_codec.encode(request), is_last=True)
                 try:
-                    while generation == self.route.generation:
+                    while generation == self.generation:
                         await receive(await stream.next(_SILENCE_SECONDS))
                 except errors.Silent:
                     # Before release 0.4.0, a member has no incarnation to show, and no heartbeats.
@@ -144,6 +149,10 @@ class Calls:
     async def _attempt(self, attempt: Callable[[Connection, Metadata], Routine[M]]) -> M:
         connection, login, token = await self._connected(), self.login, None
         try:
+            # A proxy that balances calls may give a stray member the first of each connection.
+            with suppress(errors.OtherCluster):
+                token = await login.metadata(connection)
+                return await attempt(connection, (*token, _NEEDS_LEADER))
             token = await login.metadata(connection)
             return await attempt(connection, (*token, _NEEDS_LEADER))
         except errors.Unavailable as error:
@@ -156,8 +165,8 @@ class Calls:
         """Later calls go to the next member. Those that run are not disturbed."""
         if connection is self._connection:
             connection.retire()
-            self.route.dialer.avoid(connection.address)
-            self._connection, endpoints = None, self.route.settings.endpoints
+            self.route.loop.post(partial(self.route.dialer.avoid, connection.address))
+            self._connection, endpoints = None, self.route.endpoints()
             self.endpoint += endpoints[self.endpoint % len(endpoints)] == connection.endpoint
 
     async def _connected(self) -> Connection:
@@ -169,7 +178,7 @@ class Calls:
         if own := self._connection:
             is_fresh = self.loop.time() < own.heard_at + _IDLE_SECONDS and not own.is_retired
             is_listed = own.endpoint in self.route.settings.endpoints
-            if is_fresh and is_listed and self._generation == self.route.generation:
+            if is_fresh and is_listed and self._generation == self.generation:
                 return own
             own.retire()
             self._connection = None
@@ -180,17 +189,32 @@ class Calls:
         return task.result()
 
     async def _connect(self) -> Connection:
-        route, late = self.route, errors.NotApplied("no answer in time")
-        endpoint = route.settings.endpoints[self.endpoint % len(route.settings.endpoints)]
+        endpoints = self.route.endpoints()
+        endpoint = endpoints[self.endpoint % len(endpoints)]
         try:
-            own = await self.loop.within(route.settings.patience, route.connect(endpoint), late)
+            opening = partial(_open, self.route, endpoint)
+            own, generation = await self.loop.delegate(self.route.loop, opening)
         except HoldfastError as error:
             self.endpoint += 1
             self.trouble = f"{endpoint.address}: {error}"
             raise
-        self._connection, self._generation = own, route.generation
+        own.join_loop(self.loop)
+        self._connection, self._generation = own, generation
         self.trouble = f"{endpoint.address}: no answer yet"
         return own
+
+
+async def _open(route: Route, endpoint: Endpoint) -> tuple[Connection, int]:
+    """For the session's thread. Returns a connection without a loop, and its generation."""
+
+    async def connect() -> tuple[Connection, int]:
+        connection = await route.connect(endpoint)
+        route.close_unused()
+        connection.leave_loop()
+        return connection, route.generation
+
+    late = errors.NotApplied("no answer in time")
+    return await route.loop.within(route.settings.patience, connect(), late)
 
 
 def _check_fenced(stream: Stream, connection: Connection, fences: int) -> None:

@@ -4,16 +4,17 @@ import errno
 import os
 import socket
 import ssl
-from collections.abc import Callable, Hashable
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from functools import partial
-from ipaddress import ip_address
 from math import inf
 from typing import Any, TypeVar
 
 from ._errors import NotApplied
 from ._loop import Loop, Task
 from ._settings import Endpoint, Settings
+from ._trust import check_member
 from ._waiting import Changes, native
 
 T = TypeVar("T")
@@ -35,6 +36,18 @@ class Dialer:
         self._known: dict[Hashable, Any] = {}
         self._refreshes: dict[Hashable, Task[None]] = {}
         self._failed_at: dict[Address, float] = {}
+        self._salt = os.urandom(8).hex()
+
+    def in_order(self, listed: Iterable[T]) -> list[T]:
+        """Returns endpoints or addresses in this client's order, which is the same each time."""
+        if self._settings.listed_order:
+            return list(listed)
+        return sorted(listed, key=lambda it: hash(f"{self._salt}{it}"))
+
+    def count_addresses(self, endpoint: Endpoint) -> int:
+        """Only one family counts, because a member may have an address in each."""
+        families = Counter(entry[0] for entry in set(self._known.get(endpoint, ())))
+        return max(families.values(), default=1)
 
     def avoid(self, address: Address) -> None:
         """Makes this address the last of its name."""
@@ -50,7 +63,7 @@ class Dialer:
                 return [(family, (endpoint.host, endpoint.port))]
         look_up = partial(native("socket", "getaddrinfo"), endpoint.host, endpoint.port)
         found = await self._refreshed(endpoint, partial(look_up, type=socket.SOCK_STREAM))
-        distinct = dict.fromkeys((entry[0], entry[4]) for entry in found)
+        distinct = self.in_order(dict.fromkeys((entry[0], entry[4]) for entry in found))
         return sorted(distinct, key=lambda address: self._failed_at.get(address, -inf))
 
     async def _refreshed(self, key: Hashable, read: Callable[[], T]) -> T:
@@ -86,8 +99,8 @@ class Dialer:
                     )
                 opened[chosen] = address
                 await self._handshake(chosen)
-                if self._settings.verifies and not names_host(chosen.getpeercert(), endpoint.host):
-                    raise OSError(f"the certificate is not valid for {endpoint.host!r}")
+                if self._settings.verifies:
+                    check_member(chosen, endpoint.host)
             self._loop.writing.discard(chosen)
             return chosen, opened.pop(chosen)
         except (OSError, ValueError) as error:
@@ -162,19 +175,3 @@ class Dialer:
     def _forget(self, one: socket.socket) -> None:
         self._loop.sockets.pop(one, None)
         self._loop.writing.discard(one)
-
-
-def names_host(certificate: Any, host: str) -> bool:
-    """Whether a verified certificate is for this host. A wildcard stands for the first label."""
-    names = certificate.get("subjectAltName", ())
-    try:
-        address = ip_address(host)
-    except ValueError:
-        wanted = host.encode("idna").decode().lower().rstrip(".")
-    else:
-        return any(kind == "IP Address" and ip_address(it.strip()) == address for kind, it in names)
-    # The common name counts only in a certificate without other names.
-    fields = names or [field for part in certificate.get("subject", ()) for field in part]
-    given = {name.lower() for kind, name in fields if kind in ("DNS", "commonName")}
-    parent = wanted.partition(".")[2]
-    return wanted in given or (bool(parent) and f"*.{parent}" in given)

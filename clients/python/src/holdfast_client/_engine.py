@@ -1,6 +1,10 @@
-"""The thread that serves one client, and what it shares with the application.
+"""The two threads that serve one client, and what they share with the application.
 
-    application --post()--> engine thread: Session, Calls --> Pending.changes --> application
+    application --post()-------> the session's thread: Session, Route --+--> Pending.changes
+                --post_call()--> the thread of the calls: Jobs, Keys  --+
+
+The session's thread renews and reports losses. It never waits for the other, which encodes,
+transfers and decodes all whose size the application chooses.
 
 The application only appends to a queue and reads attributes. It holds no lock that the engine
 needs, so it can be interrupted anywhere, and can call in from a signal handler. The engine never
@@ -13,6 +17,7 @@ import os
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any, Generic, TypeVar
 
 from . import _clock
@@ -35,6 +40,10 @@ T = TypeVar("T")
 #: Further calls wait for their turn.
 _MOST_CALLS = 32
 _SWEEP_SECONDS = 1.0
+#: Timers stand still while the machine is suspended, so the session's thread wakes this often.
+_SESSION_SLEEP_SECONDS = 0.25
+#: The other wakes rarely, because it then competes with a renewal for the GIL.
+_CALLS_SLEEP_SECONDS = 10.0
 
 _handles = itertools.count(1)
 
@@ -81,6 +90,8 @@ class Job(Pending, Generic[T]):
     result: T
     #: Whether it follows a stream, which does not count against `_MOST_CALLS`.
     is_endless = False
+    #: Whether such a job continues while a closing client waits for its holds.
+    outlasts_close = False
 
     def __init__(
         self, engine: "Engine", run: Callable[[], Routine[T]], changes: Changes | None = None
@@ -102,10 +113,12 @@ class Engine:
         self.finished = Pending(self)
         self.pending: dict[int, Pending] = {}
         self.events, self.loop = Events(), Loop()
-        self.calls = Calls(Route(self.loop, settings, self.events, self._is_bound))
+        self.calls = Calls(Route(self.loop, settings, self.events, self._give_up), Loop())
         self.session = Session(self.calls, self.events, self._report)
         self.keys = Keys(self.calls, self.session, self.events)
         self._running = native("_thread", "allocate_lock")()
+        #: Whether the session's thread, or that of the calls, has ended. The other then ends too.
+        self._is_ending = False
         #: With the time at which each has waited too long.
         self._waiting_jobs: OrderedDict[Job[Any], float] = OrderedDict()
         self._tasks: dict[Pending, Task[None]] = {}
@@ -123,10 +136,13 @@ class Engine:
             pending.resolve(errors.Closed("this call belongs to the parent process"))
             return
         self.pending[pending.handle] = pending
-        if self.finished.is_done:
+        if self._is_ending:
             pending.resolve(errors.Closed("the client is closed"))
             return
-        self.post(partial(self._begin, pending, event))
+        if isinstance(pending, Job):
+            self.post_call(partial(self._begin_job, pending))
+        else:
+            self.post(partial(self._begin, pending, event))
         self.start()
 
     def start(self) -> None:
@@ -139,62 +155,77 @@ class Engine:
 
     def withdraw(self, pending: Pending) -> None:
         """Gives up a request, a job or a receipt."""
-        self.post(partial(self._withdraw, pending))
-        if self.finished.is_done:
+        if isinstance(pending, Job):
+            self.post_call(partial(self._withdraw_job, pending))
+        else:
+            self.post(partial(self._withdraw, pending))
+        if self._is_ending:
             self.pending.pop(pending.handle, None)
 
     def reconfigure(self, settings: Settings) -> None:
-        self.settings = settings
-        self.post(partial(self._reconfigure, settings))
+        """Takes effect at once, so that the next request has the settings on either thread."""
+        self.settings = self.calls.route.settings = settings
+        if (login := self.calls.login).user == settings.user:
+            login.password = settings.password
+        else:
+            self.calls.login = Login(settings.user, settings.password)
+        self.post(partial(self.session.step, machine.Reconfigure(settings)))
 
     def shut_down(self) -> None:
         """Begins to close. `finished` is resolved at the end."""
-        self.post(self._shut_down)
+        self.post(partial(self.session.step, machine.Shutdown()))
+        self.post_call(self._end_streams)
         if self._running.acquire(blocking=False):
             self._finish()
 
     def post(self, task: Callable[[], object]) -> None:
-        """Runs `task` on the engine's thread."""
-        if not self.is_inherited() and not self.finished.is_done:
+        """Runs `task` on the session's thread."""
+        if not self.is_inherited() and not self._is_ending:
             self.loop.post(task)
 
-    # For the engine's thread.
+    def post_call(self, task: Callable[[], object]) -> None:
+        """Runs `task` on the thread of the calls."""
+        if not self.is_inherited() and not self._is_ending:
+            self.calls.loop.post(task)
+
+    def close_sockets(self) -> None:
+        """Only for an engine whose threads do not run."""
+        self.loop.close_sockets()
+        self.calls.loop.close_sockets()
+
+    def _fail_all(self, error: HoldfastError) -> None:
+        for pending in self.pending.copy().values():
+            pending.resolve(error)
+
+    # For the session's thread.
 
     def _run(self) -> None:
         if not self._running.acquire(blocking=False):
             return
         try:
             self.loop.open()
-        except OSError as error:
+            self.calls.loop.open()
+            engines.add(self)
+            start_native_thread(self._run_calls)
+        except (OSError, RuntimeError) as error:
+            engines.discard(self)
+            self.close_sockets()
             self._running.release()
             self._fail_all(errors.Unavailable(f"the client cannot start: {error}"))
             return
-        engines.add(self)
         try:
+            self.loop.enter()
             Task(self.loop, self._sweep())
-            while self.session.machine.phase is not machine.Phase.FINISHED:
+            while self.session.machine.phase is not machine.Phase.FINISHED and not self._is_ending:
                 left = self.session.machine.deadline() - _clock.now()
-                self.loop.turn(left)
+                self.loop.turn(min(left, _SESSION_SLEEP_SECONDS))
                 self.session.step(None)
-                self._start_jobs()
         finally:
-            self._finish()
-
-    def _finish(self) -> None:
-        self.finished.is_done = True
-        for job in [job for job, task in self._tasks.items() if task in self.calls.writers]:
-            job.resolve(errors.OutcomeUnknown("the write may or may not apply: the client closed"))
-        self._fail_all(errors.Closed("the client is closed"))
-        for task in list(self.loop.tasks):
-            task.cancel()
-        self.loop.close_sockets()
-        self.events.close()
-        self.finished.resolve(None)
-        engines.discard(self)
-
-    def _fail_all(self, error: HoldfastError) -> None:
-        for pending in self.pending.copy().values():
-            pending.resolve(error)
+            try:
+                self.loop.close()
+            finally:
+                self._is_ending = True
+                self.calls.loop.post(lambda: None)
 
     async def _sweep(self) -> None:
         while True:
@@ -202,10 +233,9 @@ class Engine:
             for pending in self.pending.copy().values():
                 pending.sweep()
 
-    def _is_bound(self) -> bool:
-        """Whether holds or an attached session keep the client from following a new cluster."""
-        state = self.session.machine
-        return state.has_holds() or state.phase is machine.Phase.ATTACHED
+    def _give_up(self) -> None:
+        self.session.step(machine.Replaced())
+        self.post_call(partial(setattr, self.calls, "generation", self.calls.route.generation))
 
     def _report(self, action: machine.Notify | machine.Resolve) -> None:
         if pending := self.pending.get(action.handle):
@@ -214,48 +244,68 @@ class Engine:
             else:
                 pending.resolve(action.error)
 
-    def _reconfigure(self, settings: Settings) -> None:
-        self.calls.route.settings = settings
-        if self.calls.login.user == settings.user:
-            self.calls.login.password = settings.password
-        else:
-            self.calls.login = Login(settings.user, settings.password)
-        self.session.step(machine.Reconfigure(settings))
-
-    def _shut_down(self) -> None:
-        # Other calls continue, so that work can save its state before it returns.
-        for job in self._tasks.keys() - self._counted:
-            job.resolve(errors.Closed("the client is closed"))
-        self.session.step(machine.Shutdown())
-
     def _begin(self, pending: Pending, event: machine.Event) -> None:
-        if pending.error:
-            return
-        if not isinstance(pending, Job):
+        if not pending.error:
             self.session.step(event)
-        elif pending.is_endless:
-            self._tasks[pending] = Task(self.loop, self._perform(pending))
-        else:
-            self._waiting_jobs[pending] = self.loop.time() + self.settings.timeout
 
     def _withdraw(self, pending: Pending) -> None:
         self.pending.pop(pending.handle, None)
-        if not isinstance(pending, Job):
-            self.session.step(machine.Release(pending.handle))
+        self.session.step(machine.Release(pending.handle))
+
+    # For the thread of the calls.
+
+    def _run_calls(self) -> None:
+        loop = self.calls.loop
+        try:
+            loop.enter()
+            while not self._is_ending:
+                self._start_jobs()
+                due = next(iter(self._waiting_jobs.values()), inf)
+                loop.turn(min(due - loop.time(), _CALLS_SLEEP_SECONDS))
+        finally:
+            self._finish()
+
+    def _finish(self) -> None:
+        self._is_ending = True
+        for job in [job for job, task in self._tasks.items() if task in self.calls.writers]:
+            job.resolve(errors.OutcomeUnknown("the write may or may not apply: the client closed"))
+        self._fail_all(errors.Closed("the client is closed"))
+        self.calls.loop.close()
+        self.events.close()
+        self.finished.resolve(None)
+        engines.discard(self)
+
+    def _end_streams(self) -> None:
+        self.keys.publisher.stop()
+        # Other calls continue, so that work can save its state before it returns.
+        for job in self._tasks.keys() - self._counted:
+            if isinstance(job, Job) and job.outlasts_close:
+                continue
+            job.resolve(errors.Closed("the client is closed"))
+
+    def _begin_job(self, job: Job[Any]) -> None:
+        if job.error:
             return
-        self._waiting_jobs.pop(pending, None)
-        self._counted.discard(pending)
-        if task := self._tasks.pop(pending, None):
+        if job.is_endless:
+            self._tasks[job] = Task(self.calls.loop, self._perform(job))
+        else:
+            self._waiting_jobs[job] = self.calls.loop.time() + self.settings.timeout
+
+    def _withdraw_job(self, job: Job[Any]) -> None:
+        self.pending.pop(job.handle, None)
+        self._waiting_jobs.pop(job, None)
+        self._counted.discard(job)
+        if task := self._tasks.pop(job, None):
             task.cancel()
 
     def _start_jobs(self) -> None:
         while self._waiting_jobs:
             job, due = next(iter(self._waiting_jobs.items()))
-            if self.loop.time() >= due:
+            if self.calls.loop.time() >= due:
                 job.resolve(errors.Unavailable("earlier calls of this client are not answered"))
             elif len(self._counted) < _MOST_CALLS:
                 self._counted.add(job)
-                self._tasks[job] = Task(self.loop, self._perform(job))
+                self._tasks[job] = Task(self.calls.loop, self._perform(job))
             else:
                 return
             del self._waiting_jobs[job]
@@ -275,7 +325,7 @@ class Engine:
 def _after_fork() -> None:
     # Otherwise the cluster would not notice the end of the parent while the child lives.
     while engines:
-        engines.pop().loop.close_sockets()
+        engines.pop().close_sockets()
 
 
 if hasattr(os, "register_at_fork"):

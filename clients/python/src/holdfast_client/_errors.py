@@ -85,6 +85,14 @@ class Refused(HoldfastError):
     """The cluster has refused the call for another reason, such as a limit or a full disk."""
 
 
+class Exhausted(HoldfastError):
+    """All attempts for an id of `once` have failed or crashed. This call has run no work."""
+
+
+class Unrecorded(HoldfastError):
+    """The work of `once` has succeeded, but its record may not show that, so it may be repeated."""
+
+
 class NotApplied(Unavailable):
     """Internal: the call certainly had no effect, so even a write can be repeated."""
 
@@ -119,6 +127,10 @@ class Silent(Unavailable):
 
 class Passing(Refused):
     """Internal: an alarm or overload, which loops outlast."""
+
+
+class LeaseEnded(Refused):
+    """Internal: the lease of a write has expired or was revoked."""
 
 
 class Compacted(Refused):

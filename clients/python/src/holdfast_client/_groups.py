@@ -144,8 +144,10 @@ class Sharing:
                 ticket.raise_error()
         for number in sorted(self._owned - self._waiting.keys() - self.working.keys()):
             spec = Spec((want(f"{membership.group}/shard-{number}"),), role=Role.SHARD)
-            self._waiting[number] = Ticket(membership.view.engine, spec, membership.changes)
-            self._waiting[number].enter()
+            # With shared changes, the news of each shard would wake the work of all others.
+            ticket = self._waiting[number] = Ticket(membership.view.engine, spec)
+            ticket.changes.listeners.add(membership.changes.notify)
+            ticket.enter()
         return granted
 
     def _leave_if_hung(self) -> None:

@@ -165,8 +165,12 @@ class Ticket(Pending):
             if self.engine.is_inherited():
                 self.end(Cause.FORKED)
             elif _clock.now() >= self.engine.session.usable_until:
-                self.end(Cause.UNCONFIRMED)
+                self.end(self.engine.session.expiry_cause)
         return self.error is not None
+
+    def seconds_left(self) -> float:
+        """Returns the time until the hold ends, unless the session is renewed before."""
+        return self.engine.session.usable_until - _clock.now()
 
     def check(self) -> None:
         if self.has_ended():

@@ -16,16 +16,20 @@ def is_same(one: str, other: str) -> bool:
     return one == other or one.partition("-")[0] == other or other.partition("-")[0] == one
 
 
-def has_replaced(new: str, old: str, census: Collection[Answers]) -> bool:
-    """Whether most endpoints answer as the `new` cluster, and no address as the `old`."""
-    if any(name and is_same(name, old) for answers in census for name in answers.values()):
-        return False
-    return 2 * sum(_answers_as(new, answers) for answers in census) > len(census)
+def has_majority(other: str, census: Collection[Answers], at_home: Collection[Address]) -> bool:
+    """Whether most endpoints answer as the `other` cluster.
+
+    The addresses `at_home` have lately reached the client's own cluster, so they count against it.
+    """
+    return 2 * sum(_answers_as(other, answers, at_home) for answers in census) > len(census)
 
 
-def _answers_as(cluster: str, answers: Answers) -> bool:
+def _answers_as(cluster: str, answers: Answers, at_home: Collection[Address]) -> bool:
     """Most addresses of one family decide, because members often listen on only one."""
+    own = {address for address in answers if address in at_home}
+    foreign = {at for at, name in answers.items() if name and is_same(name, cluster)} - own
     lead: Counter[int] = Counter()
-    for (family, _), name in answers.items():
-        lead[family] += 1 if name and is_same(name, cluster) else -1
-    return any(votes > 0 for votes in lead.values())
+    for address in answers:
+        family, _ = address
+        lead[family] += 1 if address in foreign else -1
+    return len(foreign) > len(own) and any(votes > 0 for votes in lead.values())

@@ -65,6 +65,7 @@ class Connection:
             )
         )
         self._socket = connected
+        self._claims = 0
         self._unsent, self._received = bytearray(), bytearray()
         self.h2.initiate_connection()
         self.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW_BYTES})
@@ -97,6 +98,29 @@ class Connection:
     async def call(self, method: str, request: object, kind: type[M], *more: tuple[str, str]) -> M:
         with self.open(method, more) as stream:
             return await stream.exchange(request, kind)
+
+    def leave_loop(self) -> None:
+        """Ends all activity on the present thread. It must have no calls."""
+        self.loop.sockets.pop(self._socket, None)
+        self.loop.writing.discard(self._socket)
+        self.loop.flushes.pop(self._flush, None)
+
+    def join_loop(self, loop: Loop) -> None:
+        """Continues after `leave_loop`, on the calling thread."""
+        self.loop, self.heard_at = loop, loop.time()
+        if self._socket.fileno() >= 0:
+            loop.sockets[self._socket] = self._on_ready
+            self.flush_soon()
+
+    def claim(self) -> Self:
+        """For a Session stream, which may share it with the next. The last `release` retires it."""
+        self._claims += 1
+        return self
+
+    def release(self) -> None:
+        self._claims -= 1
+        if not self._claims:
+            self.retire()
 
     def retire(self) -> None:
         self.is_retired = True
@@ -192,7 +216,7 @@ class Stream:
         self.metadata: dict[str, str] = {}
         #: Whether ending it early would leave a write in doubt.
         self.writes = False
-        self._changes = Changes()
+        self.changes = Changes()
         self._unsent, self._received = bytearray(), bytearray()
         self._messages: deque[bytes] = deque()
         self._unacknowledged = 0
@@ -203,8 +227,11 @@ class Stream:
         return self
 
     def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         connection = self._connection
-        del connection.streams[self.id]
+        connection.streams.pop(self.id, None)
         connection.sending.pop(self, None)
         if (state := connection.h2.streams.get(self.id)) and not state.closed:
             with suppress(H2Error):
@@ -221,11 +248,24 @@ class Stream:
         """Sends the only request, and returns the only answer."""
         self.send(_codec.encode(request), is_last=True)
         answer = await self.next(patience)
-        if not await self._connection.loop.until(self._changes, lambda: self._has_ended, patience):
+        if not await self._connection.loop.until(self.changes, lambda: self._has_ended, patience):
             raise errors.Silent("no answer in time")
         if self._error:
             raise self._error
         return _codec.decode(kind, answer)
+
+    def is_answered(self) -> bool:
+        """Whether `next` would not wait."""
+        return bool(self._messages) or self._has_ended
+
+    async def accepted(self, patience: float) -> None:
+        """Waits for the headers of the answer, before any request is sent."""
+        self._connection.flush_soon()
+        loop = self._connection.loop
+        if not await loop.until(self.changes, lambda: self.metadata or self._has_ended, patience):
+            raise errors.Silent("no answer in time")
+        if self._has_ended:
+            raise self._error or errors.Unavailable("the stream has ended")
 
     async def next(self, patience: float = inf) -> bytes:
         """Returns the next message. Raises `Silent` after `patience` seconds without a byte."""
@@ -238,14 +278,14 @@ class Stream:
                 connection.flush_soon()
                 self._unacknowledged = 0
             self._has_news = False
-            if not await connection.loop.until(self._changes, lambda: self._has_news, patience):
+            if not await connection.loop.until(self.changes, lambda: self._has_news, patience):
                 raise errors.Silent("no answer in time")
         return self._messages.popleft()
 
     def end(self, error: HoldfastError | None) -> None:
         if not self._has_ended:
             self._has_ended, self._has_news, self._error = True, True, error
-            self._changes.notify()
+            self.changes.notify()
 
     def write(self) -> bool:
         """Passes on as much as the member's windows allow. Returns whether that was all."""
@@ -268,11 +308,13 @@ class Stream:
                 self._receive(event.data)
             case events.ResponseReceived() | events.TrailersReceived():
                 self.metadata.update((str(name), str(value)) for name, value in event.headers)
+                self.changes.notify()
                 if not self.metadata.get("content-type", "").startswith("application/grpc"):
-                    self.end(_status.error(self.metadata))
+                    self.end(_status.error(self.metadata, "-" in self._connection.cluster))
             case events.StreamEnded():
-                self.end(_status.error(self.metadata))
-            case events.StreamReset() if event.error_code == ErrorCodes.REFUSED_STREAM:
+                self.end(_status.error(self.metadata, "-" in self._connection.cluster))
+            # A call whose answer has begun was processed, whatever the code of the reset.
+            case events.StreamReset(error_code=ErrorCodes.REFUSED_STREAM) if not self.metadata:
                 self._connection.retire()
                 self.end(errors.Spent("the connection takes no more calls"))
             case events.StreamReset():
@@ -290,4 +332,4 @@ class Stream:
             self._messages.append(bytes(received[_MESSAGE_HEAD_BYTES:size]))
             del received[:size]
         self._has_news = True
-        self._changes.notify()
+        self.changes.notify()

@@ -79,8 +79,8 @@ class Leaders(Job[None]):
 
     async def _follow(self) -> None:
         calls = self.engine.calls
-        if self._generation != calls.route.generation:
-            self._generation, self._revision = calls.route.generation, 0
+        if self._generation != calls.generation:
+            self._generation, self._revision = calls.generation, 0
         request = pb.ObserveRequest(self._name, self._revision)
         await calls.stream("/holdfast.v1.Elections/Observe", request, self._receive)
 

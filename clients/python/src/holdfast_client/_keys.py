@@ -1,31 +1,36 @@
 """Reads and writes of keys, as coroutines of the engine."""
 
-import logging
-from collections.abc import Callable, Collection, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import TypeVar
 
 from . import _errors as errors
 from . import _messages as pb
 from ._calls import Calls
-from ._errors import HoldfastError
 from ._events import Events
 from ._http2 import Metadata
-from ._loop import Task
+from ._publish import Publisher
 from ._session import Session
 from ._settings import to_bytes, to_name, to_text
-from ._waiting import Changes
 
 M = TypeVar("M")
 Fences = Callable[[], Metadata]
 #: Keys with their values. None is a key that is deleted, or does not exist.
 Values = Mapping[str, str | bytes | None]
 
-#: The number of keys in a page follows their size.
-_FIRST_PAGE_KEYS, _MOST_PAGE_KEYS, _PAGE_BYTES = 4, 10_000, 2 << 20
+#: The number of keys in a page follows their size and the speed of the link. Below the least
+#: size, the time of a page is mostly latency, which a smaller one would not cure.
+_MOST_PAGE_KEYS, _LEAST_PAGE_BYTES, _MOST_PAGE_BYTES = 10_000, 32 << 10, 2 << 20
+#: Half of the shortest limit for a read.
+_PAGE_SECONDS = 1.0
+#: A page has at most so many times the keys of the previous one: at first, and after a failure.
+_GROWTH, _CAUTIOUS_GROWTH = 8, 2
 #: How often a listing starts again after a compaction.
 _MOST_LISTINGS = 8
-_REPUBLISH_PAUSE_SECONDS = 1.0
+#: An error names at most so many keys.
+_MOST_NAMED_KEYS = 8
+_DELETE = "/etcdserverpb.KV/DeleteRange"
 
 
 def span(prefix: bytes) -> tuple[bytes, bytes]:
@@ -55,33 +60,52 @@ def transaction(changes: Values, expect: Values | None) -> pb.TxnRequest:
     )
 
 
+@contextmanager
+def needing(right: str, names: Sequence[bytes]) -> Iterator[None]:
+    """Adds the right that a call needs to its `PermissionDenied`."""
+    try:
+        yield
+    except errors.PermissionDenied as error:
+        shown = ", ".join(repr(to_text(name)) for name in names[:_MOST_NAMED_KEYS])
+        rest = " and others" if len(names) > _MOST_NAMED_KEYS else ""
+        raise errors.PermissionDenied(f"{error}: the user needs {right} {shown}{rest}") from None
+
+
 class Keys:
     def __init__(self, calls: Calls, session: Session, events: Events) -> None:
-        self._calls, self._session, self._events = calls, session, events
-        #: The latest write of each key that lives as long as the client.
-        self._published: dict[bytes, pb.PutRequest] = {}
-        self._republisher: Task[None] | None = None
-        self._is_publishing, self._turns = False, Changes()
+        self._calls = calls
+        self.publisher = Publisher(calls, session, events)
 
     async def get(self, key: bytes, fences: Fences) -> bytes | None:
         # A Range alone takes no fence.
         request = pb.TxnRequest((pb.RequestOp(pb.RangeRequest(key)),))
-        answer = await self._calls.unary(pb.TXN, request, pb.TxnResponse, fences=fences)
+        with needing("read on the key", [key]):
+            answer = await self._calls.unary(pb.TXN, request, pb.TxnResponse, fences=fences)
         found = answer.responses[0].response_range if answer.responses else None
         return found.kvs[0].value if found and found.kvs else None
 
     async def put(self, key: bytes, value: bytes, fences: Fences) -> None:
-        await self._write(pb.PUT, pb.PutRequest(key, value), pb.Empty, [key], fences)
+        with needing("write on the key", [key]):
+            await self._write(pb.PUT, pb.PutRequest(key, value), pb.Empty, [key], fences)
 
     async def delete(self, key: bytes, fences: Fences) -> bool:
-        method, request = "/etcdserverpb.KV/DeleteRange", pb.DeleteRangeRequest(key)
-        answer = await self._write(method, request, pb.DeleteRangeResponse, [key], fences)
+        request = pb.DeleteRangeRequest(key)
+        with needing("write on the key", [key]):
+            answer = await self._write(_DELETE, request, pb.DeleteRangeResponse, [key], fences)
         return answer.deleted > 0
+
+    async def delete_prefix(self, prefix: bytes, fences: Fences) -> int:
+        request, keys = pb.DeleteRangeRequest(*span(prefix)), self.publisher.keys_under(prefix)
+        with needing("write on the prefix", [prefix]):
+            answer = await self._write(_DELETE, request, pb.DeleteRangeResponse, keys, fences)
+        return answer.deleted
 
     async def transact(self, request: pb.TxnRequest, fences: Fences) -> bool:
         writes = (step.request_put or step.request_delete_range for step in request.success)
         keys = [write.key for write in writes if write]
-        return (await self._write(pb.TXN, request, pb.TxnResponse, keys, fences)).succeeded
+        touched = sorted({*keys, *(condition.key for condition in request.compare)})
+        with needing("readwrite on the keys", touched):
+            return (await self._write(pb.TXN, request, pb.TxnResponse, keys, fences)).succeeded
 
     async def range(self, request: pb.RangeRequest) -> pb.RangeResponse:
         return await self._calls.unary("/etcdserverpb.KV/Range", request, pb.RangeResponse)
@@ -89,91 +113,51 @@ class Keys:
     async def list(self, prefix: bytes) -> tuple[int, dict[str, bytes]]:
         """Returns a revision, and the keys that had this prefix then."""
         for _ in range(_MOST_LISTINGS):
-            generation = self._calls.route.generation
+            generation = self._calls.generation
             try:
-                listing = await self._pages(*span(prefix))
+                with needing("read on the prefix", [prefix]):
+                    listing = await self._pages(*span(prefix))
             except errors.Compacted:
                 continue
-            if generation == self._calls.route.generation:
+            if generation == self._calls.generation:
                 return listing
         raise errors.Unavailable("the history is compacted faster than the keys can be listed")
 
     async def _pages(self, start: bytes, end: bytes) -> tuple[int, dict[str, bytes]]:
         found: dict[str, bytes] = {}
-        revision, limit = 0, _FIRST_PAGE_KEYS
+        revision, limit, growth = 0, 1, _GROWTH
         while True:
+            began = self._calls.loop.time()
             try:
                 page = await self.range(pb.RangeRequest(start, end, limit, revision))
-            except errors.TooLarge:
-                if not (limit := limit // 2):
+            except (errors.TooLarge, errors.Unavailable):
+                # Only the failure of a single key shows that the size was not the cause.
+                if limit == 1:
                     raise
+                limit, growth = 1, _CAUTIOUS_GROWTH
                 continue
+            took = self._calls.loop.time() - began
             revision = revision or (page.header or pb.Header()).revision
             found.update((to_text(pair.key), pair.value) for pair in page.kvs)
             if not page.more or not page.kvs:
                 return revision, found
             size = sum(len(pair.key) + len(pair.value) for pair in page.kvs)
-            limit = min(8 * limit, limit * _PAGE_BYTES // size + 1, _MOST_PAGE_KEYS)
+            limit = min(growth * limit, _fitting_keys(limit, size, took))
             start = page.kvs[-1].key + b"\0"
 
     async def publish(self, key: bytes, value: bytes) -> None:
-        with await self._turn():
-            request = pb.PutRequest(key, value, await self._session.attached())
-            await self._calls.unary(pb.PUT, request, pb.Empty, writes=True)
-            self._published[key] = request
-        self._republisher = self._republisher or Task(self._calls.loop, self._republish())
-        self._republisher.wake()
+        with needing("readwrite on the key", [key]):
+            await self.publisher.publish(key, value)
 
     async def _write(
         self, method: str, request: object, kind: type[M], keys: Collection[bytes], fences: Fences
     ) -> M:
-        """Another write of a published key ends its publication, also if it is in doubt."""
-        if self._published.keys().isdisjoint(keys):
-            return await self._calls.unary(method, request, kind, writes=True, fences=fences)
-        with await self._turn():
-            ended = {key: self._published.pop(key) for key in self._published.keys() & keys}
-            try:
-                answer = await self._calls.unary(method, request, kind, writes=True, fences=fences)
-            except HoldfastError as error:
-                self._published |= {} if isinstance(error, errors.OutcomeUnknown) else ended
-                raise
-            if isinstance(answer, pb.TxnResponse) and not answer.succeeded:
-                self._published |= ended
-            return answer
+        write = partial(self._calls.unary, method, request, kind, writes=True, fences=fences)
+        return await self.publisher.overwrite(keys, write)
 
-    async def _turn(self) -> "ExitStack[None]":
-        """Waits until no other write of a published key runs. Leaving the result ends the turn."""
-        await self._calls.loop.until(self._turns, lambda: not self._is_publishing)
-        self._is_publishing = True
-        turn: ExitStack[None] = ExitStack()
-        turn.callback(self._turns.notify)
-        turn.callback(setattr, self, "_is_publishing", False)
-        return turn
 
-    def _unpublished(self) -> Collection[bytes]:
-        lease = None if self._session.trouble else self._session.lease
-        return [key for key, put in self._published.items() if put.lease != lease]
-
-    async def _republish(self) -> None:
-        loop, last = self._calls.loop, ""
-        while await loop.until(self._session.changes, self._unpublished):
-            for key in self._unpublished():
-                try:
-                    await self._put_again(key, await self._session.attached())
-                except errors.Closed:
-                    return
-                except HoldfastError as error:
-                    if not isinstance(error, errors.Unavailable) and last != (last := str(error)):
-                        text = f"cannot publish {to_text(key)!r} again: {error}"
-                        self._events.emit(logging.WARNING, "unpublished", text)
-                    await loop.sleep(_REPUBLISH_PAUSE_SECONDS)
-
-    async def _put_again(self, key: bytes, lease: int) -> None:
-        with await self._turn():
-            if (old := self._published.get(key)) and old.lease != lease:
-                put = pb.PutRequest(key, old.value, lease)
-                # With this condition, an attempt that applies late overwrites no newer value.
-                is_missing = pb.Compare(key, pb.Target.LEASE, pb.NOT_EQUAL, lease=lease)
-                request = pb.TxnRequest((pb.RequestOp(request_put=put),), (is_missing,))
-                await self._calls.unary(pb.TXN, request, pb.Empty, writes=True)
-                self._published[key] = put
+def _fitting_keys(keys: int, size_bytes: int, seconds: float) -> int:
+    """Returns how many keys fit into a page, judging by the previous one."""
+    in_time = size_bytes * _PAGE_SECONDS / seconds if seconds > 0 else _MOST_PAGE_BYTES
+    room = min(max(in_time, _LEAST_PAGE_BYTES), _MOST_PAGE_BYTES)
+    return min(max(int(keys * room / size_bytes), 1), _MOST_PAGE_KEYS)

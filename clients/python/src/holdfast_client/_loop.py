@@ -1,4 +1,4 @@
-"""The event loop of the engine's thread: coroutines, timers and sockets.
+"""The event loop of each of the engine's threads: coroutines, timers and sockets.
 
 Each system call gives up the GIL, and getting it back can take as long as the application's next
 call into C. So a renewal must need very few of them, and time without the GIL must not count as a
@@ -12,6 +12,7 @@ import types
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any, Generic, TypeVar
 
@@ -20,12 +21,21 @@ from ._waiting import Changes, native, start_native_thread
 T = TypeVar("T")
 Routine = Coroutine[Any, Any, T]
 
-#: Timers stand still while the machine is suspended, so the loop wakes this often.
-_LONGEST_SLEEP_SECONDS = 0.25
 #: A longer step means that this thread was kept from running.
 _LONGEST_STEP_SECONDS = 0.05
 #: This part of such time does not count for time limits. The rest does, so that they still end.
 _EXCUSED = 0.75
+
+#: Passes a callback to another thread, at the cost of a system call.
+Courier = Callable[[Callable[[], object]], object]
+
+#: Its attribute `loop` is the loop that this thread runs.
+_thread = native("_thread", "_local")()
+
+
+def running() -> "Loop | None":
+    """Returns the loop of the calling thread. The application's threads have none."""
+    return getattr(_thread, "loop", None)
 
 
 class Task(Generic[T]):
@@ -43,13 +53,20 @@ class Task(Generic[T]):
     def is_done(self) -> bool:
         return self not in self._loop.tasks
 
+    def has_failed(self) -> bool:
+        return self._error is not None
+
     def result(self) -> T:
         if self._error:
             raise self._error.with_traceback(None)
         return self._value
 
     def wake(self) -> None:
-        self._loop.ready[self] = None
+        """Any thread may call this."""
+        if running() is self._loop:
+            self._loop.ready[self] = None
+        else:
+            self._loop.post(self.wake)
 
     def cancel(self) -> None:
         """Ends the coroutine where it waits. Its `finally` blocks run, and must not wait."""
@@ -86,6 +103,7 @@ class Loop:
         self.flushes: dict[Callable[[], object], None] = {}
         #: The seconds that `time` has left out so far.
         self.excused = 0.0
+        self._batches: dict[Courier, list[Callable[[], object]]] = {}
         self._inbox: deque[Callable[[], object]] = deque()
         self._waker: socket.socket | None = None
         self._is_asleep = False
@@ -98,6 +116,19 @@ class Loop:
         self._waker, woken = (plain(fileno=end.detach()) for end in socket.socketpair())
         self._waker.setblocking(False)
         self.sockets[woken] = lambda: woken.recv(4096)
+
+    def enter(self) -> None:
+        """Makes the calling thread the one that runs this loop."""
+        _thread.loop = self
+
+    def close(self) -> None:
+        """Ends all tasks and connections."""
+        for task in list(self.tasks):
+            task.cancel()
+        self.close_sockets()
+        if running() is self:
+            _thread.loop = None
+        self._send_batches()
 
     def close_sockets(self) -> None:
         """Sends nothing, so a forked child can close its copies of its parent's."""
@@ -117,6 +148,17 @@ class Loop:
                 if error.errno is None:
                     raise
 
+    def batch(self, courier: Courier, callback: Callable[[], object]) -> None:
+        """Passes `callback` on before the next sleep, together with all others for `courier`."""
+        self._batches.setdefault(courier, []).append(callback)
+
+    def _send_batches(self) -> None:
+        while self._batches:
+            courier, callbacks = self._batches.popitem()
+            # An asyncio loop that is closed has no task left to wake.
+            with suppress(RuntimeError):
+                courier(partial(_call_all, callbacks))
+
     def time(self) -> float:
         now = time.monotonic()
         self.excused += _EXCUSED * max(now - self._expected_by, 0)
@@ -127,13 +169,17 @@ class Loop:
         """Writes, sleeps for at most `timeout` seconds, and handles what has happened."""
         # A late write reads its answer too, and the next renewal must not age during the sleep.
         for _ in range(2):
-            flushes, self.flushes = self.flushes, {}
-            for flush in flushes:
+            for flush in list(self.flushes):
+                # A task may have moved its connection to another loop meanwhile.
+                if flush not in self.flushes:
+                    continue
+                del self.flushes[flush]
                 flush()
                 if self._run_tasks():
                     timeout = 0
+        self._send_batches()
         due = min(self.tasks.values(), default=inf)
-        timeout = max(min(timeout, due - self.time(), _LONGEST_SLEEP_SECONDS), 0)
+        timeout = max(min(timeout, due - self.time()), 0)
         self._is_asleep = True
         if self._inbox or self.ready or self.flushes:
             timeout, self._is_asleep = 0, False
@@ -173,7 +219,7 @@ class Loop:
     def until(
         self, changes: Changes, is_ready: Callable[[], object], timeout: float = inf
     ) -> Generator[float, None, bool]:
-        """Returns whether `is_ready()` became true in time. Only the loop may notify `changes`."""
+        """Returns whether `is_ready()` became true in time."""
         assert self.current
         wake, due = self.current.wake, self.time() + timeout
         changes.listeners.add(wake)
@@ -199,6 +245,26 @@ class Loop:
         finally:
             task.cancel()
 
+    async def delegate(self, other: "Loop", run: Callable[[], Routine[T]]) -> T:
+        """Runs a coroutine in the `other` loop. It cannot be cancelled, so it needs a time limit.
+
+        The result arrives after all that the other loop has posted to this one before.
+        """
+        ended: list[Task[T]] = []
+        changes = Changes()
+
+        def receive(task: Task[T]) -> None:
+            ended.append(task)
+            changes.notify()
+
+        def start() -> None:
+            task = Task(other, run())
+            task.ended.listeners.add(partial(self.post, partial(receive, task)))
+
+        other.post(start)
+        await self.until(changes, ended.__len__)
+        return ended[0].result()
+
     async def elsewhere(self, blocking: Callable[[], T]) -> T:
         """Runs `blocking` on a thread of its own. It may raise `OSError`, and so does this."""
         outcome: list[T | OSError] = []
@@ -220,3 +286,8 @@ class Loop:
         if isinstance(result, OSError):
             raise result
         return result
+
+
+def _call_all(callbacks: list[Callable[[], object]]) -> None:
+    for callback in callbacks:
+        callback()

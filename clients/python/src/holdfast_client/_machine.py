@@ -1,7 +1,9 @@
 """The client's side of the Session protocol, as a pure function of events and time.
 
     IDLE -> PAUSED -> ATTACHING -> ATTACHED        any phase -> FINISHED
-              ^-----------+-----------+  after an error or silence, at the next endpoint
+              ^-----------+-----------+  after an error
+
+The caller searches for a stream while there is a `need`, and offers it with `Found`.
 
 The application names each request by a *handle*. On the wire it has an *id*, and gets a new one
 whenever it has to enter its queues again. Invariants:
@@ -19,13 +21,17 @@ from math import inf
 
 from . import _errors as errors
 from . import _messages as pb
+from . import _refusals as refusals
 from ._errors import Cause, HoldfastError
+from ._needs import FEWEST_MEMBERS, Moves, Need, head_start, head_start_of_holder
 from ._settings import Settings, to_text
 
 #: The part of the TTL that the client relies on. The rest covers the drift of clocks.
 _TRUSTED = 0.95
 #: Further commands wait in the client, so that a Ping is never behind many of them.
 MOST_UNANSWERED = 256
+#: They also wait while the unanswered ones have so many bytes of names and values.
+_MOST_UNANSWERED_BYTES = 64 << 10
 _FIRST_PAUSE_SECONDS = 0.05
 _LONGEST_PAUSE_SECONDS = 1.0
 #: The least time for an answer to Open, which may need a login and puts no hold at risk.
@@ -103,6 +109,20 @@ class Progress:
 
 
 @dataclass(frozen=True)
+class Found:
+    """Offers a stream, which `Connect` takes. If it `only_keeps`, its token enters no requests."""
+
+    only_keeps: bool = False
+
+
+@dataclass(frozen=True)
+class Missed:
+    """An attempt has failed before it was ready."""
+
+    error: HoldfastError
+
+
+@dataclass(frozen=True)
 class Received:
     stream: int
     message: pb.Response
@@ -120,6 +140,11 @@ class Shutdown:
 
 
 @dataclass(frozen=True)
+class Replaced:
+    """Another cluster has replaced that of the session, and may grant its locks."""
+
+
+@dataclass(frozen=True)
 class Reconfigure:
     """The endpoints or the login have changed."""
 
@@ -134,9 +159,12 @@ Event = (
     | Receipt
     | Relax
     | Progress
+    | Found
+    | Missed
     | Received
     | Failed
     | Shutdown
+    | Replaced
     | Reconfigure
     | None
 )
@@ -145,7 +173,6 @@ Event = (
 @dataclass(frozen=True)
 class Connect:
     stream: int
-    endpoint: int
     first: pb.Open | pb.Attach
 
 
@@ -160,8 +187,14 @@ class Ready:
 
 
 @dataclass(frozen=True)
+class Overdue:
+    """An answer is late. The stream stays, and `Ready` follows if the answer comes."""
+
+
+@dataclass(frozen=True)
 class Disconnect:
-    error: HoldfastError
+    #: None if a stream that works is replaced.
+    error: HoldfastError | None
 
 
 @dataclass(frozen=True)
@@ -183,7 +216,7 @@ class Resolve:
     error: HoldfastError | None = None
 
 
-Action = Connect | Send | Ready | Disconnect | Confirm | Notify | Resolve
+Action = Connect | Send | Ready | Overdue | Disconnect | Confirm | Notify | Resolve
 
 
 class Phase(Enum):
@@ -216,6 +249,9 @@ class _Stream:
     number: int
     #: When the unanswered Open, Attach or Ping was sent.
     sent_at: float | None
+    only_keeps: bool = False
+    is_overdue: bool = False
+    move_until: float = -inf
     attached_at: float = inf
     close_sent: bool = False
     #: The ids that were reported before Attached.
@@ -223,7 +259,8 @@ class _Stream:
     #: By id: grants that wait for a confirmed session, and commands.
     grants: dict[int, pb.Granted] = field(default_factory=dict)
     unsent: OrderedDict[int, list[pb.Request]] = field(default_factory=OrderedDict)
-    unanswered: set[int] = field(default_factory=set)
+    #: By id, the bytes of names and values in the commands without an answer.
+    unanswered: dict[int, int] = field(default_factory=dict)
     #: For how long this thread was kept from running since the last renewal was sent.
     starved: float = 0
 
@@ -247,8 +284,8 @@ class Machine:
         self._ttl = settings.ttl
         self._renewed_at = -inf
         self._stream = _Stream(0, None)
-        self._endpoint = self._failures = self._silences = 0
-        self._stays = False
+        self._failures = self._silences = 0
+        self._moves = Moves(settings.listed_order)
         self._retry_at = -inf
         self._reenter_at = inf
         #: Since when the application has been waiting without any message from the member.
@@ -279,6 +316,10 @@ class Machine:
             case Progress(handle) if handle in self._progress:
                 self._progress[handle] = now
                 self._progress.move_to_end(handle)
+            case Found(only_keeps) if self.need():
+                self._connect(only_keeps)
+            case Missed(error):
+                self._miss(error)
             case Received(stream, message) if self._is_current(stream):
                 self._expecting_since = inf
                 self._receive(message)
@@ -286,8 +327,9 @@ class Machine:
                 self._fail(error)
             case Reconfigure(settings):
                 self._settings = settings
-                self._endpoint %= len(settings.endpoints)
                 self.phase = Phase.PAUSED if self.phase is Phase.IDLE else self.phase
+            case Replaced():
+                self._give_up()
             case Shutdown():
                 self._closing = True
                 self._fail_waiters(errors.Closed("the client is closed"))
@@ -295,8 +337,33 @@ class Machine:
         self._advance()
         return self._actions
 
-    def has_holds(self) -> bool:
-        return bool(self._holding)
+    def need(self) -> Need | None:
+        """Returns why the session wants a new stream after the latest step."""
+        stream = self._stream
+        if self._now >= self._stalled_at():
+            return None
+        if stream.is_overdue and self._holding:
+            return Need.REPLACE
+        if stream.is_overdue or (self.phase is Phase.PAUSED and self._now >= self._retry_at):
+            return Need.ATTACH if self._lease else Need.OPEN
+        if self.phase is not Phase.ATTACHED or stream.close_sent:
+            return None
+        if self._now < stream.move_until:
+            return Need.MOVE
+        return Need.LOGIN if stream.only_keeps and self._unentered() else None
+
+    def head_start(self, running: int, addresses: int) -> float:
+        """Returns how long the latest of the `running` attempts has before another joins them."""
+        if not self._holding:
+            return head_start(self._ttl, running)
+        suspects_proxy = addresses < FEWEST_MEMBERS and (self._stream.is_overdue or running > 1)
+        has_waiters = len(self._requests) > len(self._holding)
+        left = self._usable_until() - self._now
+        return head_start_of_holder(self._ttl, left, suspects_proxy, has_waiters)
+
+    def expiry_cause(self) -> Cause:
+        """Returns why the holds end if the session is not renewed again."""
+        return Cause.WATCHDOG if self._stalled_at() <= self._usable_until() else Cause.UNCONFIRMED
 
     def deadline(self) -> float:
         """Returns when `step` is due even without an event."""
@@ -306,7 +373,7 @@ class Machine:
         if self._lease:
             times.append(max(self._stalled_at(), self._until()))
         if self._now < self._stalled_at():
-            if self.phase is Phase.PAUSED:
+            if self.phase is Phase.PAUSED and self._now < self._retry_at:
                 times.append(self._retry_at)
             elif self.phase is Phase.ATTACHED and self._stream.sent_at is None:
                 times.append(self._ping_at())
@@ -326,7 +393,7 @@ class Machine:
         return min(usual, max(self._renewed_at + _WAITING_PING_SECONDS, quiet_at))
 
     def _silent_at(self) -> float:
-        if (sent_at := self._stream.sent_at) is None:
+        if (sent_at := self._stream.sent_at) is None or self._stream.is_overdue:
             return inf
         rounds = self._silences // len(self._settings.endpoints)
         due = self._overdue_at(sent_at, rounds)
@@ -338,8 +405,12 @@ class Machine:
     def _overdue_at(self, sent_at: float, rounds: int) -> float:
         patience = max(self._ttl / 6, 0 if self._lease else _OPEN_SECONDS)
         usual = sent_at + patience * (1 << min(rounds, _MOST_DOUBLINGS))
-        if self.phase is not Phase.ATTACHING or self._silences or self._closing:
+        if self.phase is not Phase.ATTACHING or self._closing:
             return usual
+        if self._silences:
+            # The whole cluster is probably slow, and would not answer another Attach in less time.
+            is_last = self._usable_until() - usual < min(patience, _CROWDED_SECONDS)
+            return max(usual, self._usable_until()) if is_last and self._holding else usual
         # After an error, all clients of a lost member attach at once. If they gave up early, their
         # next attempts would keep the cluster overloaded. Time remains to pass a silent minority.
         latest = self._usable_until() - patience * max(len(self._settings.endpoints) // 2, 1)
@@ -361,12 +432,13 @@ class Machine:
     def _advance(self) -> None:
         if self._now >= self._silent_at():
             self._silences += 1
-            self._fail(errors.Silent("no answer in time"))
+            self._stream.is_overdue = True
+            self._moves.refill()
+            self._actions.append(Overdue())
         if self._now >= self._reenter_at:
             self._reenter_at = inf
-            for request in self._waiters():
-                if not request.id:
-                    self._enter(request)
+            for request in self._unentered():
+                self._enter(request)
         if self.phase is Phase.ATTACHED:
             self._deliver_grants()
             self._send_commands()
@@ -378,8 +450,9 @@ class Machine:
             self._close()
         if self._now >= self._stalled_at():
             return
-        if self.phase is Phase.PAUSED and self._now >= self._retry_at:
-            self._connect()
+        if not self._lease and self.need() and not self._is_wanted():
+            self._disconnect(errors.Silent("no answer in time"))
+            self.phase = Phase.IDLE
         elif self.phase is Phase.ATTACHED and self._stream.sent_at is None:
             self._ping()
 
@@ -391,6 +464,7 @@ class Machine:
 
     def _confirm(self, sent_at: float) -> None:
         self._renewed_at, self._stream.sent_at = sent_at, None
+        self._stream.is_overdue = False
         self._actions.append(Confirm(self._usable_until()))
 
     def _close(self) -> None:
@@ -409,33 +483,40 @@ class Machine:
     def _is_current(self, stream: int) -> bool:
         return stream == self._stream.number and self.phase in (Phase.ATTACHING, Phase.ATTACHED)
 
-    def _connect(self) -> None:
-        first: pb.Open | pb.Attach
+    def _is_wanted(self) -> bool:
+        return bool(self._users) or any(not it.token for it in self._requests.values())
+
+    def _connect(self, only_keeps: bool) -> None:
+        self._disconnect(errors.Silent("no answer in time") if self._stream.is_overdue else None)
+        first: pb.Open | pb.Attach = pb.Open(self._owner, self._settings.ttl)
         if self._lease:
             self._epoch += 1
             first = pb.Attach(self._lease, self._epoch)
-        elif self._users or self._waiters():
-            first = pb.Open(self._owner, self._settings.ttl)
-        else:
-            self.phase = Phase.IDLE
-            return
         self.phase = Phase.ATTACHING
-        self._stream = _Stream(self._stream.number + 1, self._now)
-        self._actions.append(Connect(self._stream.number, self._endpoint, first))
+        self._stream = _Stream(self._stream.number + 1, self._now, only_keeps)
+        self._actions.append(Connect(self._stream.number, first))
 
-    def _disconnect(self, error: HoldfastError) -> None:
+    def _miss(self, error: HoldfastError) -> None:
+        """The refusal of an attempt never ends a stream that has holds."""
+        if isinstance(error, errors.Unavailable) and not isinstance(error, errors.SessionEnded):
+            return
+        if self.need() is Need.LOGIN:
+            for request in self._unentered():
+                self._fail_waiter(request, error)
+        elif self.need() in (Need.OPEN, Need.ATTACH):
+            self._fail(error)
+
+    def _disconnect(self, error: HoldfastError | None) -> None:
         if self._is_current(self._stream.number):
             self._actions.append(Disconnect(error))
             self._stream = _Stream(self._stream.number, None)
 
     def _fail(self, error: HoldfastError) -> None:
         if self._now - self._stream.attached_at >= _LONGEST_PAUSE_SECONDS:
-            self._failures, self._stays = 0, False
+            self._failures = 0
         self._disconnect(error)
         endpoints = len(self._settings.endpoints)
-        # A member that only refuses the token gets one more attempt: the next may be silent.
-        self._stays = isinstance(error, errors.TokenRefused) and not self._stays
-        self._endpoint = (self._endpoint + (0 if self._stays else 1)) % endpoints
+        self._moves.refill()
         self._failures += 1
         self.phase, self._retry_at = Phase.PAUSED, self._now
         if self._failures > endpoints:
@@ -452,6 +533,14 @@ class Machine:
                 self.phase = Phase.IDLE
         elif not isinstance(error, errors.Unavailable) and not self._lease:
             self._fail_waiters(error)
+
+    def _give_up(self) -> None:
+        why = pb.Lost(reason="another cluster has replaced its own")
+        for handle in sorted(self._holding):
+            self._lose(self._requests[handle], Cause.SESSION_ENDED, why)
+        # A late answer of the old cluster must not attach a client that has followed the new one.
+        if self.phase is Phase.ATTACHING or self._stream.is_overdue:
+            self._fail(errors.Unavailable(why.reason))
 
     def _end_session(self) -> None:
         self._lose_all(Cause.SESSION_ENDED)
@@ -502,7 +591,7 @@ class Machine:
             self.phase = Phase.PAUSED
 
     def _enter(self, request: _Request) -> None:
-        if self.phase is Phase.ATTACHED:
+        if self.phase is Phase.ATTACHED and not self._stream.only_keeps:
             self._last_id += 1
             request.id = self._last_id
             self._by_id[request.id] = request
@@ -561,8 +650,10 @@ class Machine:
     def _send_commands(self) -> None:
         stream = self._stream
         while stream.unsent and len(stream.unanswered) < MOST_UNANSWERED and not stream.close_sent:
+            if sum(stream.unanswered.values()) >= _MOST_UNANSWERED_BYTES:
+                return
             sent, commands = stream.unsent.popitem(last=False)
-            stream.unanswered.add(sent)
+            stream.unanswered[sent] = stream.unanswered.get(sent, 0) + sum(map(_size, commands))
             self._actions += map(Send, commands)
 
     # Answers.
@@ -577,13 +668,19 @@ class Machine:
                 is_due = self.phase is Phase.ATTACHED and not self._stream.close_sent
                 if is_due and ping == self._last_ping and sent_at is not None:
                     self._failures = self._silences = 0
+                    was_overdue = self._stream.is_overdue
                     self._confirm(sent_at)
+                    if was_overdue:
+                        self._actions.append(Ready(self._lease))
+            case pb.Move(stopping):
+                until = self._moves.obey_until(self._now, stopping)
+                self._stream.move_until = max(self._stream.move_until, until)
             case pb.Closed():
                 self._fail(errors.SessionEnded("the session is closed"))
-            case pb.Refused() if doubt := _doubt(message):
+            case pb.Refused() if doubt := refusals.doubt(message):
                 self._fail(doubt)
             case _:
-                self._stream.unanswered.discard(message.id)
+                self._stream.unanswered.pop(message.id, None)
                 if self.phase is Phase.ATTACHING:
                     self._stream.named.add(message.id)
                 if request := self._by_id.get(message.id):
@@ -608,9 +705,13 @@ class Machine:
                 self._actions.append(Notify(request.handle, message))
             case pb.Busy() | pb.Refused():
                 del self._by_id[request.id]
-                error = _busy(message) if isinstance(message, pb.Busy) else _refusal(message)
+                error = (
+                    refusals.busy(message)
+                    if isinstance(message, pb.Busy)
+                    else refusals.refusal(message)
+                )
                 if isinstance(error, errors.PermissionDenied):
-                    error = _denial(error, request.asked_for.wants)
+                    error = refusals.denial(error, request.asked_for.wants)
                 self._fail_waiter(request, error)
 
     def _answer_holder(self, request: _Request, message: pb.Answer) -> None:
@@ -632,7 +733,7 @@ class Machine:
                 if request.asked_for.role is Role.LEADER:
                     self._lose(request, Cause.ASKED)
             case pb.Relaxed() | pb.Refused() if request.relaxing:
-                refusal = _refusal(message) if isinstance(message, pb.Refused) else None
+                refusal = refusals.refusal(message) if isinstance(message, pb.Refused) else None
                 self._actions.append(Resolve(request.relaxing.popleft().receipt, refusal))
 
     def _deliver_grants(self) -> None:
@@ -650,6 +751,9 @@ class Machine:
 
     def _waiters(self) -> list[_Request]:
         return [request for request in self._requests.values() if not request.token]
+
+    def _unentered(self) -> list[_Request]:
+        return [request for request in self._waiters() if not request.id]
 
     def _fail_waiter(self, request: _Request, error: HoldfastError) -> None:
         self._leave(request)
@@ -692,46 +796,6 @@ def loss(wants: tuple[pb.Want, ...], cause: Cause, lost: pb.Lost | None = None) 
     return errors.LockLost(f"lost {describe(wants)}: {cause.value}{detail}", cause)
 
 
-def _busy(message: pb.Busy) -> errors.Busy:
-    name, holder = to_text(message.name), message.holder
-    if holder is None:
-        return errors.Busy(f"{name!r} is not free")
-    text = f"{name!r} is held by {holder.owner!r} with token {holder.token}"
-    return errors.Busy(text, holder.owner, holder.token)
-
-
-def _refusal(message: pb.Refused) -> HoldfastError:
-    kinds: dict[int, type[HoldfastError]] = {
-        pb.Reason.BAD_REQUEST: errors.InvalidArgument,
-        pb.Reason.PERMISSION_DENIED: errors.PermissionDenied,
-        pb.Reason.CLUSTER_VERSION: errors.Unsupported,
-        pb.Reason.NO_SPACE: errors.Passing,
-        pb.Reason.CORRUPT: errors.Passing,
-        pb.Reason.TOO_MANY_REQUESTS: errors.Passing,
-    }
-    return kinds.get(message.reason, errors.Refused)(message.message)
-
-
-def _denial(error: HoldfastError, wants: tuple[pb.Want, ...]) -> errors.PermissionDenied:
-    prefixes = " and ".join(repr(f"{to_text(want.name)}/") for want in wants)
-    return errors.PermissionDenied(f"{error}: the user needs readwrite on the prefix {prefixes}")
-
-
-def _doubt(message: pb.Refused) -> HoldfastError | None:
-    """Returns the error of a refusal that only a new stream can mend."""
-    match message.reason:
-        case pb.Reason.SESSION_ENDED:
-            return errors.SessionEnded(message.message)
-        case pb.Reason.UNAUTHENTICATED:
-            return errors.TokenRefused(message.message)
-        case (
-            pb.Reason.SUPERSEDED
-            | pb.Reason.NO_LEADER
-            | pb.Reason.STOPPING
-            | pb.Reason.OUTCOME_UNKNOWN
-        ):
-            return errors.Unavailable(message.message)
-    # A place that stayed would block its queue for as long as the session lives.
-    if message.command == pb.Command.LEAVE and message.reason != pb.Reason.UNKNOWN_ID:
-        return errors.Unavailable(message.message)
-    return None
+def _size(command: pb.Request) -> int:
+    wants = command.wants if isinstance(command, pb.Enter) else ()
+    return sum(len(want.name) + len(want.value) for want in wants)

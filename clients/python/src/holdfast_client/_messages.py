@@ -7,8 +7,8 @@ from typing import Annotated, get_args
 from . import _codec
 
 TXN, PUT = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put"
-#: A result of `Compare`.
-NOT_EQUAL = 3
+LEASE_GRANT, LEASE_REVOKE = "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseRevoke"
+LEASE_KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
 
 
 class Reason(IntEnum):
@@ -189,6 +189,11 @@ class Closed:
     pass
 
 
+@dataclass(frozen=True)
+class Move:
+    stopping: Annotated[bool, 1] = False
+
+
 # Locks/Watch, and proto/holdfast/v1/elections.proto.
 
 
@@ -286,6 +291,7 @@ class PutRequest:
 @dataclass(frozen=True)
 class DeleteRangeRequest:
     key: Annotated[bytes, 1] = b""
+    range_end: Annotated[bytes, 2] = b""
 
 
 @dataclass(frozen=True)
@@ -307,6 +313,7 @@ class KeyValue:
     value: Annotated[bytes, 5] = b""
     key: Annotated[bytes, 1] = b""
     mod_revision: Annotated[int, 3] = 0
+    lease: Annotated[int, 6] = 0
 
 
 @dataclass(frozen=True)
@@ -321,6 +328,7 @@ class RequestOp:
     request_range: Annotated[RangeRequest | None, 1] = None
     request_put: Annotated[PutRequest | None, 2] = None
     request_delete_range: Annotated[DeleteRangeRequest | None, 3] = None
+    request_txn: "Annotated[TxnRequest | None, 4]" = None
 
 
 @dataclass(frozen=True)
@@ -330,6 +338,7 @@ class ResponseOp:
 
 class Target(IntEnum):
     CREATE = 1
+    MOD = 2
     VALUE = 3
     LEASE = 4
 
@@ -340,6 +349,7 @@ class Compare:
     target: Annotated[int, 2] = 0
     result: Annotated[int, 1] = 0
     create_revision: Annotated[int | None, 5] = None
+    mod_revision: Annotated[int | None, 6] = None
     value: Annotated[bytes | None, 7] = None
     lease: Annotated[int | None, 8] = None
 
@@ -348,6 +358,7 @@ class Compare:
 class TxnRequest:
     success: Annotated[tuple[RequestOp, ...], 2] = ()
     compare: Annotated[tuple[Compare, ...], 1] = ()
+    failure: Annotated[tuple[RequestOp, ...], 3] = ()
 
 
 @dataclass(frozen=True)
@@ -355,6 +366,22 @@ class TxnResponse:
     responses: Annotated[tuple[ResponseOp, ...], 3] = ()
     header: Annotated[Header | None, 1] = None
     succeeded: Annotated[bool, 2] = False
+
+
+@dataclass(frozen=True)
+class LeaseGrantRequest:
+    ttl: Annotated[int, 1] = 0
+
+
+@dataclass(frozen=True)
+class LeaseRequest:
+    id: Annotated[int, 1] = 0
+
+
+@dataclass(frozen=True)
+class LeaseResponse:
+    id: Annotated[int, 2] = 0
+    ttl: Annotated[int, 3] = 0
 
 
 @dataclass(frozen=True)
@@ -385,7 +412,7 @@ class KeyWatchResponse:
 # The members of the two oneofs, in the order of their field numbers.
 Request = Open | Attach | Ping | Enter | Leave | Relax | Close
 Answer = Queued | Granted | Busy | Refused | Relaxed | Asked | Lost | Left
-Response = Attached | Renewed | Answer | Closed
+Response = Attached | Renewed | Answer | Closed | Move
 
 _REQUESTS = {kind: number for number, kind in enumerate(get_args(Request), 1)}
 _RESPONSES: dict[int, type[Response]] = dict(enumerate(get_args(Response), 1))

@@ -1,21 +1,26 @@
 """Opens connections, and only to members of the client's own cluster.
 
 Each new connection first asks for the member's cluster, before any password is sent. A *census*
-asks all addresses of all endpoints: at the start, and after one has answered as another cluster.
+asks all addresses of all endpoints: at the start, and in each round of an *inquiry*, which decides
+whether another cluster has replaced the client's own. docs/reference/clients.md has the rules.
+
+It runs on the session's thread.
 """
 
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 
 from . import _errors as errors
 from . import _messages as pb
 from ._dial import Address, Dialer
 from ._errors import HoldfastError
 from ._events import Events
-from ._home import has_replaced, is_same
+from ._home import has_majority, is_same
 from ._http2 import Connection
 from ._loop import Loop, Task
+from ._needs import FEWEST_MEMBERS
 from ._settings import Endpoint, Settings
 from ._waiting import Changes
 
@@ -23,29 +28,65 @@ from ._waiting import Changes
 _STRAGGLERS = 1 / 50
 #: It waits this much more while most are silent, because a stray endpoint may be the nearest.
 _MAJORITY = 1 / 5
-#: The least time between two censuses that a stray endpoint causes.
-_CENSUS_PAUSE_SECONDS = 0.5
+#: A sole address may be a proxy. The start asks it so often, and needs most of the answers.
+_SOLE_QUESTIONS = 5
+#: A proxy may give the question of a new connection to a member that hangs. So it is asked up to so
+#: many times, after a pause each. More would multiply the load of overlapping attempts.
+_PROXY_QUESTIONS = 2
+_QUESTION_PAUSE_SECONDS = 0.2
+#: The connections of the first census serve the attempts of a slow start for so long, or until the
+#: session is attached or a call has its connection.
+_UNUSED_SECONDS = 5.0
+#: A balancer is unlikely to choose one stray member so often in a row. The rounds also outlast an
+#: election, during which a proxy's health check may leave only the stray member.
+_INQUIRY_ROUNDS = 16
+_ROUND_PAUSE_SECONDS = 0.5
+#: Longer than the session's pauses. If each of its attempts started an inquiry, a balancer could
+#: give the true member to every inquiry, and the stray one to every attempt.
+_PAUSE_AFTER_FAILURE_SECONDS = 1.5
 
 
 class Route:
     def __init__(
-        self, loop: Loop, settings: Settings, events: Events, is_bound: Callable[[], bool]
+        self, loop: Loop, settings: Settings, events: Events, on_replaced: Callable[[], None]
     ) -> None:
         self.loop, self.settings = loop, settings
         self.dialer = Dialer(loop, settings)
         #: The client's cluster, and how often that has changed.
         self.home: str | None = None
         self.generation = 0
-        self._events, self._is_bound = events, is_bound
+        self._events, self._on_replaced = events, on_replaced
+        self._is_attached = False
+        self._inquiry: Task[None] | None = None
+        #: During an inquiry, the addresses that have reached the client's own cluster.
+        self._at_home: set[Address] = set()
         self._census: Task[None] | None = None
         #: Why endpoints have not answered at the start. The first connection skips them.
         self._absent: dict[Endpoint, HoldfastError] = {}
         self._strays: dict[Endpoint, str] = {}
+        #: The connections of the first census, until one of them is taken.
+        self._unused: list[Connection] = []
 
-    async def connect(self, endpoint: Endpoint) -> Connection:
-        if self.home is None and (
-            len(self.settings.endpoints) > 1 or len(await self.dialer.addresses(endpoint)) > 1
-        ):
+    def endpoints(self) -> list[Endpoint]:
+        """Returns them in this client's order. Any thread may call this."""
+        return self.dialer.in_order(self.settings.endpoints)
+
+    def count_addresses(self) -> int:
+        return sum(map(self.dialer.count_addresses, self.settings.endpoints))
+
+    def is_home(self, connection: Connection) -> bool:
+        return self.home is not None and is_same(connection.cluster, self.home)
+
+    def note_attached(self, is_attached: bool) -> None:
+        """An attached session proves that its cluster still serves."""
+        self._is_attached = is_attached
+        if is_attached:
+            self.close_unused()
+        if is_attached and self._inquiry:
+            self._inquiry.cancel()
+
+    async def connect(self, endpoint: Endpoint, other_than: Address | None = None) -> Connection:
+        if self.home is None:
             if self._census is None or self._census.is_done():
                 self._census = Task(self.loop, self._find_home())
             census = self._census
@@ -56,30 +97,65 @@ class Route:
         if error := self._absent.pop(endpoint, None):
             raise error
         try:
-            connection = await self.identify(endpoint, await self.dialer.addresses(endpoint))
+            connection = await self._unused_or_new(endpoint, other_than)
         except errors.Unsupported as error:
-            if self.home is None:
-                raise
             self._note_stray(endpoint, "etcd")
             raise errors.NotApplied(str(error)) from None
+        except (errors.Unauthenticated, errors.PermissionDenied, errors.Refused) as error:
+            # No member refuses the question, and the refusal of a proxy may pass.
+            raise errors.NotApplied(str(error)) from None
+        self.dialer.avoid(connection.address)
         name = connection.cluster
-        if self.home is None or is_same(name, self.home):
-            self.home = max(self.home or "", name, key=len)
+        if is_same(name, self.home):
+            self.home = max(self.home, name, key=len)
             self._absent.clear()
             return connection
         connection.retire()
-        self.dialer.avoid(connection.address)
         self._note_stray(endpoint, name)
-        if (self._census is None or self._census.is_done()) and not self._is_bound():
-            self._census = Task(self.loop, self._follow(self.home, name))
+        if not self._is_attached and not self._is_inquiring():
+            self._at_home.clear()
+            self._inquiry = Task(self.loop, self._inquire(name))
         raise errors.NotApplied(f"it belongs to the cluster {name}, not to {self.home}")
 
-    async def identify(self, endpoint: Endpoint, addresses: list[Address]) -> Connection:
+    async def _unused_or_new(self, endpoint: Endpoint, other_than: Address | None) -> Connection:
+        addresses = [it for it in await self.dialer.addresses(endpoint) if it != other_than]
+        if not addresses:
+            raise errors.NotApplied("it has no other address")
+        # Now, because the next attempt may start before this one has ended.
+        self.dialer.avoid(addresses[0])
+        questions = _PROXY_QUESTIONS if self.count_addresses() < FEWEST_MEMBERS else 1
+        unused = self._take_unused((endpoint, addresses[0]))
+        return unused or await self.identify(endpoint, addresses, questions)
+
+    def _keep_unused(self, connection: Connection) -> None:
+        if self._census and not self._census.is_done():
+            self._unused.append(connection)
+        else:
+            connection.retire()
+
+    def _take_unused(self, wanted: tuple[Endpoint, Address]) -> Connection | None:
+        taken = next((it for it in self._unused if (it.endpoint, it.address) == wanted), None)
+        if taken:
+            self._unused.remove(taken)
+        return taken
+
+    def close_unused(self) -> None:
+        """Closes the connections of the first census that no attempt has taken."""
+        while self._unused:
+            self._unused.pop().retire()
+
+    async def _close_unused_later(self) -> None:
+        await self.loop.sleep(_UNUSED_SECONDS)
+        self.close_unused()
+
+    async def identify(
+        self, endpoint: Endpoint, addresses: list[Address], questions: int = 1
+    ) -> Connection:
         """Returns a connection whose `cluster` is set. Raises `Unsupported` for etcd."""
         connection = Connection(self.loop, endpoint, *await self.dialer.dial(endpoint, addresses))
         try:
             with suppress(errors.InvalidArgument):
-                await connection.call("/holdfast.v1.Locks/Get", pb.Empty(), pb.Empty)
+                await _question(connection, questions)
             # Before release 0.4.0, only this call has the id and needs no login.
             answer = await connection.call(pb.TXN, pb.Empty(), pb.TxnResponse)
             connection.cluster = f"{(answer.header or pb.Header()).cluster_id % 2**64:x}"
@@ -89,20 +165,33 @@ class Route:
             connection.retire()
             self.dialer.avoid(connection.address)
             raise
+        if self.home and self._is_inquiring() and is_same(connection.cluster, self.home):
+            self._at_home.add(connection.address)
         return connection
 
     async def _find_home(self) -> None:
-        census, began = _Census(self, self.settings.timeout), self.loop.time()
-        await self.loop.until(census.changes, lambda: census.named() or census.is_complete())
+        # The answers of a census that has failed do not count.
+        self.close_unused()
+        census = _Census(self, self.settings.timeout, self._keep_unused, _SOLE_QUESTIONS)
+        began = self.loop.time()
+        await self.loop.until(census.changes, lambda: census.named or census.is_complete())
         patience = max(self.loop.time() - began, self.settings.timeout * _STRAGGLERS)
+        await self.loop.until(
+            census.changes,
+            lambda: census.has_enough() or census.is_complete(),
+            self.settings.patience,
+        )
         limit = self.settings.timeout * _MAJORITY
         await self.loop.until(census.changes, census.has_half, limit)
         await self.loop.until(census.changes, census.is_complete, patience)
-        named = census.named()
+        Task(self.loop, self._close_unused_later())
+        named = dict.fromkeys(census.named)
         home = max((name for _, name in named), key=len, default=None)
         if home and not all(is_same(name, home) for _, name in named):
             found = "; ".join(f"{endpoint.address} is in {name}" for endpoint, name in named)
             raise errors.InvalidArgument(f"the endpoints belong to different clusters: {found}")
+        if not census.has_enough():
+            home = None
         etcd = [at for at, why in census.failures.items() if isinstance(why, errors.Unsupported)]
         self.home, self._absent = home, {}
         for endpoint, answers in census.answers.items():
@@ -110,20 +199,35 @@ class Route:
             if endpoint in etcd and (home or len(etcd) < len(census.answers)):
                 self._note_stray(endpoint, "etcd")
                 why = errors.NotApplied(str(why))
-            if not any(answers.values()):
+            if not home or not any(answers.values()):
                 self._absent[endpoint] = why
             for address in (address for address, name in answers.items() if not name):
                 self.dialer.avoid(address)
 
-    async def _follow(self, old: str, new: str) -> None:
-        census = _Census(self, self.settings.patience)
-        await self.loop.until(census.changes, census.is_complete)
-        if has_replaced(new, old, census.answers.values()) and not self._is_bound():
-            self.home, self.generation = new, self.generation + 1
-            self._strays.clear()
-            text = f"the cluster {new} has replaced {old}, and this client follows it"
+    def _is_inquiring(self) -> bool:
+        return self._inquiry is not None and not self._inquiry.is_done()
+
+    async def _inquire(self, other: str) -> None:
+        for _ in range(_INQUIRY_ROUNDS):
+            if not await self._run_round(other):
+                await self.loop.sleep(_PAUSE_AFTER_FAILURE_SECONDS)
+                return
+            await self.loop.sleep(_ROUND_PAUSE_SECONDS)
+        if not self._at_home:
+            text = f"the cluster {other} has replaced {self.home}, and this client follows it"
             self._events.emit(logging.WARNING, "cluster_changed", text)
-        await self.loop.sleep(_CENSUS_PAUSE_SECONDS)
+            self.home, self.generation = other, self.generation + 1
+            self._strays.clear()
+        self._on_replaced()
+
+    async def _run_round(self, other: str) -> bool:
+        census = _Census(self, self.settings.patience, Connection.retire)
+
+        def has_passed() -> bool:
+            return has_majority(other, census.answers.values(), self._at_home)
+
+        await self.loop.until(census.changes, lambda: has_passed() or census.is_complete())
+        return has_passed()
 
     def _note_stray(self, endpoint: Endpoint, name: str) -> None:
         if self._strays.get(endpoint) != name:
@@ -132,11 +236,35 @@ class Route:
             self._events.emit(logging.WARNING, "stray_endpoint", text, endpoint=endpoint.address)
 
 
-class _Census:
-    """Asks every address for its cluster. Each has `patience` seconds."""
+async def _question(connection: Connection, times: int) -> None:
+    """Raises the first answer to the question for the cluster, which it asks at most `times`."""
+    loop, answered = connection.loop, Changes()
+    asked: list[Task[pb.Empty]] = []
+    try:
+        while not any(map(Task.is_done, asked)):
+            question = connection.call("/holdfast.v1.Locks/Get", pb.Empty(), pb.Empty)
+            asked.append(Task(loop, question))
+            asked[-1].ended.listeners.add(answered.notify)
+            pause = _QUESTION_PAUSE_SECONDS if len(asked) < times else inf
+            await loop.until(answered, lambda: any(map(Task.is_done, asked)), pause)
+        next(filter(Task.is_done, asked)).result()
+    finally:
+        for task in asked:
+            task.cancel()
 
-    def __init__(self, route: Route, patience: float) -> None:
-        self._route, self._patience = route, patience
+
+class _Census:
+    """Asks every address for its cluster, and a sole one `sole` times, within `patience`."""
+
+    def __init__(
+        self, route: Route, patience: float, dispose: Callable[[Connection], None], sole: int = 1
+    ) -> None:
+        self._route, self._patience, self._sole = route, patience, sole
+        #: Gets each connection that has answered.
+        self._dispose = dispose
+        #: How often each address is asked.
+        self._times = 1
+        self.named: list[tuple[Endpoint, str]] = []
         self.answers: dict[Endpoint, dict[Address, str | None]] = {
             endpoint: {} for endpoint in route.settings.endpoints
         }
@@ -150,10 +278,11 @@ class _Census:
         return not self._open
 
     def has_half(self) -> bool:
-        return 2 * self._open <= sum(len(some) or 1 for some in self.answers.values())
+        return 2 * self._open <= self._times * sum(len(some) or 1 for some in self.answers.values())
 
-    def named(self) -> list[tuple[Endpoint, str]]:
-        return [(at, name) for at, some in self.answers.items() for name in some.values() if name]
+    def has_enough(self) -> bool:
+        """Whether any address has named its cluster, or a sole one on most of its connections."""
+        return 2 * len(self.named) > self._times
 
     def _start(self, endpoint: Endpoint, address: Address | None) -> None:
         async def run() -> None:
@@ -172,9 +301,12 @@ class _Census:
     async def _ask(self, endpoint: Endpoint, address: Address | None) -> None:
         if address is None:
             self.answers[endpoint] = dict.fromkeys(await self._route.dialer.addresses(endpoint))
-            for found in self.answers[endpoint]:
+            if len(self.answers) == len(self.answers[endpoint]) == 1:
+                self._times = self._sole
+            for found in list(self.answers[endpoint]) * self._times:
                 self._start(endpoint, found)
             return
         connection = await self._route.identify(endpoint, [address])
-        connection.retire()
+        self._dispose(connection)
         self.answers[endpoint][address] = connection.cluster
+        self.named.append((endpoint, connection.cluster))

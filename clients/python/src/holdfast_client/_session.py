@@ -1,10 +1,11 @@
-"""Runs the state machine of a session in the engine's loop, and performs its actions."""
+"""Runs the state machine of a session on the session's thread, and performs its actions."""
 
 import logging
 import os
 import random
 import socket
 from collections.abc import Callable
+from functools import partial
 from math import inf
 
 from . import _clock
@@ -14,8 +15,10 @@ from . import _messages as pb
 from ._calls import Calls
 from ._errors import HoldfastError
 from ._events import Events
-from ._http2 import Connection, Metadata, Stream
+from ._lines import Line, Lines
 from ._loop import Task
+from ._search import Search
+from ._settings import Endpoint
 from ._waiting import Changes
 
 #: The handle that keeps a session open without requests.
@@ -32,22 +35,28 @@ class Session:
         report: Callable[[machine.Notify | machine.Resolve], None],
     ) -> None:
         self._calls, self._events, self._report = calls, events, report
-        self._route, self._loop, settings = calls.route, calls.loop, calls.route.settings
+        self._route, self._loop, settings = calls.route, calls.route.loop, calls.route.settings
         owner = settings.owner or f"{socket.gethostname()}:{os.getpid()}"
         self.machine = machine.Machine(settings, owner, random.SystemRandom().random())
         self.usable_until = -inf
+        self.owner = owner
+        #: Why holds end if they reach `usable_until`.
+        self.expiry_cause = errors.Cause.UNCONFIRMED
         self.lease = 0
-        self.endpoint = settings.endpoints[0]
+        self.endpoint = self._route.endpoints()[0]
         #: Why no session is attached, or None.
         self.trouble: str | None = f"{self.endpoint.address}: no answer yet"
         self.changes = Changes()
-        #: A session belongs to the user who has opened it.
-        self._login = calls.login
-        self._token: Metadata | None = None
+        self._lines = Lines(calls, self._offer, self._receive)
+        self._search = Search(self._route, self.machine, self._run, self._note_late)
+        #: The session's stream, with its task and the machine's number for it.
+        self._line: Line | None = None
         self._task: Task[None] | None = None
-        self._connection: Connection | None = None
-        self._stream: Stream | None = None
+        self._number = 0
+        #: The attempt that was last offered to the machine.
+        self._found: Line | None = None
         self._refusal: HoldfastError | None = None
+        self._is_kept = False
         self._excused = 0.0
         #: The greatest token of all sessions, and of the earlier ones.
         self._highest = self._highest_before = 0
@@ -57,14 +66,24 @@ class Session:
         starved, self._excused = self._loop.excused - self._excused, self._loop.excused
         for action in self.machine.step(_clock.now(), event, starved):
             self._perform(action)
+        if isinstance(event, machine.Replaced):
+            self._search.end()
+        self._search.steer(self.endpoint)
+        self.expiry_cause = self.machine.expiry_cause()
 
     def keep(self) -> None:
         """Opens a session, and another whenever it ends, until the cluster refuses that."""
-        self._refusal = None
+        self._refusal, self._is_kept = None, True
         self.step(machine.Use(_KEEPER))
 
     async def attached(self) -> int:
-        """Returns the lease, within the client's timeout."""
+        """For the thread of the calls. Returns the lease, within the client's timeout."""
+        # So the number of published keys adds no work to the session's thread.
+        if self._is_kept and not self.trouble:
+            return self.lease
+        return await self._calls.loop.delegate(self._loop, self._await_lease)
+
+    async def _await_lease(self) -> int:
         self.keep()
         timeout = self._route.settings.timeout
         await self._loop.until(self.changes, lambda: self._refusal or not self.trouble, timeout)
@@ -76,72 +95,82 @@ class Session:
 
     def _perform(self, action: machine.Action) -> None:
         match action:
-            case machine.Send(message) if self._stream:
-                self._stream.send(pb.encode_request(message))
+            case machine.Send(message) if self._line and self._line.stream:
+                self._line.stream.send(pb.encode_request(message))
             case machine.Confirm(usable_until):
                 self.usable_until = usable_until
             case machine.Resolve(handle, error) if handle == _KEEPER:
-                self._refusal = error
+                self._refusal, self._is_kept = error, False
                 self.changes.notify()
             case machine.Notify(_, pb.Granted(token=token)):
                 self._note_token(token)
                 self._report(action)
             case machine.Notify() | machine.Resolve():
                 self._report(action)
-            case machine.Connect(stream, endpoint, first):
-                self.endpoint = self._route.settings.endpoints[endpoint]
-                if isinstance(first, pb.Open) or not self._login.user:
-                    self._login = self._calls.login
-                self._task = Task(self._loop, self._run(stream, first))
-            case machine.Ready(lease):
+            case machine.Connect(number, first) if self._found:
+                self._line, self._number = self._found, number
+                self._task = self._search.take(self._line)
+                self.endpoint = self._line.endpoint
+                self._line.first = pb.encode_request(first)
+            case machine.Ready(lease) if self._line:
+                self._lines.adopt(self._line)
+                self._search.turn_to(self.endpoint, 1)
                 self._ready(lease)
+            case machine.Overdue():
+                self._note_trouble(self.endpoint, "no answer in time")
             case machine.Disconnect(error):
                 self._disconnect(error)
 
-    async def _run(self, number: int, first: pb.Request) -> None:
-        try:
-            connection = self._connection = await self._route.connect(self.endpoint)
-            self._token = await self._login.metadata(connection)
-            with connection.open("/holdfast.v1.Locks/Session", self._token) as stream:
-                self._stream = stream
-                stream.send(pb.encode_request(first))
-                while True:
-                    if response := pb.decode_response(await stream.next()):
-                        self.step(machine.Received(number, response))
-        except HoldfastError as error:
-            failure = self._login.explain(error.with_traceback(None), self._token)
-        except Exception as error:
-            failure = errors.Unavailable(f"the stream has failed: {error!r}")
-        is_refused = isinstance(failure, errors.Unauthenticated | errors.PermissionDenied)
-        if is_refused and self._login is not self._calls.login:
-            failure = errors.SessionEnded(f"the former user is refused: {failure}")
-        self.step(machine.Failed(number, failure))
+    async def _run(self, line: Line) -> None:
+        error = await self._lines.run(line, self._line.connection if self._line else None)
+        if self._lines.kept or isinstance(error, errors.SessionEnded):
+            self._search.turn_to(line.endpoint)
+        if line is self._line:
+            self.step(machine.Failed(self._number, error))
+        elif self._search.miss(line):
+            if self.trouble:
+                self._note_trouble(line.endpoint, str(error))
+            self.step(machine.Missed(error))
+
+    def _offer(self, line: Line) -> bool:
+        self._found = line
+        self.step(machine.Found(line.only_keeps))
+        return line is self._line
+
+    def _receive(self, response: pb.Response) -> None:
+        self.step(machine.Received(self._number, response))
+
+    def _note_late(self, line: Line) -> None:
+        if self.trouble:
+            self._note_trouble(line.endpoint, "no answer in time")
 
     def _ready(self, lease: int) -> None:
         if lease != self.lease:
             self._highest_before = self._highest
         self.lease, self.trouble, address = lease, None, self.endpoint.address
-        if self.endpoint in self._route.settings.endpoints:
-            self._calls.endpoint = self._route.settings.endpoints.index(self.endpoint)
+        self._route.note_attached(True)
+        if self.endpoint in (endpoints := self._route.endpoints()):
+            self._calls.endpoint = endpoints.index(self.endpoint)
         text = f"session {lease:x} is attached at {address}"
         self._events.emit(logging.INFO, "connected", text, endpoint=address)
         self.changes.notify()
 
-    def _disconnect(self, error: HoldfastError) -> None:
-        is_news = self.trouble is None or not self.lease
-        is_trouble = is_news and self.machine.phase is not machine.Phase.FINISHED
-        level, address = logging.WARNING if is_trouble else logging.DEBUG, self.endpoint.address
-        self.trouble = f"{address}: {error}"
-        self._events.emit(level, "disconnected", f"no session: {self.trouble}", endpoint=address)
-        self._login.explain(error, self._token)
+    def _disconnect(self, error: HoldfastError | None) -> None:
+        if error:
+            self._note_trouble(self.endpoint, str(error))
         if self._task:
             self._task.cancel()
-        if self._connection:
-            self._connection.retire()
-            self._route.dialer.avoid(self._connection.address)
-            if isinstance(error, errors.Silent):
-                self._calls.abandon(self._connection)
-        self._task = self._connection = self._stream = self._token = None
+        if isinstance(error, errors.Silent) and self._line and self._line.connection:
+            self._calls.loop.post(partial(self._calls.abandon, self._line.connection))
+        self._task = self._line = None
+
+    def _note_trouble(self, endpoint: Endpoint, error: str) -> None:
+        is_news = self.trouble is None or not self.lease
+        is_trouble = is_news and self.machine.phase is not machine.Phase.FINISHED
+        level, address = logging.WARNING if is_trouble else logging.DEBUG, endpoint.address
+        self.trouble = f"{address}: {error}"
+        self._route.note_attached(False)
+        self._events.emit(level, "disconnected", f"no session: {self.trouble}", endpoint=address)
         self.changes.notify()
 
     def _note_token(self, token: int) -> None:

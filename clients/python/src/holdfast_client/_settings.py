@@ -34,6 +34,9 @@ class Options(TypedDict, total=False):
             system's. The three files are read again for each connection.
         cert: A PEM file with this client's certificate. Default `ETCDCTL_CERT`.
         key: A PEM file with its key. Default `ETCDCTL_KEY`.
+        listed_order: Tries the endpoints and their addresses in their order, and ignores requests
+            to move for balance. Otherwise the order is random, so that clients spread over the
+            members. Default: whether `HOLDFAST_ENDPOINT_ORDER` is `listed` and not `random`.
     """
 
     ttl: int | None
@@ -46,6 +49,7 @@ class Options(TypedDict, total=False):
     cacert: str | os.PathLike[str] | None
     cert: str | os.PathLike[str] | None
     key: str | os.PathLike[str] | None
+    listed_order: bool | None
 
 
 class Endpoint(NamedTuple):
@@ -77,6 +81,7 @@ class Settings:
     #: Whether endpoints without a scheme use TLS, and whether certificates are verified.
     prefers_tls: bool = False
     verifies: bool = True
+    listed_order: bool = False
 
     @property
     def patience(self) -> float:
@@ -85,7 +90,7 @@ class Settings:
 
     def with_endpoints(self, endpoints: str | Sequence[str]) -> "Settings":
         texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        parsed = tuple(_endpoint(text.strip(), self.prefers_tls) for text in texts if text.strip())
+        parsed = tuple(to_endpoint(it.strip(), self.prefers_tls) for it in texts if it.strip())
         if not parsed:
             raise InvalidArgument("give at least one endpoint, such as 127.0.0.1:2379")
         if any(endpoint.tls for endpoint in parsed):
@@ -182,7 +187,19 @@ def resolve(
         key=key,
         prefers_tls=tls or not verifies,
         verifies=verifies,
+        listed_order=_is_listed(options.get("listed_order"), environ),
     ).with_endpoints(endpoints)
+
+
+def _is_listed(given: bool | None, environ: Mapping[str, str]) -> bool:
+    if isinstance(given, bool):
+        return given
+    if given is not None:
+        raise InvalidArgument(f"listed_order must be True or False, not {given!r}")
+    order = environ.get("HOLDFAST_ENDPOINT_ORDER") or "random"
+    if order not in ("listed", "random"):
+        raise InvalidArgument(f"HOLDFAST_ENDPOINT_ORDER is {order!r}: write listed or random")
+    return order == "listed"
 
 
 def seconds(what: str, value: float | None) -> float:
@@ -225,7 +242,7 @@ def to_text(name: bytes) -> str:
     return name.decode(errors="surrogateescape")
 
 
-def _endpoint(text: str, tls: bool) -> Endpoint:
+def to_endpoint(text: str, tls: bool) -> Endpoint:
     if "@" in text:
         raise InvalidArgument("an endpoint must not contain a login: give user and password")
     try:

@@ -42,6 +42,7 @@ _BY_TEXT: dict[str, type[HoldfastError]] = {
     "no leader": errors.NotApplied,
     "not supported for learner": errors.NotApplied,
     "too many requests": errors.Overloaded,
+    "requested lease not found": errors.LeaseEnded,
     "has been compacted": errors.Compacted,
     "is a future revision": errors.Compacted,
     "database space exceeded": errors.Passing,
@@ -62,17 +63,24 @@ _BY_HTTP: dict[str, type[HoldfastError]] = {
 }
 
 
-def error(metadata: Mapping[str, str]) -> HoldfastError | None:
-    """Returns the error of a call that has ended with these headers and trailers."""
+def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastError | None:
+    """Returns the error of a call that has ended with these headers and trailers.
+
+    `has_member` means that a member which serves all calls has answered on the connection. The
+    refusal of a proxy then passes: it is probably being reloaded.
+    """
     if (code := metadata.get("grpc-status")) is None:
         http = metadata.get(":status", "")
-        return _BY_HTTP.get(http, errors.Unavailable)(f"the answer is not gRPC, but HTTP {http}")
+        refusal = None if has_member else _BY_HTTP.get(http)
+        return (refusal or errors.Unavailable)(f"the answer is not gRPC, but HTTP {http}")
     if code == _Code.OK:
         return None
     text = unquote(metadata.get("grpc-message", "")) or f"gRPC status {code}"
     if cluster := metadata.get("holdfast-cluster"):
         return errors.OtherCluster(text, cluster)
     if code == _Code.UNIMPLEMENTED:
+        if has_member and "holdfast-reason" not in metadata:
+            return errors.Unavailable(f"a proxy has no route to a member: {text}")
         return errors.Unsupported(f"all members must run Holdfast 0.3.0 or later: {text}")
     by_text = next((kind for end, kind in _BY_TEXT.items() if text.endswith(end)), None)
     kind = _BY_REASON.get(metadata.get("holdfast-reason", "")) or by_text

@@ -6,23 +6,24 @@ import multiprocessing
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial, wraps
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
-from . import _blocks, _jobs
+from . import _blocks, _jobs, _once
 from . import _machine as machine
 from ._base import BaseClient, BaseLock, candidacy, check_closed, namer
 from ._blocks import Blocks
 from ._engine import Job, Pending
-from ._errors import Busy, Cancelled, LockLost, StillHeld
+from ._errors import Busy, Cancelled, Closed, LockLost, StillHeld
 from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
 from ._keys import Values
 from ._settings import Options, seconds, to_bytes, to_name, whole
+from ._view import LOAD_SECONDS, BaseView, Snapshot
 from ._waiting import block
 from ._watch import Follower, Update
 
@@ -164,6 +165,15 @@ class Shard(Term):
     """The guard of the shard `number`. It ends when the shard moves to another member."""
 
     number: int
+
+
+class Attempt(Held, _once.BaseAttempt):
+    """The guard of the work of `once`.
+
+    Attributes:
+        id: The same in each attempt. Pass it on, so that other systems recognize a repetition.
+        number: The count of all callers' attempts for this id, from 1.
+    """
 
 
 class _Cancellable:
@@ -311,9 +321,52 @@ class Watch(_Cancellable):
     def __init__(self, client: "Client", prefix: bytes) -> None:
         super().__init__()
         self._client, self._prefix = client, prefix
+        #: Set by `next()`, so that a loop continues after it. Otherwise each loop starts anew.
+        self._updates: Iterator[Update] | None = None
 
     def __iter__(self) -> Iterator[Update]:
-        return self._follow(Follower(self._client._engine(), self._prefix))
+        return self._updates or self._follow(Follower(self._client._engine(), self._prefix))
+
+    def __next__(self) -> Update:
+        self._updates = self.__iter__()
+        return next(self._updates)
+
+
+class View(BaseView):
+    """The newest state of the keys with a prefix; see `Client.view`. Any thread may use it.
+
+    A loop over it gets the newest snapshot, now and after changes, until it is closed.
+    """
+
+    def __enter__(self) -> Self:
+        mirror = self._open()
+        try:
+            block(mirror.changes, mirror.is_answered, self._wait)
+            self._finish_loading(mirror)
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Iterator[Snapshot]:
+        snapshot = None
+        with suppress(Closed):
+            while True:
+                snapshot = self.next(snapshot)
+                yield snapshot
+
+    def next(self, after: Snapshot | None, timeout: float | None = None) -> Snapshot:
+        """Returns the newest snapshot once that is not `after`, or when `timeout` is over.
+
+        Raises `Closed` if the view or its client is closed.
+        """
+        mirror, limit = self._mirror(), seconds("timeout", timeout)
+        block(mirror.changes, partial(mirror.has_other, after), limit)
+        mirror.raise_error()
+        return mirror.snapshot()
 
 
 class Group:
@@ -422,6 +475,7 @@ class Client(BaseClient[Lock], _Keys):
     _lock_type = Lock
 
     def __enter__(self) -> Self:
+        self._reopen()
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -435,11 +489,15 @@ class Client(BaseClient[Lock], _Keys):
         """Returns all keys with this prefix in order, with their values at one revision."""
         return _run(self._list(prefix))[1]
 
+    def delete_prefix(self, prefix: str | bytes) -> int:
+        """Deletes all keys with this prefix, which must not be empty, and returns their number."""
+        return _run(self._delete_prefix(prefix))
+
     def publish(self, key: str | bytes, value: str | bytes) -> None:
         """Writes a key that lives as long as this client, such as the address of a service.
 
-        The key ends with the session, and is written again in the next. Deleting or overwriting
-        it through this client ends that.
+        This overwrites the key. The client restores it whenever it is missing, but leaves the
+        value of another writer. Deleting or overwriting it through this client ends that.
         """
         _run(self._publish(key, value))
 
@@ -477,12 +535,71 @@ class Client(BaseClient[Lock], _Keys):
 
         return decorate
 
+    def view(self, prefix: str | bytes, *, wait: float | None = LOAD_SECONDS) -> View:
+        """Loads the keys with this prefix, and follows them in the background until it is closed.
+
+        Raises a refusal at once, and `Unavailable` with the cause after `wait` seconds.
+        """
+        return View(self, prefix, wait).__enter__()
+
     def watch(self, prefix: str | bytes) -> Watch:
         """Yields an `Update` with the keys that have this prefix, now and after each change.
 
         It continues through outages, compactions and restores.
         """
         return Watch(self, to_bytes("prefix", prefix))
+
+    def once(
+        self,
+        name: str,
+        id: str,
+        work: Callable[[Attempt], T],
+        *,
+        attempts: int = _once.DEFAULT_ATTEMPTS,
+        wait: float | None = None,
+        retention: float | None = None,
+    ) -> _once.Done[T]:
+        """Waits for the lock `name`, and runs `work` unless `id` has succeeded in any process.
+
+            hf.once("billing/nightly", "2026-12-28", lambda attempt: report(attempt.id))
+
+        This returns only if a success is recorded, in the key `NAME.once/ID`. A call makes at most
+        one attempt. That fails if the work raises, or the hold ends before the work returns. The
+        exception is passed on, and the next caller makes the next attempt.
+
+        The result is written for as long as the lock is held, also after an interruption of the
+        caller. After `Unrecorded`, or a crash at that moment, the work can run again.
+
+        Args:
+            attempts: The limit for all callers together, after which this raises `Exhausted`.
+                1 means at most once.
+            wait: The seconds after which a waiter raises `Busy` or `Unavailable`. The default is
+                a little more than an hour for each attempt.
+            retention: The seconds after which the record is deleted. By default it stays.
+        """
+        _once.check_work(work, may_be_async=False)
+        thread, guard = threading.current_thread(), partial(Attempt, client=self)
+        with _once.Call(self._engine(), guard, name, id, attempts, wait, retention) as call:
+            for step in call.begin(thread):
+                block(*step)
+            if not call.ledger.has_started:
+                return call.done()
+            try:
+                _blocks.note_entered(thread, call.attempt._ticket)
+                value = work(call.attempt)
+                _once.check_returned(value)
+                call.attempt.check()
+            except BaseException as error:
+                block(*call.finish(error))
+                raise
+            recording = call.finish(None)
+            try:
+                block(*recording)
+            except BaseException:
+                # The process may be about to end, so only a second interruption ends the wait.
+                block(*recording)
+                raise
+            return call.done(value)
 
     def lead(self, name: str, *, value: str | bytes = b"") -> Campaign:
         """Campaigns in an election, and yields each term that this process wins.

@@ -28,20 +28,21 @@ from math import inf
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
-from . import _blocks, _jobs
+from . import _blocks, _jobs, _loop, _once
 from ._base import BaseClient, BaseLock, candidacy, check_closed, namer
 from ._blocks import Blocks
 from ._engine import Job, Pending
-from ._errors import Busy, LockLost, StillHeld
+from ._errors import Busy, Closed, LockLost, StillHeld
 from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
 from ._holds import SHARED, Ask, Guard, KeyJobs, Spec, Ticket
 from ._jobs import Leader, Queue
 from ._keys import Values
 from ._settings import Options, seconds, to_bytes, to_name, whole
+from ._view import LOAD_SECONDS, BaseView, Snapshot
 from ._waiting import Changes
 from ._watch import Follower, Update
 
-__all__ = ["Client", "Connecting", "Group", "Held", "Lock", "Shard", "connect"]
+__all__ = ["Attempt", "Client", "Connecting", "Group", "Held", "Lock", "Shard", "View", "connect"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -96,6 +97,7 @@ class Held(Guard, _Keys):
     _task: asyncio.Task[Any] | None = None
     _cancelling = _cancellations = 0
     _repetition: asyncio.TimerHandle | None = None
+    _deadline: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
         if self._task is not None:
@@ -109,6 +111,7 @@ class Held(Guard, _Keys):
         if not self.valid:
             await self.__aexit__(None, None, None)
             self.check()
+        self._set_deadline()
         return self
 
     async def __aexit__(
@@ -120,8 +123,8 @@ class Held(Guard, _Keys):
         task, self._task = self._task, None
         self._ticket.changes.listeners.discard(self._listener)
         was_lost = self._release()
-        if self._repetition:
-            self._repetition.cancel()
+        for timer in filter(None, (self._repetition, self._deadline)):
+            timer.cancel()
         is_ours = False
         while task and self._cancellations:
             self._cancellations -= 1
@@ -129,8 +132,18 @@ class Held(Guard, _Keys):
         if (was_lost and error is None) or (is_ours and isinstance(error, asyncio.CancelledError)):
             self._ticket.raise_error()
 
+    def _set_deadline(self) -> None:
+        """The block's own loop ends it in time, even if the session's thread cannot run."""
+        left = self._ticket.seconds_left()
+        self._deadline = asyncio.get_running_loop().call_later(left, self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        if self._ticket.has_ended():
+            self._cancel_if_ended()
+        else:
+            self._set_deadline()
+
     def _wake_if_ended(self, loop: asyncio.AbstractEventLoop) -> None:
-        # All shards of a member share their changes, and waking the loop takes a system call.
         if self._ticket.error and not self._cancellations:
             _call_soon(loop, self._cancel_if_ended)
 
@@ -146,7 +159,9 @@ class Held(Guard, _Keys):
 
     async def lost(self) -> None:
         """Returns when the hold has ended. For a guard from `acquire()`, which cancels nothing."""
-        await _wait(self._ticket.changes, self._ticket.has_ended)
+        ticket = self._ticket
+        while not ticket.has_ended():
+            await _wait(ticket.changes, ticket.has_ended, ticket.seconds_left())
 
     async def wait_asked(self, timeout: float | None = None) -> Ask | None:
         """Returns `asked` as soon as it is set, the hold has ended, or the time is over."""
@@ -211,6 +226,22 @@ class Shard(Held):
     """The guard of the shard `number`. It ends when the shard moves to another member."""
 
     number: int
+
+
+class Attempt(Held, _once.BaseAttempt):
+    """The guard of the work of `once`.
+
+    Attributes:
+        id: The same in each attempt. Pass it on, so that other systems recognize a repetition.
+        number: The count of all callers' attempts for this id, from 1.
+    """
+
+
+class _WorkScope(Held):
+    """Cancels its block like any guard, but leaves the lock held for the record of the result."""
+
+    def _release(self) -> bool:
+        return self._ticket.has_ended()
 
 
 class Lock(BaseLock):
@@ -284,10 +315,52 @@ class Group:
     async def __aiter__(self) -> AsyncIterator[tuple[str, ...]]:
         membership, seen = self._membership, None
         while True:
-            await _wait(membership.changes, partial(membership.has_news, seen))
+            await _wait_and_yield(membership.changes, partial(membership.has_news, seen))
             membership.check()
             if (members := self.members) != seen:
                 yield (seen := members)
+
+
+class View(BaseView):
+    """The newest state of the keys with a prefix; see `Client.view`. Any thread may read it.
+
+    `async for` gets the newest snapshot, now and after changes, until the view is closed.
+    """
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        mirror = self._open()
+        try:
+            await _wait(mirror.changes, mirror.is_answered, self._wait)
+            self._finish_loading(mirror)
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self.close()
+
+    async def __aiter__(self) -> AsyncIterator[Snapshot]:
+        snapshot = None
+        with suppress(Closed):
+            while True:
+                snapshot = await self.next(snapshot)
+                yield snapshot
+
+    async def next(self, after: Snapshot | None, timeout: float | None = None) -> Snapshot:
+        """Returns the newest snapshot once that is not `after`, or when `timeout` is over.
+
+        Raises `Closed` if the view or its client is closed.
+        """
+        mirror, limit = self._mirror(), seconds("timeout", timeout)
+        # A loop that always finds news must still let other tasks run.
+        await asyncio.sleep(0)
+        await _wait(mirror.changes, partial(mirror.has_other, after), limit)
+        mirror.raise_error()
+        return mirror.snapshot()
 
 
 class Client(BaseClient[Lock], _Keys):
@@ -300,6 +373,7 @@ class Client(BaseClient[Lock], _Keys):
     _lock_type = Lock
 
     async def __aenter__(self) -> Self:
+        self._reopen()
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -313,11 +387,15 @@ class Client(BaseClient[Lock], _Keys):
         """Returns all keys with this prefix in order, with their values at one revision."""
         return (await _run(self._list(prefix)))[1]
 
+    async def delete_prefix(self, prefix: str | bytes) -> int:
+        """Deletes all keys with this prefix, which must not be empty, and returns their number."""
+        return await _run(self._delete_prefix(prefix))
+
     async def publish(self, key: str | bytes, value: str | bytes) -> None:
         """Writes a key that lives as long as this client, such as the address of a service.
 
-        The key ends with the session, and is written again in the next. Deleting or overwriting
-        it through this client ends that.
+        This overwrites the key. The client restores it whenever it is missing, but leaves the
+        value of another writer. Deleting or overwriting it through this client ends that.
         """
         await _run(self._publish(key, value))
 
@@ -353,6 +431,14 @@ class Client(BaseClient[Lock], _Keys):
 
         return decorate
 
+    def view(self, prefix: str | bytes, *, wait: float | None = LOAD_SECONDS) -> View:
+        """Returns a view of the keys with this prefix, which follows them in the background.
+
+        `await` loads it, and so does each `async with`, which also closes it. Loading raises a
+        refusal at once, and `Unavailable` with the cause after `wait` seconds.
+        """
+        return View(self, prefix, wait)
+
     async def watch(self, prefix: str | bytes) -> AsyncGenerator[Update, None]:
         """Yields an `Update` with the keys that have this prefix, now and after each change.
 
@@ -362,10 +448,51 @@ class Client(BaseClient[Lock], _Keys):
         try:
             job.start()
             while True:
-                await _wait(job.changes, job.has_news)
+                await _wait_and_yield(job.changes, job.has_news)
                 yield job.take()
         finally:
             job.engine.withdraw(job)
+
+    async def once(
+        self,
+        name: str,
+        id: str,
+        work: Callable[[Attempt], Awaitable[T]],
+        *,
+        attempts: int = _once.DEFAULT_ATTEMPTS,
+        wait: float | None = None,
+        retention: float | None = None,
+    ) -> _once.Done[T]:
+        """Like `holdfast_client.Client.once`, for an async function.
+
+        A loss cancels the work, and cancelled work is a failed attempt. A cancellation after the
+        work has succeeded is raised when the result is recorded. A second one is raised at once,
+        and the client goes on recording in the background.
+        """
+        _once.check_work(work, may_be_async=True)
+        guard = partial(Attempt, client=self)
+        with _once.Call(self._engine(), guard, name, id, attempts, wait, retention) as call:
+            for step in call.begin(_current_task()):
+                await _wait(*step)
+            if not call.ledger.has_started:
+                return call.done()
+            try:
+                async with _WorkScope(call.attempt._ticket, self):
+                    value = await work(call.attempt)
+                _once.check_returned(value)
+            except BaseException as error:
+                recording = call.finish(error)
+                # A coroutine that is being closed must not suspend.
+                if not isinstance(error, GeneratorExit):
+                    await _wait(*recording)
+                raise
+            recording = call.finish(None)
+            try:
+                await _wait(*recording)
+            except asyncio.CancelledError:
+                await _wait(*recording)
+                raise
+            return call.done(value)
 
     async def lead(
         self, name: str, work: Callable[[Held], Awaitable[T]], *, value: str | bytes = b""
@@ -392,7 +519,7 @@ class Client(BaseClient[Lock], _Keys):
         try:
             job.start()
             while True:
-                await _wait(job.changes, job.has_news)
+                await _wait_and_yield(job.changes, job.has_news)
                 yield job.take()
         finally:
             job.engine.withdraw(job)
@@ -435,7 +562,7 @@ class Client(BaseClient[Lock], _Keys):
 
         async def work_and_pause(shard: Shard) -> None:
             await work(shard)
-            await _wait(membership.changes, shard._ticket.has_ended, RESTART_SECONDS)
+            await _wait(shard._ticket.changes, shard._ticket.has_ended, RESTART_SECONDS)
 
         try:
             async with asyncio.TaskGroup() as workers:
@@ -550,7 +677,17 @@ async def _wait(changes: Changes, is_ready: Callable[[], bool], timeout: float =
         changes.listeners.discard(listener)
 
 
+async def _wait_and_yield(changes: Changes, is_ready: Callable[[], bool]) -> None:
+    """Always suspends, because a loop over a backlog could otherwise not be cancelled."""
+    await asyncio.sleep(0)
+    await _wait(changes, is_ready)
+
+
 def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
+    # Each wake gives up the GIL, so one for each of many tasks would delay the next renewal.
+    if engine_loop := _loop.running():
+        engine_loop.batch(loop.call_soon_threadsafe, callback)
+        return
     # A closed loop has no task left to wake.
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(callback)

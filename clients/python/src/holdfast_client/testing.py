@@ -3,19 +3,27 @@
     with holdfast_client.testing.Member() as member:
         hf = member.connect()
 
-Under pytest, the fixture `holdfast_member` gives one to each test that names it.
+Under pytest, the fixture `holdfast_member` gives one to each test that names it, and redirects all
+clients to it.
 """
 
 import os
 import subprocess
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Self, Unpack
 
+from . import _redirect
 from ._errors import Refused, Unavailable
+from ._machine import CLOSE_SECONDS
 from ._settings import Options, to_name
 from ._threads import Client, connect
+from ._waiting import block
 
 __all__ = ["Member"]
+
+_ENDPOINTS = "ETCDCTL_ENDPOINTS"
 
 
 class Member:
@@ -35,6 +43,8 @@ class Member:
         self._clients: list[Client] = []
         self._turn = threading.Lock()
         self.endpoint = self._read()
+        self._address = self.endpoint.removeprefix("http://")
+        _redirect.members.add(self._address)
         if not self.endpoint:
             self.close()
             raise Unavailable(f"{command[0]} has not started a member: {cure}")
@@ -50,6 +60,33 @@ class Member:
         client = connect(self.endpoint, **options)
         self._clients.append(client)
         return client
+
+    @contextmanager
+    def redirect(self) -> Iterator[None]:
+        """Sends all clients of this process to this member for a `with` block.
+
+        That includes clients that exist already, and those with endpoints of their own, unless
+        these name another `Member`. Each gets a new session, which ends with the block. Child
+        processes find the member in `ETCDCTL_ENDPOINTS`.
+
+        A client keeps explicit endpoints that it gets within the block, if all are on loopback and
+        none was in `ETCDCTL_ENDPOINTS` before. So a test can have its own proxy or cluster.
+        """
+        before = os.environ.get(_ENDPOINTS)
+        redirect = _redirect.Redirect(self._address, replaced=before or "")
+        _redirect.active.append(redirect)
+        os.environ[_ENDPOINTS] = self.endpoint
+        try:
+            yield
+        finally:
+            try:
+                self._end_sessions(redirect)
+            finally:
+                _redirect.active.remove(redirect)
+                if before is None:
+                    os.environ.pop(_ENDPOINTS, None)
+                else:
+                    os.environ[_ENDPOINTS] = before
 
     def take_away(self, name: str) -> None:
         """Takes a lock from its holders, as an operator can. Raises `Refused` if it has none."""
@@ -67,12 +104,28 @@ class Member:
         """Closes the clients from `connect`, and ends the member."""
         with self._process:
             try:
-                if self._clients and self._process.poll() is None:
-                    self.resume()
-                while self._clients:
-                    self._clients.pop().close()
+                self._close_clients()
             finally:
+                _redirect.members.discard(self._address)
                 self._process.kill()
+
+    def _close_clients(self) -> None:
+        if self._clients and self._process.poll() is None:
+            self.resume()
+        while self._clients:
+            self._clients.pop().close()
+
+    def _end_sessions(self, redirect: _redirect.Redirect) -> None:
+        try:
+            if self._process.poll() is None:
+                self.resume()
+            for client in self._clients:
+                client.close()
+        finally:
+            for engine in redirect.engines:
+                engine.shut_down()
+        for engine in redirect.engines:
+            block(engine.finished.changes, engine.finished.is_settled, CLOSE_SECONDS)
 
     def _command(self, line: str) -> None:
         assert self._process.stdin

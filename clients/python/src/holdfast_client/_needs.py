@@ -1,0 +1,68 @@
+"""Why a session wants a new stream, and how urgently, as pure rules."""
+
+from enum import Enum, auto
+from math import inf
+
+#: The size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
+FEWEST_MEMBERS = 3
+#: When a member fails, all its clients connect at once, and further attempts add to that load.
+_LONGEST_HEAD_START_SECONDS = 4.0
+#: Waiters are removed if their client stays away for 3 s.
+_WAITING_HEAD_START_SECONDS = 2.0
+#: A healthy member needs this long on a busy machine.
+_SHORTEST_HEAD_START_SECONDS = 0.1
+#: A client that finds no other member in this time stays.
+_MOVE_SECONDS = 5.0
+#: A client obeys so many moves for balance in a row, and one more after each refill. Its addresses
+#: may all lead to the same member.
+_MOST_MOVES = 3
+_REFILL_SECONDS = 300.0
+
+
+class Need(Enum):
+    """A stream that exists stays in use until the new one is found."""
+
+    #: There is no session yet.
+    OPEN = auto()
+    #: There is no stream, or a slow one without holds.
+    ATTACH = auto()
+    #: Holds depend on a slow stream.
+    REPLACE = auto()
+    #: The member has asked the client to leave.
+    MOVE = auto()
+    #: The stream's token cannot enter the requests that wait.
+    LOGIN = auto()
+
+
+def head_start(ttl: int, running: int) -> float:
+    """Returns how long the latest of the `running` attempts has before another one joins them."""
+    return min(ttl / 6, _WAITING_HEAD_START_SECONDS) * (1 << min((running - 1) // 2, 2))
+
+
+def head_start_of_holder(ttl: int, left: float, suspects_proxy: bool, has_waiters: bool) -> float:
+    """The same for a client whose holds have `left` seconds."""
+    # A proxy gives every third attempt to the member that hangs. A dozen fit into the time left.
+    wanted = ttl / 50 if suspects_proxy else max(left / 2, ttl / 16)
+    longest = _WAITING_HEAD_START_SECONDS if has_waiters else _LONGEST_HEAD_START_SECONDS
+    return min(max(wanted, _SHORTEST_HEAD_START_SECONDS), longest)
+
+
+class Moves:
+    """Decides which requests to move a client obeys."""
+
+    def __init__(self, listed_order: bool) -> None:
+        self._listed_order = listed_order
+        self._refilled_at = -inf
+
+    def refill(self) -> None:
+        self._refilled_at = -inf
+
+    def obey_until(self, now: float, is_stopping: bool) -> float:
+        """Returns until when to look for another member."""
+        refilled_at = max(self._refilled_at, now) + _REFILL_SECONDS
+        if is_stopping:
+            refilled_at = -inf
+        elif self._listed_order or refilled_at > now + _MOST_MOVES * _REFILL_SECONDS:
+            return -inf
+        self._refilled_at = refilled_at
+        return now + _MOVE_SECONDS
