@@ -2,7 +2,11 @@
 // It exits with 75 if the lock is busy, with 1 if it cannot ask for it, with 74 after losing it, and otherwise as the
 // command does. Its variables are HOLDFAST_URL, HOLDFAST_LOGIN (NAME:PASSWORD), and TTL and WAIT in seconds.
 // For TLS, name the file of the authority in NODE_EXTRA_CA_CERTS.
-import { spawn } from "node:child_process";
+//
+// Prefer `holdfast lock`. This example uses one member, and kills the command at the first renewal that fails. It cannot
+// stop a process that leaves the command's process group, or any if both of its own processes are killed. It does not
+// notice a suspension of the machine. The command inherits HOLDFAST_LOGIN, unless it begins with `env -u HOLDFAST_LOGIN`.
+import { fork, spawn } from "node:child_process";
 import { once } from "node:events";
 
 const url = process.env.HOLDFAST_URL ?? "http://127.0.0.1:2379";
@@ -10,6 +14,7 @@ const ttl = Number(process.env.TTL ?? 60);
 const wait = Number(process.env.WAIT ?? 30);
 const login = Buffer.from(process.env.HOLDFAST_LOGIN ?? "").toString("base64");
 const [name, command, ...args] = process.argv.slice(2);
+const signals = ["SIGINT", "SIGTERM", "SIGHUP"];
 
 async function call(verb, seconds, body) {
   const response = await fetch(`${url}/v1/locks/${verb}`, {
@@ -31,34 +36,53 @@ const exitWith = (code) => (error) => {
   process.exit(error.isBusy ? 75 : code);
 };
 
-const terms = { name, ttl_seconds: ttl, wait_seconds: wait };
-const { handle, token } = await call("acquire", wait + 10, terms).catch(exitWith(1));
-// The answer may have been slow, so the time counts from this renewal.
-await call("renew", ttl / 4, { handle }).catch(exitWith(74));
+async function wrap() {
+  const terms = { name, ttl_seconds: ttl, wait_seconds: wait };
+  const { handle, token } = await call("acquire", wait + 10, terms).catch(exitWith(1));
 
-// The job gets a process group, which one signal ends.
-const env = { ...process.env, HOLDFAST_TOKEN: token };
-const job = spawn(command, args, { env, stdio: "inherit", detached: true });
-function stop() {
-  try {
-    if (job.pid) process.kill(-job.pid, "SIGKILL");
-  } catch (error) {
-    if (error.code !== "ESRCH") throw error;
+  // The keeper shares a new process group with the job, so it continues if this group is killed or stopped.
+  const env = { ...process.env, HOLDFAST_TOKEN: token, HOLDFAST_KEEPER_HANDLE: handle };
+  const keeper = fork(process.argv[1], process.argv.slice(2), { env, detached: true });
+  function stop() {
+    try {
+      if (keeper.pid) process.kill(-keeper.pid, "SIGKILL");
+    } catch (error) {
+      if (error.code !== "ESRCH") throw error;
+    }
   }
+  process.on("exit", stop);
+  for (const signal of signals) process.on(signal, () => process.exit(1));
+  keeper.on("exit", () => process.exit(74));
+
+  const [code] = await once(keeper, "message");
+  keeper.removeAllListeners("exit");
+  stop();
+  process.off("exit", stop);
+  await call("release", 5, { handle }).catch(exitWith(74));
+  process.exit(code);
 }
-process.on("exit", stop);
-for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(1));
 
-// Two renewals and the pause between them take at most three quarters of the TTL.
-let renewal;
-const keeper = setInterval(() => {
-  renewal = call("renew", ttl / 4, { handle }).catch(exitWith(74));
-}, ttl * 250);
+// Runs the job and renews its lock. Any exit of this process ends the job.
+async function keep() {
+  const { HOLDFAST_KEEPER_HANDLE: handle, ...env } = process.env;
+  process.on("exit", () => process.kill(-process.pid, "SIGKILL"));
+  process.on("disconnect", () => process.exit());
+  // A job may signal its own group.
+  for (const signal of signals) process.on(signal, () => {});
 
-const [code] = await once(job, "exit");
-stop();
-process.off("exit", stop);
-clearInterval(keeper);
-await renewal;
-await call("release", 5, { handle }).catch(exitWith(74));
-process.exit(code ?? 1);
+  const renew = () => call("renew", ttl / 4, { handle }).catch(exitWith(74));
+  // The grant may have been slow, so the time counts from this renewal.
+  await renew();
+  if (!process.connected) process.exit();
+  // Two renewals and the pause between them take at most three quarters of the TTL.
+  setInterval(renew, ttl * 250);
+
+  const job = spawn(command, args, { env, stdio: "inherit" });
+  job.on("exit", (code) => process.send(code ?? 1));
+  job.on("error", (error) => {
+    console.error(error.message);
+    process.send(1);
+  });
+}
+
+await (process.env.HOLDFAST_KEEPER_HANDLE ? keep() : wrap());
