@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
-from drivers import CLIENTS, PROGRAM, TARGET, Driver, environment
+from drivers import CLIENTS, PROGRAM, TARGET, TIMEOUTS, Driver, environment
 from inbox import PATIENCE, eventually
 
 ETCDCTL = os.environ.get("ETCDCTL", "etcdctl")
@@ -22,6 +22,8 @@ LOG_LINES = 15
 HARNESS_ATTEMPTS = 4
 # No stall of a busy processor or disk causes an election either.
 FLAGS = ("--election-timeout", "4000", "--heartbeat-interval", "400", "--unsafe-no-fsync=true")
+# An empty variable leaves a client its default.
+DEFAULT_TIMEOUTS = dict.fromkeys(TIMEOUTS, "")
 
 urlopen = build_opener(ProxyHandler({})).open
 
@@ -224,3 +226,16 @@ class Cluster(ExitStack):
 
     def await_places(self, name: str, count: int) -> None:
         eventually(f"{name} has {count} places", lambda: len(self.places(name)) == count)
+
+
+class RecommendedCluster(Cluster):
+    """From `holdfast init`, with no further flag. Its clients may use only `prefixes`."""
+
+    def __init__(self, *prefixes: str) -> None:
+        super().__init__(flags=[], init=prefixes)
+
+    def connect_with_defaults(self, client: str, via: list[Proxy] | None = None) -> Driver:
+        """Only the limit for single calls is the driver's, which allows for a busy machine."""
+        driver = self.launch(client, via, **DEFAULT_TIMEOUTS)
+        driver.run("connect", owner=client)
+        return driver

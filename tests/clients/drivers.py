@@ -30,6 +30,8 @@ LANGUAGES = sorted({"python" if it in ("threads", "asyncio") else it for it in C
 
 # The defaults are too short for a busy machine.
 TIMEOUTS = {"ETCDCTL_DIAL_TIMEOUT": "20s", "ETCDCTL_COMMAND_TIMEOUT": "20s"}
+# For a test that decides which member a client uses.
+LISTED_ORDER = {"HOLDFAST_ENDPOINT_ORDER": "listed"}
 
 Event = dict[str, Any]
 Want = dict[str, Any]

@@ -1,8 +1,9 @@
 """Calls of /v1/locks. Each answer is validated against the OpenAPI file."""
 
 import json
-from functools import cache
-from http.client import HTTPConnection
+from functools import cache, partial
+from http.client import HTTPConnection, HTTPSConnection
+from ssl import SSLContext
 from typing import Any
 
 from jsonschema import Draft202012Validator
@@ -31,10 +32,16 @@ class Pending:
     """A request that was sent."""
 
     def __init__(
-        self, endpoint: str, verb: str, body: Any, headers: dict[str, str] | None = None
+        self,
+        endpoint: str,
+        verb: str,
+        body: Any,
+        headers: dict[str, str] | None = None,
+        tls: SSLContext | None = None,
     ) -> None:
         self._verb, self._body = verb, body
-        self._connection = HTTPConnection(endpoint.removeprefix("http://"), timeout=PATIENCE.get())
+        connect = partial(HTTPSConnection, context=tls) if tls else HTTPConnection
+        self._connection = connect(endpoint.rpartition("://")[2], timeout=PATIENCE.get())
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
         self._connection.request(
             "POST", f"/v1/locks/{verb}", data, {"Content-Type": JSON} | (headers or {})

@@ -34,6 +34,8 @@ class Scene:
         self.client = client
         self.defect = defect
         self.server = Server()
+        # Further variables for the client.
+        self.variables: dict[str, str] = {}
 
     def __enter__(self) -> "Scene":
         return self
@@ -50,7 +52,7 @@ class Scene:
             variables["ETCDCTL_USER"] = f"app:{PASSWORD}"
         if self.defect:
             variables["HOLDFAST_CLIENT_DEFECT"] = self.defect
-        self.driver = Driver(self.client, variables)
+        self.driver = Driver(self.client, variables | self.variables)
 
     def connect(self, *, login: bool = False, **options: float) -> None:
         """Starts the client and opens its session."""

@@ -128,11 +128,24 @@ class Server:
     def __init__(self) -> None:
         self.renews = True
         self.accepts_password = True
+        # While these are cleared, such calls get no answer.
+        self.accepts_sessions = threading.Event()
+        self.answers_logins = threading.Event()
+        self.names_cluster = threading.Event()
+        self._answer_all()
+        self.unanswered_peers: set[str] = set()
+        # The peer of each question for the cluster. Every new connection asks it.
+        self.askers: list[str] = []
+        # If not, the headers of a session wait for its first answer, as in nginx with TLS.
+        self.sends_headers = True
+        # The endpoint of each Session call, before its first message.
+        self.session_calls: Inbox[int] = Inbox()
         # Overrides the TTL that Open asks for.
         self.ttl: int | None = None
         self.streams: Inbox[Stream] = Inbox()
         self.key_calls: Inbox[KeyCall] = Inbox()
         self.logins: list[Any] = []
+        self.login_calls: list[grpc.ServicerContext] = []
         self.violations: list[str] = []
         self.endpoints: list[str] = []
         self._leases = itertools.count(0x7000_0000_0000_0001)
@@ -144,7 +157,7 @@ class Server:
         services = {
             "holdfast.v1.Locks": {
                 "Session": stream(partial(self._session, endpoint)),
-                "Get": unary(_name_cluster),
+                "Get": unary(self._name_cluster),
             },
             "etcdserverpb.Auth": {"Authenticate": unary(self._authenticate)},
             "etcdserverpb.KV": {
@@ -164,7 +177,13 @@ class Server:
         server.start()
         return server
 
+    def _answer_all(self) -> None:
+        self.accepts_sessions.set()
+        self.answers_logins.set()
+        self.names_cluster.set()
+
     def stop(self) -> None:
+        self._answer_all()
         for server in self._servers:
             server.stop(None).wait()
 
@@ -174,8 +193,18 @@ class Server:
         assert stream.kind == kind, f"expected {kind}, got {stream.kind}"
         return stream
 
+    def _name_cluster(self, _: bytes, context: grpc.ServicerContext) -> None:
+        self.askers.append(context.peer())
+        if not self.names_cluster.is_set():
+            self.unanswered_peers.add(context.peer())
+        self.names_cluster.wait()
+        context.set_trailing_metadata((("holdfast-cluster", "1-1"),))
+        context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another cluster")
+
     def _authenticate(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        self.login_calls.append(context)
         self.logins.append(etcd("AuthenticateRequest").FromString(request))
+        self.answers_logins.wait()
         if not self.accepts_password:
             text = "etcdserver: authentication failed, invalid user ID or password"
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
@@ -204,6 +233,10 @@ class Server:
     def _session(
         self, endpoint: int, encoded: Iterator[bytes], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
+        self.session_calls.put(endpoint)
+        self.accepts_sessions.wait()
+        if self.sends_headers:
+            context.send_initial_metadata(())
         requests = _decode(endpoint, encoded)
         first = next(requests, None)
         if first is None:
@@ -239,11 +272,6 @@ class Server:
                 break
         stream.requests.close()
         stream.responses.put(Status(grpc.StatusCode.OK, text=""))
-
-
-def _name_cluster(_: bytes, context: grpc.ServicerContext) -> None:
-    context.set_trailing_metadata((("holdfast-cluster", "1-1"),))
-    context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another cluster")
 
 
 def _decode(endpoint: int, encoded: Iterator[bytes]) -> Iterator[Any]:

@@ -8,7 +8,7 @@ import pytest
 from holdfast_client.testing import Member
 
 from cluster import Cluster, await_listener, free_port
-from drivers import CLIENTS, PROGRAM, lock
+from drivers import CLIENTS, LISTED_ORDER, PROGRAM, lock
 from inbox import eventually
 
 
@@ -137,9 +137,12 @@ def test_an_etcd_or_a_silent_endpoint_in_the_list_is_passed_over(single: Cluster
     with Cluster(members=1, program=os.environ["ETCD"]) as etcd:
         silent = single.proxy(single.endpoints[0])
         silent.cut()
+        # The clients must meet both before the member.
         urls = ",".join([*etcd.endpoints, silent.url, *single.endpoints])
         # With this TTL and timeout, waiting for the silent one would fail the test.
-        drivers = [single.launch(client, ETCDCTL_ENDPOINTS=urls) for client in CLIENTS]
+        drivers = [
+            single.launch(client, ETCDCTL_ENDPOINTS=urls, **LISTED_ORDER) for client in CLIENTS
+        ]
         for call in [
             it.start("connect", ttl=600, grace=2, owner="a", timeout=160) for it in drivers
         ]:

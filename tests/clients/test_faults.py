@@ -1,26 +1,34 @@
 """All clients at once, while members or the clients themselves are killed, paused and cut off."""
 
 import signal
+import time
+from collections.abc import Iterator
 
 import pytest
 
-from cluster import MEMBERS, Cluster
+from cluster import MEMBERS, RecommendedCluster
 from drivers import CLIENTS, lock
+from inbox import now
 
-# Seconds: for sessions that must outlast a silent member, and for those that must expire.
-FAILOVER_TTL = 30
-SHORT_TTL = 10
+# Seconds.
+DEFAULT_TTL = 10
 
 
-@pytest.mark.parametrize("fault", ["kill", "pause", "cut"])
+@pytest.fixture
+def cluster() -> Iterator[RecommendedCluster]:
+    with RecommendedCluster(*CLIENTS, "during-", "election/", "queue/", "data") as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause", "stop", "cut"])
 def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
-    cluster: Cluster, fault: str
+    cluster: RecommendedCluster, fault: str
 ) -> None:
     leader = cluster.leader()
     proxies = cluster.proxies()
     for member, proxy in enumerate(proxies):
         proxy.refuses = member != leader
-    drivers = cluster.connect_all(proxies, FAILOVER_TTL)
+    drivers = [cluster.connect_with_defaults(client, proxies) for client in CLIENTS]
     holders = [driver.hold(lock(driver.client)) for driver in drivers]
     observers = [driver.start("observe", name="election") for driver in drivers]
     for observer in observers:
@@ -30,23 +38,32 @@ def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
     for driver in drivers:
         waiters.append(driver.acquire(lock("queue")))
         cluster.await_places("queue", len(waiters) + 1)
+
+    def count_connections_elsewhere() -> int:
+        return sum(len(proxy.accepted) for proxy in proxies if proxy is not proxies[leader])
+
+    refused = count_connections_elsewhere()
     for proxy in proxies:
         proxy.refuses = False
-
     if fault == "cut":
         proxies[leader].cut()
     else:
         cluster.do(fault, member=leader)
+    struck_at = now()
     # These commands are lost with the member, or delivered late.
     during = [driver.acquire(lock(f"during-{driver.client}")) for driver in drivers]
     for call in during:
         call.granted()
         call.release().succeeds()
+    assert fault == "cut" or cluster.leader() != leader
+    assert count_connections_elsewhere() >= refused + len(drivers), "a client has not moved"
     # The waiters have kept their places: their tokens are older than the fault.
     gate.release().succeeds()
     for waiter in waiters:
         assert waiter.granted()["token"] < min(call.token for call in during)
         waiter.release().succeeds()
+    # From then on, only a renewal after the fault can have kept a lock.
+    time.sleep(max(0, struck_at + DEFAULT_TTL - now()))
     for held in holders:
         held.guard("put", key="data", value=held.driver.client).succeeds()
     drivers[0].start("lead", name="election", value="elected")
@@ -62,12 +79,12 @@ def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
         held.release().succeeds()
 
 
-def test_a_holder_that_is_cut_off_stops_before_its_successor_starts(cluster: Cluster) -> None:
+def test_a_holder_that_is_cut_off_stops_before_its_successor_starts(
+    cluster: RecommendedCluster,
+) -> None:
     proxies = cluster.proxies()
-    successor = cluster.connect(CLIENTS[0])
-    drivers = [cluster.launch(client, proxies) for client in CLIENTS]
-    for driver in drivers:
-        driver.run("connect", ttl=15, grace=4, owner=driver.client)
+    successor = cluster.connect_with_defaults(CLIENTS[0])
+    drivers = [cluster.connect_with_defaults(client, proxies) for client in CLIENTS]
     holders = [driver.hold(lock(driver.client)) for driver in drivers]
     waiters = [successor.acquire(lock(client)) for client in CLIENTS]
     for proxy in proxies:
@@ -84,11 +101,11 @@ def test_a_holder_that_is_cut_off_stops_before_its_successor_starts(cluster: Clu
         assert call.granted()["token"] > waiter.token
 
 
-def test_a_paused_holder_is_replaced_and_cannot_write(cluster: Cluster) -> None:
-    successor = cluster.connect(CLIENTS[-1])
+def test_a_paused_holder_is_replaced_and_cannot_write(cluster: RecommendedCluster) -> None:
+    successor = cluster.connect_with_defaults(CLIENTS[-1])
     holders = []
     for client in CLIENTS:
-        driver = cluster.connect(client, ttl=SHORT_TTL)
+        driver = cluster.connect_with_defaults(client)
         holders.append(driver.hold(lock(client)))
         driver.process.send_signal(signal.SIGSTOP)
     for held in holders:
@@ -104,8 +121,10 @@ def test_a_paused_holder_is_replaced_and_cannot_write(cluster: Cluster) -> None:
         assert new.guard("get", key="data").succeeds()["value"] == "new"
 
 
-def test_leaders_stop_without_a_quorum_and_campaign_again_after_a_restart(cluster: Cluster) -> None:
-    drivers = cluster.connect_all(ttl=SHORT_TTL)
+def test_leaders_stop_without_a_quorum_and_campaign_again_after_a_restart(
+    cluster: RecommendedCluster,
+) -> None:
+    drivers = [cluster.connect_with_defaults(client) for client in CLIENTS]
     loops = [driver.start("lead", name=driver.client, value="v") for driver in drivers]
     tokens = [loop.granted()["token"] for loop in loops]
     leader = cluster.leader()

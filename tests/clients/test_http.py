@@ -3,6 +3,7 @@
 import json
 import subprocess
 from base64 import b64encode
+from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request
@@ -14,6 +15,7 @@ from cluster import MEMBERS, Cluster, urlopen
 from drivers import CLIENTS, ROOT, lock
 from http_locks import DESCRIPTION, JSON, Pending
 from inbox import now
+from test_networks import balancer
 
 
 def call(
@@ -119,6 +121,52 @@ def test_a_caller_that_is_gone_blocks_no_queue(single: Cluster) -> None:
     call(single, "acquire", **terms, request_id=str(uuid4()), keep_place_seconds=0.5).expect(409)
     single.await_places("a", 1)
     assert single.etcdctl("lease", "list").startswith("found 1 lease")
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_a_member_that_stops_leaves_only_kept_places(cluster: Cluster, leads: bool) -> None:
+    member = (cluster.leader() + (not leads)) % MEMBERS
+    other = (member + 1) % MEMBERS
+    terms = {"name": "a", "ttl_seconds": 3600, "wait_seconds": 600}
+    keeping = terms | {"request_id": str(uuid4()), "keep_place_seconds": 300}
+    held = call(cluster, "acquire", member, **terms).expect(200)
+    waiters = [call(cluster, "acquire", member, **keeping)]
+    cluster.await_places("a", 2)
+    lasting = cluster.places("a")
+    waiters.append(call(cluster, "acquire", member, **terms))
+    waiters.append(call(cluster, "acquire", member, **terms, request_id=str(uuid4())))
+    cluster.await_places("a", 4)
+    cluster.do("stop", member=member)
+    for waiter in waiters:
+        waiter.expect(503)
+    assert cluster.places("a") == lasting
+    call(cluster, "release", other, handle=held["handle"]).expect(200)
+    assert call(cluster, "acquire", other, **keeping).expect(200)["token"] == held["token"] + 1
+
+
+def test_a_waiter_that_hangs_up_behind_haproxy_leaves_the_queue(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    url = balancer(cluster, "haproxy", tmp_path)
+    terms = {"name": "a", "ttl_seconds": 3600, "wait_seconds": 600}
+    held = Pending(url, "acquire", terms).expect(200)
+    waiter = Pending(url, "acquire", terms)
+    cluster.await_places("a", 2)
+    waiter.hang_up()
+    hung_up_at = now()
+    cluster.await_places("a", 1)
+    assert now() - hung_up_at < 50, "only the proxy's time limit of a minute has ended the call"
+    Pending(url, "renew", {"handle": held["handle"]}).expect(200)
+
+
+def test_a_request_for_another_cluster_gets_no_200(single: Cluster) -> None:
+    headers = {"holdfast-cluster": "1-1", "Content-Type": JSON}
+    call(single, "acquire", headers=headers, name="a").expect(503)
+    with pytest.raises(HTTPError) as refusal:
+        urlopen(Request(f"{single.endpoints[0]}/v3/kv/put", b'{"key": "aw=="}', headers))
+    assert refusal.value.code == 503
+    headers["holdfast-cluster"] = refusal.value.headers["holdfast-cluster"]
+    assert call(single, "acquire", headers=headers, name="a").expect(200)["token"] == 2
 
 
 def test_a_wrong_field_is_named(single: Cluster) -> None:

@@ -10,8 +10,15 @@ import holdfast_client
 import pytest
 from holdfast_client import _http2, _loop
 
-from cluster import Cluster
+from cluster import Cluster, RecommendedCluster
 from drivers import Call, lock, semaphore
+
+
+class SecureMember(RecommendedCluster):
+    """A cluster of one, so that no election on a busy machine leaves a write in doubt."""
+
+    def __init__(self, *prefixes: str) -> None:
+        Cluster.__init__(self, members=1, flags=[], init=prefixes)
 
 
 def await_update(watch: Call, **expected: Any) -> Any:

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from inbox import eventually
 
 PAGES = [ROOT / "README.md", *ROOT.glob("clients/*/README.md"), *ROOT.glob("docs/guide/*.md")]
 # Such an example runs for ever, so its `work` ends the process.
-ENDLESS = re.compile(r"\.(lead|observe|shards|watch)\(", re.I)
+ENDLESS = re.compile(r"\.(lead|observe|shards|watch|view)\(", re.I)
 SOURCE = {"PYTHONPATH": str(ROOT / "clients/python/src")}
 
 
@@ -40,29 +41,38 @@ def run(cluster: Cluster, folder: Path, *command: str | Path, **variables: str) 
 
 def test_python(single: Cluster, tmp_path: Path) -> None:
     for code in blocks("python"):
+        if ".once(" in code and re.search("celery|fastapi", code):
+            # test_recipes.py runs these in their frameworks.
+            continue
         work = "os._exit(0)" if ENDLESS.search(code) and "lifespan" not in code else "None"
         start = f"import asyncio, os, holdfast_client.aio\nwork = lambda *_: {work}\n"
         start += "hf = holdfast_client.connect()\n"
         if code.startswith("async with"):
             start += f"async def main():\n{textwrap.indent(code, '    ')}asyncio.run(main())\n"
         elif "lifespan" in code:
-            start += f"{code}async def main():\n async with lifespan(api): await pay(1)\n"
-            start += "asyncio.run(main())"
+            start += f"{code}async def main():\n async with lifespan(api): assert await color()\n"
+            start += "asyncio.run(main())\n" * 2
         else:
-            start += code + "bill.apply([1]).get(); pay(1)" * ("celery" in code)
+            start += code
         (tmp_path / "example.py").write_text(code if code.startswith("import holdf") else start)
         tests = ["-m", "pytest", "-p", "holdfast_client._pytest"] * ("def test_" in code)
         run(single, tmp_path, sys.executable, *tests, "example.py", **SOURCE)
 
 
-def test_go(single: Cluster, tmp_path: Path) -> None:
+def go_module(folder: Path) -> None:
     (lines,) = blocks("text", ROOT / "docs/guide/go.md")
-    (tmp_path / "go.mod").write_text(
+    (folder / "go.mod").write_text(
         "module example\ngo 1.24\n" + lines.replace("/path/to/holdfast", str(ROOT))
     )
+
+
+def test_go(single: Cluster, tmp_path: Path) -> None:
+    go_module(tmp_path)
     for code in blocks("go"):
         whole = f"""package main
             import ("context"; "errors"; "log"; "os"; "os/exec"; "holdfast.invalid/holdfast")
+            import "time"
+            var _ time.Time
             var _, _, _ = errors.Is, exec.Command, os.Exit
             func work(...any) error {{ {"os.Exit(0)" if ENDLESS.search(code) else ""}; return nil }}
             func example(ctx context.Context, hf *holdfast.Client) error {{ {code} }}
@@ -76,7 +86,8 @@ def test_go(single: Cluster, tmp_path: Path) -> None:
         run(single, tmp_path, "go", verb, name)
 
 
-def test_rust(single: Cluster, tmp_path: Path) -> None:
+@cache
+def rustc_flags() -> list[str]:
     """Uses the libraries of the driver's build, because a crate of its own would take minutes."""
     build = "cargo build --workspace --features holdfast-client/defects --example driver"
     # With the CC that Go needs, cargo would compile its C libraries again.
@@ -87,10 +98,17 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
         for it in map(json.loads, built.splitlines())
         if "filenames" in it and it["target"]["name"] in ("tokio", "holdfast_client")
     ]
+    return [*flags, "--edition=2024", "-Aunused", f"-Ldependency={TARGET}/debug/deps"]
+
+
+def test_rust(single: Cluster, tmp_path: Path) -> None:
     modules = []
     for code in blocks("rust"):
+        work = "{ std::process::exit(0) }" if ENDLESS.search(code) else "{}"
+        if re.search(r"\|attempt\| work\(", code):
+            work = "-> std::io::Result<()> { Ok(()) }"
         whole = f"""use std::time::Duration;
-            async fn work<T>(_: T) {{ {"std::process::exit(0)" if ENDLESS.search(code) else ""} }}
+            async fn work<T>(_: T) {work}
             #[tokio::test] async fn example() -> Result<(), Box<dyn std::error::Error>> {{
                 let hf = holdfast_client::Client::from_env().await?;
                 {code}
@@ -100,8 +118,7 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
         text = code.replace("tokio::main", "tokio::test") if "#[tokio::" in code else whole
         modules.append(f"mod m{len(modules)} {{ {text} }}")
     (tmp_path / "examples.rs").write_text("\n".join(modules))
-    flags += ["--edition=2024", "--test", "-Aunused", f"-Ldependency={TARGET}/debug/deps"]
-    run(single, tmp_path, "rustc", *flags, "examples.rs")
+    run(single, tmp_path, "rustc", *rustc_flags(), "--test", "examples.rs")
     for number in range(len(modules)):
         assert "running 1 test" in run(single, tmp_path, "./examples", f"m{number}::")
 

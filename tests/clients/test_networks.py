@@ -1,36 +1,38 @@
 """Clients find a healthy member behind DNS names, nginx and HAProxy, and after changes."""
 
-import re
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
-from cluster import ETCDCTL, MEMBERS, Cluster, await_listener, free_port
-from drivers import CLIENTS, COMMANDS, PROGRAM, ROOT, Driver, lock
+from balancers import PrintedProxy
+from cluster import (
+    DEFAULT_TIMEOUTS,
+    ETCDCTL,
+    MEMBERS,
+    Cluster,
+    RecommendedCluster,
+    await_listener,
+    free_port,
+)
+from drivers import CLIENTS, COMMANDS, PROGRAM, Driver, lock
+from inbox import eventually
 
 # Above the 1,000 requests after which nginx sends GOAWAY.
 WRITES, AT_ONCE = 1100, 50
+# Above the 128 calls that nginx allows on a connection.
+WATCHES = 150
+DEFAULT_TTL = 10
 
 
-def balancer(cluster: Cluster, kind: str, folder: Path) -> str:
-    """Starts a proxy with the settings that the manual prints."""
-    manual, port = (ROOT / "docs/operate/proxies.md").read_text(), free_port()
-    text = re.search(f"```{kind}\n(.*?)```", manual, re.S)[1].replace(
-        "10.0.0.9:2379", f"127.0.0.1:{port}"
-    )
-    for number, endpoint in enumerate(cluster.endpoints, 1):
-        text = text.replace(f"10.0.0.{number}:2379", endpoint.removeprefix("http://"))
-    if kind == "nginx":
-        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-        paths = "".join(f"{it}_temp_path {it};" for it in kinds)
-        text = f"http {{ access_log off; {paths} {text} }}"
-        text += " daemon off; master_process off; pid pid; events {}"
-    (folder / "settings").write_text(text)
-    flags = ["-p", folder, "-e", "stderr", "-c"] if kind == "nginx" else ["-db", "-n", "200", "-f"]
-    cluster.spawn(kind, *flags, folder / "settings")
-    await_listener(port)
-    return f"http://127.0.0.1:{port}"
+def balancer(cluster: Cluster, kind: str, folder: Path, *members: str, rules: str = "") -> str:
+    """Starts a proxy with the settings that the manual prints, by default for all members."""
+    ports, ca = [free_port(), free_port()], cluster.state.get("ca")
+    proxy = PrintedProxy(kind, members or cluster.endpoints, ports, ca, rules=rules)
+    cluster.spawn(*proxy.prepare(folder))
+    await_listener(ports[0])
+    return proxy.url
 
 
 def with_hosts(folder: Path, hosts: str) -> list[str]:
@@ -92,6 +94,75 @@ def test_every_stream_notices_a_hung_member_behind_a_balancer(
         while not is_news(call.next(event)):
             pass
     assert all(held.valid() for held in holders)
+
+
+def test_no_holder_behind_a_balancer_loses_its_lock_to_a_hung_member(tmp_path: Path) -> None:
+    """nginx chooses a member for each call, and HAProxy with TLS one for each connection."""
+    with RecommendedCluster("app/") as cluster:
+        holders = []
+        for kind in ("nginx", "haproxy"):
+            url = balancer(cluster, kind, tmp_path)
+            for client in CLIENTS * 2:
+                driver = cluster.launch(client, ETCDCTL_ENDPOINTS=url, **DEFAULT_TIMEOUTS)
+                driver.run("connect", owner=client)
+                holders.append(driver.hold(lock(f"app/{len(holders)}")))
+
+        def count_connections() -> list[int]:
+            return [len(held.driver.log.seen("connected")) for held in holders]
+
+        # The members hang in turn, until that has struck a holder.
+        before, leader = count_connections(), cluster.leader()
+        for step in range(1, MEMBERS + 1):
+            cluster.do("pause", member=(leader + step) % MEMBERS)
+            # From then on, only a renewal after the fault can have kept a lock.
+            time.sleep(DEFAULT_TTL)
+            assert [held.driver for held in holders if not held.valid()] == []
+            if count_connections() != before:
+                return
+            cluster.do("resume", member=(leader + step) % MEMBERS)
+        pytest.fail("no holder has moved")
+
+
+def test_more_watches_than_a_proxy_has_streams(single: Cluster, tmp_path: Path) -> None:
+    for driver in single.connect_all(ETCDCTL_ENDPOINTS=balancer(single, "nginx", tmp_path)):
+        watches = []
+        for _ in range(WATCHES):
+            watches.append(driver.start("watch", key=driver.client, quiet=True))
+            watches[-1].next("update")
+        driver.run("put", key=driver.client, value="v")
+        for watch in watches:
+            watch.next("update")
+        driver.kill()
+
+
+def test_no_answer_of_a_proxy_ends_a_loop_a_watch_or_a_shard(
+    single: Cluster, tmp_path: Path
+) -> None:
+    """While a file with its number exists, nginx answers with that status."""
+    statuses = (401, 403, 404, 429, 503)
+    rules = "".join(f"if (-f {tmp_path}/{it}) {{ return {it}; }}" for it in statuses)
+    log = tmp_path / "log"
+    (member,) = single.proxies()
+    url = balancer(single, "nginx", tmp_path, member.url, rules=f"access_log {log}; {rules}")
+    drivers = single.connect_all(ETCDCTL_ENDPOINTS=url)
+    watches = [driver.start("watch", key="k") for driver in drivers]
+    loops = [driver.start("lead", name="e", value="v") for driver in drivers]
+    loops += [it.start("shards", name=it.client, member="m", count=1) for it in drivers]
+    single.await_places("e", len(drivers))
+    for watch in watches:
+        watch.next("update")
+    for status in statuses:
+        (tmp_path / str(status)).touch()
+        member.lead_to(single.endpoints[0])
+        answer = f'" {status} '
+        eventually("all have tried", lambda it=answer: log.read_text().count(it) > 8 * len(drivers))
+        (tmp_path / str(status)).unlink()
+    single.etcdctl("put", "k", "v")
+    for watch in watches:
+        while not watch.next("update")["values"]:
+            pass
+        watch.driver.hold(lock(f"after-{watch.driver.client}"))
+    assert not any(loop.seen("done", "cancelled") for loop in loops)
 
 
 def test_each_address_of_a_name_is_tried(cluster: Cluster, tmp_path: Path) -> None:
@@ -156,9 +227,10 @@ def test_a_burst_of_first_calls_shares_one_connection(single: Cluster) -> None:
     for client in CLIENTS:
         (proxy,) = single.proxies()
         held = single.connect(client, [proxy]).hold(lock(client))
+        before = len(proxy.accepted)
         for write in [held.guard("put", key="k", value="v") for _ in range(AT_ONCE)]:
             write.succeeds()
-        assert len(proxy.accepted) == 2
+        assert len(proxy.accepted) == before + 1
 
 
 def test_endpoints_and_credentials_change_under_a_holder() -> None:

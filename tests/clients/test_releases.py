@@ -1,4 +1,4 @@
-"""The libraries and the server of release 0.3.0 work with today's."""
+"""The libraries and the server of each release with libraries work with today's."""
 
 import os
 import subprocess
@@ -10,29 +10,36 @@ from typing import Any
 import pytest
 
 from cluster import Cluster
-from drivers import CLIENTS, ROOT, Driver, lock
+from drivers import CLIENTS, LISTED_ORDER, ROOT, Driver, lock
 from inbox import eventually
 from judge import judge
 from test_together import SHARDS, contention, owner, ownerships, work_once
 
-COMMIT = "c621612"
-RELEASED = Path(os.environ.get("HOLDFAST_RELEASES", "")) / "0.3.0"
+PROGRAMS = Path(os.environ.get("HOLDFAST_RELEASES", ""))
+LISTED = [line.split() for line in (ROOT / "tests/formats/releases").read_text().splitlines()]
+# The libraries came with cluster version 2.
+COMMITS = {words[0]: words[2] for words in LISTED if words[0] != "#" and int(words[1]) >= 2}
 
-pytestmark = pytest.mark.skipif(not RELEASED.exists(), reason="needs the released programs")
+pytestmark = [
+    pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs"),
+    pytest.mark.parametrize("release", COMMITS),
+]
 
 
-def test_its_examples_are_unchanged() -> None:
+def test_its_examples_are_unchanged(release: str) -> None:
     """So test_examples.py runs them on today's libraries."""
     paths = ["clients/*/examples/*", ":!clients/rust/examples/driver.rs"]
     subprocess.run(
-        ["git", "diff", "--exit-code", "--diff-filter=a", COMMIT, "--", *paths],
+        ["git", "diff", "--exit-code", "--diff-filter=a", COMMITS[release], "--", *paths],
         cwd=ROOT,
         check=True,
     )
 
 
-def test_its_libraries_share_locks_and_shards_with_todays(single: Cluster, tmp_path: Path) -> None:
-    archive = subprocess.check_output(["git", "archive", COMMIT, "clients"], cwd=ROOT)
+def test_its_libraries_share_locks_and_shards_with_todays(
+    release: str, single: Cluster, tmp_path: Path
+) -> None:
+    archive = subprocess.check_output(["git", "archive", COMMITS[release], "clients"], cwd=ROOT)
     subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, check=True)
     build = ["go", "build", "-o", tmp_path / "driver", "-tags=conformance", "./internal/driver"]
     subprocess.run(build, cwd=tmp_path / "clients/go", check=True)
@@ -48,7 +55,7 @@ def test_its_libraries_share_locks_and_shards_with_todays(single: Cluster, tmp_p
     with contention({it.client: partial(work_once, it) for it in drivers}) as await_grants:
         await_grants(5)
         # This command is built on its library for Rust.
-        assert single.spawn(RELEASED, "lock", "x", "--", "true").wait() == 0
+        assert single.spawn(PROGRAMS / release, "lock", "x", "--", "true").wait() == 0
     calls = {
         it.client: it.start("shards", name="g", member=it.client, count=SHARDS) for it in drivers
     }
@@ -63,11 +70,12 @@ def test_its_libraries_share_locks_and_shards_with_todays(single: Cluster, tmp_p
     judge(history())
 
 
-def test_todays_libraries_work_on_its_server() -> None:
-    released = partial(Cluster, "--bcrypt-cost=4", program=str(RELEASED))
+def test_todays_libraries_work_on_its_server(release: str) -> None:
+    released = partial(Cluster, "--bcrypt-cost=4", program=str(PROGRAMS / release))
     with released(auth=True) as cluster, released(members=1) as stray:
         proxies = cluster.proxies()
-        drivers = cluster.connect_all(proxies, timeout=10)
+        # The clients must lose their member, and then meet the stray.
+        drivers = cluster.connect_all(proxies, timeout=10, **LISTED_ORDER)
         holders = [driver.hold(lock(driver.client)) for driver in drivers]
         watches = [driver.start("watch", key="data/") for driver in drivers]
         for watch in watches:

@@ -1,60 +1,39 @@
-"""The workload `libraries` of tests/faults: `workers.py ENDPOINTS NOTES SEED`.
+"""The workload `libraries` of tests/faults. workload.py describes its arguments and reports.
 
 Python, Go and Rust share the shards of one group, which they leave and join. They also take turns
-with HTTP callers and `etcdctl lock` at some locks. At the end of its input, this writes the start
-and the end of each work to NOTES, as `NAME=TOKEN MICROSECONDS`.
+with HTTP callers and `etcdctl lock` at some locks.
 """
 
 import json
-import random
+import ssl
 import subprocess
-import sys
-import threading
 import time
-from collections import Counter
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from base64 import b64encode
 from contextlib import suppress
 from functools import partial
 from http.client import HTTPException
-from pathlib import Path
 from uuid import uuid4
 
 from cluster import ETCDCTL
-from drivers import CLIENTS, Call, Driver, environment, lock
+from drivers import CLIENTS, LISTED_ORDER, Driver, environment
 from http_locks import Pending
 from inbox import now, patience
+from workload import WORK_SECONDS, access, choices, endpoints, note, run, stop, work_under, works
 
-TTL, GRACE, SHARDS, WORK_SECONDS = 4, 0.8, 8, 0.05
-NAMES = ("x", "y")
+# Shorter than the defaults and than many faults, so that leases expire and works could overlap.
+TTL, GRACE = 4, 0.8
+SHARDS = 8
+NAMES = ("app/x", "app/y")
 
-endpoints, choices = sys.argv[1].split(","), random.Random(sys.argv[3])
-stop = threading.Event()
-works: list[tuple[str, str, int, float, float]] = []
-
-
-def note(call: Call, name: str) -> None:
-    started = {}
-    for event in call.seen("granted", "stopped"):
-        if event["event"] == "granted":
-            assert started.setdefault(event.get("shard"), event) is event, (
-                "two works in one process"
-            )
-        else:
-            first = started.pop(event.get("shard"))
-            works.append(
-                (
-                    call.driver.client,
-                    name.format(event.get("shard")),
-                    first["token"],
-                    first["at"],
-                    event["at"],
-                )
-            )
+TLS = ssl.create_default_context(cafile=access["ETCDCTL_CACERT"]) if access else None
+PASSWORD = b64encode(access.get("ETCDCTL_USER", "").encode()).decode()
+HEADERS = {"Authorization": f"Basic {PASSWORD}"} if access else {}
+# With a password it logs in for each stream, which would take most of the members' time.
+ETCDCTL_PAUSE = 1 if access else 0.2
 
 
 def share(driver: Driver) -> None:
-    call = driver.start("shards", name="g", member=driver.client, count=SHARDS)
+    call = driver.start("shards", name="app/g", member=driver.client, count=SHARDS)
     stop.wait(choices.uniform(3, 30))
     assert call.cancel().next("done").get("error") in (None, "cancelled")
     note(call, "g/shard-{}")
@@ -62,17 +41,13 @@ def share(driver: Driver) -> None:
 
 
 def by_session(driver: Driver) -> None:
-    call = driver.acquire(lock(name := choices.choice(NAMES)), wait=TTL)
-    if call.next("granted", "done")["event"] == "granted":
-        time.sleep(WORK_SECONDS)
-        call.release().next("done")
-        note(call, name)
+    work_under(driver, choices.choice(NAMES), wait=TTL)
 
 
 def post(verb: str, body: dict) -> tuple[int, dict, float]:
     for endpoint in choices.sample(endpoints, len(endpoints)):
         with suppress(OSError, HTTPException), patience(2):
-            sent_at, (status, answer) = now(), Pending(endpoint, verb, body).answer()
+            sent_at, (status, answer) = now(), Pending(endpoint, verb, body, HEADERS, TLS).answer()
             assert status in (200, 409, 410, 429, 503), answer
             if status < 429:
                 return status, answer, sent_at + answer.get("valid_seconds", 0)
@@ -109,7 +84,7 @@ def by_etcdctl() -> None:
     name, etcdctl = choices.choice(NAMES), [ETCDCTL, f"--endpoints={choices.choice(endpoints)}"]
     limit, options = (
         ["timeout", "--kill-after=1", "3"],
-        {"env": environment({}), "stdout": subprocess.PIPE, "text": True},
+        {"env": environment(access), "stdout": subprocess.PIPE, "text": True},
     )
     with subprocess.Popen([*limit, *etcdctl, "lock", f"--ttl={TTL}", name], **options) as holder:
         if key := holder.stdout.readline().strip():
@@ -118,37 +93,19 @@ def by_etcdctl() -> None:
             for pair in json.loads(found.stdout or "{}").get("kvs", []):
                 works.append(("etcdctl", name, pair["create_revision"], at, at))
         holder.terminate()
-    stop.wait(0.2)
-
-
-def repeat(task: Callable[[], None]) -> None:
-    while not stop.is_set():
-        task()
+    stop.wait(ETCDCTL_PAUSE)
 
 
 def main() -> None:
     orders = (",".join(choices.sample(endpoints, len(endpoints))) for _ in CLIENTS)
-    drivers = [Driver(client, {"ETCDCTL_ENDPOINTS": next(orders)}) for client in CLIENTS]
+    # The seed chooses the order.
+    listed = access | LISTED_ORDER
+    drivers = [Driver(client, listed | {"ETCDCTL_ENDPOINTS": next(orders)}) for client in CLIENTS]
     for driver in drivers:
         driver.run("connect", ttl=TTL, grace=GRACE, owner=driver.client, timeout=5)
     tasks = [partial(task, driver) for task in (share, by_session) for driver in drivers]
     tasks += [by_http, by_http, by_etcdctl]
-    with ThreadPoolExecutor(len(tasks)) as pool:
-        ended = pool.map(repeat, tasks)
-        sys.stdin.read()
-        stop.set()
-        list(ended)
-    kinds, suspended = Counter(work[0] for work in works), now() - time.monotonic()
-    assert len(kinds) == len(CLIENTS) + 2, kinds
-    assert len({work[1] for work in works}) == SHARDS + len(NAMES), "a name has had no work"
-    assert len({work[1:3] for work in works}) == len(works), "a token was granted twice"
-    notes = (
-        f"{name}={token} {(at - suspended) * 1e6:.0f}\n"
-        for _, name, token, *times in works
-        for at in times
-    )
-    Path(sys.argv[2]).write_text("".join(notes))
-    print(kinds)
+    run(tasks, kinds=len(CLIENTS) + 2, names=SHARDS + len(NAMES))
 
 
 main()

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 from members import Cluster, running_cluster
 from screen import check_layout, column, figure, freshness, rows
@@ -73,3 +73,13 @@ def test_without_its_member_the_page_offers_the_others(page: Page, cluster: Clus
     expect(freshness(page)).to_have_text("Live")
     assert page.url in [f"{endpoint}/ui/#/locks/job" for endpoint in cluster.endpoints[1:]]
     expect(column(page, "Holder", "Owner")).to_have_text(["worker"])
+
+
+def test_a_warning_is_shown_and_is_no_problem(page: Page, cluster: Cluster) -> None:
+    def warn(route: Route) -> None:
+        route.fulfill(json={"leader_id": "1", "warnings": ["if <m1> fails, there is no room"]})
+
+    page.route("**/holdfast.v1.Monitor/Overview", warn)
+    page.goto(cluster.page("cluster"))
+    expect(page.get_by_text("if <m1> fails, there is no room")).to_be_visible()
+    expect(page.get_by_text("Otherwise all is well")).to_be_visible()

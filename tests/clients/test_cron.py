@@ -1,0 +1,164 @@
+"""The manual's line of a crontab and its file of variables, on a secure cluster.
+
+Only paths, addresses and the login differ from the manual, unless a test names a flag.
+"""
+
+import json
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster import DEFAULT_TIMEOUTS, MEMBERS, Cluster, RecommendedCluster
+from drivers import PROGRAM, ROOT
+from inbox import PATIENCE, eventually
+
+NAME, TODAY = "billing/nightly", "2030-01-31"
+OUTAGE_SECONDS = 30
+SILENT_SUCCESS = (0, "")
+GUIDE = (ROOT / "docs/guide/shell.md").read_text()
+CRON_LINE = re.compile(r"^0 3 \* \* \* (.*)$", re.M)
+
+Process = subprocess.Popen[str]
+
+
+def replaced(text: str, changes: dict[str, str]) -> str:
+    for old, new in changes.items():
+        assert old in text
+        text = text.replace(old, new)
+    return text
+
+
+class Machines:
+    """Runs the line as cron does. Each job notes its start, and ends when the test allows that."""
+
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
+        self.cluster = cluster
+        self._folder = folder
+        (variables,) = re.findall(r"```text\n(ETCDCTL_.*?)```", GUIDE, re.S)
+        addresses = {f"https://10.0.0.{n}:2379": it for n, it in enumerate(cluster.endpoints, 1)}
+        login = {"billing:PASSWORD": cluster.variables["ETCDCTL_USER"]}
+        authority = {"/path/to/ca.crt": cluster.variables["ETCDCTL_CACERT"]}
+        (folder / "env").write_text(replaced(variables, addresses | login | authority))
+        (folder / "starts").touch()
+        job = 'run=$HOLDFAST_ONCE_ID.$HOLDFAST_ONCE_ATTEMPT; echo "$run" >> starts\n'
+        job += 'until [ -e "$run" ]; do sleep 0.2; done'
+        # The test may run at midnight.
+        for name, script in {"report": job, "date": 'exec /bin/date -d "$DAY" "$@"'}.items():
+            (folder / name).write_text(f"#!/bin/sh\ncd {folder}\n{script}\n")
+            (folder / name).chmod(0o755)
+
+    def tick(self, day: str = TODAY, flags: str = "--max-time 1h", name: str = NAME) -> Process:
+        (line,) = CRON_LINE.findall(GUIDE)
+        assert "%" not in line
+        changes = {
+            "/etc/billing.env": f"{self._folder}/env",
+            "/usr/bin/holdfast": f"exec {PROGRAM}",
+            "/opt/billing/report": f"{self._folder}/report",
+            "--max-time 1h": flags,
+            NAME: name,
+        }
+        bare = ["env", "-i", f"PATH={self._folder}:/usr/bin:/bin", f"DAY={day}"]
+        return self.cluster.spawn(*bare, "sh", "-c", f"exec 2>&1; {replaced(line, changes)}")
+
+    def starts(self) -> list[str]:
+        return (self._folder / "starts").read_text().split()
+
+    def await_start(self, day: str = TODAY, attempt: int = 1) -> None:
+        eventually("the job starts", lambda: f"{day}.{attempt}" in self.starts())
+
+    def await_reserves(self, count: int, name: str = NAME) -> None:
+        def all_wait() -> bool:
+            return self.cluster.holdfast("locks", "show", name).stdout.count("(waits ") == count
+
+        eventually("the reserves wait", all_wait)
+
+    def let_finish(self, day: str = TODAY, attempt: int = 1) -> None:
+        (self._folder / f"{day}.{attempt}").touch()
+
+    def run(self, day: str = TODAY) -> dict[str, Any]:
+        return dict(json.loads(self.cluster.holdfast("runs", NAME, day, "--json").stdout))
+
+
+def mail(process: Process) -> tuple[int, str]:
+    assert process.stdout
+    return process.wait(PATIENCE.get()), process.stdout.read()
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    with RecommendedCluster("billing/") as cluster:
+        yield Machines(cluster, tmp_path)
+
+
+def test_the_readme_has_the_line_of_the_guide() -> None:
+    (line,) = CRON_LINE.findall((ROOT / "README.md").read_text())
+    assert CRON_LINE.findall(GUIDE)[0].endswith(f"/usr/bin/{line}")
+
+
+def test_a_reserve_replaces_a_killed_worker_and_duplicates_are_silent(machines: Machines) -> None:
+    # The default TTL would only make the test longer.
+    worker = machines.tick(flags="--max-time 1h --ttl 15s")
+    machines.await_start()
+    reserves = [machines.tick(), machines.tick()]
+    machines.await_reserves(2)
+    assert machines.run()["state"] == "running"
+    worker.send_signal(signal.SIGKILL)
+    machines.let_finish(attempt=2)
+    assert [mail(it) for it in reserves] == [SILENT_SUCCESS] * 2
+    assert mail(machines.tick()) == SILENT_SUCCESS
+    assert machines.starts() == [f"{TODAY}.1", f"{TODAY}.2"]
+    assert machines.run().items() >= {"state": "succeeded", "attempt": 2}.items()
+
+
+def test_a_hung_job_is_loud_and_cancels_no_later_night(machines: Machines) -> None:
+    hung = [machines.tick(flags="--max-time 1s") for _ in range(4)]
+    mails = sorted(map(mail, hung))
+    assert [code for code, _ in mails] == [77, 124, 124, 124]
+    assert all("--max-time" in text for _, text in mails)
+    assert machines.run().items() >= {"state": "failed", "attempt": 3}.items()
+
+    next_night = machines.tick("2030-02-01")
+    machines.await_start("2030-02-01")
+    code, text = mail(machines.tick("2030-02-01", flags="--wait 5s"))
+    assert code == 75
+    assert "held by" in text
+    machines.let_finish("2030-02-01")
+    assert mail(next_night) == SILENT_SUCCESS
+
+
+def test_the_defaults_outlast_an_outage_at_the_tick_and_during_the_job(machines: Machines) -> None:
+    """Three jobs share the outage: one runs through it, one ends in it, and one is due in it."""
+    cluster = machines.cluster
+    runs, ends, is_due = days = ["2030-01-01", "2030-01-02", "2030-01-03"]
+
+    def two_machines(day: str) -> list[Process]:
+        return [machines.tick(day, name=f"billing/{day}") for _ in range(2)]
+
+    callers = two_machines(runs) + two_machines(ends)
+    for day in (runs, ends):
+        machines.await_start(day)
+        machines.await_reserves(1, f"billing/{day}")
+    for member in range(MEMBERS):
+        cluster.do("kill", member=member)
+    machines.let_finish(ends)
+    callers += two_machines(is_due)
+    words = ["lock", "billing/plain", "--wait=10m", "--", "true"]
+    plain = cluster.spawn(PROGRAM, *words, **DEFAULT_TIMEOUTS)
+    time.sleep(OUTAGE_SECONDS)
+    assert all(it.poll() is None for it in [*callers, plain])
+    assert len(machines.starts()) == 2
+
+    for member in range(MEMBERS):
+        cluster.do("spawn", member=member)
+    machines.await_start(is_due)
+    for day in days:
+        machines.let_finish(day)
+    assert [mail(it) for it in callers] == [SILENT_SUCCESS] * len(callers)
+    assert plain.wait(PATIENCE.get()) == 0
+    assert sorted(machines.starts()) == [f"{day}.1" for day in days]

@@ -1,0 +1,147 @@
+"""An application's tests stay away from the cluster in its variables, which here is `single`."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from cluster import Cluster
+from test_manual import SOURCE, go_module, run, rustc_flags
+
+PYTHON = """
+import asyncio, os, pytest, holdfast_client
+from holdfast_client import aio
+
+lazy, eager = holdfast_client.Client(timeout=60), holdfast_client.connect(timeout=60)
+named = aio.Client(os.environ["REAL"], timeout=60)
+view, started = eager.view(""), named.view("")
+
+async def serve():
+    async with named, started:
+        await named.put("named", "v")
+
+@pytest.mark.parametrize("number", ["1", "2"])
+def test(holdfast_member, number):
+    assert view.snapshot().values == {}
+    with lazy.lock("a") as held:
+        held.put(number, "v")
+    held.wait_released()
+    eager.set_endpoints(os.environ["REAL"])
+    eager.publish("eager", "v")
+    for _ in range(2):
+        asyncio.run(serve())
+    assert list(holdfast_member.connect(timeout=60).list("")) == [number, "eager", "named"]
+    assert "named" in started.snapshot().values
+
+early = holdfast_client.Client(os.environ["OWN"], timeout=60)
+
+def test_own_cluster(monkeypatch, holdfast_member):
+    own, real = os.environ["OWN"], os.environ["REAL"]
+    assert holdfast_client.connect(own, timeout=60).get("real") == b"v"
+    assert early.get("real") is None
+    for endpoints in (real, real.replace("127.0.0.1", "localhost"), [own, real]):
+        assert holdfast_client.connect(endpoints, timeout=60).get("real") is None
+    lazy.set_endpoints(own)
+    assert lazy.get("real") == b"v"
+    with eager.lock("kept"):
+        eager.set_endpoints(holdfast_member.endpoint.replace("127.0.0.1", "localhost"))
+        assert eager.status().connected
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", own)
+
+def test_the_exemption_has_ended(holdfast_member):
+    assert lazy.get("real") is None
+
+def test_the_variable_is_restored(before=os.environ["ETCDCTL_ENDPOINTS"]):
+    assert os.environ["ETCDCTL_ENDPOINTS"] == before
+"""
+GO = """package example
+import ("fmt"; "runtime"; "strings"; "testing"
+    "holdfast.invalid/holdfast"; "holdfast.invalid/holdfast/holdfasttest")
+
+type failing struct { testing.TB; text chan string }
+func (f failing) Fatalf(text string, with ...any) {
+    f.text <- fmt.Sprintf(text, with...)
+    runtime.Goexit()
+}
+
+func Test(t *testing.T) {
+    ctx, config := t.Context(), holdfast.FromEnv()
+    must := func(err error) { t.Helper(); if err != nil { t.Fatal(err) } }
+    early, err := holdfast.Connect(ctx, config)
+    must(err)
+    holdfasttest.Start(t)
+    holdfasttest.Start(t)
+    own, err := holdfast.Connect(ctx, config)
+    must(err)
+    if _, found, err := own.Get(ctx, "real"); !found { t.Fatal("it was redirected", err) }
+    must(own.Close())
+    refused := failing{t, make(chan string)}
+    go func() { holdfasttest.StartIsolated(refused); close(refused.text) }()
+    if text := <-refused.text; !strings.Contains(text, "is open") { t.Fatal(text) }
+    must(early.Close())
+
+    member := holdfasttest.StartIsolated(t)
+    hf, err := holdfast.Connect(ctx, config)
+    must(err)
+    must(hf.SetEndpoints(config.Endpoints...))
+    must(hf.Put(ctx, "k", "v"))
+    holdfasttest.StartIsolated(t)
+    if _, found, err := member.Connect(config).Get(ctx, "k"); !found { t.Fatal(err) }
+    if _, err := holdfast.Connect(ctx, config); err == nil { t.Fatal("it has chosen a member") }
+}
+"""
+RUST = """use holdfast_client::{Client, Config, testing::Member};
+#[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let early = Config::from_env()?.build()?;
+    let _plain = (Member::start()?, Member::start()?);
+    let own = Config::from_env()?.endpoints([std::env::var("OWN")?]).build()?;
+    assert!(own.get("real").await?.is_some());
+    drop(own);
+    assert!(Member::start_isolated().unwrap_err().to_string().contains("is open"));
+    drop(early);
+
+    let member = Member::start_isolated()?;
+    let _of_another_test = std::thread::spawn(Member::start_isolated).join().unwrap()?;
+    let hf = Client::from_env().await?;
+    hf.set_endpoints([std::env::var("ETCDCTL_ENDPOINTS")?])?;
+    hf.put("k", "v").await?;
+    assert!(member.config().build()?.get("k").await?.is_some());
+    assert!(std::thread::spawn(|| Config::from_env()?.build()).join().unwrap().is_err());
+    Ok(())
+}
+"""
+
+
+def revision(cluster: Cluster) -> int:
+    return int(cluster.post("/v3/kv/range", {"key": "eA=="})["header"]["revision"])
+
+
+@pytest.mark.parametrize("isolates", [False, True])
+def test_python(single: Cluster, tmp_path: Path, isolates: bool) -> None:
+    single.etcdctl("put", "real", "v")
+    (proxy,), before = single.proxies(), revision(single)
+    (tmp_path / "test_app.py").write_text(PYTHON)
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\nholdfast_isolate = {isolates}\n")
+    command = [sys.executable, "-m", "pytest", "-p", "holdfast_client._pytest"]
+    variables = {"REAL": proxy.url, "ETCDCTL_ENDPOINTS": proxy.url, "OWN": single.endpoints[0]}
+    run(single, tmp_path, *command, **variables, **SOURCE)
+    assert revision(single) == before
+    assert bool(proxy.accepted) != isolates
+
+
+def test_go(single: Cluster, tmp_path: Path) -> None:
+    single.etcdctl("put", "real", "v")
+    before = revision(single)
+    go_module(tmp_path)
+    (tmp_path / "app_test.go").write_text(GO)
+    run(single, tmp_path, "go", "test", "-vet=off", "app_test.go")
+    assert revision(single) == before
+
+
+def test_rust(single: Cluster, tmp_path: Path) -> None:
+    (proxy,) = single.proxies()
+    (tmp_path / "app.rs").write_text(RUST)
+    run(single, tmp_path, "rustc", *rustc_flags(), "app.rs")
+    single.etcdctl("put", "real", "v")
+    run(single, tmp_path, "./app", OWN=single.endpoints[0], ETCDCTL_ENDPOINTS=proxy.url)
+    assert not proxy.accepted

@@ -1,0 +1,438 @@
+"""`once` in every library: docs/reference/once.md, on real members and before the scripted server.
+
+The clients take each step together, each with a name of its own, so that they share all waits.
+"""
+
+import json
+import os
+import sys
+import time
+from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import grpc
+import pytest
+
+from cluster import ETCDCTL, Cluster, RecommendedCluster
+from drivers import CLIENTS, ROOT, Call, Driver, lock
+from inbox import PATIENCE, eventually
+from messages import etcd
+from middleboxes import PROTOCOL_ERROR, RST_STREAM, Breaker
+from scene import Scene
+from scripted import NO_LEADER, STALE_TOKEN, KeyCall, Status
+
+NO_SPACE = Status(
+    grpc.StatusCode.RESOURCE_EXHAUSTED, text="etcdserver: mvcc: database space exceeded"
+)
+GRPC_PREFIX_BYTES = 5
+# Seconds.
+DEFAULT_TTL = 10
+TIMEOUT = 5
+LONGEST_REFUSAL = 60
+
+on_shared_cluster = pytest.mark.xdist_group("once")
+# Their deadlines for `once` follow `jump`.
+in_python_and_go = pytest.mark.parametrize("client", [it for it in CLIENTS if it != "rust"])
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Cluster]:
+    with RecommendedCluster("app/", "narrow/job/") as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def drivers(shared: RecommendedCluster) -> list[Driver]:
+    return [shared.connect_with_defaults(client) for client in CLIENTS]
+
+
+def once(driver: Driver, run: str, name: str = "", **options: Any) -> Call:
+    return driver.start("once", name=name or f"app/{driver.client}", run=run, **options)
+
+
+def working(call: Call, attempt: int = 1) -> Call:
+    assert call.granted()["attempt"] == attempt
+    return call
+
+
+def completes(call: Call) -> None:
+    done = call.release().succeeds()
+    assert (done["ran"], done["attempt"]) == (True, call.grant["attempt"])
+
+
+def skips(call: Call, attempt: int = 1) -> None:
+    done = call.next("granted", "done")
+    assert (done.get("ran"), done.get("attempt")) == (False, attempt), done
+
+
+def refuses(call: Call, error: str) -> str:
+    """The call must fail without any work. Returns its message."""
+    done = call.next("granted", "done")
+    assert done.get("error") == error, done
+    return str(done["message"])
+
+
+def key_of(driver: Driver, run: str) -> str:
+    return f"app/{driver.client}.once/{run}"
+
+
+def record(driver: Driver, run: str) -> Any:
+    return json.loads(driver.run("get", key=key_of(driver, run))["value"] or "null")
+
+
+def stored(cluster: Cluster, key: str) -> dict[str, Any]:
+    """The record's fields, beside the key's `version` and `lease`."""
+    (pair,) = json.loads(cluster.etcdctl("get", "-w=json", key))["kvs"]
+    return dict(pair | json.loads(b64decode(pair["value"])))
+
+
+def await_waiters(driver: Driver, name: str, count: int) -> None:
+    eventually("all wait", lambda: len(driver.run("queue", name=name)["waiters"]) == count)
+
+
+@on_shared_cluster
+def test_one_caller_works_and_all_others_skip(shared: Cluster, drivers: list[Driver]) -> None:
+    run = 'Zoë\'s "1/2" <&>'
+    for driver in drivers:
+        name, before_ms = f"app/{driver.client}", int(time.time() * 1000)
+        first = working(once(driver, run))
+        assert first.grant["run"] == run
+        start = record(driver, run)
+        expected = {"state": "started", "attempt": 1, "owner": driver.client, "token": first.token}
+        assert start == expected | {"started_ms": start["started_ms"]}
+        reserves = [once(other, run, name) for other in drivers]
+        await_waiters(driver, name, len(reserves))
+        assert set(driver.run("list", key=f"{name}/")["values"].values()) == {"holdfast:once"}
+        completes(first)
+        for reserve in reserves:
+            skips(reserve)
+        result = record(driver, run)
+        assert before_ms <= start["started_ms"] <= result.pop("ended_ms") <= time.time() * 1000
+        assert result == start | {"state": "succeeded", "detail": ""}
+        completes(working(once(driver, "another")))
+        skips(once(driver, run, attempts=1, retention=1))
+        pair = stored(shared, key_of(driver, run))
+        assert (pair["version"], pair.get("lease")) == (2, None)
+        assert shared.spawn(ETCDCTL, "lock", name, "true").wait(PATIENCE.get()) == 0
+
+
+@on_shared_cluster
+def test_failures_use_up_the_attempts_until_the_record_is_cleared(drivers: list[Driver]) -> None:
+    for driver in drivers:
+        for attempt in (1, 2, 3):
+            failed = working(once(driver, "fails", fail=True), attempt).release().fails("other")
+            assert failed["message"] == "the work has failed"
+            assert record(driver, "fails")["state"] == "failed"
+        for other in drivers:
+            call = once(other, "fails", f"app/{driver.client}")
+            assert "the work has failed" in refuses(call, "exhausted")
+        completes(working(once(driver, "fails", attempts=4), 4))
+        skips(once(driver, "fails"), 4)
+        driver.run("delete", key=key_of(driver, "fails"))
+        completes(working(once(driver, "fails")))
+
+
+@on_shared_cluster
+def test_a_reserve_takes_over_after_a_crash_unless_one_attempt_is_the_limit(
+    shared: RecommendedCluster, drivers: list[Driver]
+) -> None:
+    waiting = []
+    for driver in drivers:
+        victim = shared.connect_with_defaults(driver.client)
+        working(once(victim, "crash"))
+        at_most_once = once(driver, "crash", attempts=1)
+        await_waiters(driver, f"app/{driver.client}", 1)
+        waiting.append((at_most_once, once(driver, "crash")))
+        victim.kill()
+    for at_most_once, reserve in waiting:
+        refuses(at_most_once, "exhausted")
+        completes(working(reserve, 2))
+
+
+@on_shared_cluster
+def test_work_that_is_cut_short_is_no_success(
+    shared: RecommendedCluster, drivers: list[Driver]
+) -> None:
+    for driver in drivers:
+        runs = ["lost", "closed"]
+        call = working(once(driver, "lost"))
+        (place,) = driver.run("list", key=f"app/{driver.client}/")["values"]
+        driver.run("delete", key=place)
+        call.fails("lost")
+        call = working(once(shared.connect_with_defaults(driver.client), "closed"))
+        call.driver.run("close")
+        call.fails("lost", "closed")
+        # A thread cannot be cancelled. A later test interrupts one with a signal.
+        if driver.client != "threads":
+            runs.append("cancelled")
+            working(once(driver, "cancelled")).cancel().fails("cancelled")
+        if driver.client == "go":
+            runs.append("panic")
+            done = working(once(driver, "panic", panic=True)).release().fails("other")
+            assert done["message"] == "recovered: the work has panicked"
+            assert record(driver, "panic")["state"] == "failed"
+        for run in runs:
+            completes(working(once(driver, run), 2))
+
+
+@on_shared_cluster
+def test_a_hung_job_makes_the_others_fail(drivers: list[Driver]) -> None:
+    hung = working(once(drivers[0], "monday", "app/hung"))
+    for call in [once(it, "tuesday", "app/hung", wait=wait) for it in drivers for wait in (0, 4)]:
+        refuses(call, "busy")
+    completes(hung)
+    completes(working(once(drivers[-1], "tuesday", "app/hung")))
+
+
+@on_shared_cluster
+def test_no_work_runs_without_the_right_or_with_wrong_arguments(drivers: list[Driver]) -> None:
+    for driver in drivers:
+        driver.hold(lock("narrow/job")).release().succeeds()
+        assert "narrow/job.once/" in refuses(once(driver, "1", "narrow/job"), "denied")
+        refuses(once(driver, "1", "elsewhere"), "denied")
+        for name in ("app/", "app/a.once", "app/a.once/b"):
+            refuses(once(driver, "1", name), "invalid")
+        for run in ("", "a\n", "\x7f", "\x85", "é" * 128 + "e"):
+            refuses(once(driver, run), "invalid")
+        for options in ({"attempts": 0}, {"retention": 0}, {"retention": 2**32}):
+            refuses(once(driver, "1", **options), "invalid")
+        completes(working(once(driver, "é" * 128, attempts=2**32 - 1)))
+
+
+@on_shared_cluster
+def test_all_read_foreign_records_alike(drivers: list[Driver]) -> None:
+    valid = {"state": "succeeded", "attempt": 2}
+    wrong = [{"state": "paused"}, {"state": None}, {"owner": 1}]
+    wrong += [{"attempt": it} for it in (0, -1, 1.5, "1", True, 2**32)]
+    unreadable = ["", "done", "null", "{}", "[" * 20_000, *(json.dumps(valid | it) for it in wrong)]
+    for driver in drivers:
+        key = key_of(driver, "foreign")
+        for value in unreadable:
+            driver.run("put", key=key, value=value)
+            assert key in refuses(once(driver, "foreign"), "invalid")
+        driver.run("put", key=key, value=json.dumps(valid | {"State": "failed", "later": [{}]}))
+        skips(once(driver, "foreign"), 2)
+
+
+@on_shared_cluster
+def test_a_result_replaces_a_record_that_has_changed_meanwhile(drivers: list[Driver]) -> None:
+    for driver in drivers:
+        for do, fields in (("delete", {}), ("put", {"value": "unreadable"})):
+            call = working(once(driver, do))
+            driver.run(do, key=key_of(driver, do), **fields)
+            completes(call)
+            skips(once(driver, do))
+
+
+@on_shared_cluster
+def test_the_command_shares_the_records(shared: Cluster, drivers: list[Driver]) -> None:
+    def command(driver: Driver, run: str, code: int) -> tuple[int, str]:
+        job = ("sh", "-c", f"echo $HOLDFAST_ONCE_ID $HOLDFAST_ONCE_ATTEMPT; exit {code}")
+        ended = shared.holdfast("lock", f"app/{driver.client}", "--once", run, "--", *job)
+        return ended.returncode, ended.stdout
+
+    for driver in drivers:
+        assert command(driver, "by-library", 9) == (9, "by-library 1\n")
+        completes(working(once(driver, "by-library"), 2))
+        assert command(driver, "by-library", 9) == (0, "")
+        working(once(driver, "by-command", fail=True)).release().fails("other")
+        assert command(driver, "by-command", 0) == (0, "by-command 2\n")
+        skips(once(driver, "by-command"), 2)
+
+
+@on_shared_cluster
+def test_what_is_particular_to_python(shared: Cluster) -> None:
+    script = ROOT / "tests/clients/callers/once.py"
+    process = shared.spawn(sys.executable, script, PYTHONPATH=str(ROOT / "clients/python/src"))
+    assert process.wait(PATIENCE.get()) == 0
+
+
+def test_a_retention_counts_from_the_end_of_the_attempt() -> None:
+    retention = 2
+    with Cluster(members=1, init=["app/"]) as cluster:
+
+        def lease_of(key: str) -> str:
+            return f"{stored(cluster, key)['lease']:x}"
+
+        drivers = cluster.connect_all(ttl=DEFAULT_TTL)
+        long = [working(once(it, "long", retention=retention)) for it in drivers]
+        revoked = []
+        for driver in drivers:
+            name = f"app/revoked/{driver.client}"
+            revoked.append(working(once(driver, "1", name, retention=3600)))
+            cluster.etcdctl("lease", "revoke", lease_of(f"{name}.once/1"))
+        for client in CLIENTS:
+            victim = cluster.connect(client, ttl=DEFAULT_TTL)
+            working(once(victim, "1", f"app/crashed/{client}", retention=retention))
+            assert stored(cluster, f"app/crashed/{client}.once/1")["state"] == "started"
+            victim.kill()
+        starts = [stored(cluster, key_of(it, "long")) for it in drivers]
+        # These records are younger than those of the long work, which so must have been renewed.
+        eventually("all is gone", lambda: not drivers[0].run("list", key="app/crashed/")["count"])
+        assert [stored(cluster, key_of(it, "long")) for it in drivers] == starts
+        for call in long:
+            completes(call)
+        for call in revoked:
+            key = f"app/revoked/{call.driver.client}.once/1"
+            time_to_live = ("lease", "timetolive", lease_of(key))
+            assert f"TTL({3600 + 2 * DEFAULT_TTL}s)" in cluster.etcdctl(*time_to_live)
+            completes(call)
+            assert "already expired" in cluster.etcdctl(*time_to_live)
+            assert "TTL(3600s)" in cluster.etcdctl("lease", "timetolive", lease_of(key))
+        eventually("the results are gone", lambda: not any(record(it, "long") for it in drivers))
+        for driver in drivers:
+            completes(working(once(driver, "long")))
+
+
+def test_an_outage_as_the_work_ends() -> None:
+    with RecommendedCluster("app/") as cluster:
+        proxies = cluster.proxies()
+        patient = cluster.connect_all(proxies, ttl=120, timeout=TIMEOUT)
+        hasty = cluster.connect_all(proxies, ttl=2 * DEFAULT_TTL, timeout=TIMEOUT)
+        kept = [working(once(it, "1", retention=3600)) for it in patient]
+        lost = [working(once(it, "1", f"app/hasty/{it.client}")) for it in hasty]
+        for proxy, endpoint in zip(proxies, cluster.endpoints, strict=True):
+            proxy.refuses = True
+            proxy.lead_to(endpoint)
+        for call in kept + lost:
+            call.release()
+        late = [once(it, "1") for it in patient]
+        # So the outage lasts longer than the limit of any single call.
+        for call in [once(it, "2", wait=2 * TIMEOUT) for it in patient]:
+            refuses(call, "unavailable")
+        for call in lost:
+            call.fails("unrecorded")
+        assert not any(call.seen("done") for call in kept + late)
+        for proxy in proxies:
+            proxy.refuses = False
+        for call, duplicate in zip(kept, late, strict=True):
+            assert call.succeeds()["ran"]
+            skips(duplicate)
+        for driver in hasty:
+            completes(working(once(driver, "1", f"app/hasty/{driver.client}"), 2))
+
+
+def test_unknown_outcomes_and_late_duplicates_change_nothing(single: Cluster) -> None:
+    """The cluster is plain, because the proxy must read the frames."""
+    breaker = single.enter_context(closing(Breaker(single.endpoints[0])))
+    address = single.endpoints[0].removeprefix("http://")
+    channel = single.enter_context(grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]))
+    txn = channel.unary_unary("/etcdserverpb.KV/Txn", None, etcd("TxnResponse").FromString)
+    for driver in single.connect_all([breaker]):
+        for run, is_processed in (("applied", True), ("dropped", False)):
+            before = breaker.broken
+            breaker.break_call('"started"', RST_STREAM, PROTOCOL_ERROR, is_processed=is_processed)
+            call = working(once(driver, run, attempts=1))
+            start = breaker.request
+            breaker.break_call('"succeeded"', RST_STREAM, PROTOCOL_ERROR, is_processed=is_processed)
+            completes(call)
+            assert breaker.broken == before + 2
+            # Without their fences, as if they had arrived before the release.
+            for duplicate in (start, breaker.request):
+                assert not txn(duplicate[GRPC_PREFIX_BYTES:], timeout=PATIENCE.get()).succeeded
+            pair = stored(single, key_of(driver, run))
+            assert (pair["state"], pair["attempt"], pair["version"]) == ("succeeded", 1, 2)
+
+
+@pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs")
+def test_the_server_of_0_4_0_is_enough() -> None:
+    program = f"{os.environ['HOLDFAST_RELEASES']}/0.4.0"
+    with Cluster(members=1, init=["app/"], program=program) as cluster:
+        for driver in cluster.connect_all():
+            working(once(driver, "1", fail=True, retention=3600)).release().fails("other")
+            completes(working(once(driver, "1"), 2))
+            skips(once(driver, "1"), 2)
+            assert "lease" not in stored(cluster, key_of(driver, "1"))
+
+
+@on_shared_cluster
+def test_the_deliberate_defect_is_found(shared: Cluster, client: str) -> None:
+    driver = shared.connect(client, HOLDFAST_CLIENT_DEFECT="repeat-success")
+    completes(working(once(driver, "1", f"app/defect/{client}")))
+    with pytest.raises(AssertionError, match="granted"):
+        skips(once(driver, "1", f"app/defect/{client}"))
+
+
+# The scripted server has no record, and gives each write the revision 1.
+
+
+def expect_write(scene: Scene, state: str, token: int = 5) -> KeyCall:
+    write = scene.server.key_calls.take(f"the write of {state}")
+    (compare,), (operation,) = write.request.compare, write.request.success
+    assert json.loads(operation.request_put.value)["state"] == state
+    assert write.fences("holdfast-fence") == [b"a=%d" % token]
+    assert (compare.key, compare.target) == (b"a.once/1", compare.MOD)
+    assert compare.mod_revision == (0 if state == "started" else 1)
+    return write
+
+
+def grant(scene: Scene, token: int = 5) -> KeyCall:
+    """Grants the lock and answers the read. Returns the write of the start."""
+    scene.stream.grant(scene.stream.expect("enter"), token)
+    read = scene.server.key_calls.take("the read")
+    (operation,) = read.request.success
+    # It reads one key, so the number of earlier ids does not matter.
+    assert (operation.request_range.key, operation.request_range.range_end) == (b"a.once/1", b"")
+    read.answer()
+    return expect_write(scene, "started", token)
+
+
+def reach_the_result(scene: Scene) -> tuple[Call, KeyCall]:
+    call = once(scene.driver, "1", "a")
+    grant(scene).answer()
+    working(call).release()
+    return call, expect_write(scene, "succeeded")
+
+
+def test_work_waits_for_its_start_and_queues_again_after_a_loss(scene: Scene) -> None:
+    scene.connect()
+    call = once(scene.driver, "1", "a")
+    grant(scene).answer(STALE_TOKEN)
+    grant(scene, token=6).answer(NO_SPACE)
+    start = expect_write(scene, "started", token=6)
+    scene.settle()
+    assert not call.seen("granted")
+    start.answer()
+    assert working(call).token == 6
+    call.release()
+    expect_write(scene, "succeeded", token=6).answer(STALE_TOKEN)
+    call.fails("unrecorded")
+
+
+def test_no_work_begins_if_the_lock_ends_while_its_start_is_confirmed(scene: Scene) -> None:
+    scene.connect()
+    call = once(scene.driver, "1", "a", wait=0)
+    start = grant(scene)
+    scene.stream.send("lost", id=scene.stream.received("enter")[-1].id)
+    scene.settle()
+    start.answer()
+    refuses(call, "unavailable")
+
+
+def test_a_result_is_recorded_after_a_cancellation_and_during_a_close(scene: Scene) -> None:
+    scene.connect()
+    call, result = reach_the_result(scene)
+    for _ in range(2):
+        call.cancel()
+        scene.settle()
+    closing_call = scene.driver.start("close")
+    for status in (NO_LEADER, NO_SPACE):
+        result.answer(status)
+        result = expect_write(scene, "succeeded")
+    assert not scene.stream.left() + scene.stream.received("close")
+    result.answer()
+    closing_call.succeeds()
+
+
+@in_python_and_go
+def test_a_lasting_refusal_is_logged_and_ends_the_call(scene: Scene) -> None:
+    scene.connect()
+    call, result = reach_the_result(scene)
+    result.answer(NO_SPACE)
+    assert "a.once/1" in scene.driver.log.next("refused")["text"]
+    scene.jump(LONGEST_REFUSAL)
+    expect_write(scene, "succeeded").answer(NO_SPACE)
+    assert "space exceeded" in call.fails("unrecorded")["message"]
+    scene.stream.expect("leave")

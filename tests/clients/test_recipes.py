@@ -1,0 +1,279 @@
+"""The manual's recipes on `once`, each with a killed worker, duplicate calls and an outage.
+
+A recipe's `work` connects to the test, sends its process id and its last argument, and returns when
+the test closes that connection. All recipes take each step together, and so share one outage.
+"""
+
+import json
+import os
+import re
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
+
+import celery
+import pytest
+
+from cluster import DEFAULT_TIMEOUTS, Cluster, await_listener, free_port, urlopen
+from drivers import LANGUAGES, ROOT
+from inbox import PATIENCE, now
+from postgres import postgres, query
+from test_manual import SOURCE, go_module, run, rustc_flags
+
+# Seconds. The manual promises this outage.
+OUTAGE = 30
+DAY = 86_400
+LONGEST_RUN = 240
+# The headings of the recipes that all languages have, with their locks.
+PROGRAMS = {
+    "A cron job on many machines": "billing/nightly",
+    "A migration at start-up": "billing/schema",
+}
+
+PYTHON = """
+import os, socket, holdfast_client
+def work(*arguments):
+    with socket.create_connection(("127.0.0.1", int(os.environ["WORK_PORT"]))) as test:
+        test.sendall(f"{os.getpid()} {arguments[-1]}\\n".encode())
+        test.recv(1)
+def charge(number, *, idempotency_key):
+    work(idempotency_key)
+RECIPE
+"""
+GO = """package main
+import ("context"; "fmt"; "io"; "log"; "net"; "os"; "time"; "holdfast.invalid/holdfast")
+func work(_ context.Context, id string) error {
+    test, err := net.Dial("tcp", "127.0.0.1:" + os.Getenv("WORK_PORT"))
+    if err != nil { return err }
+    fmt.Fprintln(test, os.Getpid(), id)
+    _, err = io.ReadAll(test)
+    return err
+}
+func recipe(ctx context.Context) error { RECIPE }
+func main() { if err := recipe(context.Background()); err != nil { log.Fatal(err) } }
+"""
+RUST = """use std::{io::{Read, Write}, net::TcpStream, time::Duration};
+async fn work(id: &str) -> std::io::Result<usize> {
+    let port = std::env::var("WORK_PORT").unwrap();
+    let mut test = TcpStream::connect(format!("127.0.0.1:{port}"))?;
+    writeln!(test, "{} {id}", std::process::id())?;
+    test.read(&mut [0])
+}
+#[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { RECIPE Ok(()) }
+"""
+
+# Waits for the end of a call, and returns whether it has succeeded.
+Result = Callable[[], bool]
+
+
+class Site(Cluster):
+    """Each language has a cluster of its own, because their recipes use the same names."""
+
+    def __init__(self) -> None:
+        super().__init__(members=1, init=["billing/", "invoice/"])
+
+    def __enter__(self) -> "Site":
+        super().__enter__()
+        (self.link,) = self.proxies()
+        return self
+
+
+class Recipe:
+    """Unless a subclass has a framework, each call is a new process."""
+
+    def __init__(self, site: Site, folder: Path, language: str, heading: str, name: str) -> None:
+        self.site, self.name = site, name
+        self.folder = folder / f"{language}-{name.replace('/', '-')}"
+        self.folder.mkdir()
+        self.results: list[Result] = []
+        # The last argument of each work.
+        self.arguments: list[str] = []
+        self._listener = site.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self._listener.settimeout(PATIENCE.get())
+        section = (ROOT / "docs/guide/recipes.md").read_text().split(f"## {heading}\n")[1]
+        (code,) = re.findall(f"```{language}\n(.*?)```", section.split("\n## ")[0], re.S)
+        self._command = self._build(language, code)
+
+    def __repr__(self) -> str:
+        return self.folder.name
+
+    def _build(self, language: str, code: str) -> list[Any]:
+        if language == "python":
+            (self.folder / "app.py").write_text(PYTHON.replace("RECIPE", code))
+            return [sys.executable, "-m", "app"]
+        if language == "go":
+            go_module(self.folder)
+            (self.folder / "app.go").write_text(GO.replace("RECIPE", code))
+            run(self.site, self.folder, "go", "build", "app.go")
+        else:
+            (self.folder / "app.rs").write_text(RUST.replace("RECIPE", code))
+            run(self.site, self.folder, "rustc", *rustc_flags(), "app.rs")
+        return [self.folder / "app"]
+
+    def spawn(self, *command: Any, **variables: str) -> Any:
+        variables |= DEFAULT_TIMEOUTS | {
+            "ETCDCTL_ENDPOINTS": self.site.link.url,
+            "WORK_PORT": str(self._listener.getsockname()[1]),
+            "PYTHONPATH": f"{self.folder}:{SOURCE['PYTHONPATH']}",
+        }
+        return self.site.spawn(*command, **variables)
+
+    def call(self) -> Result:
+        process = self.spawn(*self._command)
+        return lambda: process.wait(PATIENCE.get()) == 0
+
+    def recover(self, killed: Result) -> Result:
+        """Returns the call that makes the second attempt."""
+        assert not killed()
+        return self.call()
+
+    def await_work(self) -> None:
+        self.work = self.site.enter_context(self._listener.accept()[0])
+        with self.work.makefile() as lines:
+            pid, argument = lines.readline().split()
+        self._worker = int(pid)
+        self.arguments.append(argument)
+
+    def kill_worker(self) -> None:
+        """Also ends its lease, to save the wait for the TTL."""
+        (place,) = json.loads(self._get(f"{self.name}/", "-w=json"))["kvs"]
+        os.kill(self._worker, signal.SIGKILL)
+        self.site.etcdctl("lease", "revoke", f"{place['lease']:x}")
+
+    def check(self) -> None:
+        assert all(result() for result in self.results), self
+        self._listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            self._listener.accept()
+        key, value = self._get(f"{self.name}.once/").splitlines()
+        record = json.loads(value)
+        assert (record["state"], record["attempt"]) == ("succeeded", 2), self
+        self.check_id(key.removeprefix(f"{self.name}.once/"))
+
+    def check_id(self, id: str) -> None:
+        assert self.arguments == [id, id], self
+
+    def _get(self, prefix: str, *flags: str) -> str:
+        return self.site.etcdctl("get", "--prefix", prefix, *flags)
+
+
+class CeleryTask(Recipe):
+    def __init__(self, site: Site, folder: Path) -> None:
+        super().__init__(site, folder, "python", "A task under Celery", "invoice/1")
+        self._database = site.enter_context(postgres())
+        query(self._database, "CREATE TABLE billed (id text PRIMARY KEY)")
+        (queue := self.folder / "queue").mkdir()
+        folders = dict.fromkeys(("data_folder_in", "data_folder_out"), str(queue))
+        settings = {
+            "broker_url": "filesystem://",
+            "broker_transport_options": folders | {"control_folder": str(self.folder)},
+            "result_backend": f"file://{self.folder}",
+        }
+        with (self.folder / "app.py").open("a") as module:
+            module.write(f"tasks.conf.update({settings})\n")
+        self._sender = site.enter_context(celery.Celery(set_as_current=False))
+        self._sender.conf.update(settings)
+        worker = ["-m", "celery", "-q", "-A", "app:tasks", "worker", "--concurrency=3"]
+        self.spawn(sys.executable, *worker, **self._database)
+
+    def call(self) -> Result:
+        task = self._sender.send_task("app.bill", [1])
+        return lambda: task.get(timeout=PATIENCE.get()) is None
+
+    def recover(self, killed: Result) -> Result:
+        """Celery delivers the same task again."""
+        return killed
+
+    def check_id(self, id: str) -> None:
+        assert query(self._database, "SELECT id FROM billed") == id
+        # As after a restore, only the database can refuse this call. Its work would never return.
+        assert self.site.etcdctl("del", f"{self.name}.once/{id}") == "1\n"
+        assert self.call()()
+
+
+class FastApiHandler(Recipe):
+    def __init__(self, site: Site, folder: Path) -> None:
+        super().__init__(site, folder, "python", "A payment under FastAPI", "invoice/2")
+        self._browsers = site.enter_context(ThreadPoolExecutor(4))
+        self._answers: list[Any] = []
+        self._serve()
+
+    def _serve(self) -> None:
+        self._port = free_port()
+        self.spawn(sys.executable, "-m", "uvicorn", f"--port={self._port}", "app:api")
+        await_listener(self._port)
+
+    def _click(self) -> bool:
+        """Asks again for as long as the handler says so."""
+        url, deadline = f"http://127.0.0.1:{self._port}/invoices/2", now() + LONGEST_RUN
+        while now() < deadline:
+            try:
+                with urlopen(url, b"", timeout=LONGEST_RUN) as answer:
+                    self._answers.append(json.load(answer))
+                return True
+            except HTTPError as error:
+                assert error.code in (409, 503)
+                self._answers.append(error.code)
+            except OSError:
+                break
+        return False
+
+    def call(self) -> Result:
+        return partial(self._browsers.submit(self._click).result, PATIENCE.get())
+
+    def recover(self, killed: Result) -> Result:
+        self._serve()
+        return super().recover(killed)
+
+    def check_id(self, id: str) -> None:
+        super().check_id(id)
+        assert 503 in self._answers
+        assert self._answers.count({"paid": True, "duplicate": False}) == 1
+
+
+def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        sites = {language: stack.enter_context(Site()) for language in LANGUAGES}
+        recipes = [
+            Recipe(site, tmp_path, language, heading, name)
+            for language, site in sites.items()
+            for heading, name in PROGRAMS.items()
+        ]
+        if python := sites.get("python"):
+            recipes += [CeleryTask(python, tmp_path), FastApiHandler(python, tmp_path)]
+        # All calls of the cron job must be on one day.
+        if (until_midnight := DAY - time.time() % DAY) < LONGEST_RUN:
+            time.sleep(until_midnight)
+
+        for recipe, first in [(it, it.call()) for it in recipes]:
+            recipe.await_work()
+            recipe.kill_worker()
+            recipe.results.append(recipe.recover(first))
+        for recipe in recipes:
+            recipe.await_work()
+            recipe.results.append(recipe.call())
+        for recipe in recipes:
+            recipe.site.await_places(recipe.name, 2)
+
+        # During the outage the work ends, and a further caller starts.
+        outage_ends = now() + OUTAGE
+        for site in sites.values():
+            site.link.refuses = True
+            site.link.lead_to(site.endpoints[0])
+        for recipe in recipes:
+            recipe.work.close()
+            recipe.results.append(recipe.call())
+        time.sleep(max(outage_ends - now(), 0))
+        for site in sites.values():
+            site.link.refuses = False
+
+        for recipe in recipes:
+            recipe.check()

@@ -1,0 +1,231 @@
+"""How a session chooses, keeps and leaves its member, and what a login may delay."""
+
+import time
+
+import grpc
+import pytest
+
+from cluster import Cluster
+from drivers import CLIENTS, LISTED_ORDER, PROGRAM, Driver, lock
+from inbox import eventually
+from scene import PASSWORD, SILENCE, Scene
+from scripted import UNAUTHENTICATED, Status
+
+# A session waits a twentieth of this for a login, and a fiftieth for headers, in real time.
+SHORT_TTL = 60
+# Seconds. Nothing announces that a client has ignored a request.
+QUIET = 0.5
+MOVES_IN_A_ROW = 3
+# A client misses one of two endpoints in so many random choices once in 10^9 runs.
+CHOICES = 31
+
+
+def test_the_order_of_the_endpoints_is_random(scene: Scene) -> None:
+    chosen = set()
+    for _ in range(CHOICES):
+        scene.connect()
+        chosen.add(scene.stream.endpoint)
+        scene.driver.kill()
+        if len(chosen) > 1:
+            return
+    pytest.fail(f"all clients have chosen the endpoint {chosen}")
+
+
+def test_a_wrong_order_is_named(scene: Scene) -> None:
+    scene.variables = {"HOLDFAST_ENDPOINT_ORDER": "sorted"}
+    scene.launch()
+    assert (
+        "listed or random" in scene.driver.start("connect", owner="a").fails("invalid")["message"]
+    )
+
+
+def test_the_listed_order_moves_only_from_a_member_that_stops(scene: Scene) -> None:
+    scene.variables = LISTED_ORDER
+    scene.connect()
+    scene.stream.send("move")
+    scene.settle()
+    time.sleep(QUIET)
+    assert scene.server.session_calls.history() == [0]
+    scene.stream.send("move", stopping=True)
+    assert scene.accept("attach").endpoint == 1
+
+
+def test_a_client_moves_with_its_holds_but_not_for_ever(scene: Scene) -> None:
+    scene.connect()
+    held, enter = scene.hold("a", token=5)
+    for is_stopping in [*[False] * MOVES_IN_A_ROW, True] + [False] * MOVES_IN_A_ROW:
+        former = scene.stream
+        assert former.metadata["holdfast-can-move"] == "1"
+        former.send("move", stopping=is_stopping)
+        assert scene.accept("attach").endpoint != former.endpoint
+        scene.stream.grant(enter, token=5)
+        scene.stream.attached()
+        scene.settle()
+    before = scene.server.session_calls.history()
+    scene.stream.send("move")
+    scene.settle()
+    time.sleep(QUIET)
+    assert scene.server.session_calls.history() == before
+    assert held.valid()
+
+
+def test_a_client_with_one_address_offers_no_move(scene: Scene) -> None:
+    scene.variables = {"ETCDCTL_ENDPOINTS": scene.server.endpoints[0]}
+    scene.connect()
+    assert "holdfast-can-move" not in scene.stream.metadata
+
+
+def test_a_client_that_is_asked_to_move_works_until_a_member_accepts(scene: Scene) -> None:
+    scene.connect()
+    scene.server.accepts_sessions.clear()
+    scene.stream.send("move", stopping=True)
+    scene.server.session_calls.take("an attempt", lambda it: it != scene.stream.endpoint)
+    scene.hold("a", token=5)
+    assert scene.driver.result("status")
+
+
+def test_a_slow_stream_stays_while_attempts_overlap(scene: Scene) -> None:
+    scene.connect()
+    held, _ = scene.hold("a", token=5)
+    scene.server.renews = False
+    scene.server.names_cluster.clear()
+    ping = scene.ping()
+    scene.jump(SILENCE)
+    eventually("two attempts run", lambda: len(scene.server.unanswered_peers) > 1)
+    assert not scene.driver.result("status")
+    scene.server.renews = True
+    scene.stream.send("renewed", ping_id=ping.id)
+    scene.settle()
+    assert scene.driver.result("status")
+    assert held.valid()
+    scene.server.names_cluster.set()
+    assert scene.interrupt().first.epoch == 2, "an attempt that was not ready has raised the epoch"
+
+
+@pytest.mark.parametrize("applied", [0, 1])
+def test_any_copy_of_an_attach_can_become_the_stream(scene: Scene, applied: int) -> None:
+    scene.connect(ttl=SHORT_TTL, grace=1)
+    held, enter = scene.hold("a", token=5)
+    scene.server.sends_headers = False
+    copies = [scene.interrupt(), scene.accept("attach")]
+    assert copies[0].first == copies[1].first
+    stream = copies.pop(applied)
+    copies[0].end(Status(grpc.StatusCode.FAILED_PRECONDITION, "SUPERSEDED"))
+    time.sleep(QUIET)
+    stream.grant(enter, token=5)
+    stream.attached()
+    held.release().succeeds()
+    assert stream.expect("leave").id == enter.id
+
+
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_a_login_for_new_work_never_ends_held_work(scene: Scene, is_accepted: bool) -> None:
+    """Release 0.4.0 ends the stream at such an Enter, although the token can still renew."""
+    scene.connect(login=True, ttl=SHORT_TTL, grace=1)
+    held, enter = scene.hold("a", token=5)
+    token = scene.stream.metadata["token"]
+    scene.server.answers_logins.clear()
+    waiting, _ = scene.enter(lock("b"))
+    stream = scene.interrupt(UNAUTHENTICATED)
+    assert stream.metadata["token"] == token
+    stream.grant(enter, token=5)
+    stream.attached()
+    eventually("it is attached", lambda: scene.driver.result("status"))
+    scene.jump(SHORT_TTL / 3)
+    stream.expect("ping")
+    assert not stream.received("enter")
+
+    scene.server.accepts_password = is_accepted
+    scene.server.answers_logins.set()
+    if is_accepted:
+        stream = scene.accept("attach")
+        assert stream.metadata["token"] != token
+        stream.grant(enter, token=5)
+        stream.attached()
+        stream.grant(stream.expect("enter"), token=6)
+        waiting.granted()
+    else:
+        waiting.fails("unauthenticated")
+    held.release().succeeds()
+    assert stream.expect("leave").id == enter.id
+
+
+def test_a_refused_call_leaves_the_session_its_token(scene: Scene) -> None:
+    scene.connect(login=True)
+    scene.hold("a", token=5)
+    token = scene.stream.metadata["token"]
+    scene.server.accepts_password = False
+    write = scene.driver.start("put", key="k", value="v")
+    scene.server.key_calls.take("put").answer(UNAUTHENTICATED)
+    write.fails("unauthenticated")
+    assert scene.interrupt().metadata["token"] == token
+
+
+def test_a_slow_start_opens_one_connection_to_each_member(scene: Scene) -> None:
+    scene.server.names_cluster.clear()
+    scene.launch(login=True)
+    connect = scene.driver.start("connect", owner="a")
+    if scene.client != "go":
+        # These connect at their first use.
+        connect.succeeds()
+        scene.driver.acquire(lock("a"))
+    members = len(scene.server.endpoints)
+    eventually("all members are asked", lambda: len(scene.server.askers) == members)
+    # A second attempt begins in this time, and the limit for a read ends. Nothing announces either.
+    time.sleep(2.2)
+    scene.server.names_cluster.set()
+    scene.accept("open")
+    assert len(scene.server.askers) == members
+
+
+def test_a_slow_login_is_awaited(scene: Scene) -> None:
+    scene.server.answers_logins.clear()
+    scene.launch(login=True)
+    connect = scene.driver.start("connect", owner="a")
+    if scene.client != "go":
+        # These connect at their first use.
+        connect.succeeds()
+        scene.driver.acquire(lock("a"))
+    eventually("a second login joins the first", lambda: len(scene.server.logins) > 1)
+    # Two more attempts begin in this time, and a third login is due after 8 s.
+    time.sleep(4)
+    assert len(scene.server.logins) == 2
+    assert all(call.is_active() for call in scene.server.login_calls)
+    scene.server.answers_logins.set()
+    scene.accept("open")
+
+
+def test_a_proxy_without_a_route_ends_no_loop_or_read(scene: Scene) -> None:
+    no_route = Status(grpc.StatusCode.UNIMPLEMENTED, text="")
+    scene.connect()
+    read = scene.driver.start("get", key="k")
+    for status in (no_route, None):
+        scene.server.key_calls.take("get").answer(status)
+    read.succeeds()
+    loop = scene.driver.start("lead", name="e", value="v")
+    scene.stream.expect("enter")
+    scene.interrupt(no_route).attached()
+    scene.stream.grant(scene.stream.expect("enter"), token=5)
+    loop.granted()
+
+
+def test_a_session_uses_a_connection_of_the_census(single: Cluster) -> None:
+    for client in CLIENTS:
+        proxies = [single.proxy(single.endpoints[0]) for _ in range(3)]
+        single.connect(client, proxies, timeout=200).hold(lock(client))
+        assert [len(proxy.accepted) for proxy in proxies] == [1, 1, 1], client
+
+
+def test_the_command_logs_in_once() -> None:
+    with Scene("command") as scene:
+        variables = {
+            "ETCDCTL_ENDPOINTS": ",".join(scene.server.endpoints),
+            "ETCDCTL_USER": f"app:{PASSWORD}",
+        }
+        command = [PROGRAM, "lock", "a", "--ttl=600s", "--endpoint-order=listed", "--", "cat"]
+        scene.driver = Driver("command", variables, command)
+        stream = scene.accept("open")
+        stream.grant(stream.expect("enter"), token=5)
+        check = scene.server.key_calls.take("its check of fences")
+        assert check.metadata["token"] == stream.metadata["token"]
+        assert len(scene.server.logins) == 1

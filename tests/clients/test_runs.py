@@ -1,0 +1,175 @@
+"""`holdfast lock --once` and `holdfast runs`. The manual's crontab is in test_cron.py."""
+
+import json
+import re
+import shlex
+import signal
+import subprocess
+import time
+from base64 import b64encode
+from pathlib import Path
+from typing import Any
+
+from cluster import Cluster, urlopen
+from drivers import PROGRAM, ROOT, environment
+from inbox import PATIENCE, eventually
+from postgres import postgres, query
+
+HOUR_MS = 3_600_000
+MAX_TXN_OPERATIONS = 128
+
+
+def says(cluster: Cluster, line: str, code: int = 0, **variables: str) -> str:
+    ended = cluster.holdfast(*shlex.split(line), **variables)
+    assert ended.returncode == code, ended
+    return ended.stdout + ended.stderr
+
+
+def runs(cluster: Cluster, *words: str) -> list[dict[str, Any]]:
+    ended = cluster.holdfast("runs", "job", "--json", *words)
+    assert ended.returncode == 0, ended
+    return [json.loads(line) for line in ended.stdout.splitlines()]
+
+
+def working(cluster: Cluster, flags: str) -> "subprocess.Popen[str]":
+    """Starts a job that exits with 0 at TERM or HUP."""
+    script = "trap 'exit 0' TERM HUP; echo; while :; do sleep 0.2; done"
+    words = ["lock", "job", *flags.split(), "--", "sh", "-c", script]
+    worker = cluster.spawn(PROGRAM, *words)
+    assert worker.stdout.readline()
+    return worker
+
+
+def put_records(cluster: Cluster, ids: list[str], state: str, age_ms: int = 0) -> None:
+    record = {"state": state, "attempt": 1, "ended_ms": int(time.time() * 1000) - age_ms}
+    value = b64encode(json.dumps(record).encode()).decode()
+    keys = [b64encode(f"job.once/{it}".encode()).decode() for it in ids]
+    puts = [{"request_put": {"key": key, "value": value}} for key in keys]
+    for start in range(0, len(puts), MAX_TXN_OPERATIONS):
+        cluster.post("/v3/kv/txn", {"success": puts[start : start + MAX_TXN_OPERATIONS]})
+
+
+def test_wrong_usage_is_refused_with_its_reason(single: Cluster) -> None:
+    for flag in ["--try", "--shared", "--limit=2", "--and=b", "--hold-at-least=1s", "--quiet"]:
+        refusal = says(single, f"lock job --once 1 {flag} -- true", 2)
+        assert f"cannot be used with {flag.partition('=')[0]}: " in refusal
+    for line, cause in {
+        "lock job --once 1 --busy-exit-code 0 -- true": "must be noticed",
+        "lock job --once 1": "COMMAND",
+        "lock job --once '' -- true": "1 to 256 bytes",
+        "lock job --once 'a\nb' -- true": "control characters",
+        "lock job/ --once 1 -- true": "must not",
+        "lock job --once 1 --attempts 0 -- true": "--attempts",
+        "lock job --once 1 --retention 0 -- true": "above 0",
+        "lock job --attempts 1 -- true": "--once",
+        "lock job --retention 1h -- true": "--once",
+        "runs job --clear": "<ID>",
+        "runs job --clear --max-age 1h": "cannot be used with",
+    }.items():
+        assert cause in says(single, line, 2)
+    assert runs(single) == []
+
+
+def test_an_id_runs_again_only_after_it_is_cleared(single: Cluster) -> None:
+    job = "lock job --once 42 --attempts 1 -- sh -c"
+    says(single, f"{job} 'exit 37'", 37)
+    assert "exit code 37" in says(single, f"{job} true", 77)
+    assert re.search("42 +failed +1 .* exit code 37", says(single, "locks show job"))
+    for state in ("failed", "succeeded"):
+        assert state in says(single, "runs job 42 --clear")
+        assert says(single, f"{job} 'echo $HOLDFAST_ONCE_ATTEMPT'") == "1\n"
+        assert says(single, f"{job} 'echo again'") == ""
+    assert "job" not in says(single, "locks")
+    single.etcdctl("lock", "job", "true")
+
+    says(single, "put job.once/42 nonsense")
+    assert "job.once/42" in says(single, f"{job} true", 1)
+    assert "unreadable" in says(single, "runs job 42 --clear")
+    assert "no record" in says(single, "runs job 42 --clear", 1)
+
+
+def test_a_running_attempt_differs_from_a_crashed_or_stopped_one(single: Cluster) -> None:
+    first = working(single, "--once b")
+    (run,) = runs(single)
+    assert "is running" in says(single, "runs job b --clear", 1)
+    says(single, f"locks release job --token {run['token']} --reason test")
+    assert first.wait(PATIENCE.get()) == 74
+    second = working(single, "--once a")
+    assert [(it["id"], it["state"]) for it in runs(single)] == [("a", "running"), ("b", "crashed")]
+    second.terminate()
+    assert second.wait(PATIENCE.get()) == 143
+    assert runs(single, "a")[0]["state"] == "failed"
+    # Under nohup, the wrapper and its job would ignore the signal too.
+    inherited = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    third = working(single, "--once c")
+    signal.signal(signal.SIGHUP, inherited)
+    third.send_signal(signal.SIGHUP)
+    assert third.wait(PATIENCE.get()) == 129
+    assert runs(single, "c")[0]["state"] == "failed"
+
+
+def test_reserves_are_neither_blocked_nor_candidates(single: Cluster) -> None:
+    working(single, "--once 1")
+    single.spawn(PROGRAM, "lock", "job", "--once=1", "--", "true")
+    single.await_places("job", 2)
+    says(single, "put time passes")
+    with urlopen(f"{single.endpoints[0]}/metrics") as page:
+        pattern = r"^holdfast_lock_oldest_(\w+)_seconds\S* (\S+)"
+        ages = dict(re.findall(pattern, page.read().decode(), re.M))
+    assert float(ages["wait"]) > float(ages["blocked"]) == 0
+    assert "job" not in says(single, "elections")
+    shown = says(single, "locks show job")
+    assert "reserves" in shown
+    assert "value" not in shown
+
+
+def test_a_result_that_cannot_be_recorded_has_its_own_exit_code(single: Cluster) -> None:
+    (member,) = single.state["pids"]
+    text = says(single, f"lock job --once 1 --ttl 8s -- sh -c 'kill -STOP {member}'", 78)
+    assert "has succeeded, but that may not be recorded" in text
+
+
+def test_a_missing_right_fails_before_the_job() -> None:
+    with Cluster(members=1, auth=True) as cluster:
+        cluster.add_user("narrow", "secret", "job/")
+        login = {"ETCDCTL_USER": "narrow:secret"}
+        says(cluster, "locks show job", **login)
+        cluster.etcdctl("role", "grant-permission", "narrow", "--prefix", "read", "job.once/")
+        refusal = says(cluster, "lock job --once 1 -- echo working", 1, **login)
+        assert 'readwrite on the prefix "job.once/"' in refusal
+        assert "working" not in refusal
+
+
+def test_the_last_success_is_found_behind_many_failures(single: Cluster) -> None:
+    assert "no recorded success" in says(single, "runs job --max-age 1h", 1)
+    put_records(single, ["z"], "succeeded", age_ms=-9 * HOUR_MS)
+    assert "check the clocks" in says(single, "runs job --max-age 1h", 1)
+    put_records(single, ["1500-good"], "succeeded", age_ms=2 * HOUR_MS)
+    put_records(single, [f"{it:04}" for it in range(2_500)], "failed")
+    assert len(runs(single, "--max-age=3h")) == 20
+    assert "run 1500-good, has ended 2h0" in says(single, "runs job --max-age 1h", 1)
+    assert "the latest 5 of 2502 runs" in says(single, "runs job --limit 5")
+
+
+def test_only_records_with_a_retention_expire_or_are_dropped(
+    single: Cluster, tmp_path: Path
+) -> None:
+    for flags in ("kept", "a --retention 1h", "b --retention 1h", "short --retention 1s"):
+        says(single, f"lock job --once {flags} -- true")
+    eventually("one expires", lambda: [it["id"] for it in runs(single)] == ["b", "a", "kept"])
+    says(single, f"snapshot save {tmp_path}/backup")
+    restore = f"restore {tmp_path}/backup --data-dir {tmp_path}"
+    assert "dropped" not in says(single, f"{restore}/all")
+    assert "job: 2 ids, from a to b\n" in says(single, f"{restore}/some --forget-leases")
+
+
+def test_the_manuals_statement_charges_each_day_once() -> None:
+    page = (ROOT / "docs/reference/once.md").read_text()
+    (statement,) = re.findall("```sql\n(.*?)```", page, re.S)
+    with postgres() as database:
+        query(database, "CREATE TABLE charged (day text PRIMARY KEY)")
+        query(database, "CREATE TABLE accounts AS SELECT 10 AS balance, 1 AS fee")
+        for day in ("monday", "monday", "tuesday"):
+            psql = ["psql", "--no-psqlrc", "-v", "ON_ERROR_STOP=1", "-v", f"day={day}"]
+            subprocess.run(psql, input=statement, text=True, env=environment(database), check=True)
+        assert query(database, "SELECT balance FROM accounts") == "8"

@@ -1,0 +1,116 @@
+"""What the workloads of tests/faults share: `SCRIPT ENDPOINTS NOTES SEED VARIABLE=VALUE...`.
+
+The variables give clients their authority and login. A script prints one line when its clients have
+started. At the end of its input, it prints lines of the record in JSON, with times by the monotonic
+clock. It also writes the start and the end of each work to NOTES, as `NAME=TOKEN MICROSECONDS`.
+"""
+
+import json
+import random
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from drivers import Call, Driver, Event, lock
+from inbox import now
+
+WORK_SECONDS = 0.05
+
+endpoints = sys.argv[1].split(",")
+choices = random.Random(sys.argv[3])
+access = dict(argument.split("=", 1) for argument in sys.argv[4:])
+stop = threading.Event()
+# The kind of client, the lock, its token, and the start and the end of the work.
+works: list[tuple[str, str, int, float, float]] = []
+# The holder, the start and the end of a long hold, and the report of its loss.
+tenures: list[tuple[str, float, float, str | None]] = []
+
+_lines: list[str] = []
+_suspended_seconds = now() - time.monotonic()
+_reports = sys.stdout
+# What the drivers print belongs in the log.
+sys.stdout = sys.stderr
+
+
+def note(call: Call, name: str) -> None:
+    """Records the works of a call that has ended. `{}` in the name stands for the shard."""
+    started: dict[int | None, Event] = {}
+    for event in call.seen("granted", "stopped"):
+        shard = event.get("shard")
+        if event["event"] == "granted":
+            assert shard not in started, "two works in one process"
+            started[shard] = event
+        else:
+            first = started.pop(shard)
+            client = call.driver.client
+            works.append((client, name.format(shard), first["token"], first["at"], event["at"]))
+
+
+def work_under(driver: Driver, name: str, wait: float) -> None:
+    """Does one short work under a lock, if that is granted in time."""
+    call = driver.acquire(lock(name), wait=wait)
+    event = call.next("granted", "done")
+    assert event.get("error") not in ("denied", "unauthenticated", "invalid"), event
+    if event["event"] == "granted":
+        time.sleep(WORK_SECONDS)
+        call.release().next("done")
+        note(call, name)
+
+
+def run(tasks: Sequence[Callable[[], None]], kinds: int, names: int) -> None:
+    """Repeats each task until the input ends. So many kinds of clients and locks must have work."""
+    repeat(tasks)
+    by_kind = Counter(work[0] for work in works)
+    print(by_kind)
+    assert len(by_kind) == kinds, "a kind of client has had no work"
+    assert len({work[1] for work in works}) == names, "a name has had no work"
+    assert len({work[1:3] for work in works}) == len(works), "a token was granted twice"
+    for holder, began, ended, loss in tenures:
+        report("tenure", {"holder": holder, "loss": loss, **span(began, ended)})
+    finish()
+
+
+def repeat(tasks: Sequence[Callable[[], None]], before_stop: Callable[[], object] = bool) -> None:
+    """Repeats each task until the input has ended and `before_stop` has returned."""
+    with ThreadPoolExecutor(len(tasks)) as pool:
+        ended = pool.map(_repeat, tasks)
+        print("started", file=_reports, flush=True)
+        sys.stdin.read()
+        before_stop()
+        stop.set()
+        list(ended)
+
+
+def _repeat(task: Callable[[], None]) -> None:
+    while not stop.is_set():
+        task()
+
+
+def span(began: float, ended: float) -> dict[str, object]:
+    """Two times of `now` as fields of a report."""
+
+    def duration(at: float) -> dict[str, int]:
+        seconds, micros = divmod(_micros(at), 1_000_000)
+        return {"secs": seconds, "nanos": 1000 * micros}
+
+    return {"began": duration(began), "ended": duration(ended)}
+
+
+def report(kind: str, fields: dict[str, object]) -> None:
+    _lines.append(json.dumps({kind: fields}) + "\n")
+
+
+def finish() -> None:
+    """Writes the notes and the reports."""
+    notes = (f"{name}={token} {_micros(at)}\n" for _, name, token, *times in works for at in times)
+    Path(sys.argv[2]).write_text("".join(notes))
+    _reports.writelines(_lines)
+    _reports.flush()
+
+
+def _micros(at: float) -> int:
+    return round((at - _suspended_seconds) * 1e6)
