@@ -13,8 +13,9 @@ FROM scratch
 COPY --from=build /image/holdfast /usr/local/bin/holdfast
 # Links called etcd and etcdctl, for containers that name the program to run, and for their health checks.
 COPY --from=build /image/bin/ /usr/local/bin/
-# A new named volume inherits the owner of the image's directory at its mount point.
-COPY --from=build --chown=65532:65532 /image/data /var/lib/holdfast
+# A new named volume inherits the owner and mode of the image's directory at its mount point. COPY keeps the mode only
+# of what is below its source, so lib/ contains the private holdfast/.
+COPY --from=build --chown=65532:65532 /image/lib/ /var/lib/
 COPY --from=build --chown=65532:65532 /image/data /tmp
 # The public authorities, for commands and discovery.
 COPY --from=build /image/ca-certificates.crt /etc/ssl/certs/

@@ -30,8 +30,8 @@ x-member: &member
   logging:
     driver: json-file
     options: {max-size: 10m, max-file: "5"}
-  # SIGTERM: the member hands leadership over, answers what is in flight, and flushes.
-  stop_grace_period: 20s
+  # SIGTERM: the member hands leadership over, moves its sessions, answers what is in flight, and flushes.
+  stop_grace_period: 30s
   # Healthy: it has a leader that a quorum follows, and answers a read that needs both.
   healthcheck:
     test: ["CMD", "/usr/local/bin/holdfast", "health"]

@@ -43,10 +43,11 @@ spec:
             runAsUser: 65532
             runAsGroup: 65532
             fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: holdfast-backup
-              image: "holdfast:0.4.0"
+              image: "holdfast:0.5.0"
               imagePullPolicy: IfNotPresent
               # The last line of the log says why the process ended.
               terminationMessagePolicy: FallbackToLogsOnError

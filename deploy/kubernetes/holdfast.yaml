@@ -120,6 +120,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
@@ -131,7 +132,7 @@ spec:
                   matchLabels: {app: holdfast}
       containers:
         - name: holdfast
-          image: "holdfast:0.4.0"
+          image: "holdfast:0.5.0"
           imagePullPolicy: IfNotPresent
           # The last line of the log says why the process ended.
           terminationMessagePolicy: FallbackToLogsOnError

@@ -65,3 +65,26 @@ tests:
           - {value: 1, labels: '{alertname="HoldfastNoRecentBackup"}'}
           - {value: 1, labels: '{alertname="HoldfastCertificateExpiresSoon", instance="a"}'}
           - {value: 1, labels: '{alertname="HoldfastCertificateRefused", instance="b"}'}
+
+  - name: the sessions must fit without the largest member
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_sessions{job="holdfast", namespace="tight", instance="a"}', values: 100x6}
+      - {series: 'holdfast_session_capacity{job="holdfast", namespace="tight", instance="a"}', values: 900x6}
+      - {series: 'holdfast_sessions{job="holdfast", namespace="tight", instance="b"}', values: 100x6}
+      - {series: 'holdfast_session_capacity{job="holdfast", namespace="tight", instance="b"}', values: 150x6}
+      - {series: 'holdfast_sessions{job="holdfast", namespace="tight", instance="c"}', values: 100x6}
+      - {series: 'holdfast_session_capacity{job="holdfast", namespace="tight", instance="c"}', values: 149x6}
+      - {series: 'holdfast_sessions{job="holdfast", namespace="fits", instance="a"}', values: 100x6}
+      - {series: 'holdfast_session_capacity{job="holdfast", namespace="fits", instance="a"}', values: 900x6}
+      - {series: 'holdfast_sessions{job="holdfast", namespace="fits", instance="b"}', values: 100x6}
+      - {series: 'holdfast_session_capacity{job="holdfast", namespace="fits", instance="b"}', values: 150x6}
+      - {series: 'holdfast_sessions{job="holdfast", namespace="fits", instance="c"}', values: 100x6}
+      - {series: 'holdfast_session_capacity{job="holdfast", namespace="fits", instance="c"}', values: 150x6}
+      - {series: 'holdfast_sessions{job="holdfast", namespace="alone", instance="a"}', values: 100x6}
+      - {series: 'holdfast_session_capacity{job="holdfast", namespace="alone", instance="a"}', values: 900x6}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="HoldfastNoRoomForSessions", namespace="tight"}', value: 1}]

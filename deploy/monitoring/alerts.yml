@@ -75,6 +75,19 @@ groups:
           summary: Clients write more through {{ $labels.instance }} than the cluster can serve.
           runbook: docs/recovery.md#overload
 
+      # All sessions must fit without the largest member. Learners have no capacity, and members before 0.5.0 report none.
+      - alert: HoldfastNoRoomForSessions
+        expr: |
+          sum by (job, namespace) (holdfast_sessions and holdfast_session_capacity)
+          - sum by (job, namespace) (holdfast_session_capacity)
+          + max by (job, namespace) (holdfast_session_capacity) > 0
+          and count by (job, namespace) (holdfast_session_capacity > 0) >= 3
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: If a member of {{ $labels.job }} fails, the others lack room for {{ $value }} sessions.
+          runbook: docs/recovery.md#no-room-for-sessions
+
       - alert: HoldfastMembersDiverged
         expr: max by (job, namespace, member_id) (holdfast_alarm{alarm="CORRUPT"}) == 1
         labels: {severity: critical}

@@ -22,7 +22,8 @@ quota: 2Gi
 cpu: 500m
 
 memory:
-  # By default what a full store needs: the quota, a quarter of it, and 256Mi.
+  # By default what a full store needs: the quota, a quarter of it, and 256Mi. Add 100Mi for each 1,000 sessions
+  # that a member has after another one has failed.
   request: ""
   # By default three times the quota, and at least twice the request.
   limit: ""

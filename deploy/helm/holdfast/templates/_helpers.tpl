@@ -130,6 +130,8 @@ securityContext:
   runAsGroup: 65532
   fsGroup: 65532
   {{- end }}
+  {{- /* Otherwise each start of a Pod opens all files to the group. */}}
+  fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
