@@ -4,17 +4,21 @@
 
 Needs Linux, protoc, 8 GiB of free memory, 12,000 open files, and an etcdctl beside etcd. The tables
 about Redis, ZooKeeper and Go need those programs too.
+
+`benches/report fleet --help` describes the benchmarks of many client processes.
 """
 
 import argparse
 import os
 import re
 import signal
+import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import costs
 import failover
+import fleet
 import go
 import million
 import network
@@ -91,8 +95,6 @@ def main() -> None:
             parser.error(f"{program} is not a program")
     setup = rates.Setup(*programs, others, options.spread, options.seconds, options.rounds)
     on_page = [it for it in re.findall("<!-- (.*) -->", options.page.read_text()) if it in tables]
-    # Ends the members too.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     for name in options.only or (["case", "threads"] if options.case else on_page):
         # A virtual machine is slow at the first use of memory, which would count for one side only.
         bytearray(b".") * TOUCHED_BYTES
@@ -107,4 +109,8 @@ def main() -> None:
             options.page.write_text(start + mark + "\n".join(lines))
 
 
+# Ends the members too.
+signal.signal(signal.SIGTERM, signal.default_int_handler)
+if sys.argv[1:2] == ["fleet"]:
+    sys.exit(fleet.main(sys.argv[2:]))
 main()

@@ -8,20 +8,32 @@ from pathlib import Path
 from members import ROOT
 from rates import Setup, started
 
+# It has etcd's client. The default is that of Debian's golang-etcd-server-dev.
+ETCD_GOPATH = os.environ.get("ETCD_GOPATH", "/usr/share/gocode")
+
+
+def has_etcd_client() -> bool:
+    return Path(ETCD_GOPATH, "src/go.etcd.io/etcd").is_dir()
+
+
+def build(main: str, client: str, folder: Path) -> str:
+    """Builds a file of benches/go with that of `holdfast` or `etcd` beside it, into the folder."""
+    source, program = ROOT / "benches/go" / main, str(folder / f"go-{client}")
+    # Inherited flags could switch the race detector on.
+    variables = os.environ | {"GOFLAGS": "", "CGO_ENABLED": "0"}
+    if client == "etcd":
+        variables |= {"GO111MODULE": "off", "GOPATH": ETCD_GOPATH}
+    command = ["go", "build", "-o", program, str(source), str(source.with_stem(client))]
+    subprocess.run(command, cwd=ROOT / "clients/go", env=variables, check=True)
+    return program
+
 
 def cycles(setup: Setup) -> Iterator[str]:
-    """ETCD_GOPATH has etcd's client. The default is that of Debian's golang-etcd-server-dev."""
-    gopath = os.environ.get("ETCD_GOPATH", "/usr/share/gocode")
-    clients: dict[str, dict[str, str]] = {"holdfast": {}}
-    if Path(gopath, "src/go.etcd.io/etcd").is_dir():
-        clients["etcd"] = {"GO111MODULE": "off", "GOPATH": gopath}
+    clients = ["holdfast", "etcd"] if has_etcd_client() else ["holdfast"]
     yield "| client | 1 goroutine | 64 goroutines, a lock each | 64 goroutines, one lock |"
     yield "| --- | --: | --: | --: |"
     with started(setup.holdfast, setup) as cluster:
-        for client, variables in clients.items():
-            program = str(cluster.folder / f"go-{client}")
-            sources = [f"{ROOT}/benches/go/{name}.go" for name in ("measure", client)]
-            build = ["go", "build", "-o", program, *sources]
-            subprocess.run(build, cwd=ROOT / "clients/go", env=os.environ | variables, check=True)
+        for client in clients:
+            program = build("measure.go", client, cluster.folder)
             run = [program, cluster.endpoints, str(max(1, round(setup.seconds)))]
             yield f"| {client} |{subprocess.check_output(run, text=True).rstrip()}"

@@ -72,13 +72,16 @@ def until(what: str, holds: Callable[[], object], seconds: int = PATIENCE_SECOND
 
 
 @cache
-def harness() -> str:
-    """The program of tests/support/harness. It is built unless HARNESS_BIN names it."""
-    if program := os.environ.get("HARNESS_BIN"):
-        return program
-    build = "cargo build --locked -p holdfast-harness --message-format=json-render-diagnostics"
+def built(selection: str) -> str:
+    """Builds the program that these arguments of cargo select, and returns its path."""
+    build = f"cargo build --locked {selection} --message-format=json-render-diagnostics"
     messages = map(json.loads, subprocess.check_output(build.split(), cwd=ROOT).splitlines())
     return str(next(it["executable"] for it in messages if it.get("executable")))
+
+
+def harness() -> str:
+    """The program of tests/support/harness. It is built unless HARNESS_BIN names it."""
+    return os.environ.get("HARNESS_BIN") or built("-p holdfast-harness")
 
 
 class Cluster(ExitStack):
@@ -120,6 +123,18 @@ class Cluster(ExitStack):
     @property
     def folder(self) -> Path:
         return Path(self.state["logs"][0]).parent
+
+    def client_variables(self) -> dict[str, str]:
+        """A whole environment, in which nothing leads a client to another cluster."""
+        variables = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(("ETCD", "HOLDFAST")) and not name.lower().endswith("_proxy")
+        }
+        for name, field in [("CACERT", "ca"), ("USER", "user"), ("PASSWORD", "password")]:
+            if field in self.state:
+                variables[f"ETCDCTL_{name}"] = self.state[field]
+        return variables | {"ETCDCTL_ENDPOINTS": self.endpoints}
 
     def show_logs_of_failure(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind and issubclass(kind, Exception):

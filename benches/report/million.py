@@ -106,8 +106,7 @@ def capacity(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
 
 
 def secure_failovers(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
-    # At the default cost, the first logins alone would take a quarter of an hour.
-    flags = [QUOTA, "--bcrypt-cost=4", f"--auth-token-ttl={LOGIN_SECONDS}"]
+    flags = [QUOTA, f"--auth-token-ttl={LOGIN_SECONDS}"]
     program, locks = str(setup.holdfast), sessions * LOCKS_EACH
     yield "| run | all are attached after | locks lost, or waiters without a grant |"
     yield "| --: | --: | --: |"

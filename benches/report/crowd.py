@@ -1,0 +1,181 @@
+"""Many clients of the real libraries, in several generator processes.
+
+A generator has the arguments TTL and INTERVAL, in seconds, and etcdctl's variables. Each line
+`NAME DELAY` of its input starts a client with its own session and connections. That client holds
+the lock NAME, and takes it again after a loss. After DELAY, and then once in each INTERVAL unless
+that is 0, it takes and releases a further lock. A generator ends with its input, and prints:
+
+    ready              It reads its input.
+    held               A client has got its lock.
+    lost CAUSE         A client has lost its lock.
+    further SECONDS    A further lock has taken so long.
+    failed ERROR       An attempt to connect or to take a lock has failed.
+    late SECONDS       A timer of the generator has fired so late.
+"""
+
+import math
+import os
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+
+import go
+from members import PATIENCE_SECONDS, ROOT, Cluster, built
+
+KINDS = ("go", "python", "rust", "command")
+PREFIX = "app/"
+LEAST_PROCESSES = 4
+# A client has several descriptors while it starts or moves.
+CLIENTS_PER_PROCESS = 2500
+POLL_SECONDS = 0.01
+# A gradual start lasts at least so long, so that the renewals are spread as in a real fleet.
+RAMP_SECONDS = 10
+# So many clients start at once, and as many more as have got their locks in the last polls. Thus
+# each waits only briefly, however slow the members are.
+LEAST_STARTING = 4
+RECENT_POLLS = 20
+
+
+@dataclass
+class Tally:
+    """What the generators have reported in some period."""
+
+    lost_by_kind: Counter[str] = field(default_factory=Counter)
+    failures: int = 0
+    # The first text for each kind of client, of a loss and of a failure.
+    examples: dict[str, str] = field(default_factory=dict)
+    further_seconds: list[float] = field(default_factory=list)
+    late_seconds: float = 0
+
+
+def generator(kind: str, cluster: Cluster) -> list[str]:
+    """Builds the generator for one of KINDS, or for `etcd`, and returns its command."""
+    if kind == "rust":
+        return [os.environ.get("RUST_FLEET_BIN") or built("--release --workspace --example fleet")]
+    if kind in ("python", "command"):
+        script = [sys.executable, str(ROOT / "clients/python/benches/fleet.py")]
+        return script if kind == "python" else [*script, f"--program={cluster.generator}"]
+    return [go.build("fleet/main.go", "etcd" if kind == "etcd" else "holdfast", cluster.folder)]
+
+
+class Crowd(ExitStack):
+    """Its processes end with the `with` statement."""
+
+    def __init__(self, ttl_seconds: int, interval_seconds: int) -> None:
+        super().__init__()
+        self.ttl_seconds = ttl_seconds
+        self.interval_seconds = interval_seconds
+        self.processes: list[subprocess.Popen[str]] = []
+        self.size = 0
+        # Guards the rest, which the readers of the generators change.
+        self._counting = threading.Lock()
+        self._tally = Tally()
+        self.holding = 0
+
+    def spawn(self, cluster: Cluster, endpoints: str, kinds: Sequence[str], most: int) -> None:
+        """Starts generators for up to `most` clients of each kind."""
+        variables = cluster.client_variables() | {
+            "ETCDCTL_ENDPOINTS": endpoints,
+            "PYTHONPATH": str(ROOT / "clients/python/src"),
+            # The processes use all cores together. Idle threads of Go would only spin.
+            "GOMAXPROCS": str(math.ceil(len(os.sched_getaffinity(0)) / LEAST_PROCESSES)),
+        }
+        commands = {kind: generator(kind, cluster) for kind in kinds}
+        for kind in list(kinds) * max(LEAST_PROCESSES, math.ceil(most / CLIENTS_PER_PROCESS)):
+            command = [*commands[kind], str(self.ttl_seconds), str(self.interval_seconds)]
+            process = subprocess.Popen(
+                command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            )
+            self.callback(process.wait)
+            self.callback(process.kill)
+            self.processes.append(process)
+            assert process.stdout
+            if "ready\n" not in process.stdout:
+                raise RuntimeError(f"the generator {command} has ended at its start")
+            threading.Thread(target=self._read, args=(kind, process), daemon=True).start()
+
+    def add_client(self) -> None:
+        process = self.processes[self.size % len(self.processes)]
+        delay = random.uniform(0, self.interval_seconds)
+        print(f"{PREFIX}{self.size} {delay:.3f}", file=process.stdin, flush=True)
+        self.size += 1
+
+    def grow_gradually(self, size: int) -> None:
+        """Returns when so many clients hold their locks."""
+        began, first = time.monotonic(), self.size
+        recent = deque([self.holding], RECENT_POLLS)
+
+        def room() -> int:
+            recent.append(self.holding)
+            window = LEAST_STARTING + max(0, recent[-1] - recent[0])
+            due = first + int((size - first) * (time.monotonic() - began) / RAMP_SECONDS)
+            return min(size, due, self.holding + window) - self.size
+
+        while self.size < size:
+            time.sleep(POLL_SECONDS)
+            self._require(lambda: room() > 0)
+            for _ in range(room()):
+                self.add_client()
+        self._require(self.all_hold)
+
+    def all_hold(self) -> bool:
+        return self.holding == self.size
+
+    def wait(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
+        """Returns whether the condition was met in time. Fails if a generator has ended."""
+        deadline = time.monotonic() + seconds
+        while not until():
+            for process in self.processes:
+                if process.poll() is not None:
+                    raise RuntimeError(f"{process.args!r} has ended with {process.returncode}")
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(POLL_SECONDS)
+        return True
+
+    def take_tally(self) -> Tally:
+        """Returns all reports since the previous call."""
+        with self._counting:
+            tally, self._tally = self._tally, Tally()
+        return tally
+
+    def _require(self, condition: Callable[[], bool]) -> None:
+        if not self.wait(PATIENCE_SECONDS, condition):
+            examples = self.take_tally().examples
+            raise TimeoutError(f"only {self.holding} of {self.size} clients hold: {examples}")
+
+    def _read(self, kind: str, process: subprocess.Popen[str]) -> None:
+        assert process.stdout
+        try:
+            for line in process.stdout:
+                event, _, detail = line.rstrip().partition(" ")
+                with self._counting:
+                    self._count(kind, event, detail)
+        finally:
+            # A generator without a reader would seem to lose nothing.
+            process.kill()
+
+    def _count(self, kind: str, event: str, detail: str) -> None:
+        tally = self._tally
+        match event:
+            case "held":
+                self.holding += 1
+            case "lost":
+                self.holding -= 1
+                tally.lost_by_kind[kind] += 1
+                tally.examples.setdefault(f"{kind} lost", detail)
+            case "failed":
+                tally.failures += 1
+                tally.examples.setdefault(f"{kind} failed", detail)
+            case "further":
+                tally.further_seconds.append(float(detail))
+            case "late":
+                tally.late_seconds = max(tally.late_seconds, float(detail))
+            case _:
+                raise ValueError(f"the generator for {kind} has printed {event} {detail}")
