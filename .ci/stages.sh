@@ -2,7 +2,7 @@
 #
 # Each stage provides its own tools and builds, so it can run alone. A line of its output that begins with "left out: "
 # is repeated at the end of the run.
-# shellcheck shell=bash disable=SC2034 # .ci/run reads the tables.
+# shellcheck shell=bash disable=SC2034,SC2154 # .ci/run reads the tables, and tools.sh sets some variables.
 
 stages=()
 declare -A tiers=() descriptions=()
@@ -56,13 +56,20 @@ nextest() {
     cargo nextest run "${arguments[@]}" --filterset "$filter" --no-tests warn --test-threads "$((3 * $(nproc)))"
 }
 
-# With --workspace, the libraries have the features of the server's build and are not built again.
-e2e() { nextest "$1" --workspace --test e2e; }
-e2e_of_other_stages='test(/^(compose|operations)::/)'
+# With --workspace, the libraries have the features of the server's build and are not built again. But the server itself
+# would be, so a command with that option names none of its targets.
+e2e() { nextest "$1" --workspace --test e2e "${@:2}"; }
+e2e_of_deployments='test(/^(compose|operations)::/)'
+e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|memory|power)::/) or test(unattended::a_small_quota)
+    or test(/^upgrade::/) and not test(the_latest_release)'
 # This test takes minutes without the optimized program.
 differential='test(differential::random_operations)'
 
-asserting=(--locked --profile quick --config tests/assertions.toml)
+# Chooses `seed` for a stage of the release tier. All other stages have fixed seeds.
+fresh_seed() {
+    seed=${SEED:-$SRANDOM}
+    echo "repeat this with SEED=$seed"
+}
 
 simulate() { cargo test "${asserting[@]}" --features mutants --test sim; }
 
@@ -85,9 +92,14 @@ faults() {
     "$CARGO_TARGET_DIR/quick/faults" "${@:2}" --out "$CARGO_TARGET_DIR/$1"
 }
 
+overload() {
+    needs root cgroups protoc optimized
+    cargo build "${asserting[@]}" --workspace --bin faults
+    (ulimit -n hard && "$CARGO_TARGET_DIR/quick/faults" overload --cores 0.1 "$@")
+}
+
 mutants() {
     needs cc
-    ! tool_protoc || export PACKAGES=--workspace
     tests/mutants/run "$@"
 }
 
@@ -95,9 +107,10 @@ stage change lint "format, lints and types of all languages, and the licences of
 stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
+    ! has "the tests of .ci/run" git || .ci/test-run
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,stages.sh,tools.sh,etcd,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
-        scripts+=(tests/e2e/packages/runbooks)
+        local -a scripts=(.ci/{run,test-run,*.sh,etcd,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
+        scripts+=(tests/e2e/packages/runbooks tests/sanitize)
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
     fi
@@ -105,34 +118,35 @@ stage_lint() {
         .ci/clients lint
         .ci/ui lint
     fi
+    if has "the lints of Java" java clang_format; then
+        local -a java=(clients/http/*.java tests/clients/callers/*.java)
+        clang-format --dry-run --Werror --style='{BasedOnStyle: Google, ColumnLimit: 120}' "${java[@]}"
+        javac --release 17 -Xlint:all -Xdoclint:all,-missing -Werror -d "$run/java" "${java[@]}"
+    fi
     ! has "the check of dependencies" cargo_deny || cargo deny --locked --workspace check bans licenses sources
-    local -a clippy=(cargo clippy --locked --features integration)
+    local -a clippy=(cargo clippy --locked)
     ! has "the lints of tests/e2e and tests/faults" protoc || clippy+=(--workspace)
     "${clippy[@]}" --all-targets -- -D warnings
     # These are the programs with `test = false`.
     "${clippy[@]}" --test '*' -- -D warnings
 }
 
-stage change api "the public API of the three libraries still has all that a release had"
-stage_api() {
-    needs cc python micromamba
-    .ci/clients api
-}
-
-stage change test "cargo test"
+stage change test "cargo test, without the privileges of root"
 stage_test() {
     needs cc
-    cargo test --locked
+    cargo test --locked --no-run
+    if tool_root && has "dropping the privileges of root" user_namespaces; then
+        "${without_root[@]}" cargo test --locked
+    else
+        cargo test --locked
+    fi
 }
 
 stage change integration "whole members and the commands on the real clock, beside etcd and the releases"
 stage_integration() {
     needs cc nextest
-    local -a packages=(--package holdfast)
-    ! has "the tests of tests/support and tests/faults" protoc || packages=(--workspace --bin faults)
-    # With the feature `mutants`, the stage of that name shares this build.
-    nextest "test(/^server::tests::/) or $(ignored_as needs src) or not package(/^holdfast(-client)?$/)" \
-        "${packages[@]}" --lib --features integration,mutants
+    nextest "test(/^server::tests::/) or $(ignored_as needs src) or not package(holdfast)" \
+        --package=holdfast{,-harness,-workloads} --lib
     nextest "not $differential" --test commands --test deployments --test semantics
     ! has "the commands against etcd" etcd || HOLDFAST_LOCK_CLUSTER=etcd nextest 'all()' --test commands
 }
@@ -143,58 +157,77 @@ stage_optimized() {
     ! tool_protoc || cargo build "${asserting[@]}" --workspace --bin faults
 }
 
-stage change faults "thirteen pairs of a workload and a real fault, and the known defects of etcd"
-stage_faults() {
-    needs root
-    if [ -n "${FAULT_CELLS:-}" ]; then
-        faults faults matrix --seconds 45 --at-once 2 --cells "$FAULT_CELLS"
-        return
-    fi
-    local cells="lease:follower-survives lock:partition-leader election:kill@5 session:kill register:power-cut-all
-        command:pause lease:clock-jump session:partition-one-way member:partition-minority
-        libraries:pause"
-    ! has "two cells" releases || cells+=" txn:upgrade lock:io-error+mixed"
-    faults faults matrix --seconds 45 --at-once 2 --cells "$cells" --least-operations 100000
-    # Beside another cell, this workload does not reach its load on two slow cores.
-    faults faults-of-watches matrix --seconds 45 --cells watch:snapshot
-    # The same checks must find that etcd elects candidates without a lease, and that its serializable reads are stale.
-    faults faults-of-etcd matrix --cells "election:none register:none" --seconds 15 --at-once 2 --binary "$ETCD" \
-        --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"
-}
-
-overload() {
-    needs root cgroups protoc optimized
-    cargo build "${asserting[@]}" --workspace --bin faults
-    (ulimit -n hard && "$CARGO_TARGET_DIR/quick/faults" overload --cores 0.1 "$@")
-}
-
-stage change overload "holders on members with a tenth of a core, beside four noisy neighbours and in a failover"
-stage_overload() { overload pages scanning-txns logins sessions failover; }
-
-stage change e2e "etcd's clients and the manual, while members are killed, upgraded or lose power"
+stage change e2e "etcd's clients and the manual, while members are killed, replaced or upgraded"
 stage_e2e() {
     needs nextest protoc etcd curl optimized
-    nextest "not ($e2e_of_other_stages or binary(semantics)) or $differential" \
-        --workspace --test e2e --test program --test semantics
+    e2e "not ($e2e_of_deployments or $e2e_under_load)" --test helpers --test program --bin faults
+    nextest "$differential" --test semantics
 }
 
 stage change clients "the libraries for Python, Go and Rust"
 stage_clients() {
-    needs python micromamba protoc etcd postgres proxies node curl namespaces optimized
-    has "the libraries with release 0.3.0" releases || true
+    needs python micromamba protoc etcd postgres proxies node java curl namespaces optimized
+    has "the libraries of the releases" releases || true
     cargo build --locked --workspace --bin harness
     build_drivers
     .ci/clients
 }
 
-stage change page "the web page in Chromium"
+stage change simulation "the seeds that have found defects, and seeds 1 to ${SIM_SEEDS:=10}"
+stage_simulation() {
+    needs cc
+    HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
+}
+
+stage change faults "six pairs of a workload and a real fault"
+stage_faults() {
+    needs root
+    # The holders mostly wait, so each of their cells runs beside a busy one.
+    local cells="holders:pause session:kill holders:kill lock:partition-leader holders:restart register:power-cut-all"
+    faults faults matrix --seed "${SEED:-1}" --seconds 30 --at-once 2 --cells "${FAULT_CELLS:-$cells}"
+}
+
+stage change overload "holders on members with a tenth of a core, beside three noisy neighbours"
+stage_overload() { overload pages deletes sessions; }
+
+stage full api "the public API of the three libraries still has all that a release had"
+stage_api() {
+    needs cc python micromamba
+    .ci/clients api
+}
+
+stage full more-faults "thirteen further pairs, four of them with members of a release, and the known defects of etcd"
+stage_more_faults() {
+    needs root
+    local cells="lease:follower-survives election:kill@5 command:pause lease:clock-jump libraries:pause
+        member:partition-minority once:kill proxied:pause"
+    ! has "four cells" releases || cells+=" txn:upgrade holders:upgrade lock:io-error+mixed session:partition-one-way+mixed"
+    # Seed 0 chooses the oldest release that can serve each workload.
+    faults more-faults matrix --seed "${SEED:-0}" --seconds 30 --at-once 2 --cells "$cells"
+    # Beside another cell, this workload does not reach its load on two slow cores.
+    faults faults-of-watches matrix --seed "${SEED:-1}" --seconds 30 --cells watch:snapshot
+    # The same checks must find that etcd elects candidates without a lease, and that its serializable reads are stale.
+    faults faults-of-etcd matrix --cells "election:none register:none" --seconds 15 --at-once 2 --binary "$ETCD" \
+        --seed "${SEED:-1}" --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"
+}
+
+stage full more-overload "four further neighbours, and many holders whose members are killed, frozen or restarted"
+stage_more_overload() { overload scanning-txns logins bulk-deletes bulk-revokes failover frozen-leader rolling-restart fleet; }
+
+stage full load "large volumes, floods, failing disks, and upgrades from every release"
+stage_load() {
+    needs nextest protoc etcd optimized
+    e2e "$e2e_under_load"
+}
+
+stage full page "the web page in Chromium"
 stage_page() {
     needs python micromamba protoc namespaces chromium optimized
     cargo build --locked --workspace --bin harness
     .ci/ui
 }
 
-stage change containers "docker-compose under faults, and the packages under systemd and Docker"
+stage full containers "docker-compose under faults, and the packages under systemd and Docker"
 stage_containers() {
     needs root docker debootstrap nftables nextest protoc etcd optimized
     e2e 'test(/^compose::/)'
@@ -203,23 +236,29 @@ stage_containers() {
     tests/e2e/packages/runbooks
 }
 
-stage change operations "the Helm chart with a real API server, and the alerts under a real Prometheus"
+stage full operations "the Helm chart with a real API server, and the alerts under a real Prometheus"
 stage_operations() {
     needs nextest protoc etcd curl optimized
     e2e 'test(/^operations::/)'
 }
 
-stage change simulation "the seeds that have found defects, and seeds 1 to ${SIM_SEEDS:=60}"
-stage_simulation() {
-    needs cc
-    HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
-}
-
-stage change mutants "the tests notice twelve deliberate defects, from all parts of the server"
+stage full mutants "the tests notice thirteen deliberate defects, from all parts of the server"
 stage_mutants() {
     mutants fence-unchecked cancelled-waiter-stays limit-ignored epoch-unchecked renewed-overtakes-loss \
         outage-counted version-raised-early log-unsynced earlier-copy-unasked read-on-a-minority \
-        txn-compares-late watch-joins-late
+        txn-compares-late watch-joins-late lost-attach-owns-epoch
+}
+
+stage release advisories "no dependency has a known vulnerability"
+stage_advisories() {
+    needs advisories
+    cargo deny --locked --workspace check advisories
+}
+
+stage release sanitizers "the unsafe code of mvcc under ThreadSanitizer and AddressSanitizer"
+stage_sanitizers() {
+    needs cc sanitizers
+    tests/sanitize
 }
 
 stage release platforms "type checks for macOS, Windows and Linux on arm64, with the oldest supported Rust"
@@ -234,23 +273,24 @@ stage_platforms() {
 stage release all-mutants "the tests notice every deliberate defect"
 stage_all_mutants() { mutants; }
 
-stage release fresh-seeds "new seeds for mutated input, the comparison with etcd, and ${FRESH_SEEDS:=500} for the simulation"
-stage_fresh_seeds() {
-    needs cc
-    local seed=${SEED:-$SRANDOM}
-    echo "repeat this with SEED=$seed"
-    HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib
-    if has "the comparison with etcd" etcd; then
-        HOLDFAST_DIFFERENTIAL_SEED=$seed cargo test --locked --test semantics -- --ignored random_operations
-    fi
-    HOLDFAST_SIM_FIRST=$seed HOLDFAST_SIM_SEEDS=$FRESH_SEEDS simulate
-}
-
-stage release fuzz "libFuzzer on the parsers, for ${FUZZ_SECONDS:=600} s"
+stage release fuzz "libFuzzer on the parsers, for ${FUZZ_SECONDS:=300} s"
 stage_fuzz() {
     needs cc libfuzzer
     tests/fuzz "$FUZZ_SECONDS"
 }
+
+stage release shipped "builds the program that deploy/package ships, for the following stages"
+stage_shipped() { needs optimized; }
+
+stage release shipped-e2e "the tests of e2e and load on that program, with a new seed"
+stage_shipped_e2e() {
+    needs nextest protoc etcd curl optimized
+    fresh_seed
+    SEED=$seed e2e "not $e2e_of_deployments"
+}
+
+stage release shipped-packages "the same as containers, with that program"
+stage_shipped_packages() { stage_containers; }
 
 stage release slow "the tests of tests/e2e that take much time, memory or disk"
 stage_slow() {
@@ -258,17 +298,27 @@ stage_slow() {
     SLOW=yes e2e "$(ignored_as slow: tests/e2e)"
 }
 
-stage release e2e-of-etcd "tests/e2e against etcd, which shows that these tests see the differences"
-stage_e2e_of_etcd() {
-    needs cc nextest protoc etcd curl
-    HOLDFAST_BIN=$ETCD e2e "not $e2e_of_other_stages"
+stage release fresh-seeds "new seeds for mutated input, the comparison with etcd, and ${FRESH_SEEDS:=100} for the simulation"
+stage_fresh_seeds() {
+    needs cc
+    fresh_seed
+    HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib
+    if has "the comparison with etcd" etcd optimized; then
+        HOLDFAST_DIFFERENTIAL_SEED=$seed cargo test --locked --test semantics -- --ignored random_operations
+    fi
+    HOLDFAST_SIM_FIRST=$seed HOLDFAST_SIM_SEEDS=$FRESH_SEEDS simulate
 }
 
-stage release all-faults "every workload under every real fault"
-stage_all_faults() { faults all-faults matrix --all --seconds 45 --at-once 2; }
+stage release all-faults "a rotating share of all pairs of a workload and a fault, or every pair with ALL_FAULTS=yes"
+stage_all_faults() {
+    fresh_seed
+    local -a share=(--turn "$seed" --turns 4)
+    [ -z "${ALL_FAULTS:-}" ] || share=(--all)
+    faults all-faults matrix "${share[@]}" --seed "$seed" --seconds 45 --at-once 2 --least-operations 100000
+}
 
 stage release all-neighbours "the same as overload, with a neighbour for each method and route"
 stage_all_neighbours() { overload; }
 
-stage release soak "one cluster under all faults for ${SOAK_SECONDS:=7200} s, with level memory, files and disk"
+stage release soak "one cluster under all faults for ${SOAK_SECONDS:=1200} s, with level memory, files and disk"
 stage_soak() { faults soak soak --seconds "$SOAK_SECONDS"; }

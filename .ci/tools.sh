@@ -2,9 +2,13 @@
 #
 # `tool_NAME` installs a tool if it can, and returns whether the tool is there. A tool that this machine cannot install
 # makes its tests count as skipped. An installation that is tried and fails ends the stage as failed.
-# shellcheck shell=bash disable=SC2154 # .ci/run sets `run` and `stage`.
+# shellcheck shell=bash disable=SC2154 # .ci/run and its other parts set `run`, `stage` and `tiers`.
 
 tools=$CARGO_TARGET_DIR/tools
+# Cargo's options for optimized code that keeps its assertions.
+asserting=(--locked --profile quick --config tests/assertions.toml)
+# Runs a command as the user nobody and without capabilities. It still owns the caller's files.
+without_root=(unshare --map-user 65534 --map-group 65534)
 
 # has WHAT TOOL...: whether all tools are there. If not, reports WHAT as left out.
 has() {
@@ -74,6 +78,7 @@ tool_cgroups() {
 tool_micromamba() { exists micromamba; }
 tool_docker() { docker info > /dev/null 2>&1 && exists docker-compose; }
 tool_proc_children() { [ -e "/proc/$$/task/$$/children" ]; }
+tool_user_namespaces() { "${without_root[@]}" true 2> /dev/null; }
 tool_namespaces() { debian ip iproute2 && unshare --map-root-user --net --mount --pid --fork true 2> /dev/null; }
 tool_python() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2> /dev/null || return 1
@@ -90,8 +95,13 @@ tool_cc() { debian cc build-essential; }
 tool_rustfmt() { cargo fmt --version > /dev/null 2>&1 || must rustup component add rustfmt; }
 tool_clippy() { cargo clippy --version > /dev/null 2>&1 || must rustup component add clippy; }
 tool_cargo_deny() { exists cargo-deny || conda cargo-deny cargo-deny=0.19.0; }
+# Fails where the RustSec database cannot be downloaded.
+tool_advisories() { tool_cargo_deny && timeout 300 cargo deny fetch db; }
+tool_sanitizers() { compgen -G "$(rustc --print target-libdir)/librustc-*_rt.tsan.a" > /dev/null; }
+tool_llvm_tools() { [ -x "$(rustc --print target-libdir)/../bin/llvm-profdata" ] || rustup component add llvm-tools; }
 tool_nextest() { exists cargo-nextest || conda nextest cargo-nextest=0.9.132; }
 tool_shellcheck() { conda shell shellcheck=0.11 go-shfmt=3.13; }
+tool_clang_format() { conda clang-format clang-format=18.1.8; }
 tool_libfuzzer() { debian '/usr/lib/llvm-*/lib/clang/*/lib/linux/libclang_rt.fuzzer_no_main-*' libclang-rt-dev; }
 # The etcd-client crate compiles .proto files, which import those of protobuf itself.
 tool_protoc() {
@@ -100,11 +110,13 @@ tool_protoc() {
 }
 
 # Programs that tests run.
+tool_git() { debian git git; }
 tool_curl() { debian curl curl && debian jq jq; }
 tool_strace() { debian strace strace && strace -qq -e trace=sync true; }
 tool_postgres() { debian '/usr/lib/postgresql/*/bin/initdb' postgresql; }
 tool_proxies() { PATH=$PATH:/usr/sbin && debian nginx nginx && debian haproxy haproxy && debian openssl openssl; }
 tool_node() { debian node nodejs; }
+tool_java() { debian javac default-jdk-headless; }
 tool_nftables() { tool_root && debian ip iproute2 && debian nft nftables; }
 tool_faketime() { debian faketime faketime; }
 tool_debootstrap() { debian debootstrap debootstrap; }
@@ -140,17 +152,35 @@ tool_releases() {
     esac
 }
 
-# The optimized program. Clock jumps can be injected only into one that is linked dynamically.
+# The optimized program of the stage's tier. Clock jumps can be injected only into a copy that is linked dynamically.
 tool_optimized() {
-    export HOLDFAST_BIN=$PWD/target/static/holdfast HOLDFAST_DYNAMIC_BIN=$tools/holdfast-dynamic
-    [ ! -e "$run/optimized" ] || return 0
+    local kind=asserting
+    [ "${tiers[$stage]}" != release ] || kind=shipped
+    local folder=$tools/$kind
+    export HOLDFAST_BIN=$folder/holdfast HOLDFAST_DYNAMIC_BIN=$folder/holdfast-dynamic
+    local present
+    present=$(sources_hash)
+    [ "$(cat "$folder/sources" 2> /dev/null)" != "$present" ] || return 0
     tool_cc || return 1
-    # The profile's many units only help an incremental build. Fewer make a faster program.
-    local -a units=()
-    [ "${CARGO_INCREMENTAL:-}" != 0 ] || units=(--config profile.quick.package.holdfast.codegen-units=16)
-    must env PROFILE=quick deploy/build-static "${units[@]}"
-    must cargo build --locked --profile quick --package holdfast --bin holdfast "${units[@]}"
-    # The build of the simulation replaces this file.
-    must cp --force "$CARGO_TARGET_DIR/quick/holdfast" "$HOLDFAST_DYNAMIC_BIN"
-    touch "$run/optimized"
+    rm -rf "$folder"
+    mkdir -p "$folder"
+    "build_$kind"
+    echo "$present" > "$folder/sources"
+}
+
+# The simulation and its mutants use the same options, so the server is optimized only once.
+build_asserting() {
+    must env PROFILE=quick deploy/build-static --config tests/assertions.toml --features mutants
+    must cp target/static/holdfast "$HOLDFAST_BIN"
+    must cargo build "${asserting[@]}" --features mutants --package holdfast --bin holdfast
+    must cp "$CARGO_TARGET_DIR/quick/holdfast" "$HOLDFAST_DYNAMIC_BIN"
+}
+
+# What deploy/package builds and packs. Without llvm-tools, that is the static program of `--release`.
+build_shipped() {
+    has "profile-guided optimization" llvm_tools || true
+    must env -u HOLDFAST_BIN deploy/build-profiled
+    must strip --strip-all -o "$HOLDFAST_BIN" target/static/holdfast
+    must cargo build --locked --release --package holdfast --bin holdfast
+    must cp "$CARGO_TARGET_DIR/release/holdfast" "$HOLDFAST_DYNAMIC_BIN"
 }
