@@ -8,7 +8,7 @@ import pytest
 from holdfast_client.testing import Member
 
 from cluster import Cluster, Proxy
-from drivers import CLIENTS, PROGRAM, Call, lock
+from drivers import CLIENTS, LISTED_ORDER, PROGRAM, Call, lock
 from inbox import eventually, now
 from middleboxes import Balancer
 from test_networks import balancer as start_proxy
@@ -75,12 +75,18 @@ def test_a_holder_gives_up_a_replaced_cluster(single: Cluster, other: Member) ->
         held.driver.hold(lock(held.driver.client))
 
 
+@pytest.mark.parametrize("has_led", [True, False])
+@pytest.mark.parametrize("has_the_sessions", [True, False])
 def test_an_old_member_without_a_quorum_keeps_no_holder_working(
-    cluster: Cluster, other: Member
+    cluster: Cluster, other: Member, has_led: bool, has_the_sessions: bool
 ) -> None:
     proxies = cluster.proxies()
-    holders = holders_via(cluster, *proxies)
-    for member in (0, 1):
+    survivor = (cluster.leader() + (0 if has_led else 1)) % len(proxies)
+    replaced = [member for member in range(len(proxies)) if member != survivor]
+    order = [survivor, *replaced] if has_the_sessions else [*replaced, survivor]
+    cluster.variables |= LISTED_ORDER
+    holders = holders_via(cluster, *(proxies[member] for member in order))
+    for member in replaced:
         cluster.do("kill", member=member)
         proxies[member].lead_to(other.endpoint)
     for held in holders:

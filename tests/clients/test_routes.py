@@ -69,6 +69,11 @@ def test_a_client_moves_with_its_holds_but_not_for_ever(scene: Scene) -> None:
     assert held.valid()
 
 
+def test_a_session_asks_to_be_ended_without_a_leader(scene: Scene) -> None:
+    scene.connect()
+    assert scene.stream.metadata["hasleader"] == "true"
+
+
 def test_a_client_with_one_address_offers_no_move(scene: Scene) -> None:
     scene.variables = {"ETCDCTL_ENDPOINTS": scene.server.endpoints[0]}
     scene.connect()

@@ -28,7 +28,7 @@ _SILENCE_SECONDS = 5.0
 #: Proxies and firewalls drop idle connections, which would leave the next write in doubt.
 _IDLE_SECONDS = 30.0
 #: A member without a leader then refuses the call, so that another one is tried.
-_NEEDS_LEADER = ("hasleader", "true")
+NEEDS_LEADER = ("hasleader", "true")
 
 
 class Calls:
@@ -152,9 +152,9 @@ class Calls:
             # A proxy that balances calls may give a stray member the first of each connection.
             with suppress(errors.OtherCluster):
                 token = await login.metadata(connection)
-                return await attempt(connection, (*token, _NEEDS_LEADER))
+                return await attempt(connection, (*token, NEEDS_LEADER))
             token = await login.metadata(connection)
-            return await attempt(connection, (*token, _NEEDS_LEADER))
+            return await attempt(connection, (*token, NEEDS_LEADER))
         except errors.Unavailable as error:
             self.trouble = f"{connection.endpoint.address}: {error}"
             if not isinstance(error, errors.TokenRefused | errors.Overloaded | errors.Spent):

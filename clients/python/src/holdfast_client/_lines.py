@@ -7,7 +7,7 @@ from math import inf
 
 from . import _errors as errors
 from . import _messages as pb
-from ._calls import Calls
+from ._calls import NEEDS_LEADER, Calls
 from ._errors import HoldfastError
 from ._http2 import Connection, Metadata, Stream
 from ._login import Login
@@ -122,7 +122,9 @@ class Lines:
         return own
 
     async def _converse(self, line: Line, connection: Connection, token: Metadata) -> None:
-        line.token = metadata = token
+        line.token = token
+        # Otherwise a leader that has lost its quorum would keep an idle stream open.
+        metadata = (*token, NEEDS_LEADER)
         if self._route.count_addresses() > 1:
             metadata += (("holdfast-can-move", "1"),)
         with ExitStack() as calls:
