@@ -2,9 +2,13 @@
 
 import socket
 import subprocess
+import sys
 
+from members import ROOT, Cluster, free_ports, running, until
+
+# The tests read the same settings from the manual.
+sys.path.append(str(ROOT / "tests/clients"))
 import balancers
-from members import Cluster, free_ports, running, until
 
 PLAIN = balancers.KINDS
 KINDS = (*PLAIN, *(f"{kind}-tls" for kind in PLAIN))

@@ -1,4 +1,4 @@
-"""nginx and HAProxy with the settings that the manual prints. benches/report links to this file."""
+"""nginx and HAProxy with the settings that the manual prints. benches/report uses this too."""
 
 import re
 from collections.abc import Sequence
