@@ -79,7 +79,7 @@ func (s *session) attempt() {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	own := &stream{member: s.nextMember(), cancel: cancel}
 	own.endpoint = s.cluster.Endpoint(own.member)
-	plan := rpc.Attempt{Member: own.member, Need: need}
+	plan := rpc.Attempt{Member: own.member, Need: need, IsPatient: s.machine.IsPatient()}
 	if s.stream != nil {
 		plan.Present = s.stream.line
 	}

@@ -63,7 +63,7 @@ impl Endpoints {
                 .map_err(|error| ClientError::Endpoint { url, reason: error.to_string() })
         };
         let urls = urls.into_iter().map(parse).collect::<Result<_, _>>()?;
-        let connect = move |url: Uri, address| dialer.dial_at(&url, Some(address));
+        let connect = move |url: Uri, address| dialer.dial_at(&url, address, dial_timeout);
         Ok(Endpoints {
             members: Members::new(urls, dial_timeout, connect),
             time_limit: CALL_TIMEOUT,

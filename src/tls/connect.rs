@@ -69,12 +69,16 @@ impl Connector {
     /// Errors of the network; `InvalidData` if the server's certificate is not valid for `url`, or the server
     /// refuses this client.
     pub async fn connect(&self, url: &Uri) -> io::Result<TlsStream<TcpStream>> {
-        self.connect_via(url, url).await
+        self.secure(url, Tcp::connect(url)).await
     }
 
-    async fn connect_via(&self, url: &Uri, via: &Uri) -> io::Result<TlsStream<TcpStream>> {
+    async fn secure(
+        &self,
+        url: &Uri,
+        plain: impl Future<Output = io::Result<TcpStream>>,
+    ) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(host(url)?.to_owned()).map_err(io::Error::other)?;
-        let stream = Tcp::connect(via).await?;
+        let stream = plain.await?;
         let connected = TlsConnector::from(self.config.get().await).connect(name, stream).await;
         let stream = connected.map_err(trust::with_remedy)?;
         let peer_cert = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -141,18 +145,29 @@ pub struct Dialer(pub Option<Arc<Connector>>);
 
 impl Dial for Dialer {
     fn dial(&self, url: &Uri) -> DialFuture {
-        self.dial_at(url, None)
+        let target = url.clone();
+        self.dial_over(url, async move { Tcp::connect(&target).await })
     }
 }
 
 impl Dialer {
-    /// Connects to one `address` of the host in `url`, or to the first that accepts.
-    pub(crate) fn dial_at(&self, url: &Uri, address: Option<SocketAddr>) -> DialFuture {
-        let via = address
-            .and_then(|it| format!("http://{it}").parse().ok())
-            .unwrap_or_else(|| url.clone());
+    /// Connects to one `address` of the host in `url`, which must accept within `limit`. The caller limits the handshake,
+    /// for which an overloaded member can need much longer.
+    pub(crate) fn dial_at(&self, url: &Uri, address: SocketAddr, limit: Duration) -> DialFuture {
+        let via = format!("http://{address}").parse().unwrap_or_else(|_| url.clone());
+        let late = |elapsed| io::Error::new(io::ErrorKind::TimedOut, elapsed);
+        self.dial_over(url, async move {
+            tokio::time::timeout(limit, Tcp::connect(&via)).await.map_err(late)?
+        })
+    }
+
+    fn dial_over(
+        &self,
+        url: &Uri,
+        plain: impl Future<Output = io::Result<TcpStream>> + Send + 'static,
+    ) -> DialFuture {
         if !is_secure(url) {
-            return Tcp.dial(&via);
+            return async move { Ok(Box::new(plain.await?) as Box<dyn Stream>) }.boxed();
         }
         let (connector, url) = (self.0.clone(), url.clone());
         async move {
@@ -162,7 +177,7 @@ impl Dialer {
                     format!("{url} requires TLS, which is not configured"),
                 )
             })?;
-            Ok(Box::new(connector.connect_via(&url, &via).await?) as Box<dyn Stream>)
+            Ok(Box::new(connector.secure(&url, plain).await?) as Box<dyn Stream>)
         }
         .boxed()
     }

@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 from contextlib import ExitStack, suppress
 from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
@@ -52,6 +53,8 @@ class Proxy:
         self._flowing = threading.Event()
         self._flowing.set()
         self.refuses = False
+        # A new connection waits so long, as in the queue of an overloaded member.
+        self.queue_seconds = 0.0
         self.url = f"{target.split(':')[0]}://{host}:{self.port}"
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -84,6 +87,7 @@ class Proxy:
         with client, suppress(OSError):
             if self.refuses:
                 return
+            time.sleep(self.queue_seconds)
             with socket.create_connection(self._target) as member:
                 back = threading.Thread(target=self._copy, args=(member, client), daemon=True)
                 back.start()

@@ -6,12 +6,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster import MEMBERS, RecommendedCluster
-from drivers import CLIENTS, lock
-from inbox import now
+from cluster import DEFAULT_TIMEOUTS, MEMBERS, RecommendedCluster
+from drivers import CLIENTS, PROGRAM, lock
+from inbox import PATIENCE, now
 
 # Seconds.
 DEFAULT_TTL = 10
+# Longer than a holder waits for a connection.
+QUEUE_SECONDS = 7
 
 
 @pytest.fixture
@@ -99,6 +101,31 @@ def test_a_holder_that_is_cut_off_stops_before_its_successor_starts(
         proxy.heal()
     for call, waiter in zip(again, waiters, strict=True):
         assert call.granted()["token"] > waiter.token
+
+
+def test_clients_without_holds_keep_their_turns_at_overloaded_members(
+    cluster: RecommendedCluster,
+) -> None:
+    proxies = cluster.proxies()
+    owner = cluster.connect_with_defaults(CLIENTS[0])
+    names = [*CLIENTS, "queue"]
+    gates = [owner.hold(lock(name)) for name in names]
+    drivers = [cluster.connect_with_defaults(client, proxies) for client in CLIENTS]
+    waiters = [driver.acquire(lock(driver.client)) for driver in drivers]
+    variables = {"ETCDCTL_ENDPOINTS": ",".join(it.url for it in proxies), **DEFAULT_TIMEOUTS}
+    command = cluster.spawn(PROGRAM, "lock", "queue", "--wait=10m", "--", "true", **variables)
+    for name in names:
+        cluster.await_places(name, 2)
+    for proxy in proxies:
+        proxy.queue_seconds = QUEUE_SECONDS
+    struck_at = now()
+    for proxy, endpoint in zip(proxies, cluster.endpoints, strict=True):
+        proxy.lead_to(endpoint)
+    for gate in gates:
+        gate.release().succeeds()
+    for waiter in waiters:
+        assert waiter.granted()["at"] > struck_at + QUEUE_SECONDS
+    assert command.wait(PATIENCE.get()) == 0
 
 
 def test_a_paused_holder_is_replaced_and_cannot_write(cluster: RecommendedCluster) -> None:

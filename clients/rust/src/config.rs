@@ -242,6 +242,9 @@ impl Config {
     }
 
     /// Opens connections with this function, which gets an endpoint's URL and is also responsible for TLS.
+    ///
+    /// It should give up a host that does not accept within seconds. The client allows up to a minute, because an
+    /// overloaded member can delay the handshake.
     pub fn connector<F, S>(mut self, connect: impl Fn(Uri) -> F + Send + Sync + 'static) -> Config
     where
         F: Future<Output = io::Result<S>> + Send + 'static,

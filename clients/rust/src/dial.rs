@@ -5,12 +5,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
@@ -21,6 +23,10 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use crate::error::Error;
 use crate::flight::{Flight, locked};
 use crate::internal::trust::{AnyCertificate, Trust, with_remedy};
+
+/// A host accepts a connection at once, even if its member is overloaded. After a partition, the kernel's own retries
+/// would be up to a minute apart.
+const ACCEPT_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -73,7 +79,8 @@ impl Tls {
         address: SocketAddr,
         loading: Arc<Loading>,
     ) -> io::Result<Box<dyn Io>> {
-        let stream = TcpStream::connect(address).await?;
+        let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time");
+        let stream = timeout(ACCEPT_TIME, TcpStream::connect(address)).await.map_err(late)??;
         stream.set_nodelay(true)?;
         if !is_secure(&url) {
             return Ok(Box::new(stream));
@@ -143,4 +150,24 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
 
 fn unusable(path: &Path, error: impl Display) -> String {
     format!("cannot use {} for TLS: {error}", path.display())
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_host_that_drops_packets_is_given_up() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let address = listener.local_addr().unwrap();
+        // This fills the backlog, so Linux ignores the next one.
+        let _first = TcpStream::connect(address).await.unwrap();
+        let dial = Tls::default().dial(Uri::from_static("http://m"), address, Arc::default());
+        let dialed = timeout(2 * ACCEPT_TIME, dial).await.expect("it has no limit");
+        assert_eq!(dialed.err().map(|it| it.kind()), Some(io::ErrorKind::TimedOut));
+    }
 }

@@ -34,6 +34,8 @@ const (
 	maxWaitingHeadStart = 2 * time.Second
 	// A healthy member needs this long on a busy machine.
 	minHeadStart = 100 * time.Millisecond
+	// A client without holds adds an attempt at least every 16 s, in case the others hang for good.
+	maxHeadStartDoublings = 3
 	// A client that finds no other member within moveTime stays.
 	moveTime = 5 * time.Second
 	// A client obeys maxMoves moves for balance in a row, and one more for each moveRefill. Its addresses may all lead
@@ -74,10 +76,16 @@ func (m *Machine) holds() bool {
 	return m.started > 0 && !m.expired
 }
 
+// IsPatient reports whether the session lacks a stream, and no hold depends on finding one soon.
+func (m *Machine) IsPatient() bool {
+	need := m.Need()
+	return (need == NeedOpen || need == NeedAttach) && !m.holds()
+}
+
 // HeadStart returns how long the latest of the running attempts has before another one joins them.
 func (m *Machine) HeadStart(running, addresses int) time.Duration {
 	if !m.holds() {
-		return min(m.ttl/6, maxWaitingHeadStart) << min((running-1)/2, maxDoublings)
+		return min(m.ttl/6, maxWaitingHeadStart) << min(max(running-2, 0), maxHeadStartDoublings)
 	}
 	wanted := max((m.cancelAt()-m.now)/2, m.ttl/16)
 	if addresses < FewestMembers && (m.overdue || running > 1) {

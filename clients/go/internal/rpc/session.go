@@ -20,12 +20,18 @@ const minAttemptTime = 5 * time.Second
 // maxAttemptTime limits Options.AttemptTime.
 const maxAttemptTime = 20 * time.Second
 
+// patientAttemptTime is the time for connecting without holds. After an outage, a whole fleet waits in the members'
+// queues. If each client gave up before its turn, the members would serve only connections that are about to close.
+const patientAttemptTime = time.Minute
+
 var errStreamEnded = errors.New("the member has ended the stream")
 
 // An Attempt describes a new Session stream.
 type Attempt struct {
 	Member int
 	Need   protocol.Need
+	// IsPatient allows the patientAttemptTime.
+	IsPatient bool
 	// Present is the stream that it would replace, or nil.
 	Present *Line
 	// Ready is called at most once, and returns whether the session takes the stream.
@@ -131,7 +137,11 @@ func (c *Cluster) connectSession(ctx context.Context, attempt Attempt) (_ *conn,
 		}
 		kept.release()
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, c.attemptTime(), ErrSilent)
+	limit := c.attemptTime()
+	if attempt.IsPatient {
+		limit = max(limit, patientAttemptTime)
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, limit, ErrSilent)
 	defer cancel()
 	fresh, failure := c.connect(ctx, member, except)
 	if failure == nil {

@@ -25,6 +25,9 @@ Address = tuple[socket.AddressFamily, tuple[Any, ...]]
 _REFRESH_SECONDS = 0.25
 #: The head start of each address over the next.
 _STAGGER_SECONDS = 0.25
+#: A host accepts a connection at once, even if its member is overloaded. After a partition, the
+#: kernel's own retries would be up to a minute apart.
+_ACCEPT_SECONDS = 5.0
 _MOST_REMEMBERED_ADDRESSES = 1024
 #: OpenSSL's codes for a certificate whose issuer is not trusted.
 _UNKNOWN_AUTHORITY = (18, 19, 20, 21)
@@ -140,7 +143,10 @@ class Dialer:
                     self._discard(opened, one)
                     continue
                 self._loop.writing.add(one)
-            await self._loop.until(changes, ready.__len__, _STAGGER_SECONDS if untried else inf)
+            limit = _STAGGER_SECONDS if untried else _ACCEPT_SECONDS
+            await self._loop.until(changes, ready.__len__, limit)
+            if not ready and not untried:
+                raise TimeoutError("no answer in time")
             while ready:
                 one, _ = ready.popitem()
                 if not (code := one.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):

@@ -18,6 +18,9 @@ from ._settings import Endpoint
 _ATTEMPT_SECONDS = 5.0
 #: Up to this, it is half of the TTL, so that the clients of a lost member keep their turns.
 _LONGEST_ATTEMPT_SECONDS = 20.0
+#: The time for connecting without holds. After an outage, a whole fleet waits in the members'
+#: queues. If each client gave up before its turn, they would serve only connections that close.
+_PATIENT_ATTEMPT_SECONDS = 60.0
 #: For this part of the TTL, a session waits for a new token before it attaches with its old one.
 _LOGIN_WAIT = 1 / 20
 #: More copies of an Attach would not fit into the time for the answer.
@@ -33,6 +36,8 @@ class Line:
 
     endpoint: Endpoint
     need: Need
+    #: Whether no hold depends on it.
+    is_patient: bool
     connection: Connection | None = None
     stream: Stream | None = None
     #: The Open or Attach, once the session has taken the line.
@@ -105,7 +110,8 @@ class Lines:
             line.connection = await self._route.connect(line.endpoint, other_than)
             return line.connection.claim()
 
-        return await self._loop.within(self._limit(), connect(), errors.Silent("no answer in time"))
+        limit = max(self._limit(), _PATIENT_ATTEMPT_SECONDS if line.is_patient else 0)
+        return await self._loop.within(limit, connect(), errors.Silent("no answer in time"))
 
     async def _choose_token(self, line: Line, connection: Connection) -> Metadata:
         is_new = line.need is Need.OPEN or not self._login.user

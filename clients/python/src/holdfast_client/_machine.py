@@ -352,6 +352,10 @@ class Machine:
             return Need.MOVE
         return Need.LOGIN if stream.only_keeps and self._unentered() else None
 
+    def is_patient(self) -> bool:
+        """Whether the session lacks a stream, and no hold depends on finding one soon."""
+        return self.need() in (Need.OPEN, Need.ATTACH) and not self._holding
+
     def head_start(self, running: int, addresses: int) -> float:
         """Returns how long the latest of the `running` attempts has before another joins them."""
         if not self._holding:

@@ -11,6 +11,8 @@ _LONGEST_HEAD_START_SECONDS = 4.0
 _WAITING_HEAD_START_SECONDS = 2.0
 #: A healthy member needs this long on a busy machine.
 _SHORTEST_HEAD_START_SECONDS = 0.1
+#: A client without holds adds an attempt at least every 16 s, in case the others hang for good.
+_MOST_DOUBLINGS = 3
 #: A client that finds no other member in this time stays.
 _MOVE_SECONDS = 5.0
 #: A client obeys so many moves for balance in a row, and one more after each refill. Its addresses
@@ -36,7 +38,8 @@ class Need(Enum):
 
 def head_start(ttl: int, running: int) -> float:
     """Returns how long the latest of the `running` attempts has before another one joins them."""
-    return min(ttl / 6, _WAITING_HEAD_START_SECONDS) * (1 << min((running - 1) // 2, 2))
+    doublings = min(max(running - 2, 0), _MOST_DOUBLINGS)
+    return min(ttl / 6, _WAITING_HEAD_START_SECONDS) * (1 << doublings)
 
 
 def head_start_of_holder(ttl: int, left: float, suspects_proxy: bool, has_waiters: bool) -> float:

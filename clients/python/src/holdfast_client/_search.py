@@ -82,7 +82,8 @@ class Search:
             addresses = self._route.count_addresses()
             if need is Need.MOVE and self._misses + len(self._attempts) >= addresses - 1:
                 return
-            line = Line(present if need is Need.LOGIN else self._next_endpoint(), need)
+            endpoint = present if need is Need.LOGIN else self._next_endpoint()
+            line = Line(endpoint, need, self._machine.is_patient())
             self._attempts[line] = Task(self._loop, self._run(line))
             head_start = self._machine.head_start(len(self._attempts), addresses)
             if need is Need.LOGIN or len(self._attempts) >= _MOST_ATTEMPTS:

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
 use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep, timeout};
@@ -51,7 +51,7 @@ impl Members {
     /// The pause between two attempts.
     pub const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-    /// `connect` is that of [`Config::address_connector`].
+    /// `connect` is that of [`Config::address_connector`]. A session does not use the `dial_timeout`.
     pub fn new<F, S>(
         urls: Vec<Uri>,
         dial_timeout: Duration,
@@ -80,11 +80,7 @@ impl Members {
     /// The settings for a session at these endpoints, with the same TLS, login and token.
     pub fn session_config(&self) -> Config {
         let connector = self.dialer.connector.clone();
-        let limit = self.dial_timeout;
-        let dial = move |url, address| {
-            timeout(limit, (connector.dial)(url, address))
-                .map(|dialed| dialed.map_err(io::Error::from)?)
-        };
+        let dial = move |url, address| (connector.dial)(url, address);
         let config =
             Config::default().endpoints(self.urls().iter().map(endpoint)).address_connector(dial);
         config.listed_order(self.has_listed_order).sharing(self.login.clone())

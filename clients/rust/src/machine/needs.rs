@@ -19,6 +19,8 @@ const MAX_HEAD_START: Duration = Duration::from_secs(4);
 const MAX_WAITING_HEAD_START: Duration = Duration::from_secs(2);
 /// A healthy member needs this long on a busy machine.
 const MIN_HEAD_START: Duration = Duration::from_millis(100);
+/// A client without holds adds an attempt at least every 16 s, in case the others hang for good.
+const MAX_DOUBLINGS: usize = 3;
 /// A client that finds no other member in this time stays.
 const MOVE_TIME: Duration = Duration::from_secs(5);
 /// A client obeys so many moves for balance in a row, and one more after each refill. Its addresses may all lead to the
@@ -90,12 +92,17 @@ impl Machine {
         }
     }
 
+    /// Whether the session lacks a stream, and no hold depends on finding one soon.
+    pub(crate) fn is_patient(&self) -> bool {
+        matches!(self.need(), Some(Need::Open | Need::Attach)) && !self.requests.has_holders()
+    }
+
     /// How long the latest of the `running` attempts has before another one joins them.
     pub(crate) fn head_start(&self, running: usize, addresses: usize) -> Duration {
         let cancel_at = self.cancel_at().filter(|_| self.requests.has_holders());
         let (Some(lease), Some(cancel_at)) = (self.status.lease, cancel_at) else {
             let first = self.first_answer_timeout().min(MAX_WAITING_HEAD_START);
-            return first * (1 << ((running - 1) / 2).min(2));
+            return first * (1 << running.saturating_sub(2).min(MAX_DOUBLINGS));
         };
         let has_met_silence = self.needs.stream.is_overdue || running > 1;
         let wanted = if addresses < FEWEST_MEMBERS && has_met_silence {

@@ -27,6 +27,9 @@ const CAN_MOVE: &str = "holdfast-can-move";
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(5);
 /// Up to this, an attempt has half of the TTL. When a member fails, its clients queue at the others, and must keep their turns.
 const MAX_ATTEMPT_TIME: Duration = Duration::from_secs(20);
+/// The time for connecting without holds. After an outage, a whole fleet waits in the members' queues. If each client
+/// gave up before its turn, the members would serve only connections that are about to close.
+const PATIENT_ATTEMPT_TIME: Duration = Duration::from_secs(60);
 /// For the TTL divided by this, a session waits for a new token before it attaches with its old one.
 const LOGIN_WAIT: u32 = 20;
 
@@ -109,8 +112,11 @@ impl Session {
             (_, _, Some(kept)) => return Ok((kept, true)),
             _ => None,
         };
-        let connected =
-            timeout(self.attempt_time(), self.connect(url, Purpose::Session { except }));
+        let mut limit = self.attempt_time();
+        if self.core().machine.is_patient() {
+            limit = limit.max(PATIENT_ATTEMPT_TIME);
+        }
+        let connected = timeout(limit, self.connect(url, Purpose::Session { except }));
         Ok((connected.await.map_err(|_| silent())??, false))
     }
 

@@ -395,7 +395,7 @@ mod tests {
         client.ready().await.expect_err("no member accepts");
         let times = Vec::from_iter(std::iter::from_fn(|| attempts.try_recv().ok()));
         let gaps = Vec::from_iter(times.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()));
-        assert_eq!(gaps[..5], [1, 1, 3, 3, 6], "{times:?}");
-        assert_eq!(gaps.iter().max(), Some(&6), "{times:?}");
+        assert_eq!(gaps[..5], [1, 1, 3, 6, 13], "{times:?}");
+        assert_eq!(gaps.iter().max(), Some(&13), "{times:?}");
     }
 }
