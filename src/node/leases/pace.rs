@@ -50,7 +50,7 @@ impl Pace {
     }
 }
 
-/// Tells the routine renewals of one stream from those that must not wait. By default the first one is routine.
+/// Decides which renewals of one stream are routine, and so may wait. By default the first one is routine.
 #[derive(Default)]
 pub(crate) struct Cadence {
     previous: Option<Instant>,

@@ -24,7 +24,7 @@ type Options struct {
 	DialTimeout, Timeout, Patience time.Duration
 	// LoginWait is how long a session waits for a new token before it attaches with its old one.
 	LoginWait time.Duration
-	// AttemptTime is how long a session may take to connect. When a member fails, its clients queue at the others, and
+	// AttemptTime is how long a holder may take to connect. When a member fails, its clients queue at the others, and
 	// must keep their turns.
 	AttemptTime time.Duration
 	// CopyPause is the time between two copies of an Attach.

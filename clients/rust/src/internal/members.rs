@@ -51,7 +51,8 @@ impl Members {
     /// The pause between two attempts.
     pub const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-    /// `connect` is that of [`Config::address_connector`]. A session does not use the `dial_timeout`.
+    /// `connect` is that of [`Config::address_connector`]. The `dial_timeout` is for calls outside a session, so
+    /// `connect` must limit its wait for TCP itself.
     pub fn new<F, S>(
         urls: Vec<Uri>,
         dial_timeout: Duration,
