@@ -85,7 +85,7 @@ func (c *Client) SetEndpoints(endpoints ...string) error {
 }
 
 // SetLogin replaces the credentials for the next login. Call it before the old ones stop working. A session stays with
-// the user who has opened it, for as long as that user can log in.
+// the user who has opened it, for as long as that user can log in. The password also replaces a password file.
 func (c *Client) SetLogin(user, password string) error {
 	if user == "" || password == "" || !utf8.ValidString(user) || !utf8.ValidString(password) {
 		return invalid("the user and the password must be UTF-8, and not empty")

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"time"
 	"unicode/utf8"
+
+	"holdfast.invalid/holdfast/internal/password"
 )
 
 const (
@@ -37,6 +39,9 @@ type Config struct {
 	// User and Password are used to log in, and again whenever the login expires.
 	User     string
 	Password string `json:"-"`
+	// PasswordFile is the path of a file whose first line is used in place of Password. It is read again for each login
+	// and every 2 s, so the password can change while locks are held. A pipe is read only once.
+	PasswordFile string
 
 	// Owner is shown to other clients and to operators. The default is PROGRAM[PID]@HOST.
 	Owner string
@@ -66,15 +71,17 @@ type Config struct {
 
 // FromEnv returns the Config in etcdctl's variables: ETCDCTL_ENDPOINTS, _CACERT, _CERT, _KEY, _USER (NAME or
 // NAME:PASSWORD), _PASSWORD, _INSECURE_TRANSPORT, _INSECURE_SKIP_TLS_VERIFY, _DIAL_TIMEOUT and _COMMAND_TIMEOUT.
-// HOLDFAST_ENDPOINT_ORDER is listed or random. [Connect] reports malformed values.
+// HOLDFAST_ENDPOINT_ORDER is listed or random, and HOLDFAST_PASSWORD_FILE is the PasswordFile.
+// [Connect] reports malformed values.
 func FromEnv() Config {
 	config := Config{
-		Endpoints: strings.Fields(strings.ReplaceAll(os.Getenv("ETCDCTL_ENDPOINTS"), ",", " ")),
-		CACert:    os.Getenv("ETCDCTL_CACERT"),
-		Cert:      os.Getenv("ETCDCTL_CERT"),
-		Key:       os.Getenv("ETCDCTL_KEY"),
-		User:      os.Getenv("ETCDCTL_USER"),
-		Password:  os.Getenv("ETCDCTL_PASSWORD"),
+		Endpoints:    strings.Fields(strings.ReplaceAll(os.Getenv("ETCDCTL_ENDPOINTS"), ",", " ")),
+		CACert:       os.Getenv("ETCDCTL_CACERT"),
+		Cert:         os.Getenv("ETCDCTL_CERT"),
+		Key:          os.Getenv("ETCDCTL_KEY"),
+		User:         os.Getenv("ETCDCTL_USER"),
+		Password:     os.Getenv("ETCDCTL_PASSWORD"),
+		PasswordFile: os.Getenv("HOLDFAST_PASSWORD_FILE"),
 	}
 	if config.Password == "" {
 		config.User, config.Password, _ = strings.Cut(config.User, ":")
@@ -128,8 +135,10 @@ func (c Config) completed() (Config, error) {
 		return c, fmt.Errorf("the TTL is %v, but must be between a second and a year", c.TTL)
 	case len(c.Owner) > maxOwnerBytes || !utf8.ValidString(c.Owner):
 		return c, fmt.Errorf("the owner must be UTF-8 of at most %d bytes", maxOwnerBytes)
-	case c.User != "" && c.Password == "":
-		return c, errors.New("the user has no password: set ETCDCTL_PASSWORD, or Password in the Config")
+	case c.User != "" && c.Password == "" && c.PasswordFile == "":
+		return c, errors.New("the user has no password: set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE, or their fields in the Config")
+	case c.User != "" && c.Password != "" && c.PasswordFile != "":
+		return c, errors.New("PasswordFile or HOLDFAST_PASSWORD_FILE is set beside a password: set only one")
 	case !utf8.ValidString(c.User) || !utf8.ValidString(c.Password):
 		return c, errors.New("the user and the password must be UTF-8")
 	}
@@ -145,6 +154,13 @@ func (c Config) completed() (Config, error) {
 		return c, fmt.Errorf("a grace of %v needs a TTL of at least twice as much, not %v", c.Grace, c.TTL)
 	}
 	return c, nil
+}
+
+func (c Config) passwords() (*password.Source, error) {
+	if c.User == "" || c.PasswordFile == "" {
+		return password.Fixed(c.Password), nil
+	}
+	return password.FromFile(c.PasswordFile, c.TTL)
 }
 
 // patience is how long one member may take, so that a call has time to try another.

@@ -183,9 +183,9 @@ func (s *session) missed(own *stream, broken protocol.Broken) {
 	}
 	s.attemptAfter(pause)
 	switch need := s.search.need; {
-	case broken.Fault == protocol.Doubt:
 	case need == protocol.NeedLogin:
-		s.step(protocol.LoginRefused{Err: broken.Err})
+		s.step(protocol.LoginFailed(broken))
+	case broken.Fault == protocol.Doubt:
 	case need == protocol.NeedOpen || need == protocol.NeedAttach:
 		s.step(broken)
 	}

@@ -77,12 +77,15 @@ func startSession(config Config) (*session, error) {
 		Endpoints: len(config.Endpoints), Patience: config.patience(), Jitter: rand.Float64(),
 		ListedOrder: config.ListedOrder,
 	})
-	var err error
+	passwords, err := config.passwords()
+	if err != nil {
+		return nil, err
+	}
 	s.cluster, err = rpc.New(rpc.Options{
 		Endpoints:   config.Endpoints,
 		TLS:         rpc.TLS{Base: config.TLS, CACert: config.CACert, Cert: config.Cert, Key: config.Key},
 		User:        config.User,
-		Password:    config.Password,
+		Passwords:   passwords,
 		DialTimeout: config.DialTimeout,
 		Timeout:     config.Timeout,
 		Patience:    config.patience(),
@@ -104,7 +107,16 @@ func startSession(config Config) (*session, error) {
 		s.tickAt = 0
 		s.step(protocol.Tick{})
 	})
+	go s.cluster.FollowPasswordFile(s.checkPassword)
 	return s, nil
+}
+
+func (s *session) checkPassword() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.cluster.HasNewPassword() {
+		s.step(protocol.NewPassword{})
+	}
 }
 
 func (s *session) giveUp(isReplaced func() bool) {

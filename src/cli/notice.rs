@@ -30,8 +30,8 @@ pub fn print(text: impl Display) {
     _ = WRITER.get_or_init(start_writer).try_send(Task::Write(line));
 }
 
-/// Prints what the client library finds out about other clusters, and a refused record of `--once`. The commands report
-/// its other events themselves.
+/// Prints what the client library finds out about other clusters and the password file, and a refused record of `--once`.
+/// The commands report its other events themselves.
 pub fn print_library_warnings() {
     struct Printer;
     impl log::Log for Printer {
@@ -39,7 +39,13 @@ pub fn print_library_warnings() {
             let event = metadata.target().strip_prefix("holdfast_client::");
             matches!(
                 event,
-                Some("stray_endpoint" | "cluster_changed" | "tokens_went_back" | "refused")
+                Some(
+                    "stray_endpoint"
+                        | "cluster_changed"
+                        | "tokens_went_back"
+                        | "refused"
+                        | "password_file"
+                )
             )
         }
 

@@ -17,7 +17,12 @@ def _classes() -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder, "descriptors")
         protoc = [sys.executable, "-m", "grpc_tools.protoc", "--proto_path=.", "--include_imports"]
-        files = ["holdfast/v1/locks.proto", "etcd/auth.proto", "etcd/kv.proto"]
+        files = [
+            "holdfast/v1/accounts.proto",
+            "holdfast/v1/locks.proto",
+            "etcd/auth.proto",
+            "etcd/kv.proto",
+        ]
         subprocess.run(
             [*protoc, f"--descriptor_set_out={output}", *files], cwd=ROOT / "proto", check=True
         )

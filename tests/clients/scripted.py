@@ -127,7 +127,8 @@ class Server:
 
     def __init__(self) -> None:
         self.renews = True
-        self.accepts_password = True
+        # The passwords that log in. None accepts any.
+        self.passwords: set[str] | None = None
         # While these are cleared, such calls get no answer.
         self.accepts_sessions = threading.Event()
         self.answers_logins = threading.Event()
@@ -203,9 +204,10 @@ class Server:
 
     def _authenticate(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         self.login_calls.append(context)
-        self.logins.append(etcd("AuthenticateRequest").FromString(request))
+        login = etcd("AuthenticateRequest").FromString(request)
+        self.logins.append(login)
         self.answers_logins.wait()
-        if not self.accepts_password:
+        if self.passwords is not None and login.password not in self.passwords:
             text = "etcdserver: authentication failed, invalid user ID or password"
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
         response = etcd("AuthenticateResponse")(token=f"secret-token-{len(self.logins)}")

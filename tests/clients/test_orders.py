@@ -425,7 +425,7 @@ def test_close_ends_the_session_and_its_calls(scene: Scene) -> None:
 
 
 def test_a_wrong_password_is_reported_and_not_shown(scene: Scene) -> None:
-    scene.server.accepts_password = False
+    scene.server.passwords = set()
     scene.launch(login=True)
     done = scene.driver.start("connect", ttl=TTL, grace=GRACE, owner="tester").next("done")
     if not done.get("error"):

@@ -140,7 +140,7 @@ def test_a_login_for_new_work_never_ends_held_work(scene: Scene, is_accepted: bo
     stream.expect("ping")
     assert not stream.received("enter")
 
-    scene.server.accepts_password = is_accepted
+    scene.server.passwords = {PASSWORD} if is_accepted else set()
     scene.server.answers_logins.set()
     if is_accepted:
         stream = scene.accept("attach")
@@ -159,7 +159,7 @@ def test_a_refused_call_leaves_the_session_its_token(scene: Scene) -> None:
     scene.connect(login=True)
     scene.hold("a", token=5)
     token = scene.stream.metadata["token"]
-    scene.server.accepts_password = False
+    scene.server.passwords = set()
     write = scene.driver.start("put", key="k", value="v")
     scene.server.key_calls.take("put").answer(UNAUTHENTICATED)
     write.fails("unauthenticated")

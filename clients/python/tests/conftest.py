@@ -95,6 +95,7 @@ class Member:
 def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
         monkeypatch.delenv(name)
+    monkeypatch.delenv("HOLDFAST_PASSWORD_FILE", raising=False)
 
 
 @pytest.fixture

@@ -185,6 +185,9 @@ class Driver:
     def now_set_endpoints(self, command: Command) -> None:
         self.client.set_endpoints(command["value"])
 
+    def now_chdir(self, command: Command) -> None:
+        os.chdir(command["name"])
+
     def now_set_login(self, command: Command) -> None:
         self.client.set_login(command["name"], command["value"])
 

@@ -2,6 +2,7 @@
 
 import pickle
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -30,6 +31,7 @@ def test_endpoints_follow_the_rules_of_etcdctl() -> None:
         ({}, {"ETCDCTL_USER": "a:b", "ETCDCTL_PASSWORD": "secret"}, ("a:b", "secret")),
         ({"user": "a:secret"}, {"ETCDCTL_PASSWORD": "other"}, ("a", "secret")),
         ({"user": "a"}, {"ETCDCTL_PASSWORD": "secret"}, ("a", "secret")),
+        ({"user": "a:secret"}, {"HOLDFAST_PASSWORD_FILE": "missing"}, ("a", "secret")),
         ({"user": ""}, {"ETCDCTL_USER": "a:secret"}, (None, "")),
     ],
 )
@@ -37,6 +39,17 @@ def test_arguments_override_variables(options: Any, variables: Any, login: Any) 
     settings = resolve("a:1", options, variables)
     assert (settings.user, settings.password) == login
     assert "secret" not in repr(settings)
+
+
+def test_a_password_file_overrides_variables(tmp_path: Path) -> None:
+    (file := tmp_path / "password").write_text("secret\n")
+    variables = {"ETCDCTL_USER": "a", "ETCDCTL_PASSWORD": "other"}
+    settings = resolve("a:1", {"password_file": file}, variables)
+    assert (settings.password, settings.password_file) == ("secret", (file, True))
+    with file.open() as opened:
+        descriptor = Path(f"/dev/fd/{opened.fileno()}")
+        settings = resolve("a:1", {"password_file": descriptor}, variables)
+    assert settings.password_file == (descriptor, False)
 
 
 @pytest.mark.parametrize(

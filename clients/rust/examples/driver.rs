@@ -207,6 +207,7 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         "proclaim" => grant().proclaim(value).await?,
         "downgrade" => grant().downgrade().await?,
         "progress" => grant().progress(),
+        "chdir" => std::env::set_current_dir(name).expect("the directory exists"),
         "jump" => _ = JUMPED_MS.fetch_add((command.seconds * 1e3) as u64, Ordering::SeqCst),
         "block" => std::thread::sleep(seconds(command.seconds)),
         "close" => _ = hf().close().await?,

@@ -169,7 +169,7 @@ impl Client {
     }
 
     /// Replaces the credentials for the next login. Call it before the old ones stop working. A session stays with the
-    /// user who has opened it, for as long as that user can log in.
+    /// user who has opened it, for as long as that user can log in. The password also replaces a password file.
     ///
     /// # Errors
     ///

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +16,15 @@ use crate::dial::{Connector, Tls};
 use crate::error::Error;
 use crate::login::Login;
 use crate::machine::Settings;
+use crate::password::Password;
 use crate::session::{Clock, Setup};
 use crate::system::{boot_time, host_name};
 
 const MAX_OWNER_BYTES: usize = 256;
 /// etcd's longest lease is far longer. This keeps sums of times from overflowing.
 const MAX_TTL: Duration = Duration::from_secs(u32::MAX as u64);
+/// To prefer either would hide that a client does not use the password which its operator changes.
+pub const TWO_PASSWORDS: &str = "HOLDFAST_PASSWORD_FILE is set beside a password in ETCDCTL_USER or ETCDCTL_PASSWORD: set only one";
 
 /// The settings of a [`Client`]. The default is `127.0.0.1:2379`, without TLS or login.
 ///
@@ -43,7 +46,8 @@ pub struct Config {
     grace: Option<Duration>,
     tls: Tls,
     requires_tls: bool,
-    login: Option<(String, String)>,
+    /// The user and its password, or why the file of that cannot be used.
+    login: Option<Result<(String, Password), Error>>,
     shared_login: Option<Login>,
     has_listed_order: bool,
     connector: Option<Connector>,
@@ -82,7 +86,8 @@ impl Default for Config {
 impl Config {
     /// The defaults, changed by `ETCDCTL_ENDPOINTS`, `ETCDCTL_CACERT`, `ETCDCTL_CERT`, `ETCDCTL_KEY`,
     /// `ETCDCTL_INSECURE_SKIP_TLS_VERIFY`, `ETCDCTL_INSECURE_TRANSPORT`, `ETCDCTL_USER` and `ETCDCTL_PASSWORD`.
-    /// `HOLDFAST_ENDPOINT_ORDER` is `listed` or `random`. An empty variable counts as not set.
+    /// `HOLDFAST_ENDPOINT_ORDER` is `listed` or `random`, and `HOLDFAST_PASSWORD_FILE` is the path for
+    /// [`Config::login_from_file`]. An empty variable counts as not set.
     ///
     /// # Errors
     ///
@@ -130,10 +135,18 @@ impl Config {
             _ => return Err(invalid("set both ETCDCTL_CERT and ETCDCTL_KEY, or neither")),
         };
         let Some(user) = text("USER")? else { return Ok(config) };
+        if let Some(path) = read("HOLDFAST_PASSWORD_FILE")?.filter(|path| !path.is_empty()) {
+            if text("PASSWORD")?.is_some() || user.contains(':') {
+                return Err(invalid(TWO_PASSWORDS));
+            }
+            return Ok(config.login_from_file(user, path));
+        }
         match (text("PASSWORD")?, user.split_once(':')) {
             (Some(password), _) => Ok(config.login(user, password)),
             (None, Some((name, password))) => Ok(config.login(name, password)),
-            (None, None) => Err(invalid(format!("user {user:?} needs ETCDCTL_PASSWORD"))),
+            (None, None) => Err(invalid(format!(
+                "user {user:?} needs ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
+            ))),
         }
     }
 
@@ -171,14 +184,25 @@ impl Config {
 
     /// Logs in as this user, and again whenever the login expires.
     pub fn login(mut self, user: impl Into<String>, password: impl Into<String>) -> Config {
-        self.login = Some((user.into(), password.into()));
+        self.login = Some(Ok((user.into(), Password::from(password.into()))));
+        self.shared_login = None;
+        self
+    }
+
+    /// Logs in with the first line of a file. It is read now, for each login, and every 2 s, so the password can change
+    /// while locks are held. A pipe is read only now. [`Config::build`] reports a file that cannot be used.
+    pub fn login_from_file(mut self, user: impl Into<String>, path: impl AsRef<Path>) -> Config {
+        self.login = Some(match Password::from_file(path.as_ref()) {
+            Ok(password) => Ok((user.into(), password)),
+            Err(problem) => Err(invalid(format!("the password file {problem}"))),
+        });
         self.shared_login = None;
         self
     }
 
     /// Uses this login with its token.
     pub(crate) fn sharing(mut self, login: Option<Login>) -> Config {
-        self.login = login.as_ref().map(|login| (login.user.clone(), login.password()));
+        self.login = login.as_ref().map(|it| Ok((it.user.clone(), it.passwords().given.clone())));
         self.shared_login = login;
         self
     }
@@ -300,7 +324,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for a wrong setting, or a file for TLS that cannot be used.
+    /// [`Error::Invalid`] for a wrong setting, or a file for TLS or the password that cannot be used.
     pub fn build(mut self) -> Result<Client, Error> {
         if let Some(member) = crate::redirect::target(&self.settings.endpoints)? {
             self.settings.endpoints = vec![member];
@@ -330,7 +354,7 @@ impl Config {
             urls,
             scheme,
             connector,
-            login,
+            login: login.transpose()?,
             shared_login,
             has_listed_order,
             clock,
@@ -342,7 +366,7 @@ impl Config {
 
 impl fmt::Debug for Config {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let user = self.login.as_ref().map(|(user, _)| user);
+        let user = self.login.iter().flatten().next().map(|(user, _)| user);
         let mut fields = formatter.debug_struct("Config");
         fields.field("endpoints", &self.settings.endpoints).field("ttl", &self.settings.ttl);
         fields.field("tls", &self.tls).field("user", &user).finish_non_exhaustive()
@@ -419,11 +443,11 @@ mod tests {
         let config = from(&[("ENDPOINTS", "a:1, b:2,"), ("USER", "app:se:cret"), ("CACERT", "")]);
         let config = config.unwrap();
         assert_eq!(config.settings.endpoints, ["a:1", "b:2"]);
-        assert_eq!(config.login, Some(("app".into(), "se:cret".into())));
+        assert_eq!(config.login, Some(Ok(("app".into(), "se:cret".to_owned().into()))));
         assert_eq!(config.tls, Tls::default());
         assert!(!format!("{config:?}").contains("cret"));
         let config = from(&[("USER", "a:b"), ("PASSWORD", "c"), ("INSECURE_TRANSPORT", "False")]);
-        assert_eq!(config.clone().unwrap().login, Some(("a:b".into(), "c".into())));
+        assert_eq!(config.clone().unwrap().login, Some(Ok(("a:b".into(), "c".to_owned().into()))));
         assert!(config.unwrap().requires_tls);
     }
 

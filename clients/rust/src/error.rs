@@ -144,7 +144,7 @@ impl Error {
         let reason = named.and_then(reason_named).unwrap_or_else(|| match status.code() {
             _ if status.metadata().contains_key(CLUSTER) => Reason::OutcomeUnknown,
             _ if is_token_error(status) => Reason::Unauthenticated,
-            _ if message.contains("authentication failed") => Reason::Unauthenticated,
+            _ if is_wrong_password(status) => Reason::Unauthenticated,
             _ if message.ends_with("stale fencing token") => Reason::StaleToken,
             _ if message.ends_with("no leader") => Reason::NoLeader,
             _ if message.ends_with("not supported for learner") => Reason::NoLeader,
@@ -184,6 +184,16 @@ fn reason_named(name: &str) -> Option<Reason> {
 pub(crate) fn is_token_error(status: &Status) -> bool {
     status.code() == Code::Unauthenticated
         || TOKEN_ERRORS.iter().any(|text| status.message().ends_with(text))
+}
+
+/// Whether a login has failed for its user or its password.
+pub(crate) fn is_wrong_password(status: &Status) -> bool {
+    status.message().contains("authentication failed")
+}
+
+/// Whether a login has failed because the cluster needs none.
+pub(crate) fn is_auth_disabled(status: &Status) -> bool {
+    status.message().ends_with("authentication is not enabled")
 }
 
 /// The innermost text of an error. That of the transport only says that something has failed.

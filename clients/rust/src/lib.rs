@@ -70,6 +70,7 @@ mod link;
 mod login;
 pub mod machine;
 mod once;
+mod password;
 pub mod pb;
 mod redirect;
 mod request;

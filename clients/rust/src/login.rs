@@ -11,15 +11,20 @@ use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::defect::defect;
-use crate::error::is_token_error;
+use crate::error::{is_auth_disabled, is_token_error, is_wrong_password};
 use crate::flight::locked;
 use crate::link::Connection;
+use crate::password::{Password, Passwords, passing_refusal};
 use crate::pb::etcd::{AuthenticateRequest, AuthenticateResponse};
 
 /// A login waits behind those of a whole fleet, and a new one would go to the end of that queue.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Its member may also hang, so another joins it after this time. Each further one waits four times as long.
 const HEAD_START: Duration = Duration::from_secs(2);
+/// No other login joins one that tries a new password, so it is given up sooner.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a command without a session waits for its password file: as long as a session with the default TTL.
+const DEFAULT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// `None` if the cluster does not use authentication.
 pub(crate) type Token = Option<AsciiMetadataValue>;
@@ -35,10 +40,13 @@ pub struct Login {
     state: Arc<Mutex<State>>,
 }
 
-#[derive(Default)]
 struct State {
-    password: String,
+    passwords: Arc<Passwords>,
+    /// How long a password file may lag behind the cluster.
+    patience: Duration,
     token: Option<Token>,
+    /// Whether the password has changed, and the session may still have a token of the former one.
+    has_switched: bool,
     /// Whether the token was refused, and neither a login nor [`Login::take_refusal`] has followed.
     was_refused: bool,
     /// The unanswered logins, from the oldest on.
@@ -73,16 +81,56 @@ impl State {
 impl Login {
     /// Takes the user and its password. The first call logs in.
     pub fn new((user, password): (String, String)) -> Login {
-        Login { user, state: Arc::new(Mutex::new(State { password, ..State::default() })) }
+        Login::with_password(user, password.into())
     }
 
-    /// The password for the next login.
+    /// The same, for a password that may come from a file.
+    pub fn with_password(user: String, password: Password) -> Login {
+        let state = State {
+            passwords: Passwords::new(password),
+            patience: DEFAULT_PATIENCE,
+            token: None,
+            has_switched: false,
+            was_refused: false,
+            running: Vec::new(),
+        };
+        Login { user, state: Arc::new(Mutex::new(state)) }
+    }
+
+    /// The password as it was given.
     pub fn password(&self) -> String {
-        locked(&self.state).password.clone()
+        self.passwords().given.text.clone()
+    }
+
+    pub(crate) fn passwords(&self) -> Arc<Passwords> {
+        locked(&self.state).passwords.clone()
     }
 
     pub(crate) fn set_password(&self, password: String) {
-        locked(&self.state).password = password;
+        locked(&self.state).passwords = Passwords::new(password.into());
+    }
+
+    pub(crate) fn set_patience(&self, patience: Duration) {
+        locked(&self.state).patience = patience;
+    }
+
+    /// Whether a session that has this token should log in and attach again, because of a new password.
+    pub(crate) fn should_replace(&self, remembered: &Token) -> bool {
+        let mut state = locked(&self.state);
+        if state.token.as_ref() == Some(remembered) {
+            state.has_switched = false;
+        }
+        state.has_switched || state.passwords.is_switch_due()
+    }
+
+    /// Tries the new password of the file, if that is due. A failure leaves the token, and a refusal passes.
+    pub(crate) async fn switch(&self, connection: &Connection) -> Result<(), Status> {
+        let passwords = self.passwords();
+        let Some(line) = passwords.for_switch() else { return Ok(()) };
+        match self.try_lines(connection, &passwords, &[line], SWITCH_TIMEOUT).await {
+            Err(status) if is_wrong_password(&status) => Err(passing_refusal()),
+            result => result.map(drop),
+        }
     }
 
     /// Whether the next call sends the password.
@@ -113,7 +161,7 @@ impl Login {
     }
 
     fn begin(&self, connection: &Arc<Connection>) -> Check {
-        let running = tokio::spawn(self.clone().authenticate(connection.clone()));
+        let running = tokio::spawn(self.clone().log_in(connection.clone()));
         let task = running.abort_handle();
         let result =
             running.map(|it| it.map_err(|error| Status::unavailable(error.to_string()))?);
@@ -125,28 +173,73 @@ impl Login {
         }
     }
 
-    async fn authenticate(self, connection: Arc<Connection>) -> Result<Token, Status> {
-        let password = self.password();
-        let request = AuthenticateRequest { name: self.user, password };
+    async fn log_in(self, connection: Arc<Connection>) -> Result<Token, Status> {
+        let passwords = self.passwords();
+        passwords.refresh().await;
+        let result = match passwords.for_login() {
+            Ok(lines) => self.try_lines(&connection, &passwords, &lines, LOGIN_TIMEOUT).await,
+            Err(refusal) => Err(refusal),
+        };
+        let patience = locked(&self.state).patience;
+        match result {
+            Err(status) if is_wrong_password(&status) => {
+                Err(passwords.note_lockout(status, patience))
+            }
+            result => result,
+        }
+    }
+
+    /// Takes the token of the first of `lines` that the cluster accepts.
+    async fn try_lines(
+        &self,
+        connection: &Connection,
+        passwords: &Passwords,
+        lines: &[String],
+        limit: Duration,
+    ) -> Result<Token, Status> {
+        let mut refusal = None;
+        for line in lines {
+            for password in passwords.forms(line) {
+                match self.authenticate(connection, password, limit).await {
+                    Err(status) if is_wrong_password(&status) => refusal = Some(status),
+                    result => return result.inspect(|token| self.adopt(token, passwords, line)),
+                }
+            }
+            passwords.note_refused(line);
+        }
+        Err(refusal.expect("a login has a password"))
+    }
+
+    async fn authenticate(
+        &self,
+        connection: &Connection,
+        password: &str,
+        limit: Duration,
+    ) -> Result<Token, Status> {
+        let request =
+            AuthenticateRequest { name: self.user.clone(), password: password.to_owned() };
         let call = connection.anonymous("/etcdserverpb.Auth/Authenticate", request);
         let late = |_| Status::unavailable("the login was not answered");
-        let token = match timeout(LOGIN_TIMEOUT, call).await.map_err(late)? {
+        match timeout(limit, call).await.map_err(late)? {
             Ok(AuthenticateResponse { token, .. }) => {
                 let token = AsciiMetadataValue::try_from(token);
                 let mut token = token.map_err(|_| Status::internal("the token is not text"))?;
                 token.set_sensitive(true);
-                Some(token)
+                Ok(Some(token))
             }
-            Err(status) if status.message().ends_with("authentication is not enabled") => None,
-            Err(status) => return Err(status),
-        };
+            Err(status) if is_auth_disabled(&status) => Ok(None),
+            Err(status) => Err(status),
+        }
+    }
+
+    fn adopt(&self, token: &Token, passwords: &Passwords, line: &str) {
         let mut state = locked(&self.state);
         state.token = Some(token.clone());
+        state.has_switched |= passwords.note_accepted(line);
         state.was_refused = false;
         for check in state.running.drain(..) {
             check.task.abort();
         }
-        Ok(token)
     }
 
     /// Forgets the token if `status` refuses it. Returns whether a new login may help.

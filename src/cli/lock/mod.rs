@@ -21,7 +21,7 @@ use super::job::{self, HoldState, Job, Outcome, Signals, wait_until};
 use super::locks::waiting;
 use super::{login, notice, outage, run_single_threaded};
 use crate::client::ClientError;
-use crate::client::endpoints::{Endpoints, NO_USER, login_required};
+use crate::client::endpoints::{Endpoints, login_required};
 use crate::pb::holdfastpb::NoteExitRequest;
 use crate::pb::holdfastpb::journal_client::JournalClient;
 use once::Admission;
@@ -168,7 +168,9 @@ fn not_acquired(error: Error, wanted: &Wanted, options: &HoldOptions, has_waited
         }
         Error::Exhausted(_) => failed(error, EXIT_EXHAUSTED),
         Error::Unavailable(_) => failed(error, EXIT_UNREACHABLE),
-        Error::Unauthenticated(text) if text.contains(NO_USER) => failed(login_required(), 1),
+        Error::Unauthenticated(_) if !options.cluster.login.has_user() => {
+            failed(login_required(), 1)
+        }
         error => failed(error, 1),
     }
 }

@@ -182,7 +182,7 @@ The command receives these variables:
   HOLDFAST_ONCE_ID              with --once: the id
   HOLDFAST_ONCE_ATTEMPT         with --once: the number of this attempt, from 1
 The names of --and have HOLDFAST_FENCE_2, HOLDFAST_FLOOR_2, HOLDFAST_SLOT_2, and so on.
-ETCDCTL_USER and ETCDCTL_PASSWORD are removed, unless --keep-login is given.
+ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE are removed, unless --keep-login is given.
 
 Signals are passed on to the command. After SIGTERM or the loss of the lock, every process that it
 has started gets SIGTERM, then SIGKILL after --grace. In a systemd unit set KillMode=mixed, or they
@@ -234,7 +234,7 @@ pub struct HoldOptions {
     #[arg(long, value_name = "CODE", default_value_t = super::EXIT_NOT_ACQUIRED)]
     pub busy_exit_code: u8,
 
-    /// Pass the variables ETCDCTL_USER and ETCDCTL_PASSWORD on to the command. Flags are never passed on
+    /// Pass ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE on to the command. Flags are never passed on
     #[arg(long)]
     pub keep_login: bool,
 

@@ -209,6 +209,8 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 		err = held.Downgrade(ctx)
 	case "progress":
 		held.Progress()
+	case "chdir":
+		err = os.Chdir(c.Name)
 	case "jump":
 		defect.Jump(seconds(c.Seconds))
 	case "block":

@@ -36,8 +36,10 @@ type (
 		// OnlyKeeps means that its token cannot enter requests.
 		OnlyKeeps bool
 	}
-	// LoginRefused reports that NeedLogin cannot be met.
-	LoginRefused struct{ Err error }
+	// LoginFailed is the end of an attempt for NeedLogin.
+	LoginFailed Broken
+	// NewPassword asks for one attempt to replace the token of an attached stream.
+	NewPassword struct{}
 	// Received is a message of the latest stream.
 	Received struct{ Response wire.Response }
 	// Broken is the end of the latest stream, or a refusal of the next one.
@@ -111,19 +113,20 @@ type (
 	Stop struct{ Err error }
 )
 
-func (Found) event()        {}
-func (LoginRefused) event() {}
-func (Tick) event()         {}
-func (Acquire) event()      {}
-func (Release) event()      {}
-func (Downgrade) event()    {}
-func (Progress) event()     {}
-func (Stale) event()        {}
-func (Received) event()     {}
-func (Broken) event()       {}
-func (Replaced) event()     {}
-func (Keep) event()         {}
-func (Close) event()        {}
+func (Found) event()       {}
+func (LoginFailed) event() {}
+func (NewPassword) event() {}
+func (Tick) event()        {}
+func (Acquire) event()     {}
+func (Release) event()     {}
+func (Downgrade) event()   {}
+func (Progress) event()    {}
+func (Stale) event()       {}
+func (Received) event()    {}
+func (Broken) event()      {}
+func (Replaced) event()    {}
+func (Keep) event()        {}
+func (Close) event()       {}
 
 func (Dial) action()       {}
 func (Hangup) action()     {}

@@ -87,6 +87,8 @@ type Machine struct {
 	lastPing   uint64
 	// overdue means that its answer is late, and onlyKeeps that the stream's token cannot enter requests.
 	overdue, onlyKeeps bool
+	// hasOldPassword means that one attempt to replace that token is due.
+	hasOldPassword bool
 	// Until moveUntil, the client looks for another member. From movesRefilledAt, it has all its moves again.
 	moveUntil, movesRefilledAt time.Duration
 	// silences counts the late answers since the last prompt answer.
@@ -152,8 +154,10 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 		}
 	case Found:
 		m.found(event)
-	case LoginRefused:
-		m.loginRefused(event.Err)
+	case LoginFailed:
+		m.loginFailed(event)
+	case NewPassword:
+		m.hasOldPassword = m.link == up
 	case Received:
 		m.expecting = false
 		m.window.answered(event.Response)
@@ -378,6 +382,7 @@ func (m *Machine) hangUp() {
 		m.emit(Hangup{Silent: m.overdue})
 	}
 	m.unanswered, m.overdue, m.moveUntil = false, false, 0
+	m.hasOldPassword = false
 	m.window = window{}
 }
 

@@ -21,7 +21,7 @@ const (
 	NeedReplace
 	// NeedMove has a member that has asked the client to leave.
 	NeedMove
-	// NeedLogin has requests that the stream's token cannot enter.
+	// NeedLogin has requests that the stream's token cannot enter, or a token from a former password.
 	NeedLogin
 )
 
@@ -66,7 +66,7 @@ func (m *Machine) needUnlessStuck() Need {
 		return NeedNothing
 	case m.now < m.moveUntil:
 		return NeedMove
-	case m.onlyKeeps && len(m.window.unsent) > 0:
+	case m.onlyKeeps && len(m.window.unsent) > 0, m.hasOldPassword:
 		return NeedLogin
 	}
 	return NeedNothing
@@ -128,10 +128,14 @@ func (m *Machine) askedToMove(move wire.Move) {
 	m.moveUntil = m.now + moveTime
 }
 
-// loginRefused fails only the requests that have waited for the login.
-func (m *Machine) loginRefused(err error) {
+// loginFailed fails only the requests that have waited for the login, and only after a refusal.
+func (m *Machine) loginFailed(failed LoginFailed) {
+	m.hasOldPassword = false
+	if failed.Fault == Doubt || !m.onlyKeeps {
+		return
+	}
 	for _, r := range m.window.unsent {
-		m.fail(r, err)
+		m.fail(r, failed.Err)
 	}
 	m.window.unsent = nil
 }

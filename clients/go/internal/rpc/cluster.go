@@ -10,6 +10,8 @@ import (
 	"net/url"
 	"sync"
 	"time"
+
+	"holdfast.invalid/holdfast/internal/password"
 )
 
 // ErrSilent is the cause with which a silent member is given up, also by the caller of Session.
@@ -17,9 +19,10 @@ var ErrSilent = errors.New("no answer in time")
 
 // Options describe a cluster and its user.
 type Options struct {
-	Endpoints      []string
-	TLS            TLS
-	User, Password string
+	Endpoints []string
+	TLS       TLS
+	User      string
+	Passwords *password.Source
 	// DialTimeout limits a TCP connection, Timeout a Call, and Patience one attempt of a read.
 	DialTimeout, Timeout, Patience time.Duration
 	// LoginWait is how long a session waits for a new token before it attaches with its old one.
@@ -79,7 +82,7 @@ func New(options Options) (*Cluster, error) {
 	if err := c.SetEndpoints(options.Endpoints); err != nil {
 		return nil, err
 	}
-	c.login = &login{user: options.User, password: options.Password}
+	c.login = newLogin(options.User, options.Passwords)
 	c.session.login = c.login
 	c.closed, c.Close = context.WithCancel(context.Background())
 	return c, nil
@@ -113,15 +116,16 @@ func (c *Cluster) SetEndpoints(endpoints []string) error {
 }
 
 // SetLogin replaces the credentials for later logins.
-func (c *Cluster) SetLogin(user, password string) {
+func (c *Cluster) SetLogin(user, text string) {
+	passwords := password.Fixed(text)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.login.user != user {
-		c.login = &login{user: user}
+		c.login = newLogin(user, passwords)
 	}
 	c.login.mu.Lock()
 	defer c.login.mu.Unlock()
-	c.login.password = password
+	c.login.passwords = passwords
 }
 
 // Size returns the number of members.

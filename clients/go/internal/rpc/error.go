@@ -107,6 +107,10 @@ func (e *Error) says(texts ...string) bool {
 	return slices.ContainsFunc(texts, func(text string) bool { return strings.HasSuffix(e.Message, text) })
 }
 
+const wrongPassword = "authentication failed, invalid user ID or password"
+
+func (e *Error) refusesPassword() bool { return e.says(wrongPassword, "no password user") }
+
 func (e *Error) refusesToken() bool {
 	return e.Code == Unauthenticated && e.Cause == nil || e.Reason == "UNAUTHENTICATED" ||
 		e.says("revision of auth store is old", "revision in header is old", "user name is empty")

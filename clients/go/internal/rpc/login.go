@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"net/http"
 	"slices"
@@ -9,6 +10,7 @@ import (
 	"time"
 
 	"holdfast.invalid/holdfast/internal/defect"
+	"holdfast.invalid/holdfast/internal/password"
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
@@ -19,14 +21,18 @@ const (
 	loginHeadStart = 2 * time.Second
 )
 
+var errPassingRefusal = errors.New("the password is refused; put the new one into the password file")
+
 // A login is a user, and the token that all its calls share.
 type login struct {
 	user string
 
-	mu       sync.Mutex
-	password string
+	mu        sync.Mutex
+	passwords *password.Source
 	// token is nil until a login has succeeded, and empty if the cluster does not use authentication.
 	token *string
+	// hasSwitched means that the password has changed, and the session may still have a token of the former one.
+	hasSwitched bool
 	// running has the unanswered logins from the oldest on. ended is closed and replaced when one ends.
 	running []*check
 	ended   chan struct{}
@@ -38,6 +44,16 @@ type check struct {
 	beganAt time.Time
 	cancel  context.CancelFunc
 	failure *Error
+}
+
+func newLogin(user string, passwords *password.Source) *login {
+	return &login{user: user, passwords: passwords, ended: make(chan struct{})}
+}
+
+func (l *login) source() *password.Source {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.passwords
 }
 
 // run makes a call with the user's token.
@@ -123,28 +139,67 @@ func (l *login) begin(conn *conn) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), loginTimeout, ErrSilent)
 	own := &check{conn: conn, beganAt: time.Now(), cancel: cancel}
 	l.running = append(l.running, own)
-	if l.ended == nil {
-		l.ended = make(chan struct{})
-	}
-	request := wire.EncodeAuthenticate(l.user, l.password)
 	go func() {
 		defer cancel()
-		token, failure := authenticate(ctx, conn, request)
-		l.end(own, token, failure)
+		if failure := l.logIn(ctx, conn); failure != nil {
+			l.fail(own, failure)
+		}
 	}()
 }
 
-func (l *login) end(own *check, token *string, failure *Error) {
+func (l *login) logIn(ctx context.Context, conn *conn) *Error {
+	passwords := l.source()
+	passwords.Refresh()
+	failure := l.tryLines(ctx, conn, passwords, passwords.ForLogin()...)
+	if failure != nil && failure.refusesPassword() && passwords.NoteLockout() {
+		return unsent(failure.Endpoint, errPassingRefusal)
+	}
+	return failure
+}
+
+// tryLines takes the token of the first line that the cluster accepts. Without lines, it returns a refusal.
+func (l *login) tryLines(ctx context.Context, conn *conn, passwords *password.Source, lines ...string) *Error {
+	refusal := &Error{Endpoint: conn.url.String(), Code: Unauthenticated, Message: wrongPassword}
+	for _, line := range lines {
+		for _, form := range passwords.Forms(line) {
+			token, failure := authenticate(ctx, conn, wire.EncodeAuthenticate(l.user, form))
+			if failure == nil {
+				l.adopt(token, passwords, line)
+				return nil
+			}
+			if !failure.refusesPassword() {
+				return failure
+			}
+			refusal = failure
+		}
+		passwords.NoteRefused(line)
+	}
+	return refusal
+}
+
+func (l *login) adopt(token *string, passwords *password.Source, line string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if passwords.NoteAccepted(line) {
+		l.hasSwitched = true
+	}
+	for _, check := range l.running {
+		check.cancel()
+	}
+	l.token, l.running = token, nil
+	l.wake()
+}
+
+func (l *login) fail(own *check, failure *Error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	own.failure = failure
 	l.running = slices.DeleteFunc(l.running, func(it *check) bool { return it == own })
-	if failure == nil {
-		for _, other := range l.running {
-			other.cancel()
-		}
-		l.token, l.running = token, nil
-	}
+	l.wake()
+}
+
+// wake needs mu.
+func (l *login) wake() {
 	close(l.ended)
 	l.ended = make(chan struct{})
 }
@@ -159,7 +214,7 @@ func authenticate(ctx context.Context, conn *conn, request []byte) (*string, *Er
 		return &token, nil
 	case failure.says("revision of auth store is old"):
 		failure.Code = Unavailable
-	case failure.Code == InvalidArgument || failure.says("no password user"):
+	case failure.Code == InvalidArgument || failure.refusesPassword():
 		failure.Code = Unauthenticated
 	}
 	return nil, failure

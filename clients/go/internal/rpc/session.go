@@ -159,6 +159,11 @@ func (c *Cluster) chooseToken(ctx context.Context, need protocol.Need, line *Lin
 	}
 	c.mu.Unlock()
 	line.login = own.login
+	if need == protocol.NeedLogin {
+		if failure = own.login.switchPassword(ctx, line.conn); failure != nil {
+			return failure
+		}
+	}
 	if own.token == nil || need == protocol.NeedLogin {
 		line.token, failure = own.login.loggedIn(ctx, line.conn)
 		return failure

@@ -102,9 +102,10 @@ class BaseClient(KeyJobs, Generic[L]):
         """Replaces the credentials for the next login. Call it before the old ones stop working.
 
         A session stays with the user who has opened it, for as long as that user can log in.
+        The password also replaces a password file.
         """
         to_name("user", user), to_name("password", password)
-        self._settings = replace(self._settings, user=user, password=password)
+        self._settings = replace(self._settings, user=user, password=password, password_file=None)
         self._engine().reconfigure(self._scope().adapt(self._settings, self._exemption))
 
     def lock(self, name: str, *, wait: float | None = None, value: str | bytes = b"") -> L:

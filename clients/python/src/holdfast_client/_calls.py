@@ -36,7 +36,7 @@ class Calls:
         self.route, self.loop = route, loop
         #: The route's generation. This copy changes only while the loop's tasks wait.
         self.generation = 0
-        self.login = Login(route.settings.user, route.settings.password)
+        self.login = Login(route.settings)
         #: The index of the endpoint for the next connection.
         self.endpoint = 0
         self.trouble = "no answer yet"

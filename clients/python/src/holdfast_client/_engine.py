@@ -30,6 +30,7 @@ from ._events import Events
 from ._keys import Keys
 from ._login import Login
 from ._loop import Loop, Routine, Task
+from ._passwords import Passwords
 from ._route import Route
 from ._session import Session
 from ._settings import Settings
@@ -165,10 +166,10 @@ class Engine:
     def reconfigure(self, settings: Settings) -> None:
         """Takes effect at once, so that the next request has the settings on either thread."""
         self.settings = self.calls.route.settings = settings
-        if (login := self.calls.login).user == settings.user:
-            login.password = settings.password
-        else:
-            self.calls.login = Login(settings.user, settings.password)
+        if (login := self.calls.login).user != settings.user:
+            self.calls.login = Login(settings)
+        elif not login.passwords.are_from(settings):
+            login.passwords = Passwords(settings)
         self.post(partial(self.session.step, machine.Reconfigure(settings)))
 
     def shut_down(self) -> None:
@@ -216,6 +217,7 @@ class Engine:
         try:
             self.loop.enter()
             Task(self.loop, self._sweep())
+            Task(self.loop, self.session.follow_password_file())
             while self.session.machine.phase is not machine.Phase.FINISHED and not self._is_ending:
                 left = self.session.machine.deadline() - _clock.now()
                 self.loop.turn(min(left, _SESSION_SLEEP_SECONDS))

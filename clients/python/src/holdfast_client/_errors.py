@@ -101,6 +101,14 @@ class TokenRefused(NotApplied):
     """Internal: the token of the login has expired."""
 
 
+class WrongPassword(Unauthenticated):
+    """Internal: a login has failed for its user or its password."""
+
+
+class LoginNotNeeded(Refused):
+    """Internal: the cluster does not use authentication."""
+
+
 class SessionEnded(Unavailable):
     """Internal: the session is gone, with all its places."""
 

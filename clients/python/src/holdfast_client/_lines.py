@@ -60,7 +60,7 @@ class Lines:
         self._calls, self._route, self._loop = calls, calls.route, calls.route.loop
         self._ready, self._receive = ready, receive
         #: A session belongs to the user who has opened it.
-        self._login = calls.login
+        self.login = calls.login
         #: The token with which it was last attached. The cluster remembers that token, so it keeps
         #: the session even when it is refused for all else.
         self._token: Metadata | None = None
@@ -86,7 +86,11 @@ class Lines:
         """Records that the session is attached on this line."""
         line.was_attached = True
         if line.login and not line.only_keeps:
-            self._login, self._token, self._refused_at = line.login, line.token, -inf
+            self.login, self._token, self._refused_at = line.login, line.token, -inf
+
+    def has_new_password(self) -> bool:
+        """Whether the session should log in and attach again."""
+        return self._token is not None and self.login.should_replace(self._token)
 
     def _limit(self) -> float:
         settings = self._route.settings
@@ -114,8 +118,10 @@ class Lines:
         return await self._loop.within(limit, connect(), errors.Silent("no answer in time"))
 
     async def _choose_token(self, line: Line, connection: Connection) -> Metadata:
-        is_new = line.need is Need.OPEN or not self._login.user
-        login = line.login = self._calls.login if is_new else self._login
+        is_new = line.need is Need.OPEN or not self.login.user
+        login = line.login = self._calls.login if is_new else self.login
+        if line.need is Need.LOGIN:
+            await login.switch(connection)
         own, refused_at = self._token, self._refused_at
         if is_new or own is None or line.need is Need.LOGIN:
             return await login.metadata(connection)

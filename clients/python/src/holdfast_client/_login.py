@@ -8,19 +8,25 @@ from . import _messages as pb
 from ._errors import HoldfastError
 from ._http2 import Connection, Metadata
 from ._loop import Task
+from ._passwords import PASSING_REFUSAL, Passwords
+from ._settings import Settings
 from ._waiting import Changes
 
 #: A login waits behind those of a whole fleet, and a new one would go to the end of that queue.
 _LOGIN_SECONDS = 120.0
 #: Its member may also hang, so another joins it then. Each further one waits four times as long.
 _HEAD_START_SECONDS = 2.0
+#: No other login joins one that tries a new password, so it is given up sooner.
+_SWITCH_SECONDS = 15.0
 
 
 class Login:
-    def __init__(self, user: str | None, password: str) -> None:
-        self.user, self.password = user, password
+    def __init__(self, settings: Settings) -> None:
+        self.user, self.passwords = settings.user, Passwords(settings)
         #: None before a login; empty if the cluster needs none.
-        self._token: Metadata | None = None if user else ()
+        self._token: Metadata | None = None if self.user else ()
+        #: Whether the password has changed, and the session may have a token of the former one.
+        self._has_switched = False
         #: The unanswered logins and their beginnings. They outlast their callers.
         self._running: dict[Task[None], tuple[Connection, float]] = {}
         self._ended = Changes()
@@ -34,6 +40,23 @@ class Login:
                 task.ended.listeners.add(partial(self._end, task))
             await self._await_any(connection)
         return token
+
+    def should_replace(self, remembered: Metadata) -> bool:
+        """Whether a session with this token should log in and attach again, for a new password."""
+        if remembered is self._token:
+            self._has_switched = False
+        return self._has_switched or self.passwords.is_switch_due()
+
+    async def switch(self, connection: Connection) -> None:
+        """Tries the new password of the file, if that is due. A failure leaves the token."""
+        passwords = self.passwords
+        if line := passwords.for_switch():
+            try:
+                await self._try_lines(connection, passwords, [line], _SWITCH_SECONDS)
+            except errors.WrongPassword:
+                raise errors.NotApplied(PASSING_REFUSAL) from None
+            self._cancel_running()
+            self._ended.notify()
 
     def _until_next(self, connection: Connection) -> float:
         """Returns the time until another login may begin here. Other connections go first."""
@@ -60,23 +83,50 @@ class Login:
     def _end(self, task: Task[None]) -> None:
         self._running.pop(task, None)
         if not task.has_failed():
-            for other, (used, _) in self._running.copy().items():
-                self._running.pop(other, None)
-                used.loop.post(other.cancel)
+            self._cancel_running()
         self._ended.notify()
 
+    def _cancel_running(self) -> None:
+        for task, (used, _) in self._running.copy().items():
+            self._running.pop(task, None)
+            used.loop.post(task.cancel)
+
     async def _log_in(self, connection: Connection) -> None:
-        request = pb.AuthenticateRequest(self.user or "", self.password)
+        passwords = self.passwords
+        await passwords.refresh(connection.loop)
+        try:
+            await self._try_lines(connection, passwords, passwords.for_login(), _LOGIN_SECONDS)
+        except errors.WrongPassword as refusal:
+            raise passwords.note_lockout(str(refusal)) from None
+
+    async def _try_lines(
+        self, connection: Connection, passwords: Passwords, lines: list[str], seconds: float
+    ) -> None:
+        """Takes the token of the first of `lines` that the cluster accepts."""
+        refusal = ""
+        for line in lines:
+            for password in passwords.forms(line):
+                try:
+                    self._token = await self._authenticate(connection, password, seconds)
+                except errors.WrongPassword as error:
+                    refusal = str(error)
+                    continue
+                if passwords.note_accepted(line):
+                    self._has_switched = True
+                return
+            passwords.note_refused(line)
+        raise errors.WrongPassword(refusal)
+
+    async def _authenticate(
+        self, connection: Connection, password: str, seconds: float
+    ) -> Metadata:
+        request = pb.AuthenticateRequest(self.user or "", password)
         try:
             with connection.open("/etcdserverpb.Auth/Authenticate") as stream:
-                answer = await stream.exchange(request, pb.AuthenticateResponse, _LOGIN_SECONDS)
-            self._token = (("token", answer.token),)
-        except HoldfastError as error:
-            if "authentication failed" in str(error):
-                raise errors.Unauthenticated(f"cannot log in as {self.user!r}: {error}") from None
-            if "authentication is not enabled" not in str(error):
-                raise
-            self._token = ()
+                answer = await stream.exchange(request, pb.AuthenticateResponse, seconds)
+        except errors.LoginNotNeeded:
+            return ()
+        return (("token", answer.token),)
 
     def explain(self, error: HoldfastError, used: Metadata | None) -> HoldfastError:
         """Returns what the error of a call with the metadata `used` means for this user."""

@@ -151,6 +151,11 @@ class Reconfigure:
     settings: Settings
 
 
+@dataclass(frozen=True)
+class NewPassword:
+    """Asks for one attempt to replace the token of an attached stream."""
+
+
 #: None only lets time pass.
 Event = (
     Acquire
@@ -166,6 +171,7 @@ Event = (
     | Shutdown
     | Replaced
     | Reconfigure
+    | NewPassword
     | None
 )
 
@@ -250,6 +256,7 @@ class _Stream:
     #: When the unanswered Open, Attach or Ping was sent.
     sent_at: float | None
     only_keeps: bool = False
+    has_old_password: bool = False
     is_overdue: bool = False
     move_until: float = -inf
     attached_at: float = inf
@@ -328,6 +335,8 @@ class Machine:
             case Reconfigure(settings):
                 self._settings = settings
                 self.phase = Phase.PAUSED if self.phase is Phase.IDLE else self.phase
+            case NewPassword():
+                self._stream.has_old_password = self.phase is Phase.ATTACHED
             case Replaced():
                 self._give_up()
             case Shutdown():
@@ -350,7 +359,8 @@ class Machine:
             return None
         if self._now < stream.move_until:
             return Need.MOVE
-        return Need.LOGIN if stream.only_keeps and self._unentered() else None
+        is_blocked = stream.only_keeps and self._unentered()
+        return Need.LOGIN if is_blocked or stream.has_old_password else None
 
     def is_patient(self) -> bool:
         """Whether the session lacks a stream, and no hold depends on finding one soon."""
@@ -502,6 +512,7 @@ class Machine:
 
     def _miss(self, error: HoldfastError) -> None:
         """The refusal of an attempt never ends a stream that has holds."""
+        self._stream.has_old_password = False
         if isinstance(error, errors.Unavailable) and not isinstance(error, errors.SessionEnded):
             return
         if self.need() is Need.LOGIN:

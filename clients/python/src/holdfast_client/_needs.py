@@ -32,7 +32,7 @@ class Need(Enum):
     REPLACE = auto()
     #: The member has asked the client to leave.
     MOVE = auto()
-    #: The stream's token cannot enter the requests that wait.
+    #: The stream's token cannot enter the requests that wait, or is from a former password.
     LOGIN = auto()
 
 

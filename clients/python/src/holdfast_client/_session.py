@@ -23,6 +23,8 @@ from ._waiting import Changes
 
 #: The handle that keeps a session open without requests.
 _KEEPER = 0
+#: No event of a file system covers all ways to replace a password file, so it is read this often.
+_READ_SECONDS = 2.0
 
 
 class Session:
@@ -82,6 +84,19 @@ class Session:
         if self._is_kept and not self.trouble:
             return self.lease
         return await self._calls.loop.delegate(self._loop, self._await_lease)
+
+    async def follow_password_file(self) -> None:
+        """Moves the session to a new password before the old one ends."""
+        reported = None
+        while (passwords := self._lines.login.passwords).path:
+            await self._loop.sleep(_READ_SECONDS)
+            await passwords.refresh(self._loop)
+            trouble = passwords.trouble()
+            if trouble and trouble != reported:
+                self._events.emit(logging.WARNING, "password_file", trouble)
+            reported = trouble
+            if self._lines.has_new_password():
+                self.step(machine.NewPassword())
 
     async def _await_lease(self) -> int:
         self.keep()

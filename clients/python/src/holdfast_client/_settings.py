@@ -10,6 +10,7 @@ from typing import NamedTuple, TypedDict
 from urllib.parse import urlsplit
 
 from ._errors import InvalidArgument
+from ._password_file import PasswordFile, load
 
 _LEAST_PATIENCE_SECONDS = 2.0
 _LONGEST_OWNER_BYTES = 256
@@ -30,6 +31,9 @@ class Options(TypedDict, total=False):
         owner: The name that others see, at most 256 bytes. Default `HOST:PID`.
         user: `NAME` or `NAME:PASSWORD`. Default `ETCDCTL_USER`.
         password: Default `ETCDCTL_PASSWORD`.
+        password_file: A file whose first line is the password. Default `HOLDFAST_PASSWORD_FILE`.
+            It is read again for each login and every 2 s, so the password can change while locks
+            are held. A pipe is read only once.
         cacert: A PEM file with the authorities to trust. Default `ETCDCTL_CACERT`, or else the
             system's. The three files are read again for each connection.
         cert: A PEM file with this client's certificate. Default `ETCDCTL_CERT`.
@@ -46,6 +50,7 @@ class Options(TypedDict, total=False):
     owner: str | None
     user: str | None
     password: str | None
+    password_file: str | os.PathLike[str] | None
     cacert: str | os.PathLike[str] | None
     cert: str | os.PathLike[str] | None
     key: str | os.PathLike[str] | None
@@ -82,6 +87,8 @@ class Settings:
     prefers_tls: bool = False
     verifies: bool = True
     listed_order: bool = False
+    #: Where `password` was read from.
+    password_file: PasswordFile | None = None
 
     @property
     def patience(self) -> float:
@@ -154,17 +161,7 @@ def resolve(
     if owner is not None and len(to_bytes("owner", owner)) > _LONGEST_OWNER_BYTES:
         raise InvalidArgument(f"owner must have at most {_LONGEST_OWNER_BYTES} bytes")
 
-    user, password = options.get("user"), options.get("password")
-    if user is None:
-        user = variable("user")
-    elif password is None and ":" in user:
-        user, password = user.split(":", 1)
-    password = password or variable("password")
-    if user and not password:
-        user, _, password = user.partition(":")
-        if not password:
-            raise InvalidArgument(f"user {user!r} needs a password, or ETCDCTL_PASSWORD")
-
+    user, password, password_file = _login(options, environ)
     cacert = path("cacert", options.get("cacert"))
     cert, key = path("cert", options.get("cert")), path("key", options.get("key"))
     if bool(cert) != bool(key):
@@ -182,6 +179,7 @@ def resolve(
         owner=owner,
         user=user or None,
         password=password,
+        password_file=password_file,
         cacert=cacert,
         cert=cert,
         key=key,
@@ -189,6 +187,34 @@ def resolve(
         verifies=verifies,
         listed_order=_is_listed(options.get("listed_order"), environ),
     ).with_endpoints(endpoints)
+
+
+def _login(options: Options, environ: Mapping[str, str]) -> tuple[str, str, PasswordFile | None]:
+    """Returns the user, its password, and the file of that. An argument overrides all variables."""
+    user, password = options.get("user"), options.get("password")
+    file = options.get("password_file")
+    if user is None:
+        user = environ.get("ETCDCTL_USER", "")
+    elif password is None and ":" in user and not file:
+        user, password = user.split(":", 1)
+    if not user:
+        return "", "", None
+    if not password and not file:
+        password = environ.get("ETCDCTL_PASSWORD")
+        file = environ.get("HOLDFAST_PASSWORD_FILE")
+    if file and (password or ":" in user):
+        raise InvalidArgument(
+            "password_file or HOLDFAST_PASSWORD_FILE is set beside a password: set only one"
+        )
+    if file:
+        return user, *load(Path(file).absolute())
+    if not password:
+        user, _, password = user.partition(":")
+    if not password:
+        raise InvalidArgument(
+            f"user {user!r} needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
+        )
+    return user, password, None
 
 
 def _is_listed(given: bool | None, environ: Mapping[str, str]) -> bool:

@@ -38,7 +38,7 @@ pub(crate) enum Need {
     Replace,
     /// The member has asked the client to leave.
     Move,
-    /// The stream's token cannot enter the requests that wait.
+    /// The stream's token cannot enter the requests that wait, or is from a former password.
     Login,
 }
 
@@ -50,6 +50,8 @@ pub(crate) enum Routing {
     Missed { endpoint: usize, error: Error },
     /// The member of this attempt asks the client to leave.
     Move { attempt: u64, is_stopping: bool },
+    /// Asks for one attempt to replace the token of an attached stream.
+    NewPassword,
 }
 
 #[derive(Debug, Default)]
@@ -67,6 +69,7 @@ pub(super) struct Needs {
 pub(super) struct StreamState {
     pub is_overdue: bool,
     pub only_keeps: bool,
+    has_old_password: bool,
     move_until: Duration,
 }
 
@@ -88,7 +91,8 @@ impl Machine {
         } else if self.now < stream.move_until {
             Some(Need::Move)
         } else {
-            (stream.only_keeps && self.requests.has_unsent()).then_some(Need::Login)
+            let is_blocked = stream.only_keeps && self.requests.has_unsent();
+            (is_blocked || stream.has_old_password).then_some(Need::Login)
         }
     }
 
@@ -128,6 +132,7 @@ impl Machine {
             Routing::Move { attempt, is_stopping } if self.is_current(attempt) => {
                 self.asked_to_move(is_stopping)
             }
+            Routing::NewPassword => self.needs.stream.has_old_password = self.is_attached(),
             Routing::Found { .. } | Routing::Move { .. } => {}
         }
         self.end_step()
@@ -136,6 +141,7 @@ impl Machine {
     /// The refusal of an attempt never ends a stream that has holds.
     fn missed(&mut self, endpoint: usize, error: Error) {
         let is_refused = is_final(&error, &self.status) || error.reason() == Reason::SessionEnded;
+        self.needs.stream.has_old_password = false;
         match self.need() {
             Some(Need::Login) if is_refused => self.refuse_unsent(&error),
             Some(Need::Open | Need::Attach) if is_refused => self.fail_at(endpoint, error),

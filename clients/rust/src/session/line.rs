@@ -52,10 +52,10 @@ pub(super) struct Line {
 #[derive(Default)]
 pub(super) struct Lines {
     /// That of the user who has opened the session.
-    login: Option<Login>,
+    pub login: Option<Login>,
     /// The token with which the session was last attached. The cluster remembers it, so it keeps the session even when
     /// it is refused for all else.
-    token: Option<Token>,
+    pub token: Option<Token>,
     refused_at: Option<Instant>,
     /// The connection of the attached stream, even while that is slow.
     pub present: Option<Arc<Connection>>,
@@ -132,6 +132,9 @@ impl Session {
 
     /// Prefers the session's own token, and also returns whether that only keeps the session.
     async fn choose_token(&self, link: &Link, need: Need) -> Result<(Token, bool), Status> {
+        if let (Need::Login, Some(login)) = (need, &link.login) {
+            login.switch(&link.connection).await?;
+        }
         let own = self.core().lines.token.clone();
         let Some(own) = own.filter(|_| !matches!(need, Need::Open | Need::Login)) else {
             return Ok((link.token().await?, false));

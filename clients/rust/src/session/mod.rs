@@ -5,6 +5,7 @@
 
 mod copies;
 mod line;
+mod rotation;
 mod search;
 
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ use crate::keys::Published;
 use crate::link::Link;
 use crate::login::Login;
 use crate::machine::{Action, Event, Machine, Routing, Settings, Status, Ticket, Update, Wish};
+use crate::password::Password;
 use crate::pb::holdfast::SessionRequest;
 use crate::route::Route;
 use crate::state::SharedState;
@@ -48,7 +50,7 @@ pub(crate) struct Setup {
     /// That of endpoints without one.
     pub scheme: &'static str,
     /// The user and its password.
-    pub login: Option<(String, String)>,
+    pub login: Option<(String, Password)>,
     /// The login of a command, whose other calls use the same token.
     pub shared_login: Option<Login>,
     pub has_listed_order: bool,
@@ -106,7 +108,11 @@ impl Session {
         let route = Route::new(setup.connector.clone(), setup.has_listed_order);
         (setup.settings.endpoints, setup.urls) =
             route.arrange(setup.settings.endpoints, setup.urls);
-        let login = setup.shared_login.take().or_else(|| setup.login.clone().map(Login::new));
+        let own = setup.login.clone().map(|(user, password)| Login::with_password(user, password));
+        let login = setup.shared_login.take().or(own);
+        if let Some(login) = &login {
+            login.set_patience(setup.settings.ttl);
+        }
         let core = Core {
             machine: Machine::with_search(setup.settings.clone(), setup.has_listed_order),
             reporter: Reporter::default(),
@@ -167,7 +173,7 @@ impl Session {
 
     pub fn set_login(&self, user: String, password: String) {
         let (setup, login) = &mut *locked(&self.current);
-        setup.login = Some((user.clone(), password.clone()));
+        setup.login = Some((user.clone(), password.clone().into()));
         match login {
             Some(same) if same.user == user => same.set_password(password),
             other => *other = Some(Login::new((user, password))),
@@ -330,6 +336,7 @@ impl Session {
         // At most one each. This polls them only when they were woken, and not for every look at the clock.
         let mut stream = FuturesUnordered::new();
         let mut search = FuturesUnordered::new();
+        let mut rotation = FuturesUnordered::from_iter([self.follow_password_file()]);
         loop {
             let (change, new_need, sleep) = {
                 let mut core = self.core();
@@ -367,6 +374,7 @@ impl Session {
                 () = tokio::time::sleep(sleep) => {}
                 Some(()) = stream.next() => {}
                 Some(()) = search.next() => {}
+                Some(()) = rotation.next() => {}
             }
         }
     }
