@@ -1,10 +1,13 @@
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
+import java.io.IOException;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.Base64;
 import java.util.Collections;
@@ -23,14 +26,25 @@ public final class HoldfastLock {
   private static final double POLL = 10;
   private static final double ANSWER = 5;
   private static final double PAUSE = 0.2;
+  // A request waits only this long for the password file, whose file system may hang.
+  private static final double READ = 0.1;
+  // A wrong path may lead to a huge file.
+  private static final int PASSWORD_BYTES = 4096;
   private static final String CLUSTER = "holdfast-cluster";
   // A sole URL may be a proxy, so it is asked this often for its cluster.
   private static final int QUESTIONS = 5;
   // The cluster has been replaced when answers of another one outnumber failed attempts by this many.
   private static final int REPLACED = 16;
 
-  /** All members of a cluster. For TLS, give the client an SSLContext. The login is NAME:PASSWORD, or null. */
-  public record Cluster(HttpClient http, List<URI> urls, String login) {
+  /**
+   * All members of a cluster. For TLS, give the client an SSLContext. The login is NAME:PASSWORD, or null. With a
+   * password file, which is read for each request, it is only NAME.
+   */
+  public record Cluster(HttpClient http, List<URI> urls, String login, Path passwordFile) {
+    public Cluster(HttpClient http, List<URI> urls, String login) {
+      this(http, urls, login, null);
+    }
+
     @Override
     public String toString() {
       return urls.toString();
@@ -82,9 +96,19 @@ public final class HoldfastLock {
   private String clusterName;
   private int member;
   private int foreign;
+  // The login from the last read of the password file, and the last one that worked.
+  private volatile String newest;
+  private volatile String working;
+  private volatile Thread reader;
 
-  private HoldfastLock(Cluster cluster) {
+  private HoldfastLock(Cluster cluster) throws Failure {
     this.cluster = cluster;
+    try {
+      newest = cluster.passwordFile() == null ? cluster.login() : readLogin();
+    } catch (IOException error) {
+      throw new Failure("unauthenticated", "cannot read the password: " + error);
+    }
+    working = newest;
   }
 
   private Answer acquire(String name, int ttl, double wait) throws Failure, InterruptedException {
@@ -164,11 +188,8 @@ public final class HoldfastLock {
     }
     URI url = cluster.urls().get(member);
     var request = request(url, verb, body).header(CLUSTER, clusterName);
-    if (cluster.login() != null) {
-      request.header("Authorization", "Basic " + Base64.getEncoder().encodeToString(cluster.login().getBytes(UTF_8)));
-    }
     // A request's own timeout does not cover the body, and sendAsync needs the common pool, which the work may fill.
-    var call = new FutureTask<>(() -> cluster.http().send(request.build(), HttpResponse.BodyHandlers.ofString()));
+    var call = new FutureTask<>(() -> sendWithLogin(request));
     double sentAt = now();
     new Thread(call, "holdfast-call").start();
     Answer answer;
@@ -191,6 +212,53 @@ public final class HoldfastLock {
       member = (member + 1) % cluster.urls().size();
     }
     return answer;
+  }
+
+  /** Repeats a refused request with the last password that worked. */
+  private HttpResponse<String> sendWithLogin(HttpRequest.Builder request) throws IOException, InterruptedException {
+    if (cluster.passwordFile() == null) {
+      return send(request, working);
+    }
+    if (reader == null || !reader.isAlive()) {
+      reader = new Thread(this::readAgain, "holdfast-password");
+      reader.setDaemon(true);
+      reader.start();
+    }
+    NANOSECONDS.timedJoin(reader, nanos(READ));
+    String tried = newest;
+    HttpResponse<String> response = send(request, tried);
+    // A busy lock proves the password too.
+    if (response.statusCode() == 200 || response.statusCode() == 409) {
+      working = tried;
+    }
+    return response.statusCode() == 401 && !tried.equals(working) ? send(request, working) : response;
+  }
+
+  private HttpResponse<String> send(HttpRequest.Builder request, String login)
+      throws IOException, InterruptedException {
+    if (login != null) {
+      request.setHeader("Authorization", "Basic " + Base64.getEncoder().encodeToString(login.getBytes(UTF_8)));
+    }
+    return cluster.http().send(request.build(), HttpResponse.BodyHandlers.ofString());
+  }
+
+  private void readAgain() {
+    try {
+      newest = readLogin();
+    } catch (IOException beingReplaced) {
+      newest = working;
+    }
+  }
+
+  private String readLogin() throws IOException {
+    try (var file = Files.newInputStream(cluster.passwordFile())) {
+      String text = new String(file.readNBytes(PASSWORD_BYTES), UTF_8).replaceFirst("^\\uFEFF", "");
+      String line = text.lines().findFirst().orElse("");
+      if (line.isEmpty()) {
+        throw new IOException("put it into the first line of " + cluster.passwordFile());
+      }
+      return cluster.login() + ":" + line;
+    }
   }
 
   /**

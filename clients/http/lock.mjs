@@ -1,12 +1,16 @@
 // A lock of Holdfast for Node 18 or later, without packages. Copy this file into your program.
 // For TLS, name the file of the authority in NODE_EXTRA_CA_CERTS.
 import { randomUUID } from "node:crypto";
+import { readFile } from "node:fs/promises";
+import { resolve } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 
 // All times are seconds. A wait consists of polls, so that a member that hangs is noticed.
 const POLL = 10;
 const ANSWER = 5;
 const PAUSE = 0.2;
+// A request waits only this long for the password file, whose file system may hang.
+const READ = 0.1;
 // A sole URL may be a proxy, so it is asked this often for its cluster.
 const QUESTIONS = 5;
 // The cluster has been replaced when answers of another one outnumber failed attempts by this many.
@@ -23,13 +27,15 @@ const now = () => performance.now() / 1000;
  * `error` of the member's answer.
  *
  * @template T
- * @param {{urls: string[], name: string, ttl?: number, wait?: number, login?: string}} options
- *   `urls` has all members, and `login` is NAME:PASSWORD.
+ * @param {{urls: string[], name: string, ttl?: number, wait?: number, login?: string,
+ *   passwordFile?: string}} options
+ *   `urls` has all members, and `login` is NAME:PASSWORD, or only NAME with a `passwordFile`.
  * @param {(held: {token: number, signal: AbortSignal}) => Promise<T>} work
  * @returns {Promise<T>}
  */
-export async function withLock({ urls, name, ttl = 60, wait = 30, login }, work) {
-  const post = connect(urls, login);
+export async function withLock({ urls, name, ttl = 60, wait = 30, login, passwordFile }, work) {
+  const send = await fetchAs(login, passwordFile && resolve(passwordFile));
+  const post = connect(urls, send);
   const terms = { name, ttl_seconds: ttl, request_id: randomUUID() };
   const waitUntil = now() + wait;
   const askUntil = waitUntil + ANSWER * (urls.length + 1);
@@ -104,12 +110,11 @@ export async function withLock({ urls, name, ttl = 60, wait = 30, login }, work)
  * next attempt goes to the next member.
  *
  * @param {string[]} urls
- * @param {string} [login]
+ * @param {typeof fetch} send
  * @returns {(verb: string, body: object, limit: number) => Promise<Record<string, any>>}
  */
-function connect(urls, login) {
+function connect(urls, send) {
   const headers = { "content-type": "application/json" };
-  if (login) headers.authorization = `Basic ${Buffer.from(login).toString("base64")}`;
   let current = 0;
   let foreign = 0;
   return async (verb, body, limit) => {
@@ -118,7 +123,7 @@ function connect(urls, login) {
     try {
       headers["holdfast-cluster"] ??= await findCluster(urls);
       const sentAt = now();
-      const response = await fetch(new URL(`/v1/locks/${verb}`, urls[member]), {
+      const response = await send(new URL(`/v1/locks/${verb}`, urls[member]), {
         method: "POST",
         headers,
         body: JSON.stringify(body),
@@ -139,6 +144,45 @@ function connect(urls, login) {
     }
     current = (member + 1) % urls.length;
     return { error: "unavailable", message: `${urls[member]}: ${why}`, mayPass: true };
+  };
+}
+
+/**
+ * Returns a `fetch` that logs in. It reads `file` for each request, and repeats a refused one with
+ * the last password that worked. That also serves while the file is missing, empty or slow.
+ *
+ * @type {(login?: string, file?: string) => Promise<typeof fetch>}
+ */
+async function fetchAs(login, file) {
+  let newest = login;
+  async function read() {
+    const [line] = new TextDecoder().decode(await readFile(file)).split(/[\r\n]/, 1);
+    if (!line) throw new Error(`put the password into the first line of ${file}`);
+    newest = `${login}:${line}`;
+  }
+  if (file) await read();
+  let working = newest;
+  let reading;
+  async function readAgain() {
+    await Promise.allSettled([read()]);
+    reading = undefined;
+  }
+  return async (url, request) => {
+    if (!login) return fetch(url, request);
+    if (file) {
+      reading ??= readAgain();
+      await Promise.race([reading, sleep(READ * 1000)]);
+    }
+    let response;
+    for (const tried of new Set([newest, working])) {
+      await response?.body?.cancel();
+      const authorization = `Basic ${Buffer.from(tried).toString("base64")}`;
+      response = await fetch(url, { ...request, headers: { ...request.headers, authorization } });
+      // A busy lock proves the password too.
+      if (response.ok || response.status === 409) working = tried;
+      if (response.status !== 401) break;
+    }
+    return response;
   };
 }
 

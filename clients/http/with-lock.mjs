@@ -1,6 +1,7 @@
 // Runs a command under a lock, with only Node 18 or later: node with-lock.mjs NAME COMMAND...
 // It exits with 75 if the lock is busy, with 1 if it cannot ask for it, with 74 after losing it, and otherwise as the
 // command does. Its variables are HOLDFAST_URL, HOLDFAST_LOGIN (NAME:PASSWORD), and TTL and WAIT in seconds.
+// With HOLDFAST_PASSWORD_FILE, the login is only NAME, and that file is read again for each renewal.
 // For TLS, name the file of the authority in NODE_EXTRA_CA_CERTS.
 //
 // Prefer `holdfast lock`. This example uses one member, and kills the command at the first renewal that fails. It cannot
@@ -8,21 +9,61 @@
 // notice a suspension of the machine. The command inherits HOLDFAST_LOGIN, unless it begins with `env -u HOLDFAST_LOGIN`.
 import { fork, spawn } from "node:child_process";
 import { once } from "node:events";
+import { readFile } from "node:fs/promises";
+import { setTimeout as sleep } from "node:timers/promises";
 
+// A request waits only so many seconds for the password file, whose file system may hang.
+const READ = 0.1;
 const url = process.env.HOLDFAST_URL ?? "http://127.0.0.1:2379";
 const ttl = Number(process.env.TTL ?? 60);
 const wait = Number(process.env.WAIT ?? 30);
-const login = Buffer.from(process.env.HOLDFAST_LOGIN ?? "").toString("base64");
+const { HOLDFAST_LOGIN: login, HOLDFAST_PASSWORD_FILE: passwordFile } = process.env;
 const [name, command, ...args] = process.argv.slice(2);
 const signals = ["SIGINT", "SIGTERM", "SIGHUP"];
 
+/**
+ * Returns a `fetch` that logs in. It reads `file` for each request, and repeats a refused one with
+ * the last password that worked. That also serves while the file is missing, empty or slow.
+ *
+ * @type {(login?: string, file?: string) => Promise<typeof fetch>}
+ */
+async function fetchAs(login, file) {
+  let newest = login;
+  async function read() {
+    const [line] = new TextDecoder().decode(await readFile(file)).split(/[\r\n]/, 1);
+    if (!line) throw new Error(`put the password into the first line of ${file}`);
+    newest = `${login}:${line}`;
+  }
+  if (file) await read();
+  let working = newest;
+  let reading;
+  async function readAgain() {
+    await Promise.allSettled([read()]);
+    reading = undefined;
+  }
+  return async (url, request) => {
+    if (!login) return fetch(url, request);
+    if (file) {
+      reading ??= readAgain();
+      await Promise.race([reading, sleep(READ * 1000)]);
+    }
+    let response;
+    for (const tried of new Set([newest, working])) {
+      await response?.body?.cancel();
+      const authorization = `Basic ${Buffer.from(tried).toString("base64")}`;
+      response = await fetch(url, { ...request, headers: { ...request.headers, authorization } });
+      // A busy lock proves the password too.
+      if (response.ok || response.status === 409) working = tried;
+      if (response.status !== 401) break;
+    }
+    return response;
+  };
+}
+
 async function call(verb, seconds, body) {
-  const response = await fetch(`${url}/v1/locks/${verb}`, {
+  const response = await send(`${url}/v1/locks/${verb}`, {
     method: "POST",
-    headers: {
-      "content-type": "application/json",
-      ...(login && { authorization: `Basic ${login}` }),
-    },
+    headers: { "content-type": "application/json" },
     body: JSON.stringify(body),
     signal: AbortSignal.timeout(seconds * 1000),
   });
@@ -85,4 +126,5 @@ async function keep() {
   });
 }
 
+const send = await fetchAs(login, passwordFile).catch(exitWith(1));
 await (process.env.HOLDFAST_KEEPER_HANDLE ? keep() : wrap());

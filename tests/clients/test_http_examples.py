@@ -214,6 +214,37 @@ def test_a_function_logs_in_over_tls(callers: Callers, tmp_path: Path) -> None:
             call.fails("unavailable")
 
 
+def test_all_examples_follow_a_password_file(callers: Callers, tmp_path: Path) -> None:
+    file, end = tmp_path / "password", tmp_path / "end"
+    file.write_text('o "l\\d\r\n', encoding="utf-8-sig")
+    with Cluster("--bcrypt-cost=4", members=1, auth=True) as cluster:
+        cluster.add_user("app", 'o "l\\d', "app/")
+        variables = {
+            "HOLDFAST_URL": cluster.endpoints[0],
+            "HOLDFAST_LOGIN": "app",
+            "HOLDFAST_PASSWORD_FILE": str(file),
+            "TTL": str(TTL),
+        }
+        holders = granted(callers.start(cluster, prefix="app/", ttl=TTL, login="app", **variables))
+        job = ["sh", "-c", f"echo; until [ -e {end} ]; do sleep 0.2; done"]
+        wrappers = [
+            cluster.spawn(runner, EXAMPLES / script, f"app/{script}", *job, **variables)
+            for runner, script in (("bash", "with-lock.sh"), ("node", "with-lock.mjs"))
+        ]
+        assert all(wrapper.stdout.readline() for wrapper in wrappers)
+        # Each renews within a third of the TTL. Nothing announces that.
+        for content in ("", "new"):
+            file.write_text(content)
+            time.sleep(TTL / 3)
+        cluster.holdfast("user", "passwd", "app:new", "--keep-old=2s").check_returncode()
+        time.sleep(2 + TTL / 3)
+        end.touch()
+        for held in holders:
+            held.release().succeeds()
+        assert [wrapper.wait() for wrapper in wrappers] == [0, 0]
+        assert cluster.places("app") == []
+
+
 def is_running(pid: int) -> bool:
     return Path(f"/proc/{pid}/exe").exists()
 

@@ -1,5 +1,6 @@
 import java.net.URI;
 import java.net.http.HttpClient;
+import java.nio.file.Path;
 import java.util.Arrays;
 import java.util.Scanner;
 import java.util.concurrent.ExecutionException;
@@ -12,7 +13,9 @@ final class Caller {
   public static void main(String[] arguments) throws InterruptedException {
     var urls = Arrays.stream(arguments[0].split(",")).map(URI::create).toList();
     String login = arguments[4].isEmpty() ? null : arguments[4];
-    var cluster = new HoldfastLock.Cluster(HttpClient.newHttpClient(), urls, login);
+    String file = System.getenv("HOLDFAST_PASSWORD_FILE");
+    var cluster =
+        new HoldfastLock.Cluster(HttpClient.newHttpClient(), urls, login, file == null ? null : Path.of(file));
     int ttl = Integer.parseInt(arguments[2]);
     try {
       long result = HoldfastLock.withLock(cluster, arguments[1], ttl, Double.parseDouble(arguments[3]), Caller::work);

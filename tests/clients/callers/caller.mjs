@@ -4,6 +4,7 @@ import { withLock } from "../../../clients/http/lock.mjs";
 
 const [urls, name, ttl, wait, login] = process.argv.slice(2);
 const options = { urls: urls.split(","), name, ttl: Number(ttl), wait: Number(wait), login };
+options.passwordFile = process.env.HOLDFAST_PASSWORD_FILE;
 
 /** @type {(event: string, fields?: object) => void} */
 const print = (event, fields) => console.log(JSON.stringify({ id: "work", event, ...fields }));
