@@ -167,7 +167,7 @@ def test_files_as_people_save_them(site: Site) -> None:
     }.items():
         file.write_bytes(content)
         assert verdict in site.run("check", "--config-file=a/holdfast.yaml", code=None), content
-    for folder, cause in {"data\r": "carriage return", '"data"': "quotes"}.items():
+    for folder, cause in {"da\rta": "carriage return", '"data"': "quotes"}.items():
         assert cause in site.run("check", code=1, ETCD_DATA_DIR=folder)
 
 
