@@ -6,6 +6,7 @@ use super::keys::as_in_go;
 use super::print::{Form, header, line, list, object};
 use super::{Caller, Connected, Result};
 use crate::cli::table::aligned;
+use crate::client::Cause;
 use crate::client::endpoints::{CALL_TIMEOUT, within};
 use crate::pb::etcdserverpb::{self as pb, Member};
 use crate::pb::holdfastpb::OverviewRequest;
@@ -224,13 +225,14 @@ async fn replace(command: Connected<Named>) -> Result {
         caller.write("Cluster/MemberAdd", request, &[]).await
     };
     let answer: pb::MemberAddResponse = replaced.await.map_err(|error| {
-        format!("{}; if `holdfast member list` no longer has it, finish with `{rest}`", error.0)
+        format!("{error}; if `holdfast member list` no longer has it, finish with `{rest}`")
     })?;
     let listed = initial_cluster(name, &answer);
     line(format!(
         "Member {given} replaced. Start it with an empty data directory, and with these settings in place of its\n\
          earlier ones, which could found a second cluster if the members have changed:\n\n{}\n\n\
-         If it has a configuration file, such as holdfast.yaml from `holdfast init`, set these there instead:\n\n\
+         If it has a folder from `holdfast init`, run `holdfast init --update`, and copy that folder again.\n\
+         In any other configuration file, set these:\n\n\
          initial-cluster: {listed:?}\ninitial-cluster-state: existing{hint}",
         joining_variables(name, &listed, &peer_ur_ls),
     ))
@@ -251,14 +253,12 @@ pub(super) async fn move_leader(command: Connected<Named>) -> Result {
             only.stay_with(home);
         }
         caller.endpoints = only;
-        moved = match caller.endpoints.probe().await {
-            Ok(()) => caller.change("Maintenance/MoveLeader", request).await,
-            Err(_) => Err("the leader is out of reach; add it to --endpoints".to_owned().into()),
-        };
-        if !moved
-            .as_ref()
-            .is_err_and(|error| error.0.ends_with("not leader") || error.0.ends_with("--endpoints"))
-        {
+        if caller.endpoints.probe().await.is_err() {
+            moved = Err("the leader is out of reach; add it to --endpoints".to_owned().into());
+            continue;
+        }
+        moved = caller.change("Maintenance/MoveLeader", request).await;
+        if !moved.as_ref().is_err_and(|error| error.is(Cause::NotLeader)) {
             break;
         }
     }

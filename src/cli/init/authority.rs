@@ -17,6 +17,9 @@ pub struct Authority {
     name: String,
     pub certificate: String,
     key: String,
+    /// The certificates of authorities whose keys are lost, and which are still trusted.
+    #[serde(default)]
+    pub predecessors: String,
 }
 
 impl Authority {
@@ -26,7 +29,13 @@ impl Authority {
             certificate: own_params(&name)?.self_signed(&key)?.pem(),
             key: key.serialize_pem(),
             name,
+            predecessors: String::new(),
         })
+    }
+
+    /// The file of trusted certificates.
+    pub fn trusted(&self) -> String {
+        self.certificate.clone() + &self.predecessors
     }
 
     /// A new certificate with its key. They share a file, so that no reader finds one without the other.

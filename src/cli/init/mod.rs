@@ -1,28 +1,37 @@
-//! `init`: makes the files of a secure cluster, without any network.
+//! `init`: makes the files of a secure cluster, and keeps them up to date. Only [`update`] and [`recover`] use the network.
 //!
 //! ```text
 //! admin.env, ca.crt    for the commands of the administrator; clients need only ca.crt
-//! authority.json       the plan of the cluster with the keys of its authorities, for --add and --renew
+//! authority.json       the plan of the cluster with the keys of its authorities, for all later changes
 //! NAME/                all that one member needs
 //! ```
 
+mod admin_env;
 mod authority;
+mod files;
 mod plan;
+mod recover;
+mod running;
+mod settings;
+mod update;
 
 use std::error::Error;
-use std::fs::{self, DirBuilder, File};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
 
+use self::files::{create_folder, lock, quoted, write, write_files};
 use self::plan::{Member, Plan};
+use super::cluster::ClusterOptions;
 use super::notice;
-use crate::vfs::read_key_file;
 
 const PLAN_FILE: &str = "authority.json";
+const ADMIN_FILE: &str = "admin.env";
+const CA_FILE: &str = "ca.crt";
+const SETTINGS_FILE: &str = "holdfast.yaml";
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 
@@ -32,7 +41,9 @@ type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 Examples:
   holdfast init a=10.0.0.1 b=10.0.0.2 c=10.0.0.3 --out cluster
   holdfast init a=127.0.0.1 b=127.0.0.2 c=127.0.0.3 --out trial    three members on this machine
-  holdfast init --add d=10.0.0.4 --out cluster
+  holdfast init --update d=10.0.0.4 --out cluster                  after `member add` or `member update`
+  holdfast init --update --out cluster                             after `member remove`
+  holdfast init --update --save-password --user root               after a new password or a restore
   holdfast init --renew --out cluster
 
 Exit codes: 0 done, 1 refused, 2 wrong usage.")]
@@ -40,93 +51,111 @@ pub struct Options {
     /// Each member's name, and its address or host name. Clients use PORT, by default 2379, and members the next one
     #[arg(
         value_name = "NAME=HOST[:PORT]",
-        required_unless_present = "renew",
+        required_unless_present_any = ["renew", "update", "recover"],
         conflicts_with = "renew"
     )]
     members: Vec<Member>,
     /// The folder of the cluster's files
     #[arg(long, value_name = "DIR", default_value = "cluster")]
     out: PathBuf,
-    /// Prepare the folders of further members
-    #[arg(long, conflicts_with = "renew")]
+    /// Rewrite the folders for the present members of the running cluster. Name only those that are new or have moved
+    #[arg(long, group = "action")]
+    update: bool,
+    /// With --update: check root's password of this login, and write it into admin.env
+    #[arg(long, requires = "update", conflicts_with_all = ["add", "renew", "recover"])]
+    save_password: bool,
+    /// With --update: no longer trust the authorities that --recover has replaced
+    #[arg(long, requires = "update", conflicts_with_all = ["add", "renew", "recover"])]
+    drop_old_authorities: bool,
+    /// Prepare the folders of further members, without asking the cluster
+    #[arg(long, group = "action")]
     add: bool,
     /// Replace the certificates in the folders of all members
-    #[arg(long)]
+    #[arg(long, group = "action")]
     renew: bool,
+    /// Make lost folders again, with new authorities, from a copy of one member's folder and root's login
+    #[arg(long, value_name = "FOLDER", group = "action")]
+    recover: Option<PathBuf>,
     /// A further host name or address by which clients reach the members, such as that of a balancer. Repeatable
-    #[arg(long, value_name = "HOST", value_parser = plan::host, conflicts_with = "add")]
+    #[arg(long, value_name = "HOST", value_parser = plan::host, conflicts_with_all = ["add", "update"])]
     client_host: Vec<String>,
     /// How long the members' certificates are valid
     #[arg(long, default_value_t = 730, value_parser = clap::value_parser!(u16).range(1..=3650))]
     days: u16,
+    #[command(
+        flatten,
+        next_help_heading = "Connection of --update and --recover, which trust only the folder's ca.crt"
+    )]
+    cluster: Box<ClusterOptions>,
 }
 
-pub fn run(options: &Options) -> ExitCode {
-    let done = if options.renew || options.add { change(options) } else { create(options) };
+pub async fn run(options: Options) -> ExitCode {
+    let done = match &options.recover {
+        Some(folder) => recover::run(&options, folder).await,
+        None if options.update => update::run(&options).await,
+        None if options.renew || options.add => change(&options),
+        None => create(&options),
+    };
     let done = done
         .and_then(|text| Ok(writeln!(io::stdout(), "{text}")?))
         .inspect_err(|error| notice::print(error));
-    notice::flush();
     done.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-fn create(Options { members, out, client_host, days, .. }: &Options) -> Result<String> {
+fn create(options: &Options) -> Result<String> {
+    let Options { members, out, client_host, .. } = options;
     let password = plan::random_text()?;
     let mut plan = Plan::new(&password, client_host.clone())?;
     members.iter().try_for_each(|member| plan.add(member.clone()))?;
-    DirBuilder::new().recursive(true).mode(0o700).create(out).map_err(at(out))?;
-    let _lock = lock(out)?;
-    if fs::read_dir(out)?.next().is_some() {
-        return Err(format!(
-            "{} is not empty: give another --out, or use --add or --renew",
-            out.display()
-        )
-        .into());
-    }
+    write_new_cluster(&plan, &password, options)?;
     if members.len().is_multiple_of(2) {
         notice::print(format_args!(
             "warning: {} members survive no more failures than one fewer",
             members.len()
         ));
     }
-    let endpoints = Vec::from_iter(members.iter().map(Member::client_url)).join(",");
-    let variables = [
-        ("ENDPOINTS", endpoints),
-        ("CACERT", out.canonicalize()?.join("ca.crt").display().to_string()),
-        ("USER", format!("root:{password}")),
-    ];
-    let exports =
-        variables.map(|(name, value)| format!("export ETCDCTL_{name}={}\n", quoted(&value)));
-    write(&out.join("admin.env"), &(exports.concat() + "unset ETCDCTL_PASSWORD\n"))?;
-    write(&out.join("ca.crt"), &plan.clients.certificate)?;
-    write(&out.join(PLAN_FILE), &serde_json::to_string_pretty(&plan)?)?;
     let mut text = "Copy each folder to its machine, and start the member there:\n\n".to_owned();
     for member in members {
-        text += &make_folder(&plan, member, out, *days)?;
+        text += &start_command(member, out);
     }
-    let [admin, secrets, ca] = ["admin.env", PLAN_FILE, "ca.crt"]
-        .map(|name| quoted(&out.join(name).display().to_string()));
+    let [admin, secrets, ca] =
+        [ADMIN_FILE, PLAN_FILE, CA_FILE].map(|name| quoted(&out.join(name).display().to_string()));
     Ok(format!(
         "{text}\nThen run:\n\n  . {admin} && holdfast status\n\nKeep {admin} and {secrets} secret, and do not lose them. Clients need {ca}."
     ))
 }
 
+/// Writes all files of `plan` into a folder that is empty or does not exist.
+fn write_new_cluster(plan: &Plan, password: &str, Options { out, days, .. }: &Options) -> Result {
+    create_folder(out)?;
+    let _lock = lock(out)?;
+    if fs::read_dir(out)?.next().is_some() {
+        return Err(format!(
+            "{} is not empty: give another --out, or use --update or --renew",
+            out.display()
+        )
+        .into());
+    }
+    write(&out.join(ADMIN_FILE), &admin_env::text(out, plan, Some(password))?)?;
+    write(&out.join(CA_FILE), &plan.clients.trusted())?;
+    plan.write(out)?;
+    plan.members.iter().try_for_each(|member| make_folder(plan, member, out, *days))
+}
+
 fn change(Options { members, out, renew, client_host, days, .. }: &Options) -> Result<String> {
-    let (_lock, file) = (lock(out)?, out.join(PLAN_FILE));
-    let stored = read_key_file(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-    let mut plan: Plan = stored.map_err(|error| {
-        at(&file)(error) + "; --out must be the folder that `holdfast init` made"
-    })?;
-    if plan.members.len() == 1 && !members.is_empty() {
-        return Err("a cluster of one cannot grow this way, because its member would begin a second cluster after losing its \
-                    data: run `holdfast init` for all members, and restore a snapshot on each".into());
+    let _lock = lock(out)?;
+    let mut plan = Plan::read(out)?;
+    if plan.members.len() == 1 && !plan.is_founded && !members.is_empty() {
+        return Err("a cluster of one cannot grow yet, because its member would begin a second cluster after losing its \
+                    data: first run `holdfast init --update`, and copy the member's new settings to it".into());
     }
     plan.client_hosts.extend(client_host.iter().cloned());
     let mut plans = Vec::new();
     for member in members {
         if out.join(&member.name).exists() {
             return Err(format!(
-                "{} exists; choose another name, or remove the folder",
+                "{} exists; choose another name. To move that member, run `holdfast member update`, and then \
+                 this command with --update in place of --add",
                 out.join(&member.name).display()
             )
             .into());
@@ -137,7 +166,7 @@ fn change(Options { members, out, renew, client_host, days, .. }: &Options) -> R
         plan.add(member.clone())?;
         plans.push((member, plan.clone()));
     }
-    write(&file, &serde_json::to_string_pretty(&plan)?)?;
+    plan.write(out)?;
     if *renew {
         for member in &plan.members {
             write_files(&out.join(&member.name), plan.certificates(member, *days)?)?;
@@ -156,70 +185,20 @@ fn change(Options { members, out, renew, client_host, days, .. }: &Options) -> R
             member.name,
             quoted(&member.peer_url())
         );
-        text += &make_folder(&plan, member, out, *days)?;
+        make_folder(&plan, member, out, *days)?;
+        text += &start_command(member, out);
     }
-    Ok(text + "\nAfterwards add them to the endpoints of your clients and of admin.env.")
+    Ok(
+        text + "\nAfterwards add them to the endpoints of your clients, and run `holdfast init --update`."
+    )
 }
 
-/// Returns the line with the command that starts the member.
-fn make_folder(plan: &Plan, member: &Member, out: &Path, days: u16) -> Result<String> {
-    let folder = out.join(&member.name);
-    write_files(
-        &folder,
-        plan.settings(member).into_iter().chain(plan.certificates(member, days)?),
-    )?;
-    Ok(format!(
-        "  holdfast --config-file {}    # on {}\n",
-        quoted(&folder.join("holdfast.yaml").display().to_string()),
-        member.host
-    ))
+fn make_folder(plan: &Plan, member: &Member, out: &Path, days: u16) -> Result {
+    let files = plan.settings(member).into_iter().chain(plan.certificates(member, days)?);
+    write_files(&out.join(&member.name), files)
 }
 
-fn write_files(folder: &Path, files: impl IntoIterator<Item = (&'static str, String)>) -> Result {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?;
-    files.into_iter().try_for_each(|(name, text)| write(&folder.join(name), &text))
-}
-
-/// Replaces a file in one step, because a member may be reading it. Only certificates are readable by others.
-fn write(path: &Path, text: &str) -> Result {
-    let (draft, mode) = (
-        path.with_extension("new"),
-        if path.extension() == Some("crt".as_ref()) { 0o644 } else { 0o600 },
-    );
-    let written = File::options().write(true).create_new(true).mode(mode).open(&draft).and_then(
-        |mut file| {
-            // A container's member may own the file.
-            let before = fs::metadata(path).ok().filter(|_| rustix::process::geteuid().is_root());
-            before.map_or(Ok(()), |it| {
-                std::os::unix::fs::fchown(&file, Some(it.uid()), Some(it.gid()))
-            })?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&draft, path)
-        },
-    );
-    Ok(written.map_err(at(&draft))?)
-}
-
-fn lock(folder: &Path) -> Result<File> {
-    let file = File::open(folder).map_err(at(folder))?;
-    match file.try_lock() {
-        Err(fs::TryLockError::WouldBlock) => {
-            Err(format!("another `holdfast init` is writing {}", folder.display()).into())
-        }
-        // Some network file systems cannot lock a directory.
-        _ => Ok(file),
-    }
-}
-
-fn at(path: &Path) -> impl Fn(io::Error) -> String {
-    move |error| format!("{}: {error}", path.display())
-}
-
-/// `text` as one word of a shell.
-fn quoted(text: &str) -> String {
-    match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,".contains(&byte)) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+fn start_command(member: &Member, out: &Path) -> String {
+    let settings = out.join(&member.name).join(SETTINGS_FILE).display().to_string();
+    format!("  holdfast --config-file {}    # on {}\n", quoted(&settings), member.host)
 }

@@ -1,16 +1,21 @@
 //! What `init` knows about a cluster, and the files of a member that follow from it.
 
 use std::net::{IpAddr, Ipv6Addr};
+use std::path::Path;
 use std::str::FromStr;
 
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::Result;
 use super::authority::Authority;
+use super::files::{at, write};
+use super::{CA_FILE, PLAN_FILE, Result, SETTINGS_FILE};
 use crate::node::AuthSettings;
+use crate::vfs::read_key_file;
 
+/// Every member's certificate for clients is valid for these too.
+pub const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const DEFAULT_PORT: u16 = 2379;
 /// The limit of a certificate's common name.
 const MAX_NAME_BYTES: usize = 64;
@@ -19,10 +24,13 @@ const MAX_NAME_BYTES: usize = 64;
 pub struct Plan {
     pub members: Vec<Member>,
     pub client_hosts: Vec<String>,
-    token: String,
-    root_password_hash: String,
+    /// Whether the cluster was seen running. From then on, no folder gets the settings of a founder.
+    #[serde(default)]
+    pub is_founded: bool,
+    pub token: String,
+    pub root_password_hash: String,
     /// Only its certificates pass at the peer port.
-    peers: Authority,
+    pub peers: Authority,
     /// Clients trust this one.
     pub clients: Authority,
 }
@@ -37,16 +45,42 @@ pub struct Member {
 impl Plan {
     pub fn new(password: &str, client_hosts: Vec<String>) -> Result<Plan> {
         let (token, mark) = (random_text()?, &random_text()?[..8]);
-        let hash =
-            bcrypt::hash_with_salt(password, AuthSettings::default().bcrypt_cost, random()?)?;
         Ok(Plan {
             members: Vec::new(),
             client_hosts,
+            is_founded: false,
             token,
-            root_password_hash: hash.format_for_version(bcrypt::Version::TwoA),
+            root_password_hash: hash(password)?,
             peers: Authority::new(format!("Holdfast {mark} for members"))?,
             clients: Authority::new(format!("Holdfast {mark} for clients"))?,
         })
+    }
+
+    pub fn read(out: &Path) -> Result<Plan> {
+        let file = out.join(PLAN_FILE);
+        let stored = read_key_file(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let advice =
+            "; --out must be the folder that `holdfast init` made. If that is lost, use --recover";
+        Ok(stored.map_err(|error| at(&file)(error) + advice)?)
+    }
+
+    pub fn write(&self, out: &Path) -> Result {
+        write(&out.join(PLAN_FILE), &serde_json::to_string_pretty(self)?)
+    }
+
+    /// Replaces the members by those of the running cluster.
+    pub fn follow(&mut self, members: Vec<Member>) -> Result {
+        self.is_founded = true;
+        self.members.clear();
+        members.into_iter().try_for_each(|member| self.add(member))
+    }
+
+    /// Keeps a hash that fits, so that a repetition changes no file.
+    pub fn set_root_password(&mut self, password: &str) -> Result {
+        if !bcrypt::verify(password, &self.root_password_hash)? {
+            self.root_password_hash = hash(password)?;
+        }
+        Ok(())
     }
 
     pub fn add(&mut self, new: Member) -> Result {
@@ -68,37 +102,32 @@ impl Plan {
 
     pub fn certificates(&self, member: &Member, days: u16) -> Result<[(&'static str, String); 2]> {
         let own = vec![member.host.clone()];
-        let all =
-            [&own[..], &self.client_hosts, &["localhost", "127.0.0.1", "::1"].map(str::to_owned)]
-                .concat();
+        let all = [&own[..], &self.client_hosts, &LOCAL_HOSTS.map(str::to_owned)].concat();
         Ok([
             ("peer.pem", self.peers.issue(&member.name, own, &[ServerAuth, ClientAuth], days)?),
             ("server.pem", self.clients.issue(&member.name, all, &[ServerAuth], days)?),
         ])
     }
 
-    /// A further member gets the settings of a founder too. With them it can be replaced whatever the members are then.
+    pub fn initial_cluster(&self) -> String {
+        let members = self.members.iter().map(|it| format!("{}={}", it.name, it.peer_url()));
+        Vec::from_iter(members).join(",")
+    }
+
+    /// All files of a member but its own certificates.
     pub fn settings(&self, member: &Member) -> [(&'static str, String); 4] {
         let Plan { token, root_password_hash, .. } = self;
-        let all =
-            Vec::from_iter(self.members.iter().map(|it| format!("{}={}", it.name, it.peer_url())))
-                .join(",");
-        // A container, or a machine behind NAT, does not have the address at which others reach it.
-        let listening = Member {
-            host: if member.is_local() { member.host.clone() } else { "0.0.0.0".to_owned() },
-            ..member.clone()
-        };
+        let urls = member.urls().map(|(key, url)| format!("{key}: '{url}'")).join("\n");
+        let all = self.initial_cluster();
+        let state = if self.is_founded { "\ninitial-cluster-state: existing" } else { "" };
         let settings = format!(
             "\
 # The settings of one member. `holdfast server --help` lists more, and `holdfast check --config-file` checks them.
 # Paths are relative to this file. The data are in data/, unless --data-dir or ETCD_DATA_DIR is set.
 holdfast-portable: true
 name: '{}'
-listen-client-urls: '{}'
-advertise-client-urls: '{}'
-listen-peer-urls: '{}'
-initial-advertise-peer-urls: '{}'
-initial-cluster: '{all}'
+{urls}
+initial-cluster: '{all}'{state}
 initial-cluster-token: '{token}'
 holdfast-root-password-hash: '{root_password_hash}'
 client-transport-security:
@@ -111,23 +140,37 @@ peer-transport-security:
   client-cert-auth: true
 ",
             member.name,
-            listening.client_url(),
-            member.client_url(),
-            listening.peer_url(),
-            member.peer_url(),
         );
         let unit = "# holdfast.service reads this in /etc/holdfast/member, and copies that folder to /run/holdfast.\n\
                     ETCD_CONFIG_FILE=/run/holdfast/holdfast.yaml\n";
         [
-            ("holdfast.yaml", settings),
+            (SETTINGS_FILE, settings),
             ("systemd.env", unit.to_owned()),
-            ("peer-ca.crt", self.peers.certificate.clone()),
-            ("ca.crt", self.clients.certificate.clone()),
+            ("peer-ca.crt", self.peers.trusted()),
+            (CA_FILE, self.clients.trusted()),
         ]
     }
 }
 
 impl Member {
+    /// `None` unless `init` could have made a member with this name and URL.
+    pub fn at(name: &str, client_url: &str) -> Option<Member> {
+        format!("{name}={}", client_url.strip_prefix("https://")?).parse().ok()
+    }
+
+    /// The settings that follow from its address.
+    pub fn urls(&self) -> [(&'static str, String); 4] {
+        // A container, or a machine behind NAT, does not have the address at which others reach it.
+        let host = if self.is_local() { &self.host } else { "0.0.0.0" };
+        let listening = Member { host: host.to_owned(), ..self.clone() };
+        [
+            ("listen-client-urls", listening.client_url()),
+            ("advertise-client-urls", self.client_url()),
+            ("listen-peer-urls", listening.peer_url()),
+            ("initial-advertise-peer-urls", self.peer_url()),
+        ]
+    }
+
     pub fn client_url(&self) -> String {
         self.url(self.port)
     }
@@ -191,6 +234,11 @@ pub fn host(text: &str) -> std::result::Result<String, String> {
         _ if text.contains(',') => Err("separate the members by spaces, not by commas".to_owned()),
         _ => Err("give a host name or an address at which other machines reach it".to_owned()),
     }
+}
+
+fn hash(password: &str) -> Result<String> {
+    let hash = bcrypt::hash_with_salt(password, AuthSettings::default().bcrypt_cost, random()?)?;
+    Ok(hash.format_for_version(bcrypt::Version::TwoA))
 }
 
 fn random() -> Result<[u8; 16]> {

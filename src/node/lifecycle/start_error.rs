@@ -39,7 +39,7 @@ pub enum StartError {
     ReplacementUnconfirmed,
     #[error(
         "--initial-cluster-state=existing, but none of the members in --initial-cluster answers: \
-         start them first, or correct their URLs"
+         start them first, or correct their URLs. If no member has its data, restore a backup"
     )]
     NoMemberAnswers,
     #[error("{0}")]
@@ -53,7 +53,7 @@ pub enum StartError {
     NotAdded { peer_urls: String },
     #[error(
         "--initial-cluster lists {listed}, but the members of the cluster are at {members}: make \
-         them equal"
+         them equal, for a folder from `holdfast init` with `holdfast init --update`"
     )]
     OtherMembers { listed: String, members: String },
 }

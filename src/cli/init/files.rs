@@ -1,0 +1,75 @@
+//! Reads and writes the files of `init`, most of which are secret.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use super::Result;
+use crate::types::text::decode;
+use crate::vfs::read_key_file;
+
+pub fn read_if_present(path: &Path) -> Result<Option<String>> {
+    let bytes = match read_key_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(at(path))?,
+    };
+    let text = decode(&bytes).map_err(|problem| format!("{}: {problem}", path.display()))?;
+    Ok(Some(text))
+}
+
+pub fn create_folder(folder: &Path) -> Result {
+    Ok(DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?)
+}
+
+pub fn write_files(
+    folder: &Path,
+    files: impl IntoIterator<Item = (&'static str, String)>,
+) -> Result {
+    create_folder(folder)?;
+    files.into_iter().try_for_each(|(name, text)| write(&folder.join(name), &text))
+}
+
+/// Replaces a file in one step, because a member may be reading it. Only certificates are readable by others.
+pub fn write(path: &Path, text: &str) -> Result {
+    let (draft, mode) = (
+        path.with_extension("new"),
+        if path.extension() == Some("crt".as_ref()) { 0o644 } else { 0o600 },
+    );
+    let written = File::options().write(true).create_new(true).mode(mode).open(&draft).and_then(
+        |mut file| {
+            // A container's member may own the file.
+            let before = fs::metadata(path).ok().filter(|_| rustix::process::geteuid().is_root());
+            before.map_or(Ok(()), |it| {
+                std::os::unix::fs::fchown(&file, Some(it.uid()), Some(it.gid()))
+            })?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&draft, path)
+        },
+    );
+    Ok(written.map_err(at(&draft))?)
+}
+
+pub fn lock(folder: &Path) -> Result<File> {
+    let file = File::open(folder).map_err(at(folder))?;
+    match file.try_lock() {
+        Err(fs::TryLockError::WouldBlock) => {
+            Err(format!("another `holdfast init` is writing {}", folder.display()).into())
+        }
+        // Some network file systems cannot lock a directory.
+        _ => Ok(file),
+    }
+}
+
+pub fn at(path: &Path) -> impl Fn(io::Error) -> String {
+    move |error| format!("{}: {error}", path.display())
+}
+
+/// `text` as one word of a shell.
+pub fn quoted(text: &str) -> String {
+    match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,".contains(&byte)) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,136 @@
+//! `init --update`: rewrites the folders for the present members of the running cluster.
+//!
+//! Invariants:
+//!
+//! - No folder can found a cluster afterwards, not even that of a removed member.
+//! - Nothing is deleted, and only files that `init` makes are written. A folder may contain its member's data.
+//! - All files are prepared before the first is written, and the plan is written last. So a refusal changes nothing,
+//!   and a second run completes an interrupted one.
+
+use std::path::{Path, PathBuf};
+
+use super::files::{lock, quoted, read_if_present, write, write_files};
+use super::plan::{Member, Plan};
+use super::running::RunningCluster;
+use super::settings::{ROOT_PASSWORD_HASH, Settings};
+use super::{ADMIN_FILE, CA_FILE, Options, Result, SETTINGS_FILE, admin_env};
+
+/// The files to write into one folder, and what the operator must do about them.
+struct Change {
+    folder: PathBuf,
+    files: Vec<(&'static str, String)>,
+    advice: String,
+}
+
+pub async fn run(options: &Options) -> Result<String> {
+    let out = &options.out;
+    let _lock = lock(out)?;
+    let mut plan = Plan::read(out)?;
+    let known = plan.members.clone();
+    let mut cluster = RunningCluster::open(&options.cluster, &out.join(CA_FILE), &known).await?;
+    plan.follow(cluster.members(&options.members, &known).await?)?;
+    let password = if options.save_password { Some(cluster.root_password().await?) } else { None };
+    if let Some(password) = &password {
+        plan.set_root_password(password)?;
+    }
+    if options.drop_old_authorities {
+        cluster.require_new_certificates(&plan).await?;
+        plan.peers.predecessors.clear();
+        plan.clients.predecessors.clear();
+    }
+
+    let mut changes = Vec::new();
+    for member in &plan.members {
+        let before = known.iter().find(|it| it.name == member.name);
+        changes.push(of_present(&plan, member, before, options)?);
+    }
+    for member in known.iter().filter(|it| plan.members.iter().all(|now| now.name != it.name)) {
+        changes.push(of_removed(member, out)?);
+    }
+    let admin_env = admin_env::text(out, &plan, password.as_deref())?;
+
+    let mut report = String::new();
+    for Change { folder, files, advice } in changes {
+        if !files.is_empty() {
+            write_files(&folder, files)?;
+        }
+        report += &format!("{}: {advice}\n", folder.display());
+    }
+    write(&out.join(ADMIN_FILE), &admin_env)?;
+    if options.drop_old_authorities {
+        write(&out.join(CA_FILE), &plan.clients.trusted())?;
+        report += "\nTo end the trust at once, reload each member after the copy, and give ca.crt to all clients.\n";
+    }
+    plan.write(out)?;
+    let admin_file = quoted(&out.join(ADMIN_FILE).display().to_string());
+    Ok(format!("{report}\nNone of these folders can found a cluster. Now run:\n\n  . {admin_file}"))
+}
+
+fn of_present(
+    plan: &Plan,
+    member: &Member,
+    before: Option<&Member>,
+    options: &Options,
+) -> Result<Change> {
+    let folder = options.out.join(&member.name);
+    let is_missing = |name: &str| !folder.join(name).exists();
+    let has_new_address = before != Some(member);
+
+    let mut files = Vec::from(plan.settings(member));
+    files.retain(|(name, _)| {
+        is_missing(name) || options.drop_old_authorities && name.ends_with(".crt")
+    });
+    let certificates = plan.certificates(member, options.days)?.into_iter();
+    files.extend(certificates.filter(|(name, _)| has_new_address || is_missing(name)));
+    if let Some(mut settings) = read_settings(&folder)? {
+        let old_text = settings.text();
+        settings.replace("initial-cluster", &plan.initial_cluster());
+        settings.forbid_founding();
+        if options.save_password {
+            settings.replace(ROOT_PASSWORD_HASH, &plan.root_password_hash);
+        }
+        if has_new_address {
+            for (key, url) in member.urls() {
+                settings.replace(key, &url);
+            }
+        }
+        if settings.text() != old_text {
+            files.push((SETTINGS_FILE, settings.text()));
+        }
+    }
+
+    let host = &member.host;
+    let names = Vec::from_iter(files.iter().map(|(name, _)| *name)).join(", ");
+    let advice = match before {
+        None => format!("new; copy it to {host}, and start the member"),
+        Some(_) if has_new_address => {
+            format!("moved; copy it to {host}, and start the member there with its data")
+        }
+        Some(_) if files.is_empty() => "unchanged".to_owned(),
+        Some(_) => format!("copy {names} to {host}, for the member's next start"),
+    };
+    Ok(Change { folder, files, advice })
+}
+
+fn of_removed(member: &Member, out: &Path) -> Result<Change> {
+    let folder = out.join(&member.name);
+    let mut files = Vec::new();
+    if let Some(mut settings) = read_settings(&folder)? {
+        settings.forbid_founding();
+        files.push((SETTINGS_FILE, settings.text()));
+    }
+    let advice = format!(
+        "not a member; disable its service on {}, and delete its settings there",
+        member.host
+    );
+    Ok(Change { folder, files, advice })
+}
+
+fn read_settings(folder: &Path) -> Result<Option<Settings>> {
+    let file = folder.join(SETTINGS_FILE);
+    let Some(text) = read_if_present(&file)? else { return Ok(None) };
+    let settings = Settings::parse(&text).map_err(|problem| {
+        format!("{}: {problem}; add it, or rename the file to get a new one", file.display())
+    })?;
+    Ok(Some(settings))
+}
