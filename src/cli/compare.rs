@@ -13,6 +13,7 @@ use super::table::aligned;
 use crate::backup::archive::Archive;
 use crate::backup::compare::{self, Comparison, Counts};
 use crate::backup::scratch::ScratchDir;
+use crate::machine::ROOT;
 
 /// The command line of `compare`.
 #[derive(Debug, Clone, Args)]
@@ -33,6 +34,11 @@ pub struct Options {
     #[arg(long)]
     ignore_revisions: bool,
 
+    /// Accept that only the second side has logins, with its user and role root: for data without logins that
+    /// were restored into the folders of `holdfast init`
+    #[arg(long)]
+    ignore_new_root: bool,
+
     #[command(flatten)]
     cluster: ClusterOptions,
 
@@ -48,13 +54,22 @@ struct Report<'a> {
 }
 
 pub async fn run(options: Options) -> ExitCode {
-    let comparison = match compare_sides(&options).await {
+    let mut comparison = match compare_sides(&options).await {
         Ok(comparison) => comparison,
         Err(why) => {
             eprintln!("holdfast: {why}");
             return ExitCode::from(2);
         }
     };
+    if let [false, true] = comparison.counts.each_ref().map(|it| it.auth_enabled) {
+        if options.ignore_new_root {
+            omit_root(&mut comparison);
+        } else {
+            eprintln!(
+                "holdfast: only the second side has logins; if `holdfast init` has set them up, give --ignore-new-root"
+            );
+        }
+    }
     let equal = comparison.differences.is_empty();
     if options.output.is_json() {
         print!("{}", json_line(&Report { equal, comparison: &comparison }));
@@ -62,6 +77,23 @@ pub async fn run(options: Options) -> ExitCode {
         print!("{}", table(&options, &comparison));
     }
     if equal { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Omits what a member changes when it turns logins on. If root is not among the examples, others differ anyway.
+fn omit_root(comparison: &mut Comparison) {
+    for difference in &mut comparison.differences {
+        if ["users", "roles"].contains(&difference.kind)
+            && let Some(at) = difference.examples.iter().position(|it| is_about_root(it))
+        {
+            difference.examples.remove(at);
+            difference.count -= 1;
+        }
+    }
+    comparison.differences.retain(|it| it.count > 0 && it.kind != "authentication");
+}
+
+fn is_about_root(example: &str) -> bool {
+    example.rsplit_once(": ").is_some_and(|(name, _)| name == ROOT)
 }
 
 async fn compare_sides(options: &Options) -> Result<Comparison, String> {

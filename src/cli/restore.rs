@@ -14,10 +14,17 @@ use super::progress::Progress;
 use crate::backup::force_new_cluster;
 use crate::backup::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
 use crate::backup::restore::{self as from_file, Restored};
-use crate::config::{Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
+use crate::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
 use crate::machine::{ClusterVersion, RestoreRebase};
 use crate::server;
 use crate::vfs::private;
+
+/// For settings that have a password of their own, as those of `init` do.
+const LOGIN_ADVICE: &str = "\
+holdfast: if the backup was saved with logins on, its passwords apply, and not root's password of these settings. If \
+admin.env has another one, start the cluster, run `holdfast init --update --save-password --user root --out FOLDER`, \
+and enter root's password from the time of the backup
+holdfast: if these settings are from a new `holdfast init`, all clients need its ca.crt";
 
 /// The command line of `restore`.
 #[derive(Debug, Clone, Args)]
@@ -70,8 +77,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// The member, and whether its settings have `--force-new-cluster`.
-    fn new_member(&self) -> Result<(NewMember, bool), Box<dyn Error>> {
+    /// The member, and its settings.
+    fn new_member(&self) -> Result<(NewMember, Config), Box<dyn Error>> {
         let mut config = ServerArgs::from(self.member.clone()).check()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         if config.unmatched_cluster.is_some() {
@@ -93,7 +100,7 @@ impl Options {
             identity: settings.identity,
             members: settings.initial_members,
         };
-        Ok((member, config.force_new_cluster))
+        Ok((member, config))
     }
 
     fn rebase(&self) -> RestoreRebase {
@@ -108,7 +115,7 @@ impl Options {
 
 /// Returns exit code 1 if the restore fails, 2 for wrong flags.
 pub fn restore(options: Options) -> ExitCode {
-    let (member, is_forced) = match options.new_member() {
+    let (member, config) = match options.new_member() {
         Ok(found) => found,
         Err(error) => return exit_with_error(error, ExitCode::from(2)),
     };
@@ -126,7 +133,7 @@ pub fn restore(options: Options) -> ExitCode {
     drop(progress);
     match restored {
         Ok((restored, dropped_runs)) => {
-            if is_forced
+            if config.force_new_cluster
                 && member.members.len() > 1
                 && let Err(error) = force_new_cluster::disarm(&member.data_dir)
             {
@@ -142,6 +149,9 @@ pub fn restore(options: Options) -> ExitCode {
             }
             report(&restored, &member);
             print_warnings(&restored, rebase);
+            if config.root_password_hash.is_some() {
+                eprintln!("{LOGIN_ADVICE}");
+            }
             for warning in
                 dropped_runs.warning().into_iter().chain(private::warning(&member.data_dir))
             {
