@@ -137,7 +137,9 @@ impl Fields {
         read: impl Fn(&Value) -> Option<T>,
     ) -> Result<Option<T>, Problem> {
         let malformed = || Problem::bad_request(format!("{name} must be {expected}"));
-        self.0.get(name).map(|value| read(value).ok_or_else(malformed)).transpose()
+        // Many serializers write null for a field that is not set.
+        let given = self.0.get(name).filter(|value| !value.is_null());
+        given.map(|value| read(value).ok_or_else(malformed)).transpose()
     }
 
     fn text(&self, name: &str, bytes: RangeInclusive<usize>) -> Result<Option<String>, Problem> {
@@ -159,5 +161,24 @@ impl Fields {
         let read = |value: &Value| value.as_f64().filter(|it| (0.0..=max.into()).contains(it));
         let seconds = self.get(name, format_args!("a number from 0 to {max}"), read)?;
         Ok(Duration::from_secs_f64(seconds.unwrap_or_default()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wish(body: &str) -> Option<(Wish, Option<String>)> {
+        Fields::parse(body.as_bytes()).ok()?.into_wish(String::new()).ok()
+    }
+
+    #[test]
+    fn null_counts_as_absent() {
+        let body = r#"{"name": "a", "ttl_seconds": null, "wait_seconds": null, "owner": null, "shared": null,
+            "limit": null, "weight": null, "request_id": null, "keep_place_seconds": null}"#;
+        let (terms, request_id) = wish(body).expect("only the name is required");
+        assert_eq!((terms.ttl_seconds, terms.want.limit, request_id), (60, 1, None));
+        assert!(wish(r#"{"name": null}"#).is_none());
+        assert!(wish(r#"{"name": "a", "ttl": null}"#).is_none());
     }
 }
