@@ -18,8 +18,8 @@ use super::duration;
 use super::output::{OutputOptions, json_line};
 use super::status::by_etcd_api;
 use super::table::aligned;
-use crate::client::ClientError;
-use crate::client::endpoints::{Endpoints, NO_USER, reason, within};
+use crate::client::endpoints::{Endpoints, reason, within};
+use crate::client::{Cause, ClientError};
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::pb::etcdserverpb::{RangeRequest, StatusRequest};
@@ -153,9 +153,7 @@ async fn reported_problem(member: &Endpoints) -> Option<String> {
 /// Whether a member that rejected a read with `status` is healthy. A member checks the user and its permissions
 /// only after a quorum has confirmed the read, so such a rejection proves as much as a successful read.
 fn is_healthy_rejection(status: &Status) -> bool {
-    let is_anonymous =
-        status.code() == Code::InvalidArgument && status.message().ends_with(NO_USER);
-    status.code() == Code::PermissionDenied || is_anonymous
+    matches!(Cause::of(status), Some(Cause::Denied | Cause::LoginRequired))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! [`endpoints`] explains why members do not answer, and [`tls`] has the options for encrypted connections.
 
+mod cause;
 pub mod endpoints;
 pub mod tls;
 
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use tonic::Status;
 
+pub(crate) use self::cause::Cause;
 use crate::tls::TlsError;
 
 /// The pause between two attempts.
@@ -24,7 +26,7 @@ pub enum ClientError {
     #[error("TLS: {0}")]
     Tls(#[from] TlsError),
     #[error(
-        "no password for user {0}: give --password or --password-file, or set ETCDCTL_PASSWORD"
+        "no password for user {0}: give --password or --password-file, or set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
     )]
     NoPassword(String),
     #[error("{0}")]
@@ -36,6 +38,13 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    pub(crate) fn cause(&self) -> Option<Cause> {
+        match self {
+            ClientError::Refused(status) => Cause::of(status),
+            _ => None,
+        }
+    }
+
     /// Whether the members do not provide the service.
     pub fn is_unimplemented(&self) -> bool {
         matches!(self, ClientError::Refused(status) if status.code() == tonic::Code::Unimplemented)
