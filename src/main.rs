@@ -38,6 +38,28 @@ struct Arguments {
     command: Option<Command>,
 }
 
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Locks and elections", &["lock", "elect", "locks", "elections", "runs"]),
+    ("Keys", &["put", "get", "del", "watch", "lease", "compact"]),
+    ("Users", &["user", "role", "auth"]),
+    (
+        "Cluster",
+        &[
+            "init",
+            "check",
+            "server",
+            "status",
+            "health",
+            "version",
+            "member",
+            "move-leader",
+            "alarm",
+        ],
+    ),
+    ("Backups", &["snapshot", "restore", "import", "compare"]),
+    ("Tools", &["demo", "bench", "completion"]),
+];
+
 const HELP: &str = "\
 Without a command it runs a server, by default a cluster of one on 127.0.0.1:2379 in default.holdfast/.
 Commands find the cluster by --endpoints or ETCDCTL_ENDPOINTS, and read etcdctl's other variables too.
@@ -74,7 +96,29 @@ enum Command {
 
 /// The command line. The server's flags are accepted without `server`, and shown in its help only.
 fn command_line() -> clap::Command {
-    Arguments::command().mut_args(|flag| flag.hide(true))
+    let line = Arguments::command().mut_args(|flag| flag.hide(true));
+    let commands = grouped_commands(&line);
+    let title = line.get_styles().get_header();
+    let template = format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{commands}{title}Options:{title:#}\n{{options}}{{after-help}}"
+    );
+    line.help_template(template)
+}
+
+/// The commands as `--help` lists them. clap has headings only for flags.
+fn grouped_commands(line: &clap::Command) -> String {
+    let (title, literal) = (line.get_styles().get_header(), line.get_styles().get_literal());
+    let mut text = String::new();
+    for (heading, names) in GROUPS {
+        text += &format!("{title}{heading}:{title:#}\n");
+        for name in names {
+            let about = line.find_subcommand(name).and_then(clap::Command::get_about);
+            let about = about.expect("each listed command exists and has a description");
+            text += &format!("  {literal}{name:11}{literal:#}  {about}\n");
+        }
+        text.push('\n');
+    }
+    text
 }
 
 fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {

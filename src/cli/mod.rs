@@ -1,7 +1,7 @@
 //! The subcommands of the program. Without one, the program runs a member of a cluster.
 //!
 //! Most subcommands are clients that use the public API over the network, and no server code in this process.
-//! `init`, `check` and `restore` only work on files.
+//! `check` and `restore` work on files, and so does `init`, which asks the cluster only to update them.
 //!
 //! Each variant of [`Command`] has the module of its name. `lock` and `elect` keep their place with the crate
 //! `holdfast-client` and run their command with [`job`]. The other modules parse arguments and format output.
@@ -34,7 +34,7 @@ mod status;
 mod table;
 mod version;
 
-use std::ffi::OsString;
+use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::Subcommand;
@@ -80,18 +80,34 @@ pub enum Command {
     Demo(demo::Options),
 }
 
-/// Removes etcdctl's empty environment variables, because they count as not set.
+/// Removes etcdctl's empty environment variables, because they count as not set. First drops the carriage return that
+/// an env file from Windows leaves at the end of a variable, except from a password, which may really end so.
 ///
 /// # Safety
 ///
 /// No other thread may be running.
 pub unsafe fn remove_empty_env_vars() {
-    let is_empty = |(name, value): &(OsString, OsString)| {
-        value.is_empty() && name.as_encoded_bytes().starts_with(b"ETCDCTL_")
-    };
-    for (name, _) in std::env::vars_os().filter(is_empty) {
-        // SAFETY: the caller guarantees that no other thread is running.
-        unsafe { std::env::remove_var(name) }
+    for (name, value) in std::env::vars_os() {
+        let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else { continue };
+        let is_etcdctls = name.starts_with("ETCDCTL_");
+        let is_own = matches!(name, "HOLDFAST_PASSWORD_FILE" | "HOLDFAST_ENDPOINT_ORDER");
+        let has_password =
+            name == "ETCDCTL_PASSWORD" || name == "ETCDCTL_USER" && value.contains(':');
+        let clean = value.strip_suffix('\r').unwrap_or(value);
+        if is_etcdctls && clean.is_empty() {
+            // SAFETY: the caller guarantees that no other thread is running.
+            unsafe { std::env::remove_var(name) }
+        } else if clean != value && has_password {
+            // `notice` would start a thread. A failure could only be reported on standard error.
+            _ = writeln!(
+                io::stderr(),
+                "holdfast: warning: the password in {name} ends with a carriage return; if the login fails, \
+                 save your env file with Unix line ends"
+            );
+        } else if clean != value && (is_etcdctls || is_own) {
+            // SAFETY: as above.
+            unsafe { std::env::set_var(name, clean) }
+        }
     }
 }
 
@@ -101,7 +117,7 @@ pub unsafe fn remove_empty_env_vars() {
 pub fn run(command: Command) -> ExitCode {
     match command {
         Command::Admin(command) => run_single_threaded(admin::run(command)),
-        Command::Init(options) => init::run(&options),
+        Command::Init(options) => run_single_threaded(init::run(options)),
         Command::Check(options) => run_single_threaded(check::run(options)),
         Command::Bench(options) => bench::run(&options),
         Command::Health(options) => run_single_threaded(health::run(options)),

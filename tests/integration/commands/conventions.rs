@@ -95,7 +95,7 @@ async fn help_is_short_and_a_shell_can_complete_commands() {
         assert_eq!(code(&output), Some(0));
         let text = text(&output);
         assert!(text.contains(has) && !text.contains(lacks), "{arguments:?}: {text}");
-        assert!(arguments != ["--help"] || text.lines().count() < 50, "{text}");
+        assert!(arguments != ["--help"] || text.lines().count() < 60, "{text}");
     }
     let wrong = with(&[], &["locks", "-x"]).await;
     assert_eq!(code(&wrong), Some(2));
@@ -110,6 +110,29 @@ async fn help_is_short_and_a_shell_can_complete_commands() {
     let program = env!("CARGO_BIN_EXE_holdfast");
     let bash = std::process::Command::new("bash").args(["-c", completes, program]).output();
     assert_eq!(text(&bash.expect("bash runs")), "lock locks\n");
+}
+
+#[tokio::test]
+async fn help_has_each_command_in_one_group() {
+    use clap::Subcommand;
+    let help = text(&with(&[], &["--help"]).await);
+    assert!(help.contains("\nBackups:\n  snapshot "), "{help}");
+    let clients = holdfast::cli::Command::augment_subcommands(clap::Command::new("holdfast"));
+    for name in
+        clients.get_subcommands().map(clap::Command::get_name).chain(["server", "completion"])
+    {
+        assert_eq!(help.matches(&format!("\n  {name}  ")).count(), 1, "{name}: {help}");
+    }
+}
+
+#[tokio::test]
+async fn a_carriage_return_is_dropped_from_a_variable_or_named_in_a_password() {
+    let (_cluster, at) = member().await;
+    let variables =
+        [("ETCDCTL_DIAL_TIMEOUT", "9s\r"), ("ETCDCTL_CACERT", "\r"), ("ETCDCTL_PASSWORD", "pw\r")];
+    let output = with(&variables, &["get", "k", "--endpoints", &at]).await;
+    assert_eq!(code(&output), Some(0));
+    assert!(text(&output).contains("ETCDCTL_PASSWORD ends with a carriage return"));
 }
 
 /// One of two members is left: it answers, and reports that it has no quorum.
