@@ -27,6 +27,10 @@ const ID_ATTEMPTS: usize = 4;
 /// How many leases or keys are checked or encoded in one turn on the runtime.
 const ITEMS_PER_STEP: usize = 1_000;
 
+/// With this metadata, LeaseLeases omits leases with keys that the caller may not read, and other users' sessions.
+/// Without it, one such key fails the call, as in etcd.
+pub(crate) const READABLE_ONLY: &str = "holdfast-readable-only";
+
 pub struct LeaseService {
     node: Arc<Node>,
     pool: BlockingPool,
@@ -112,10 +116,14 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let caller = callers::up_to_date(&self.node, request.metadata()).await?;
         caller.check_user()?;
-        let leases = self.node.lease_list().await?;
+        let mut leases = self.node.lease_list().await?;
         AnswerSize::of_items(leases.len(), 0).reserve(&call_memory(request.extensions())).await?;
-        check_in_steps(&leases, |lease| self.node.check_lease(&caller, Right::Read, *lease))
-            .await?;
+        if request.metadata().contains_key(READABLE_ONLY) {
+            leases = self.readable(&caller, &leases).await?;
+        } else {
+            check_in_steps(&leases, |lease| self.node.check_lease(&caller, Right::Read, *lease))
+                .await?;
+        }
         self.node.check_auth_unchanged(&caller)?;
         let header = Some(header::current(&self.node));
         let is_small = leases.len() <= ITEMS_PER_STEP;
@@ -128,6 +136,23 @@ impl Lease for LeaseService {
 }
 
 impl LeaseService {
+    /// The part of `leases` that [`READABLE_ONLY`] lists.
+    async fn readable(&self, caller: &Caller, leases: &[LeaseId]) -> Result<Vec<LeaseId>, Failure> {
+        // With a valid login, the check of a lease can fail only for its keys.
+        caller.access()?;
+        let is_other = |user: &str| caller.user().is_some_and(|own| own != user);
+        let mut readable = Vec::new();
+        let collect = |&lease: &LeaseId| {
+            let is_foreign = self.node.session_user(lease).is_some_and(|user| is_other(&user));
+            if !is_foreign && self.node.check_lease(caller, Right::Read, lease).is_ok() {
+                readable.push(lease);
+            }
+            Ok(())
+        };
+        check_in_steps(leases, collect).await?;
+        Ok(readable)
+    }
+
     /// Grants the lease `wanted`, or one with a random id if `wanted` is zero.
     async fn grant(
         &self,
@@ -155,13 +180,13 @@ impl LeaseService {
 /// Runs `check` on all `items`, and yields to other tasks between steps.
 async fn check_in_steps<T>(
     items: &[T],
-    check: impl Fn(&T) -> Result<(), Failure>,
+    mut check: impl FnMut(&T) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     for (number, step) in items.chunks(ITEMS_PER_STEP).enumerate() {
         if number > 0 {
             tokio::task::yield_now().await;
         }
-        step.iter().try_for_each(&check)?;
+        step.iter().try_for_each(&mut check)?;
     }
     Ok(())
 }

@@ -14,12 +14,14 @@ use crate::cli::cluster::ClusterOptions;
 use crate::client::endpoints::{
     Endpoints, is_retryable, reason, smallest_read, with_leader, within,
 };
-use crate::client::{ClientError, RETRY_PAUSE};
+use crate::client::{Cause, ClientError, RETRY_PAUSE};
 use crate::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
+use crate::pb::holdfastpb::SupportResponse;
 
 /// Members accept a change of membership only after they have been connected for 5 s.
 const MAX_UNHEALTHY: Duration = Duration::from_secs(15);
 
+#[derive(Clone)]
 pub(super) struct Caller {
     pub endpoints: Endpoints,
 }
@@ -31,7 +33,7 @@ impl Caller {
         Ok(Caller { endpoints })
     }
 
-    /// Calls a `method` of etcd's API, such as `KV/Range`, that may be repeated.
+    /// Calls a `method` that may be repeated: one of etcd's, such as `KV/Range`, or a whole path that begins with a slash.
     pub async fn read<A: Message + Default + 'static>(
         &mut self,
         method: &str,
@@ -40,6 +42,14 @@ impl Caller {
         let limit = self.endpoints.time_limit();
         let call = |channel| unary(channel, method, Request::new(message.clone()));
         Ok(self.endpoints.call_with_attempts_of(limit, limit, call).await?)
+    }
+
+    /// The cluster version that the current member has applied. `None` for etcd and release 0.1.0.
+    pub async fn cluster_version(&mut self) -> Result<Option<u32>> {
+        match self.read::<SupportResponse>("/holdfast.v1.Upgrade/Support", ()).await {
+            Err(error) if error.is(Cause::Unimplemented) => Ok(None),
+            support => Ok(Some(support?.cluster_version)),
+        }
     }
 
     /// Makes a change whose answer says nothing.
@@ -101,13 +111,12 @@ impl Caller {
                 }
                 Err(status) => status,
             };
-            let says = |ends: &[&str]| ends.iter().any(|end| status.message().ends_with(end));
-            let patience = match () {
-                () if says(&["unhealthy cluster", "not enough started members"]) => MAX_UNHEALTHY,
-                () if says(&["no leader", "too many requests"]) => limit,
+            let patience = match Cause::of(&status) {
+                Some(Cause::Unhealthy) => MAX_UNHEALTHY,
+                Some(Cause::NoLeader | Cause::Overloaded) => limit,
                 // A member of another cluster has done nothing.
-                () if status.metadata().contains_key(CLUSTER) => limit,
-                () => return Err(failed_change(status)),
+                _ if status.metadata().contains_key(CLUSTER) => limit,
+                _ => return Err(failed_change(status)),
             };
             if began.elapsed() >= patience {
                 return Err(ClientError::Refused(status).into());
@@ -145,15 +154,15 @@ impl Caller {
 
 /// The error of a change that was sent.
 fn failed_change(status: Status) -> Error {
-    let is_etcds_refusal =
-        status.code() == Code::Unknown && status.message().starts_with("etcdserver");
+    let is_etcds_refusal = status.code() == Code::Unknown
+        && Cause::of(&status).is_some_and(|it| it != Cause::TimedOut);
     if is_retryable(&status) && !is_etcds_refusal {
         return format!("the change may or may not have been made: {}", reason(&status)).into();
     }
     ClientError::Refused(status).into()
 }
 
-async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
+pub(super) async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
     channel: Channel,
     method: &str,
     request: Request<Q>,
@@ -161,6 +170,7 @@ async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
     let mut client =
         tonic::client::Grpc::new(channel).max_decoding_message_size(super::keys::MAX_ANSWER_BYTES);
     client.ready().await.map_err(Status::from_error)?;
-    let path = format!("/etcdserverpb.{method}").parse().expect("a method's name is a path");
+    let package = if method.starts_with('/') { "" } else { "/etcdserverpb." };
+    let path = format!("{package}{method}").parse().expect("a method's name is a path");
     client.unary(request, path, tonic_prost::ProstCodec::default()).await
 }

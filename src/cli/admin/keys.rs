@@ -6,8 +6,9 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use clap::{Arg, ArgAction, Args};
 
+use super::danger::{Caution, Danger};
 use super::print::{self, Form, header, line, list, object};
-use super::{Connected, Error, Result, wrong};
+use super::{Connected, Error, Result, spare, wrong};
 use crate::api::etcd::fence::{FENCE_BINARY, SHARED_FENCE_BINARY};
 use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::pb::etcdserverpb::{
@@ -41,7 +42,7 @@ pub struct Span {
     keys: Vec<OsString>,
     /// All keys that begin with KEY
     #[arg(long)]
-    prefix: bool,
+    pub(super) prefix: bool,
     /// All keys from KEY on
     #[arg(long)]
     from_key: bool,
@@ -186,7 +187,8 @@ pub struct Get {
 pub(super) async fn get(command: Connected<Get>) -> Result {
     let (get, mut caller) = command.open().await?;
     let (key, range_end) = get.span.range()?;
-    let unknown = |flag| Error(format!("{flag} has an unknown value; see --help"), EXIT_CHOICE);
+    let unknown =
+        |flag| Error::new(format!("{flag} has an unknown value; see --help"), EXIT_CHOICE);
     let target = get.sort_by.as_deref().unwrap_or("KEY").to_uppercase().replace("MODIFY", "MOD");
     let order = get.order.as_deref().unwrap_or("NONE").to_uppercase();
     if !["l", "s"].contains(&get.consistency.as_str()) {
@@ -226,18 +228,33 @@ pub(super) async fn get(command: Connected<Get>) -> Result {
 pub struct Del {
     #[command(flatten)]
     span: Span,
+    /// Keep the keys of the holders and waiters of locks. The others are then not all deleted at one revision
+    #[arg(long)]
+    spare_locks: bool,
+    #[command(flatten)]
+    caution: Caution,
     #[command(flatten)]
     change: Change,
 }
 
 pub(super) async fn del(command: Connected<Del>) -> Result {
-    let (Del { span, change }, mut caller) = command.open().await?;
+    let (Del { span, spare_locks, caution, change }, mut caller) = command.open().await?;
     let fence = change.fences();
     let Change { prev_kv, form, .. } = change;
     let (key, range_end) = span.range()?;
-    let answer: DeleteRangeResponse = caller
-        .write("KV/DeleteRange", DeleteRangeRequest { key, range_end, prev_kv }, &fence)
-        .await?;
+    let danger = if spare_locks {
+        Danger::Harmless
+    } else {
+        Danger::DeletedKeys(key.clone(), range_end.clone())
+    };
+    if !caution.proceeds(&mut caller, danger).await? {
+        return Ok(());
+    }
+    let request = DeleteRangeRequest { key, range_end, prev_kv };
+    let answer: DeleteRangeResponse = match spare_locks {
+        true => spare::delete(&mut caller, &request, &fence).await?,
+        false => caller.write("KV/DeleteRange", request, &fence).await?,
+    };
     if form.is_json() {
         let previous = list(answer.prev_kvs.iter().map(print::pair));
         return line(object(&[

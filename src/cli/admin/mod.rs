@@ -1,12 +1,15 @@
 //! The commands that take etcdctl's everyday arguments: [`keys`], [`watch`], [`members`], [`accounts`] and [`upkeep`].
 //!
-//! Each is a few calls of etcd's API through a [`Caller`].
+//! Each is a few calls of etcd's API through a [`Caller`]. Those that can cost clients their locks warn with [`danger`].
 
 mod accounts;
 mod caller;
+mod danger;
 mod keys;
 mod members;
 mod print;
+mod scan;
+mod spare;
 mod upkeep;
 mod watch;
 
@@ -17,7 +20,7 @@ use clap::{Args, Subcommand};
 use self::caller::Caller;
 use super::cluster::ClusterOptions;
 use super::notice;
-use crate::client::ClientError;
+use crate::client::{Cause, ClientError};
 
 /// The exit code of etcdctl for wrong arguments.
 const EXIT_ARGUMENTS: u8 = 128;
@@ -75,25 +78,42 @@ impl<T: Args> Connected<T> {
     }
 }
 
-/// A message, and the exit code.
-struct Error(String, u8);
+/// Why a command has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+struct Error {
+    text: String,
+    exit_code: u8,
+    cause: Option<Cause>,
+}
+
+impl Error {
+    fn new(text: String, exit_code: u8) -> Error {
+        Error { text, exit_code, cause: None }
+    }
+
+    /// Whether a member has refused a call for this cause.
+    fn is(&self, cause: Cause) -> bool {
+        self.cause == Some(cause)
+    }
+}
 
 type Result<T = ()> = std::result::Result<T, Error>;
 
 impl From<String> for Error {
     fn from(text: String) -> Error {
-        Error(text, 1)
+        Error::new(text, 1)
     }
 }
 
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Error {
-        error.to_string().into()
+        Error { cause: error.cause(), ..error.to_string().into() }
     }
 }
 
 fn wrong(text: &str) -> Error {
-    Error(text.to_owned(), EXIT_ARGUMENTS)
+    Error::new(text.to_owned(), EXIT_ARGUMENTS)
 }
 
 pub async fn run(command: Command) -> ExitCode {
@@ -111,9 +131,9 @@ pub async fn run(command: Command) -> ExitCode {
         Command::Alarm(it) => upkeep::alarm(it).await,
         Command::Compact(it) => upkeep::compact(it).await,
     };
-    let Err(Error(text, code)) = done else { return ExitCode::SUCCESS };
+    let Err(Error { text, exit_code, .. }) = done else { return ExitCode::SUCCESS };
     if !text.is_empty() {
         notice::print(text);
     }
-    code.into()
+    exit_code.into()
 }

@@ -9,7 +9,7 @@ use clap::Args;
 use super::{Error, Result};
 use crate::pb::etcdserverpb::ResponseHeader;
 use crate::pb::mvccpb::KeyValue;
-use crate::types::text::printable;
+use crate::types::text::{json, printable};
 
 /// What a shell reports for a process that SIGPIPE has ended.
 const EXIT_CLOSED_PIPE: u8 = 141;
@@ -47,6 +47,43 @@ impl Form {
     }
 }
 
+// The format of a listing. Scripts set `ETCDCTL_WRITE_OUT` for other commands and read these as text, so only a flag
+// changes it. They may also put any format of etcdctl before every command.
+#[derive(Debug, Args)]
+pub struct Listing {
+    /// Output format: simple or json, and table for `user list`
+    #[arg(
+        short,
+        long,
+        value_name = "FORMAT",
+        default_value = "simple",
+        hide_possible_values = true
+    )]
+    #[arg(value_parser = ["simple", "table", "json", "fields", "protobuf"])]
+    write_out: String,
+    /// The same as --write-out json
+    #[arg(long)]
+    json: bool,
+}
+
+impl Listing {
+    pub(super) fn is_json(&self) -> bool {
+        self.json || self.write_out == "json"
+    }
+
+    pub(super) fn is_table(&self) -> bool {
+        self.write_out == "table"
+    }
+}
+
+pub(super) fn json_line(value: &serde_json::Value) -> Result {
+    line(json(value))
+}
+
+pub(super) fn base64(bytes: &[u8]) -> String {
+    STANDARD.encode(bytes)
+}
+
 pub(super) fn line(bytes: impl AsRef<[u8]>) -> Result {
     let mut out = io::stdout();
     let written = if out.is_terminal() {
@@ -57,7 +94,7 @@ pub(super) fn line(bytes: impl AsRef<[u8]>) -> Result {
         out.write_all(&[bytes.as_ref(), b"\n"].concat())
     };
     written.map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => Error(String::new(), EXIT_CLOSED_PIPE),
+        io::ErrorKind::BrokenPipe => Error::new(String::new(), EXIT_CLOSED_PIPE),
         _ => format!("standard output: {error}").into(),
     })
 }

@@ -4,11 +4,18 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use tonic::{Response, Status};
+use serde_json::json;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status};
 
+use super::caller::unary;
+use super::danger::{Danger, Risky};
 use super::keys::as_in_go;
-use super::print::line;
-use super::{Connected, Nothing, Result, wrong};
+use super::print::{Listing, base64, json_line, line};
+use super::{Caller, Connected, Result, wrong};
+use crate::api::etcd::lease::READABLE_ONLY;
+use crate::cli::notice;
+use crate::client::Cause;
 use crate::client::endpoints::{CALL_TIMEOUT, with_leader};
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;
 use crate::pb::etcdserverpb::{self as pb, lease_client::LeaseClient};
@@ -21,11 +28,11 @@ pub enum Lease {
     /// Create a lease, for `put --lease`
     Grant(Connected<Grant>),
     /// End a lease, and delete its keys
-    Revoke(Connected<Id>),
+    Revoke(Connected<Risky<Id>>),
     /// Print how long a lease still lasts
     Timetolive(Connected<TimeToLive>),
     /// List the leases
-    List(Connected<Nothing>),
+    List(Connected<Listing>),
     /// Renew a lease until this command is stopped. It fails if the lease ends
     KeepAlive(Connected<KeepAlive>),
 }
@@ -50,6 +57,8 @@ pub struct TimeToLive {
     /// Also print its keys
     #[arg(long)]
     keys: bool,
+    #[command(flatten)]
+    listing: Listing,
 }
 
 #[derive(Debug, Args)]
@@ -78,44 +87,74 @@ pub(super) async fn lease(action: Lease) -> Result {
             line(format!("lease {:016x} granted with TTL({}s)", made.id, made.ttl))
         }
         Lease::Revoke(command) => {
-            let id = lease_id(&command.own.id)?;
-            command
-                .open()
-                .await?
-                .1
-                .change("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id })
-                .await?;
+            let id = lease_id(&command.own.own.id)?;
+            let (Risky { caution, .. }, mut caller) = command.open().await?;
+            if !caution.proceeds(&mut caller, Danger::RevokedLease(id)).await? {
+                return Ok(());
+            }
+            caller.change("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id }).await?;
             line(format!("lease {id:016x} revoked"))
         }
-        Lease::Timetolive(command) => {
-            let (id, keys) = (lease_id(&command.own.id)?, command.own.keys);
-            let found: pb::LeaseTimeToLiveResponse = command
-                .open()
-                .await?
-                .1
-                .read("Lease/LeaseTimeToLive", pb::LeaseTimeToLiveRequest { id, keys })
-                .await?;
-            if found.ttl < 0 {
-                return line(format!("lease {id:016x} already expired"));
-            }
-            let attached = keys.then(|| {
-                format!(", attached keys([{}])", String::from_utf8_lossy(&found.keys.join(&b' ')))
-            });
-            line(format!(
-                "lease {id:016x} granted with TTL({}s), remaining({}s){}",
-                found.granted_ttl,
-                found.ttl,
-                attached.unwrap_or_default()
-            ))
-        }
-        Lease::List(command) => {
-            let found: pb::LeaseLeasesResponse =
-                command.open().await?.1.read("Lease/LeaseLeases", ()).await?;
-            line(format!("found {} leases", found.leases.len()))?;
-            found.leases.iter().try_for_each(|lease| line(format!("{:016x}", lease.id)))
-        }
+        Lease::Timetolive(command) => time_to_live(command).await,
+        Lease::List(command) => list(command).await,
         Lease::KeepAlive(command) => keep_alive(command).await,
     }
+}
+
+async fn time_to_live(command: Connected<TimeToLive>) -> Result {
+    let id = lease_id(&command.own.id)?;
+    let (TimeToLive { keys, listing, .. }, mut caller) = command.open().await?;
+    let request = pb::LeaseTimeToLiveRequest { id, keys };
+    let found: pb::LeaseTimeToLiveResponse = caller.read("Lease/LeaseTimeToLive", request).await?;
+    if listing.is_json() {
+        return json_line(&json!({
+            "id": format!("{id:016x}"),
+            "ttl_seconds": found.granted_ttl,
+            "left_seconds": found.ttl,
+            "keys": keys.then(|| Vec::from_iter(found.keys.iter().map(|key| base64(key)))),
+        }));
+    }
+    if found.ttl < 0 {
+        return line(format!("lease {id:016x} already expired"));
+    }
+    let attached = keys.then(|| {
+        format!(", attached keys([{}])", String::from_utf8_lossy(&found.keys.join(&b' ')))
+    });
+    line(format!(
+        "lease {id:016x} granted with TTL({}s), remaining({}s){}",
+        found.granted_ttl,
+        found.ttl,
+        attached.unwrap_or_default()
+    ))
+}
+
+async fn list(command: Connected<Listing>) -> Result {
+    let (listing, mut caller) = command.open().await?;
+    let found = match caller.read("Lease/LeaseLeases", ()).await {
+        Err(error) if error.is(Cause::Denied) => readable_leases(&mut caller).await?,
+        found => found?,
+    };
+    let ids = Vec::from_iter(found.leases.iter().map(|lease| format!("{:016x}", lease.id)));
+    if listing.is_json() {
+        return json_line(&json!({ "leases": ids }));
+    }
+    line(format!("found {} leases", ids.len()))?;
+    ids.iter().try_for_each(line)
+}
+
+/// etcd and releases before 0.5.0 refuse this call as they refuse the whole list.
+async fn readable_leases(caller: &mut Caller) -> Result<pb::LeaseLeasesResponse> {
+    let call = |channel| {
+        let mut request = Request::new(());
+        request.metadata_mut().insert(READABLE_ONLY, MetadataValue::from_static("1"));
+        unary(channel, "Lease/LeaseLeases", request)
+    };
+    let limit = caller.endpoints.time_limit();
+    let found = caller.endpoints.call_with_attempts_of(limit, limit, call).await?;
+    notice::print(
+        "other users' sessions, and leases with keys that you may not read, are not listed",
+    );
+    Ok(found)
 }
 
 #[allow(clippy::disallowed_methods, reason = "commands are not simulated")]
@@ -169,15 +208,16 @@ async fn keep_alive(command: Connected<KeepAlive>) -> Result {
 #[derive(Debug, Subcommand)]
 pub enum Alarm {
     /// List the raised alarms
-    List(Connected<Nothing>),
+    List(Connected<Listing>),
     /// Clear all alarms, and print them
-    Disarm(Connected<Nothing>),
+    Disarm(Connected<Listing>),
 }
 
 pub(super) async fn alarm(action: Alarm) -> Result {
     let clears = matches!(action, Alarm::Disarm(_));
     let (Alarm::List(command) | Alarm::Disarm(command)) = action;
-    let (_, mut caller) = command.open().await?;
+    let (listing, mut caller) = command.open().await?;
+    let mut alarms = Vec::new();
     for raised in caller.read::<pb::AlarmResponse>("Maintenance/Alarm", ()).await?.alarms {
         if clears {
             let request = pb::AlarmRequest {
@@ -187,9 +227,14 @@ pub(super) async fn alarm(action: Alarm) -> Result {
             };
             caller.change("Maintenance/Alarm", request).await?;
         }
-        line(format!("memberID:{} alarm:{}", raised.member_id, raised.alarm().as_str_name()))?;
+        let (member, name) = (raised.member_id, raised.alarm().as_str_name());
+        if listing.is_json() {
+            alarms.push(json!({ "member": format!("{member:x}"), "alarm": name }));
+        } else {
+            line(format!("memberID:{member} alarm:{name}"))?;
+        }
     }
-    Ok(())
+    if listing.is_json() { json_line(&json!({ "alarms": alarms })) } else { Ok(()) }
 }
 
 #[derive(Debug, Args)]
@@ -197,7 +242,7 @@ pub(super) async fn alarm(action: Alarm) -> Result {
 pub struct Compact {
     /// The oldest revision to keep, or `now` for the present one
     revision: String,
-    /// Wait until the member has freed the space
+    /// No effect in Holdfast, which frees the quota at once. etcd waits until it has removed the history
     #[arg(long)]
     physical: bool,
 }

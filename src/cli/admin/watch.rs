@@ -13,7 +13,7 @@ use super::print::{self, Form, header, line, list, object};
 use super::{Caller, Connected, Error, Result};
 use crate::cli::outage;
 use crate::client::endpoints::{CALL_TIMEOUT, Endpoints, is_retryable, with_leader, within};
-use crate::client::{ClientError, RETRY_PAUSE};
+use crate::client::{Cause, ClientError, RETRY_PAUSE};
 use crate::pb::WatchResponse;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::watch_client::WatchClient;
@@ -122,7 +122,7 @@ async fn has_other_history(
         Err(ClientError::Refused(status))
             if last_put.is_some() && status.code() == Code::OutOfRange =>
         {
-            if status.message().ends_with("future revision") {
+            if Cause::of(&status) == Some(Cause::FutureRevision) {
                 return Ok(true);
             }
             // The put is compacted, so only the revisions can be compared.
@@ -166,7 +166,10 @@ impl Watch {
                         "the required revision has been compacted; the oldest is {revision}"
                     ),
                 };
-                return Err(Error(format!("the watch was cancelled: {reason}"), EXIT_CANCELLED));
+                return Err(Error::new(
+                    format!("the watch was cancelled: {reason}"),
+                    EXIT_CANCELLED,
+                ));
             }
             match (answer.events.last().and_then(|event| event.kv.as_ref()), answer.header) {
                 (Some(last), _) => {

@@ -37,7 +37,7 @@ use crate::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
 use crate::types::text::escaped;
-pub use table::{SHARED_LIMIT, owner_text};
+pub use table::{SHARED_LIMIT, holders, owner_text};
 
 const EXIT_UNREACHABLE: u8 = 76;
 

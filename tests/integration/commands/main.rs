@@ -14,6 +14,8 @@ mod outages;
 mod saves;
 mod terminal;
 mod transfers;
+mod users;
+mod warnings;
 
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};

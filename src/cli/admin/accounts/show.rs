@@ -1,0 +1,92 @@
+//! `user get` and `user list`.
+
+use serde_json::{Value, json};
+
+use super::{Shown, calls};
+use crate::cli::admin::print::{Listing, json_line, line};
+use crate::cli::admin::{Connected, Result};
+use crate::cli::notice;
+use crate::cli::table::aligned;
+use crate::clock::Rfc3339;
+use crate::pb::holdfastpb::Account;
+
+/// The notes beside a plain list must not bury it. The table has all.
+const MAX_NOTES: usize = 10;
+
+pub(super) async fn get(command: Connected<Shown>) -> Result {
+    let (Shown { name, listing }, mut caller) = command.open().await?;
+    let roles = calls::roles_of(&mut caller, &name).await?;
+    let account = calls::accounts(&mut caller, &name).await?.and_then(|mut found| found.pop());
+    let has_details = account.is_some();
+    let account = account.unwrap_or(Account { name, roles, ..Account::default() });
+    if listing.is_json() {
+        return json_line(&as_json(&account, has_details));
+    }
+    line(format!("User: {}\nRoles: {}", account.name, account.roles.join(" ")))?;
+    details(&account).try_for_each(line)
+}
+
+pub(super) async fn list(command: Connected<Listing>) -> Result {
+    let (listing, mut caller) = command.open().await?;
+    let (accounts, has_details) = match calls::accounts(&mut caller, "").await? {
+        Some(accounts) => (accounts, true),
+        None if listing.is_json() || listing.is_table() => {
+            (calls::plain_accounts(&mut caller).await?, false)
+        }
+        None => return calls::user_names(&mut caller).await?.iter().try_for_each(line),
+    };
+    if listing.is_json() {
+        let users = Vec::from_iter(accounts.iter().map(|it| as_json(it, has_details)));
+        return json_line(&json!({ "users": users }));
+    }
+    if listing.is_table() {
+        let rows = accounts.iter().map(row).collect();
+        return line(aligned(&["NAME", "ROLES", "BACKUPS", "OLD PASSWORD"], rows).trim_end());
+    }
+    // Scripts read one name a line, so the rest goes to standard error.
+    accounts.iter().try_for_each(|account| line(&account.name))?;
+    let mut notes =
+        accounts.iter().flat_map(|it| details(it).map(|text| format!("{}: {text}", it.name)));
+    notes.by_ref().take(MAX_NOTES).for_each(notice::print);
+    if notes.next().is_some() {
+        notice::print("`holdfast user list -w table` shows this for all users");
+    }
+    Ok(())
+}
+
+fn details(account: &Account) -> impl Iterator<Item = String> {
+    let backups = account.may_back_up.then(|| "Backups: allowed".to_owned());
+    backups.into_iter().chain(old_password(account).map(|text| format!("Old password: {text}")))
+}
+
+pub(super) fn old_password(account: &Account) -> Option<String> {
+    let end = Rfc3339(old_password_end(account)?.saturating_mul(1_000)).to_string();
+    let sessions = account.sessions_with_old_password;
+    let noun = if sessions == 1 { "session" } else { "sessions" };
+    Some(format!("valid until {end:.19}Z, used by {sessions} {noun}"))
+}
+
+fn old_password_end(account: &Account) -> Option<u64> {
+    Some(account.old_password_ends_unix_seconds).filter(|seconds| *seconds > 0)
+}
+
+fn row(account: &Account) -> Vec<String> {
+    let may_back_up = account.may_back_up || account.roles.iter().any(|role| role == calls::ROOT);
+    vec![
+        account.name.clone(),
+        account.roles.join(","),
+        if may_back_up { "yes" } else { "no" }.to_owned(),
+        old_password(account).unwrap_or_else(|| "-".to_owned()),
+    ]
+}
+
+fn as_json(account: &Account, has_details: bool) -> Value {
+    json!({
+        "name": account.name,
+        "roles": account.roles,
+        "has_password": has_details.then_some(account.has_password),
+        "may_back_up": has_details.then_some(account.may_back_up),
+        "old_password_ends_unix_seconds": old_password_end(account),
+        "sessions_with_old_password": has_details.then_some(account.sessions_with_old_password),
+    })
+}

@@ -1,0 +1,191 @@
+//! `user`: its command line, and the changes of existing users.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::calls::{allow_backups, grant_role, require_accounts};
+use super::{Name, Shown, add, show};
+use crate::cli::admin::danger::{Danger, Narrowing, Risky};
+use crate::cli::admin::print::{Listing, line};
+use crate::cli::admin::{Connected, Result, wrong};
+use crate::cli::{duration, password};
+use crate::pb::etcdserverpb as pb;
+use crate::pb::holdfastpb::{Account, RotatePasswordRequest};
+
+/// The limit of RotatePassword.
+const MAX_KEEP_OLD: Duration = Duration::from_secs(366 * 24 * 3600);
+
+#[derive(Debug, Subcommand)]
+pub enum User {
+    /// Create a user, with the right to a prefix if you like
+    #[command(after_help = "Example:\n  holdfast user add billing --prefix billing/")]
+    Add(Connected<add::Add>),
+    /// Delete a user. Its roles stay
+    Delete(Connected<Risky<Name>>),
+    /// Print the roles of a user, its right to make backups, and the end of its old password
+    Get(Connected<Shown>),
+    /// List the users
+    List(Connected<Listing>),
+    /// Change the password of a user. Without --keep-old, the old one ends at once, also for running jobs
+    #[command(after_help = "Example:\n  holdfast user passwd billing --keep-old 1d")]
+    Passwd(Connected<Risky<Passwd>>),
+    /// Give a role to a user
+    GrantRole(Connected<Pairing>),
+    /// Take a role from a user
+    RevokeRole(Connected<Risky<Pairing>>),
+    /// Let a user save and confirm snapshots, which contain all keys and password hashes
+    GrantBackups(Connected<Name>),
+    /// Take the right to make backups from a user
+    RevokeBackups(Connected<Name>),
+}
+
+#[derive(Debug, Args)]
+pub struct Pairing {
+    /// The user
+    name: String,
+    /// The role
+    role: String,
+}
+
+#[derive(Debug, Args)]
+pub struct NewLogin {
+    /// NAME or NAME:PASSWORD. Without a password, it is read from the terminal or standard input
+    pub(super) name: String,
+    /// The new password
+    #[arg(long, value_name = "PASSWORD")]
+    new_user_password: Option<String>,
+    /// A file with the new password
+    #[arg(long, value_name = "PATH", conflicts_with = "new_user_password")]
+    new_password_file: Option<PathBuf>,
+    /// Accepted for etcdctl's scripts
+    #[arg(long, hide = true, num_args(0..=1), require_equals = true)]
+    interactive: Option<Option<bool>>,
+}
+
+#[derive(Debug, Args)]
+pub struct Passwd {
+    #[command(flatten)]
+    login: NewLogin,
+    /// Keep the old password valid for this long, as in 30m or 7d, so that running jobs can change over
+    #[arg(long, value_name = "DURATION", value_parser = keep_old)]
+    keep_old: Option<Duration>,
+}
+
+fn keep_old(text: &str) -> std::result::Result<Duration, String> {
+    let time = duration::parse(text)?;
+    let is_allowed = (Duration::from_secs(1)..=MAX_KEEP_OLD).contains(&time);
+    if is_allowed { Ok(time) } else { Err("expected a duration from 1s to 366d".to_owned()) }
+}
+
+impl NewLogin {
+    fn user(&self) -> &str {
+        let has_flag = self.new_user_password.is_some() || self.new_password_file.is_some();
+        match self.name.split_once(':') {
+            Some((name, _)) if !has_flag => name,
+            _ => &self.name,
+        }
+    }
+
+    /// The name and the password.
+    pub(super) fn read(&self) -> Result<(String, String)> {
+        let password =
+            match (&self.new_user_password, &self.new_password_file, self.name.split_once(':')) {
+                (Some(password), ..) => password.clone(),
+                (_, Some(file), _) => password::from_file(file)?,
+                (.., Some((_, password))) => password.to_owned(),
+                _ => match password::ask("New password: ").transpose()? {
+                    Some(first)
+                        if password::ask("Again: ").transpose()?.as_ref() == Some(&first) =>
+                    {
+                        first
+                    }
+                    Some(_) => return Err(wrong("the two passwords differ")),
+                    None => password::from_file(Path::new("/dev/stdin"))?,
+                },
+            };
+        if password.is_empty() {
+            Err(wrong("the password is empty"))
+        } else {
+            Ok((self.user().to_owned(), password))
+        }
+    }
+}
+
+pub(in crate::cli::admin) async fn user(action: User) -> Result {
+    match action {
+        User::Add(command) => add::run(command).await,
+        User::Delete(command) => {
+            let (Risky { own: Name { name }, caution }, mut caller) = command.open().await?;
+            if !caution.proceeds(&mut caller, Danger::DeletedUser(&name)).await? {
+                return Ok(());
+            }
+            caller
+                .change("Auth/UserDelete", pb::AuthUserDeleteRequest { name: name.clone() })
+                .await?;
+            line(format!("User {name} deleted"))
+        }
+        User::Get(command) => show::get(command).await,
+        User::List(command) => show::list(command).await,
+        User::Passwd(command) => passwd(command).await,
+        User::GrantBackups(command) => set_backups(command, true).await,
+        User::RevokeBackups(command) => set_backups(command, false).await,
+        User::GrantRole(command) => {
+            let (Pairing { name, role }, mut caller) = command.open().await?;
+            grant_role(&mut caller, &name, &role).await?;
+            line(format!("Role {role} is granted to user {name}"))
+        }
+        User::RevokeRole(command) => {
+            let (Risky { own: Pairing { name, role }, caution }, mut caller) =
+                command.open().await?;
+            let narrowing = Narrowing::RevokedRole { user: &name, role: &role };
+            if !caution.proceeds(&mut caller, Danger::Rights(narrowing)).await? {
+                return Ok(());
+            }
+            let done = format!("Role {role} is revoked from user {name}");
+            caller
+                .change("Auth/UserRevokeRole", pb::AuthUserRevokeRoleRequest { name, role })
+                .await?;
+            line(done)
+        }
+    }
+}
+
+async fn passwd(command: Connected<Risky<Passwd>>) -> Result {
+    let (Risky { own: Passwd { login, keep_old }, caution }, mut caller) = command.open().await?;
+    let danger = if keep_old.is_some() {
+        require_accounts(&mut caller, "--keep-old").await?;
+        Danger::Rotation(login.user())
+    } else {
+        Danger::NewPassword(login.user())
+    };
+    // The warning comes before the prompt, at which a person can still stop.
+    if !caution.proceeds(&mut caller, danger).await? {
+        return Ok(());
+    }
+    let (name, password) = login.read()?;
+    let Some(keep_old) = keep_old else {
+        let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+        caller.change("Auth/UserChangePassword", request).await?;
+        return line("Password updated");
+    };
+    let keep_old_seconds = keep_old.as_secs() + u64::from(keep_old.subsec_nanos() > 0);
+    let request = RotatePasswordRequest { name, password, keep_old_seconds };
+    let account: Account =
+        caller.write("/holdfast.v1.Accounts/RotatePassword", request, &[]).await?;
+    match show::old_password(&account) {
+        Some(old) => line(format!("Password updated\nOld password: {old}")),
+        None => line("The user has this password, and no old one is valid"),
+    }
+}
+
+async fn set_backups(command: Connected<Name>, allowed: bool) -> Result {
+    let (Name { name }, mut caller) = command.open().await?;
+    require_accounts(&mut caller, "the right to make backups").await?;
+    allow_backups(&mut caller, &name, allowed).await?;
+    match allowed {
+        true => line(format!("User {name} may make backups")),
+        false => line(format!("User {name} may no longer make backups without the role root")),
+    }
+}
