@@ -14,7 +14,7 @@ use protox::prost_reflect::prost::Message as _;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-const FILES: [&str; 18] = [
+const FILES: [&str; 19] = [
     "etcd/mvccpb.proto",
     "etcd/authpb.proto",
     "etcd/header.proto",
@@ -33,6 +33,7 @@ const FILES: [&str; 18] = [
     "holdfast/v1/monitor.proto",
     "holdfast/v1/inspector.proto",
     "holdfast/v1/journal.proto",
+    "holdfast/v1/accounts.proto",
 ];
 
 /// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while

@@ -42,6 +42,7 @@ use crate::pb::etcdserverpb::kv_server::KvServer;
 use crate::pb::etcdserverpb::lease_server::LeaseServer;
 use crate::pb::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::pb::etcdserverpb::watch_server::WatchServer;
+use crate::pb::holdfastpb::accounts_server::AccountsServer;
 use crate::pb::holdfastpb::elections_server::ElectionsServer;
 use crate::pb::holdfastpb::inspector_server::InspectorServer;
 use crate::pb::holdfastpb::journal_server::JournalServer;
@@ -265,6 +266,8 @@ client_services! {
         |api| holdfast::inspector::InspectorService::new(api.node.clone());
     monitor: MonitorServer<holdfast::monitor::MonitorService> =
         |api| holdfast::monitor::MonitorService::new(api.node.clone());
+    accounts: AccountsServer<holdfast::accounts::AccountsService> =
+        |api| holdfast::accounts::AccountsService { node: api.node.clone() };
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<etcd::lease::LeaseService> = |api| etcd::lease::LeaseService::new(api.node.clone());

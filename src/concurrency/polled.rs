@@ -317,8 +317,8 @@ impl Polled {
             return Ok(());
         }
         let credentials = Credentials { token: self.login_token.as_deref(), certified: None };
-        if let Some(token_sha256) = self.node.new_login(credentials, self.lease) {
-            self.propose(epoch, SessionAction::RememberLogin { token_sha256 }).await?;
+        if let Some(action) = self.node.new_login(credentials, self.lease) {
+            self.propose(epoch, action).await?;
         }
         Ok(())
     }

@@ -13,12 +13,12 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::lease::{Lease, LeaseTerms};
-use super::locks::{ForcedRelease, MAX_HOLDERS, PlaceInfo, Registration, SessionRow, Share};
+use super::locks::{ForcedRelease, Login, MAX_HOLDERS, PlaceInfo, Registration, SessionRow, Share};
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
 use super::{
-    Claim, ClusterVersion, CommandEntry, DIGEST_VERSION, Digest, Fault, Principal, Record,
-    RecordParts, Txn, schema,
+    Claim, ClusterVersion, CommandEntry, DIGEST_VERSION, Digest, Fault, OLDEST_LOGIN, Principal,
+    Record, RecordParts, Txn, schema,
 };
 use crate::types::{LeaseId, Revision, Timestamp};
 
@@ -37,6 +37,8 @@ const FORMAT_WITH_SHARE: u8 = 3;
 const FORMAT_WITH_ROLE: u8 = 2;
 /// A session, followed by the hash of its login.
 const FORMAT_WITH_LOGIN: u8 = 2;
+/// A session, followed by the hash and the auth revision of its login.
+const FORMAT_WITH_LOGIN_AT: u8 = 3;
 /// The meta record with a digest.
 const FORMAT_WITH_DIGEST: u8 = 2;
 /// The meta record from cluster version 1 on. In this format and all later ones the version follows the
@@ -313,14 +315,23 @@ pub(super) fn decode_cell(bytes: &[u8]) -> Result<(&[u8], PlaceInfo), Fault> {
 
 pub(super) fn encode_session(row: &SessionRow) -> Vec<u8> {
     match &row.login {
-        Some(login) => encode_as(FORMAT_WITH_LOGIN, &(&row.session, login), 128),
+        Some(Login { token_sha256, auth_revision: OLDEST_LOGIN }) => {
+            encode_as(FORMAT_WITH_LOGIN, &(&row.session, token_sha256), 128)
+        }
+        Some(login) => encode_as(FORMAT_WITH_LOGIN_AT, &(&row.session, login), 128),
         None => encode(&row.session, 96),
     }
 }
 
 pub(super) fn decode_session(bytes: &[u8]) -> Result<SessionRow, Fault> {
     let decoded = match bytes.first() {
-        Some(&FORMAT_WITH_LOGIN) => decode_as(FORMAT_WITH_LOGIN, bytes)
+        Some(&FORMAT_WITH_LOGIN) => {
+            decode_as(FORMAT_WITH_LOGIN, bytes).map(|(session, token_sha256)| {
+                let login = Some(Login { token_sha256, auth_revision: OLDEST_LOGIN });
+                SessionRow { session, login }
+            })
+        }
+        Some(&FORMAT_WITH_LOGIN_AT) => decode_as(FORMAT_WITH_LOGIN_AT, bytes)
             .map(|(session, login)| SessionRow { session, login: Some(login) }),
         _ => decode(bytes).map(|session| SessionRow { session, login: None }),
     };

@@ -50,6 +50,7 @@ pub(crate) mod tests;
 
 pub(crate) use alarm::SELF_CLEARING_SINCE;
 pub use alarm::{Alarm, AlarmAction, AlarmKind, AlarmKinds};
+pub(crate) use auth::{ACCOUNTS_SINCE, OLDEST_LOGIN};
 pub use auth::{
     Access, Auth, AuthChange, AuthRejection, PasswordHash, Permission, PermissionKind, Principal,
     ROOT, Right,

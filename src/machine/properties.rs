@@ -6,8 +6,8 @@
 use super::alarm::ROW_BYTES;
 use super::mvcc::RECORD_OVERHEAD_BYTES;
 use super::{
-    AlarmAction, AlarmKind, Command, Enqueue, Fenced, Join, KvWrite, Proclaim, Put, ReleaseFrom,
-    SESSIONS_SINCE, SessionAction, Txn, TxnOp, WriteFrom,
+    ACCOUNTS_SINCE, AlarmAction, AlarmKind, AuthChange, Command, Enqueue, Fenced, Join, KvWrite,
+    Proclaim, Put, ReleaseFrom, SESSIONS_SINCE, SessionAction, Txn, TxnOp, WriteFrom,
 };
 
 /// The operation of etcd that a command corresponds to. etcd's lock and election services use transactions.
@@ -85,6 +85,9 @@ impl Command {
                     SessionAction::RememberLogin { .. } => {
                         return Properties { since: super::LASTING_SESSIONS_SINCE, ..internal };
                     }
+                    SessionAction::RememberLoginAt { .. } => {
+                        return Properties { since: ACCOUNTS_SINCE, ..internal };
+                    }
                     SessionAction::Enter(enter) => {
                         let wants = enter.wants.iter();
                         let growth =
@@ -127,6 +130,12 @@ impl Command {
                 Properties { since: ReleaseFrom::SINCE, ..write(Operation::Txn, 0) }
             }
             Command::RequestRelease(_) => Properties { changes_data: true, ..internal },
+            Command::Auth(
+                AuthChange::UserRotatePassword { .. }
+                | AuthChange::UserEndOldPassword { .. }
+                | AuthChange::AuthenticateWithOldPassword { .. }
+                | AuthChange::UserAllowBackups { .. },
+            ) => Properties { since: ACCOUNTS_SINCE, ..admin(Operation::Auth) },
             Command::Auth(_) => admin(Operation::Auth),
             Command::Alarm(AlarmAction::BeginDigest) => admin(Operation::Alarm),
             Command::Alarm(AlarmAction::Raise(alarm) | AlarmAction::Clear(alarm)) => {

@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
+use super::auth::User;
 use super::mvcc::{History, HistoryPin};
 use super::schema::Subject;
 use super::state::Meta;
 use super::tables::Tables;
-use super::{Fault, PlaceInfo, Record, codec, incarnation, schema};
+use super::{ACCOUNTS_SINCE, ClusterVersion, Fault, PlaceInfo, Record, codec, incarnation, schema};
 use crate::types::Revision;
 
 /// The size of keys and values in a chunk, unless a single pair is larger.
@@ -31,7 +32,7 @@ pub type Pair = (Vec<u8>, Vec<u8>);
 pub struct Image {
     history: Arc<History>,
     tables: LazyPairs,
-    newer: Arc<Vec<Pair>>,
+    newer: Arc<[Vec<Pair>; 2]>,
     has_large_tables: bool,
     /// How many pairs of `tables` were yielded.
     tables_done: usize,
@@ -84,7 +85,7 @@ impl Image {
             !matches!(key.first(), Some(&(schema::SESSION_PREFIX | schema::PAST_PREFIX)))
                 && *key != schema::NOTES_KEY
         });
-        let mut newer = Vec::new();
+        let (mut places, mut users) = (Vec::new(), Vec::new());
         for (key, value) in &mut tables {
             match key.first() {
                 // No alarm is self-clearing in that version. A restore drops alarms in any case.
@@ -92,21 +93,34 @@ impl Image {
                 Some(&schema::PLACE_PREFIX) if codec::has_share(value) => {
                     let exclusive = PlaceInfo { share: None, ..codec::decode_place(value)? };
                     let shared = std::mem::replace(value, codec::encode_place(&exclusive));
-                    newer.push((key.clone(), shared));
+                    places.push((key.clone(), shared));
+                }
+                Some(&schema::USER_PREFIX) if User::is_extended(value) => {
+                    let User { password_hash, roles, .. } = User::decode(value)?;
+                    let extended =
+                        std::mem::replace(value, User::new(password_hash, roles).encode());
+                    users.push((key.clone(), extended));
                 }
                 _ => {}
             }
         }
-        if !newer.is_empty() {
-            newer.push(first);
+        if !places.is_empty() {
+            let version = match meta.version.number {
+                ..ACCOUNTS_SINCE => meta.version,
+                _ => ClusterVersion::WITH_PLAIN_USERS,
+            };
+            places.push((first.0.clone(), codec::encode_meta(&Meta { version, ..meta })));
         }
-        (self.tables, self.newer) = (lazily(move || tables), Arc::new(newer));
+        if !users.is_empty() {
+            users.push(first);
+        }
+        (self.tables, self.newer) = (lazily(move || tables), Arc::new([places, users]));
         Ok(())
     }
 
-    /// The pairs that replace those with the same keys in a backup, for a release that can read them. There are none
-    /// unless [`Image::convert_for_backup`] has found the place of a session.
-    pub(crate) fn newer(&self) -> &[Pair] {
+    /// The pairs that replace those with the same keys in a backup, for a release that can read them. The first layer has the
+    /// places of sessions that [`Image::convert_for_backup`] has found, and the second the users of cluster version 4.
+    pub(crate) fn newer(&self) -> &[Vec<Pair>; 2] {
         &self.newer
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::auth::{StoredAuth, StoredUser, compare_ranges};
+use super::auth::{StoredAuth, User, compare_ranges};
 use super::state::Meta;
 use super::{
     ClusterVersion, Fault, Lease, Machine, Pair, PasswordHash, Permission, PlaceInfo, Record,
@@ -84,7 +84,8 @@ impl StatePart {
                 StatePart::Lease { id, ttl_seconds, deadline }
             }
             Some(&schema::USER_PREFIX) => {
-                let StoredUser { password_hash, roles } = decode("user", value)?;
+                let User { password_hash, roles, .. } = User::decode(value)?;
+                let roles = roles.into_iter().collect();
                 StatePart::User { name: name()?, password_hash, roles }
             }
             Some(&schema::ROLE_PREFIX) => {
@@ -114,11 +115,9 @@ impl StatePart {
             StatePart::AuthMeta { enabled, revision } => {
                 (schema::AUTH_KEY.into(), codec::encode(&StoredAuth { enabled, revision }, 10))
             }
-            StatePart::User { name, password_hash, mut roles } => {
-                roles.sort_unstable();
-                roles.dedup();
-                let user = StoredUser { password_hash, roles };
-                (schema::user_key(&name), codec::encode(&user, 96))
+            StatePart::User { name, password_hash, roles } => {
+                let user = User::new(password_hash, roles.into_iter().collect());
+                (schema::user_key(&name), user.encode())
             }
             StatePart::Role { name, mut permissions } => {
                 permissions.sort_by(|a, b| compare_ranges(&a.range, &b.range));

@@ -25,6 +25,7 @@
 //! | | | waiters that are absent or lack rights block no queue (`locks/holders.rs`); NOSPACE allows a downgrade |
 //! | | | the tombstone of a session's place remembers whether that was shared (`record.rs`) |
 //! | | | a series of a session's commands with one envelope (`group.rs`) |
+//! | 4 | 0.5.0 | a user's old password, and its right to make backups (`auth/user.rs`); sessions remember the age of their login |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -64,13 +65,17 @@ impl ClusterVersion {
 
     /// The newest version that this release supports.
     pub const SUPPORTED: ClusterVersion =
+        ClusterVersion { number: 4, release: Release { major: 0, minor: 5, patch: 0 } };
+
+    /// The last version whose users have only a password and roles.
+    pub(super) const WITH_PLAIN_USERS: ClusterVersion =
         ClusterVersion { number: 3, release: Release { major: 0, minor: 4, patch: 0 } };
 
     /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
-    /// notes, the roles in tombstones and the history of locks.
+    /// notes, users, the roles in tombstones and the history of locks.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
-            2 | 3 => {
+            2..=4 => {
                 ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } }
             }
             _ => self,

@@ -354,7 +354,60 @@ fn entries() -> Vec<(&'static str, CommandEntry)> {
     entries.push(("0-put-by-server", by(Principal::Server)));
     entries.push(("0-put-by-user", by(user)));
     entries.extend(session_commands().into_iter().map(|(name, it)| (name, entry_of(it))));
+    entries.extend(account_commands().into_iter().map(|(name, it)| (name, entry_of(it))));
     entries
+}
+
+/// The commands of cluster version 4, in an order in which they succeed.
+fn account_commands() -> Vec<(&'static str, Command)> {
+    let (name, password_hash) = (|| "root".to_owned(), PasswordHash("new".to_owned()));
+    let (token_sha256, auth_revision) = ([7; 32], 4);
+    let rotate =
+        AuthChange::UserRotatePassword { name: name(), password_hash, old_ends_unix_seconds: 300 };
+    let old_login =
+        AuthChange::AuthenticateWithOldPassword { user: name(), token_sha256, auth_revision };
+    let action = SessionAction::RememberLoginAt { token_sha256, auth_revision };
+    vec![
+        ("auth-rotate", Command::Auth(rotate)),
+        ("auth-old-login", Command::Auth(old_login)),
+        (
+            "auth-backups",
+            Command::Auth(AuthChange::UserAllowBackups { name: name(), allowed: true }),
+        ),
+        (
+            "28-session-login-at",
+            Command::Session(SessionCommand { lease: LeaseId(7), epoch: 1, action }),
+        ),
+        (
+            "auth-end-old",
+            Command::Auth(AuthChange::UserEndOldPassword { name: name(), replaced_at: 4 }),
+        ),
+    ]
+}
+
+#[test]
+fn a_user_with_two_passwords_and_its_session() {
+    let (mut machine, mut engine) = (Machine::new(), Memory::new());
+    let (root, password_hash) = (|| "root".to_owned(), Some(PasswordHash("old".to_owned())));
+    let preparation = [
+        Command::RaiseVersion(ClusterVersion::SUPPORTED),
+        Command::Auth(AuthChange::UserAdd { name: root(), password_hash }),
+        Command::Auth(AuthChange::UserGrantRole { user: root(), role: root() }),
+        Command::Auth(AuthChange::Enable),
+        session_commands().remove(0).1,
+    ];
+    let commands = account_commands().into_iter().take(4).map(|(_, command)| command);
+    for (command, index) in preparation.into_iter().chain(commands).zip(1..) {
+        let mut batch = Batch::default();
+        let entry = CommandEntry { principal: Some(Principal::Server), ..entry_of(command) };
+        let outcome = machine.apply(Position { term: 1, index }, &entry, &mut batch);
+        outcome.expect("applied").reply.expect("not rejected");
+        engine.apply(batch).expect("stored");
+    }
+    let stored = |key: &[u8]| engine.get(key).expect("read").expect("it is stored");
+    let values = [("u-value", stored(b"uroot")), ("s-value", stored(b"s\0\0\0\0\0\0\0\x07"))];
+    compare("stored_accounts.txt", &values.map(|(name, it)| (name.to_owned(), it)).into());
+    assert_eq!(Machine::load(&engine).expect("it loads").hash(), machine.hash());
 }
 
 #[test]

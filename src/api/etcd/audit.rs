@@ -91,7 +91,22 @@ impl From<&AuthChange> for Subject {
         match change {
             AuthChange::Enable => subject("authentication was enabled", None, None),
             AuthChange::Disable => subject("authentication was disabled", None, None),
-            AuthChange::Authenticate { user, .. } => subject("a user logged in", Some(user), None),
+            AuthChange::Authenticate { user, .. }
+            | AuthChange::AuthenticateWithOldPassword { user, .. } => {
+                subject("a user logged in", Some(user), None)
+            }
+            AuthChange::UserRotatePassword { name, .. } => {
+                subject("a user's password was changed, and the old one kept", Some(name), None)
+            }
+            AuthChange::UserEndOldPassword { name, .. } => {
+                subject("a user's old password has ended", Some(name), None)
+            }
+            AuthChange::UserAllowBackups { name, allowed: true } => {
+                subject("the right to make backups was granted", Some(name), None)
+            }
+            AuthChange::UserAllowBackups { name, allowed: false } => {
+                subject("the right to make backups was revoked", Some(name), None)
+            }
             AuthChange::UserAdd { name, .. } => subject("a user was added", Some(name), None),
             AuthChange::UserDelete { name } => subject("a user was deleted", Some(name), None),
             AuthChange::UserChangePassword { name, .. } => {

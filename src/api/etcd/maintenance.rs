@@ -180,7 +180,7 @@ impl Maintenance for MaintenanceService {
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let caller = callers::caller(&self.node, request.metadata()).await?;
-        caller.check_admin()?;
+        caller.check_backups()?;
         let Actor { user, client } = Actor::new(&caller, request.extensions());
         let is_backup = !request.metadata().contains_key(NO_BACKUP);
         let counts_now = is_backup && !request.metadata().contains_key(NOTED_LATER);

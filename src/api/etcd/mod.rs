@@ -7,7 +7,7 @@
 //! | [`writes`], [`fence`], [`contention`], [`range_stream`] | parts of KV |
 //! | [`keep_alive`], [`packed_events`] | parts of Lease and of Watch |
 
-mod audit;
+pub(crate) mod audit;
 pub mod auth;
 pub mod cluster;
 mod contention;

@@ -20,7 +20,9 @@ use crate::types::LeaseId;
 use crate::api::etcd::convert;
 
 pub use own::{LockRefusal, from_enter_failure, from_watch_failure, holdfast_status};
-pub(crate) use own::{misread_json, reason_of, session_status, with_reason};
+pub(crate) use own::{
+    accounts_status, bad_rotation, misread_json, reason_of, session_status, with_reason,
+};
 
 /// Errors that are found before a proposal or a read, and errors that only the lock and election services use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,6 +169,9 @@ impl From<AuthRejection> for Status {
             | AuthRejection::RoleTooLarge => {
                 return Status::resource_exhausted(format!("holdfast: {refusal}"));
             }
+            AuthRejection::RotationUnderWay | AuthRejection::NoPassword => {
+                return Status::failed_precondition(format!("holdfast: {refusal}"));
+            }
             AuthRejection::NameTooLong => {
                 return Status::invalid_argument(format!("holdfast: {refusal}"));
             }
@@ -244,6 +249,13 @@ impl From<Rejection> for Status {
 /// etcd's error for a store that has reached its quota.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
+const DISK_ERROR: &str = "holdfast: the disk of this member is";
+
+/// Whether `text` is from [`disk_error_text`]. A Status response has no other sign of that state.
+pub(crate) fn is_disk_error(text: &str) -> bool {
+    text.starts_with(DISK_ERROR)
+}
+
 /// The text in a Status response about a disk with little free space.
 pub fn disk_error_text(disk: DiskState) -> Option<String> {
     let what = match disk.room {
@@ -251,7 +263,7 @@ pub fn disk_error_text(disk: DiskState) -> Option<String> {
         DiskSpace::Low => "nearly full, writes are refused",
         DiskSpace::Full => "full, no log entries are accepted",
     };
-    Some(format!("holdfast: the disk of this member is {what}: {} bytes are free", disk.free_bytes))
+    Some(format!("{DISK_ERROR} {what}: {} bytes are free", disk.free_bytes))
 }
 
 impl From<Failure> for Status {

@@ -69,7 +69,7 @@ impl Journal for JournalService {
         request: Request<pb::NoteBackupRequest>,
     ) -> Result<Response<pb::NoteResponse>, Status> {
         let caller = callers::up_to_date(&self.node, request.metadata()).await;
-        caller.and_then(|caller| caller.check_admin()).map_err(holdfast_status)?;
+        caller.and_then(|caller| caller.check_backups()).map_err(holdfast_status)?;
         self.node.clone().announce_backup().await.map_err(holdfast_status)?;
         Ok(Response::new(pb::NoteResponse {}))
     }

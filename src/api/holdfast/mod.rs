@@ -1,6 +1,7 @@
 //! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`],
-//! [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
+//! [`accounts`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
+pub(crate) mod accounts;
 pub(crate) mod convert;
 pub mod elections;
 pub(crate) mod inspector;

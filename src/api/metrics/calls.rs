@@ -149,6 +149,14 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
         &[("Recent", RpcKind::Unary), ("NoteExit", RpcKind::Unary), ("NoteBackup", RpcKind::Unary)],
     ),
     ("holdfast.v1.Monitor", &[("Health", RpcKind::Unary), ("Overview", RpcKind::Unary)]),
+    (
+        "holdfast.v1.Accounts",
+        &[
+            ("RotatePassword", RpcKind::Unary),
+            ("AllowBackups", RpcKind::Unary),
+            ("ListAccounts", RpcKind::Unary),
+        ],
+    ),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),

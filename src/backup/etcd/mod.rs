@@ -9,7 +9,7 @@
 //! bucket "auth"       "authEnabled": a byte. "authRevision": u64, big-endian
 //! bucket "authUsers"  name -> User
 //! bucket "authRoles"  name -> Role
-//! bucket "holdfast", "holdfast2"  specific to Holdfast: `writer.rs`
+//! bucket "holdfast", "holdfast2", "holdfast4"  specific to Holdfast: `writer.rs`
 //! ```
 //!
 //! Bucket and field names are those of etcd 3.4 to 3.7.
@@ -46,7 +46,9 @@ const AUTH_ENABLED: &str = "authEnabled";
 const AUTH_REVISION: &str = "authRevision";
 
 const HOLDFAST: &str = "holdfast";
-const HOLDFAST_NEWER: &str = "holdfast2";
+const HOLDFAST_PLACES: &str = "holdfast2";
+/// The layers of newer pairs. Each release reads those that it has names for, in this order.
+const HOLDFAST_NEWER: [&str; 2] = [HOLDFAST_PLACES, "holdfast4"];
 
 /// The transaction id of a new bbolt file. A higher id means that etcd has written to the file, so its bucket
 /// "holdfast" is stale.

@@ -12,9 +12,9 @@ use super::super::bolt::{Bolt, BoltError};
 use super::super::format::{Header, decode_pairs};
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED_COMPACTION, HOLDFAST,
-    HOLDFAST_NEWER, INITIAL_TRANSACTION_ID, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION,
-    StoredKeyValue, StoredLease, StoredPermission, StoredRole, StoredUser, TERM, USERS,
-    parse_revision,
+    HOLDFAST_NEWER, HOLDFAST_PLACES, INITIAL_TRANSACTION_ID, KEYS, LEASES, META, ROLES,
+    SCHEDULED_COMPACTION, StoredKeyValue, StoredLease, StoredPermission, StoredRole, StoredUser,
+    TERM, USERS, parse_revision,
 };
 use crate::machine::{
     ClusterVersion, NEVER_COMPACTED, Pair, PasswordHash, Permission, PermissionKind, Record,
@@ -180,10 +180,12 @@ fn read_holdfast_tables<R: Read + Seek>(
         Ok::<(), EtcdError>(())
     })?;
     let mut newer = BTreeMap::new();
-    bolt.read_bucket(HOLDFAST_NEWER.as_bytes(), |_, value| {
-        newer.extend(decode_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
-        Ok::<(), EtcdError>(())
-    })?;
+    for layer in HOLDFAST_NEWER {
+        bolt.read_bucket(layer.as_bytes(), |_, value| {
+            newer.extend(decode_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
+            Ok::<(), EtcdError>(())
+        })?;
+    }
     for (key, value) in &mut tables {
         if let Some(replacement) = newer.remove(key) {
             *value = replacement;
@@ -269,7 +271,7 @@ impl ImportedTables {
         let mut newest = 0;
         // etcd keeps the bucket of a file that came from Holdfast. The keys of its sessions must still block their locks.
         let (had_sessions, mut places) =
-            (bolt.has_bucket(HOLDFAST_NEWER.as_bytes()), BTreeSet::new());
+            (bolt.has_bucket(HOLDFAST_PLACES.as_bytes()), BTreeSet::new());
         read_records(bolt, |revision, record| {
             newest = revision.main;
             let Some(record) = record else { return Ok(()) };

@@ -7,6 +7,7 @@
 //! bucket "holdfast"   0 -> Header, in JSON
 //!                     1 and up -> pairs of the state, all but the records, as in a block of `format.rs`
 //! bucket "holdfast2"  0 and up -> pairs that replace some of those, in forms that release 0.2.0 cannot read
+//! bucket "holdfast4"  the same, in forms that release 0.4.0 cannot read
 //! ```
 //!
 //! The work is divided into steps, so that a running member can yield between them. It takes two
@@ -56,8 +57,9 @@ enum Step {
         pair: usize,
         entries: u64,
     },
-    /// The bucket "holdfast2": the index of the next pair.
+    /// A bucket of newer pairs, and the index of its next pair.
     Newer {
+        layer: usize,
         pair: usize,
     },
     /// The leases with ids of one sign, starting at the index `pair`.
@@ -124,7 +126,7 @@ impl Encoder {
     pub fn advance(&mut self) -> Result<Option<Plan>, Fault> {
         self.next = match self.next {
             Step::Internal { pair, entries } => self.put_internal(pair, entries),
-            Step::Newer { pair } => self.put_newer(pair),
+            Step::Newer { layer, pair } => self.put_newer(layer, pair),
             Step::Leases { pair, negative } => self.put_leases(pair, negative)?,
             Step::Auth => {
                 self.put_auth()?;
@@ -165,25 +167,27 @@ impl Encoder {
         let pairs = &tables[pair..tables.len().min(pair + PAIRS_PER_STEP)];
         if pairs.is_empty() {
             self.writer.end_bucket(HOLDFAST);
-            return Step::Newer { pair: 0 };
+            return Step::Newer { layer: 0, pair: 0 };
         }
         let key = entries.to_be_bytes();
         self.writer.put(&key, payload_bytes(pairs), |out| encode_pairs(pairs, out));
         Step::Internal { pair: pair + pairs.len(), entries: entries + 1 }
     }
 
-    fn put_newer(&mut self, pair: usize) -> Step {
-        let newer = self.image.newer();
+    fn put_newer(&mut self, layer: usize, pair: usize) -> Step {
+        let Some(newer) = self.image.newer().get(layer) else {
+            return Step::Leases { pair: 0, negative: false };
+        };
         let pairs = &newer[pair..newer.len().min(pair + PAIRS_PER_STEP)];
         if pairs.is_empty() {
             if pair > 0 {
-                self.writer.end_bucket(HOLDFAST_NEWER);
+                self.writer.end_bucket(HOLDFAST_NEWER[layer]);
             }
-            return Step::Leases { pair: 0, negative: false };
+            return Step::Newer { layer: layer + 1, pair: 0 };
         }
         let key = (pair as u64).to_be_bytes();
         self.writer.put(&key, payload_bytes(pairs), |out| encode_pairs(pairs, out));
-        Step::Newer { pair: pair + pairs.len() }
+        Step::Newer { layer, pair: pair + pairs.len() }
     }
 
     /// Writes the next batch of leases. etcd sorts lease ids as unsigned numbers, so negative ids come last.

@@ -1,7 +1,8 @@
-//! The places of sessions in a backup.
+//! What earlier releases cannot read in a backup: the places of sessions, and the newer parts of users.
 
 use super::*;
 use crate::machine::tests::sessions::{READ, enter, open};
+use crate::machine::{AuthChange, PasswordHash, StatePart};
 
 /// Two readers hold `n`.
 fn with_readers() -> Member {
@@ -59,4 +60,36 @@ fn etcd_finds_every_lease_beside_places_in_its_own_order() {
     });
     read.unwrap();
     assert_eq!(found, ids);
+}
+
+#[test]
+fn a_restore_keeps_old_passwords_and_backup_rights_and_earlier_releases_see_neither() {
+    let (mut scene, mut member) = (Fixture::new(), with_readers());
+    let (name, hash) = (|| "u".to_owned(), |text: &str| PasswordHash(text.to_owned()));
+    for change in [
+        AuthChange::UserAdd { name: name(), password_hash: Some(hash("old")) },
+        AuthChange::UserRotatePassword {
+            name: name(),
+            password_hash: hash("new"),
+            old_ends_unix_seconds: 9,
+        },
+        AuthChange::UserAllowBackups { name: name(), allowed: true },
+    ] {
+        member.ok(Command::Auth(change));
+    }
+    let file = scene.file(&in_etcd_format(&member.machine));
+    let (_, machine) = scene.restored(&file, DEFAULT);
+    assert_eq!((machine.auth(), machine.version().number), (member.machine.auth(), 4));
+
+    let mut copy = Member::new();
+    copy.install_backup_of(&member);
+    let user = copy.machine.auth().user("u").unwrap();
+    assert_eq!(
+        (&user.password_hash, &user.old_password, user.may_back_up),
+        (&Some(hash("new")), &None, false)
+    );
+    let mut image = member.machine.image();
+    image.convert_for_backup().unwrap();
+    let with_places = StatePart::decode(image.newer()[0].last().unwrap()).unwrap();
+    assert!(matches!(with_places, StatePart::Meta(meta) if meta.version.number == 3));
 }

@@ -83,8 +83,7 @@ impl<'a> Attachment<'a> {
 
     /// Set unless the session remembers the token of this stream, or cannot.
     pub fn new_login(&self) -> Option<SessionAction> {
-        let token_sha256 = self.node.new_login(self.client.credentials, self.lease)?;
-        Some(SessionAction::RememberLogin { token_sha256 })
+        self.node.new_login(self.client.credentials, self.lease)
     }
 
     pub fn command(&self, action: SessionAction) -> Command {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::rights::Rights;
+use super::user::OldPassword;
 use super::{
     Auth, AuthRejection, MAX_NAME_BYTES, MAX_ROLE_BYTES, MAX_ROLES, MAX_ROLES_PER_USER, MAX_USERS,
-    PasswordHash, Permission, ROOT, Role, User, compare_ranges, encode_role, encode_user,
+    PasswordHash, Permission, ROOT, Role, User, compare_ranges, encode_role,
 };
 use crate::machine::apply::Edit;
 use crate::machine::{Rejection, Reply, schema};
@@ -60,6 +60,27 @@ pub enum AuthChange {
         role: String,
         range: KeyRange,
     },
+    /// Changes a password, and keeps the present one and its logins valid.
+    UserRotatePassword {
+        name: String,
+        password_hash: PasswordHash,
+        old_ends_unix_seconds: u64,
+    },
+    /// Ends the password that was replaced at this auth revision, and its logins. Only the leader proposes this.
+    UserEndOldPassword {
+        name: String,
+        replaced_at: u64,
+    },
+    /// As [`AuthChange::Authenticate`], for a token that ends with the old password.
+    AuthenticateWithOldPassword {
+        user: String,
+        token_sha256: [u8; 32],
+        auth_revision: u64,
+    },
+    UserAllowBackups {
+        name: String,
+        allowed: bool,
+    },
 }
 
 impl Edit<'_> {
@@ -97,7 +118,8 @@ impl AuthEditor<'_> {
                 }
                 Ok(())
             }
-            AuthChange::Authenticate { user, token_sha256: _, auth_revision } => {
+            AuthChange::Authenticate { user, auth_revision, .. }
+            | AuthChange::AuthenticateWithOldPassword { user, auth_revision, .. } => {
                 if !self.auth.enabled {
                     return Err(AuthRejection::Disabled);
                 }
@@ -114,9 +136,20 @@ impl AuthEditor<'_> {
                     if let Some(current) = &mut user.password_hash {
                         current.clone_from(password_hash);
                     }
+                    user.old_password = None;
                     Ok(())
                 })
             }
+            AuthChange::UserRotatePassword { name, password_hash, old_ends_unix_seconds } => {
+                self.rotate_password(name, password_hash, *old_ends_unix_seconds)
+            }
+            AuthChange::UserEndOldPassword { name, replaced_at } => {
+                self.change_user(name, |user| {
+                    let ended = user.old_password.take_if(|old| old.replaced_at == *replaced_at);
+                    ended.map(drop).ok_or(AuthRejection::InvalidManagement)
+                })
+            }
+            AuthChange::UserAllowBackups { name, allowed } => self.allow_backups(name, *allowed),
             AuthChange::UserGrantRole { user, role } => self.grant_role(user, role),
             AuthChange::UserRevokeRole { user, role } => {
                 if self.auth.enabled && user == ROOT && role == ROOT {
@@ -167,11 +200,39 @@ impl AuthEditor<'_> {
         if self.auth.users.len() >= MAX_USERS {
             return Err(AuthRejection::TooManyUsers);
         }
-        let password_hash = password_hash.clone();
-        let user = User { password_hash, roles: Default::default(), rights: Rights::default() };
-        self.batch.put(schema::user_key(name), encode_user(&user));
+        let user = User::new(password_hash.clone(), Default::default());
+        self.batch.put(schema::user_key(name), user.encode());
         self.bump_revision().users.insert(name.to_owned(), Arc::new(user));
         Ok(())
+    }
+
+    fn rotate_password(
+        &mut self,
+        name: &str,
+        new: &PasswordHash,
+        ends_unix_seconds: u64,
+    ) -> AuthResult {
+        let replaced_at = self.auth.revision + 1;
+        self.change_user(name, |user| {
+            // A second rotation would end the password that clients may still have.
+            if user.old_password.is_some() {
+                return Err(AuthRejection::RotationUnderWay);
+            }
+            let hash = user.password_hash.replace(new.clone()).ok_or(AuthRejection::NoPassword)?;
+            user.old_password = Some(OldPassword { hash, replaced_at, ends_unix_seconds });
+            Ok(())
+        })
+    }
+
+    fn allow_backups(&mut self, name: &str, allowed: bool) -> AuthResult {
+        // A repetition keeps the revision, because a new one voids all signed tokens.
+        if self.auth.user(name).is_some_and(|user| user.may_back_up == allowed) {
+            return Ok(());
+        }
+        self.change_user(name, |user| {
+            user.may_back_up = allowed;
+            Ok(())
+        })
     }
 
     fn delete_user(&mut self, name: &str) -> AuthResult {
@@ -280,7 +341,7 @@ impl AuthEditor<'_> {
     fn store_user(&mut self, name: &str) {
         Arc::make_mut(self.auth).update_rights(name);
         let user = self.auth.user(name).expect("it was put into the table");
-        self.batch.put(schema::user_key(name), encode_user(user));
+        self.batch.put(schema::user_key(name), user.encode());
     }
 
     fn users_with(&self, role: &str) -> Vec<String> {

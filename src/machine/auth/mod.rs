@@ -11,9 +11,10 @@
 mod change;
 mod password;
 mod rights;
+mod user;
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,6 +23,8 @@ use serde::{Deserialize, Serialize};
 pub use change::AuthChange;
 pub use password::PasswordHash;
 pub use rights::{Access, Right};
+pub use user::User;
+pub(crate) use user::{ACCOUNTS_SINCE, OLDEST_LOGIN};
 
 use super::{Fault, codec, schema};
 use crate::types::KeyRange;
@@ -99,6 +102,12 @@ pub enum AuthRejection {
     NameTooLong,
     #[error("the permissions of the role take more than {MAX_ROLE_BYTES} bytes")]
     RoleTooLarge,
+    #[error(
+        "the user's old password is still valid: wait until it ends, or set a password without keeping the old one"
+    )]
+    RotationUnderWay,
+    #[error("the user has no password that could be kept")]
+    NoPassword,
 }
 
 impl AuthRejection {
@@ -158,15 +167,6 @@ impl Role {
     pub fn permissions(&self) -> &[Permission] {
         &self.permissions
     }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct User {
-    /// `None` for a user that has no password and cannot log in with one.
-    pub password_hash: Option<PasswordHash>,
-    pub roles: BTreeSet<String>,
-    /// The combined permissions of all roles.
-    rights: Rights,
 }
 
 /// All users and roles.
@@ -236,7 +236,7 @@ impl Auth {
         }
         let meta = (schema::AUTH_KEY.into(), self.encode_meta());
         let users = self.users.iter();
-        let users = users.map(|(name, user)| (schema::user_key(name), encode_user(user)));
+        let users = users.map(|(name, user)| (schema::user_key(name), user.encode()));
         let roles = self.roles.iter();
         let roles = roles.map(|(name, role)| (schema::role_key(name), encode_role(role)));
         std::iter::once(meta).chain(users).chain(roles).collect()
@@ -251,17 +251,6 @@ impl Auth {
 pub(super) struct StoredAuth {
     pub enabled: bool,
     pub revision: u64,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct StoredUser {
-    pub password_hash: Option<PasswordHash>,
-    pub roles: Vec<String>,
-}
-
-fn encode_user(user: &User) -> Vec<u8> {
-    let roles = user.roles.iter().cloned().collect();
-    codec::encode(&StoredUser { password_hash: user.password_hash.clone(), roles }, 96)
 }
 
 fn encode_role(role: &Role) -> Vec<u8> {
@@ -283,9 +272,7 @@ impl AuthLoader {
 
     pub fn load_user(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let name = schema::name(key).ok_or_else(|| codec::bad_key("user", key))?;
-        let StoredUser { password_hash, roles } = decode("user", value)?;
-        let roles = roles.into_iter().collect();
-        let user = User { password_hash, roles, rights: Rights::default() };
+        let user = User::decode(value)?;
         self.auth.users.insert(name, Arc::new(user));
         Ok(())
     }

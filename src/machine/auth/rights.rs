@@ -333,6 +333,7 @@ impl Auth {
                 SessionAction::Open { .. }
                 | SessionAction::Attach { .. }
                 | SessionAction::RememberLogin { .. }
+                | SessionAction::RememberLoginAt { .. }
                 | SessionAction::Leave { .. } => access().map(drop),
             },
             Command::LeaseGrant { .. } => self.check_user(principal),
@@ -361,7 +362,9 @@ impl Auth {
                 self.check_admin(principal)
             }
             // A login needs no permission.
-            Command::Auth(AuthChange::Authenticate { .. }) => Ok(()),
+            Command::Auth(
+                AuthChange::Authenticate { .. } | AuthChange::AuthenticateWithOldPassword { .. },
+            ) => Ok(()),
             Command::Auth(_) => self.check_admin(principal),
             // Clients cannot send these commands: only members propose them.
             Command::LeaseRenew { .. }

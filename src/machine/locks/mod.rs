@@ -55,7 +55,7 @@ pub(super) use places::Places;
 pub(super) use queue::{Name, Place, Queues};
 pub(super) use registration::JoiningClient;
 pub(crate) use sessions::LASTING_SESSIONS_SINCE;
-pub(super) use sessions::{SessionRow, Sessions};
+pub(super) use sessions::{Login, SessionRow, Sessions};
 pub(super) use shares::MAX_HOLDERS;
 
 use packed_place::{PlaceRow, Standing};

@@ -1,5 +1,7 @@
 //! Read-only queries on sessions and their requests.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::shares::Placed;
@@ -70,7 +72,27 @@ impl Machine {
     /// The hash of the token that may keep the session on `lease`, and its user.
     pub(crate) fn session_login(&self, lease: LeaseId) -> Option<(&[u8; 32], &str)> {
         let row = self.sessions.by_lease.get(&lease)?;
-        Some((row.login.as_ref()?, &row.session.user))
+        Some((&row.login.as_ref()?.token_sha256, &row.session.user))
+    }
+
+    /// Returns a function that counts each user's sessions whose login will end with its old password. That visits all
+    /// sessions, so it works on a copy and does not keep the machine locked.
+    pub(crate) fn old_logins(&self) -> impl FnOnce() -> BTreeMap<String, u64> + Send + use<> {
+        let (sessions, auth) = (self.sessions.by_lease.clone(), self.auth().clone());
+        move || {
+            let mut counts = BTreeMap::new();
+            for (_, row) in sessions.unordered() {
+                let old = auth.user(&row.session.user).and_then(|user| user.old_password.as_ref());
+                if row
+                    .login
+                    .zip(old)
+                    .is_some_and(|(login, old)| login.auth_revision < old.replaced_at)
+                {
+                    *counts.entry(row.session.user.clone()).or_default() += 1;
+                }
+            }
+            counts
+        }
     }
 
     pub(crate) fn session_count(&self) -> usize {

@@ -13,8 +13,8 @@ use super::key::{queue_key, queue_name, request_key};
 use super::{End, PlaceInfo, Registration, Share, names_lease};
 use crate::machine::apply::Edit;
 use crate::machine::{
-    AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, Principal, Rejection, Reply,
-    Right, Table, codec, schema,
+    AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, OLDEST_LOGIN, Principal,
+    Rejection, Reply, Right, Table, codec, schema,
 };
 use crate::mutant;
 use crate::types::{KeyRange, LeaseId};
@@ -58,6 +58,11 @@ pub enum SessionAction {
     /// Lets the token with this hash use the session, until the user is deleted or its password changes.
     RememberLogin {
         token_sha256: [u8; 32],
+    },
+    /// The same for a login with the password that was current at `auth_revision`. It outlasts earlier passwords.
+    RememberLoginAt {
+        token_sha256: [u8; 32],
+        auth_revision: u64,
     },
 }
 
@@ -140,8 +145,14 @@ pub struct Session {
 #[derive(Debug, Clone)]
 pub struct SessionRow {
     pub session: Session,
-    /// See [`SessionAction::RememberLogin`].
-    pub login: Option<[u8; 32]>,
+    pub login: Option<Login>,
+}
+
+/// See [`SessionAction::RememberLoginAt`].
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Login {
+    pub token_sha256: [u8; 32],
+    pub auth_revision: u64,
 }
 
 #[derive(Debug, Default)]
@@ -206,10 +217,13 @@ impl Edit<'_> {
                 }
                 Ok(Reply::Done)
             }
-            SessionAction::RememberLogin { token_sha256 } => {
-                let login = self.auth.is_enabled().then_some(*token_sha256);
-                self.store_row(lease, SessionRow { session: session.clone(), login });
-                Ok(Reply::Done)
+            &SessionAction::RememberLogin { token_sha256 } => {
+                let login = Login { token_sha256, auth_revision: OLDEST_LOGIN };
+                Ok(self.remember_login(lease, session.clone(), login))
+            }
+            &SessionAction::RememberLoginAt { token_sha256, auth_revision } => {
+                let login = Login { token_sha256, auth_revision };
+                Ok(self.remember_login(lease, session.clone(), login))
             }
             SessionAction::Close => {
                 self.end_leases([lease]);
@@ -249,21 +263,31 @@ impl Edit<'_> {
         self.sessions.by_lease.insert(lease, row);
     }
 
+    fn remember_login(&mut self, lease: LeaseId, session: Session, login: Login) -> Reply {
+        let login = self.auth.is_enabled().then_some(login);
+        self.store_row(lease, SessionRow { session, login });
+        Reply::Done
+    }
+
     /// Forgets the logins that `change` has ended.
     pub(in crate::machine) fn forget_logins(&mut self, change: &AuthChange) {
         if mutant::is("login-outlives-password") {
             return;
         }
-        let user = match change {
+        let (user, before) = match change {
             AuthChange::UserDelete { name } | AuthChange::UserChangePassword { name, .. } => {
-                Some(name)
+                (Some(name), None)
             }
-            AuthChange::Disable => None,
+            AuthChange::UserEndOldPassword { name, replaced_at } => {
+                (Some(name), Some(*replaced_at))
+            }
+            AuthChange::Disable => (None, None),
             _ => return,
         };
+        let has_ended = |login: Login| before.is_none_or(|end| login.auth_revision < end);
         let mut ended = self.sessions.by_lease.sorted();
         ended.retain(|(_, row)| {
-            row.login.is_some() && user.is_none_or(|user| *user == row.session.user)
+            row.login.is_some_and(has_ended) && user.is_none_or(|user| *user == row.session.user)
         });
         for (lease, row) in Vec::from_iter(ended.into_iter().cloned()) {
             self.store_row(lease, SessionRow { login: None, ..row });

@@ -496,3 +496,45 @@ fn the_login_of_a_session_outlasts_restarts_but_not_its_user() {
         assert_eq!(member.machine.session_login(LeaseId(1)), None);
     }
 }
+
+#[test]
+fn an_old_password_takes_only_its_own_logins_with_it_also_after_restarts() {
+    let (mut member, name) = (guarded(), || "rotating".to_owned());
+    member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+    let admin =
+        |member: &mut Member, it| apply_as(member, Some(Principal::Server), change(it)).reply;
+    let hash = || PasswordHash("hash".to_owned());
+    let rotate = || AuthChange::UserRotatePassword {
+        name: name(),
+        password_hash: hash(),
+        old_ends_unix_seconds: 9,
+    };
+    admin(&mut member, AuthChange::UserAdd { name: name(), password_hash: Some(hash()) }).unwrap();
+    admin(&mut member, rotate()).unwrap();
+    let at = member.machine.auth().revision();
+    for (lease, name, auth_revision) in
+        [(1, "rotating", 0), (2, "rotating", at - 1), (3, "rotating", at), (4, "u", 0)]
+    {
+        let login = SessionAction::RememberLoginAt { token_sha256: [7; 32], auth_revision };
+        for command in [sessions::open(lease), sessions::command(lease, 1, login)] {
+            let by = user(&member, name);
+            apply_as(&mut member, by, command).reply.unwrap();
+        }
+    }
+    member.restart();
+    member.install(member.machine.image());
+    let end = |replaced_at| AuthChange::UserEndOldPassword { name: name(), replaced_at };
+    assert_eq!(admin(&mut member, rotate()), Err(AuthRejection::RotationUnderWay.into()));
+    admin(&mut member, end(at - 1)).expect_err("the end of an earlier rotation");
+    assert_eq!(member.machine.old_logins()(), [(name(), 2)].into());
+
+    admin(&mut member, end(at)).unwrap();
+    member.restart();
+    let kept = [1, 2, 3, 4].map(|lease| member.machine.session_login(LeaseId(lease)).is_some());
+    assert_eq!(kept, [false, false, true, true]);
+
+    admin(&mut member, rotate()).unwrap();
+    admin(&mut member, AuthChange::UserChangePassword { name: name(), password_hash: hash() })
+        .unwrap();
+    assert_eq!(member.machine.auth().user(&name()).unwrap().old_password, None);
+}

@@ -150,6 +150,8 @@ struct IssuedClaims<'a> {
     username: &'a str,
     revision: u64,
     exp: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    holdfast_old_password: bool,
 }
 
 /// The claims of a received token. Numbers are floats, because other issuers may write fractions.
@@ -159,6 +161,8 @@ struct Claims {
     revision: f64,
     exp: Option<f64>,
     nbf: Option<f64>,
+    #[serde(default)]
+    holdfast_old_password: bool,
 }
 
 #[derive(Deserialize)]
@@ -199,8 +203,24 @@ impl Jwt {
 
     /// Issues a token for `user`, or returns `None` without a signing key. `now_ms` is Unix time.
     pub fn sign(&self, user: &str, auth_revision: u64, now_ms: u64) -> Option<String> {
+        self.sign_login(user, auth_revision, false, now_ms)
+    }
+
+    /// As [`Jwt::sign`]. `is_old` says whether the login has used the user's old password.
+    pub(super) fn sign_login(
+        &self,
+        user: &str,
+        auth_revision: u64,
+        is_old: bool,
+        now_ms: u64,
+    ) -> Option<String> {
         let exp = (now_ms / 1_000).saturating_add(self.options.ttl.as_secs());
-        let claims = IssuedClaims { username: user, revision: auth_revision, exp };
+        let claims = IssuedClaims {
+            username: user,
+            revision: auth_revision,
+            exp,
+            holdfast_old_password: is_old,
+        };
         let claims = serde_json::to_vec(&claims).expect("strings and numbers are serializable");
         let header = format!(r#"{{"alg":"{}","typ":"JWT"}}"#, self.options.method);
         let signed =
@@ -212,6 +232,18 @@ impl Jwt {
     /// Verifies `token` and returns its user. `None` if the signature or algorithm is wrong, or the token is
     /// expired or not yet valid.
     pub fn bearer(&self, token: &str, now_ms: u64) -> Option<Bearer> {
+        let claims = self.valid_claims(token, now_ms)?;
+        // A negative revision saturates to 0, which is never valid.
+        Some(Bearer { user: claims.username, auth_revision: claims.revision as u64 })
+    }
+
+    /// The auth revision at which a valid token was issued for its user's present password.
+    pub(super) fn password_revision(&self, token: &str, now_ms: u64) -> Option<u64> {
+        let claims = self.valid_claims(token, now_ms)?;
+        (!claims.holdfast_old_password).then_some(claims.revision as u64)
+    }
+
+    fn valid_claims(&self, token: &str, now_ms: u64) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part.trim_end_matches('=')).ok();
@@ -233,9 +265,7 @@ impl Jwt {
         let now_s = now_ms as f64 / 1_000.0;
         let is_valid = claims.exp.is_none_or(|end| now_s < end)
             && claims.nbf.is_none_or(|begin| now_s >= begin);
-        // A negative revision saturates to 0, which is never valid.
-        let bearer = Bearer { user: claims.username, auth_revision: claims.revision as u64 };
-        is_valid.then_some(bearer)
+        is_valid.then_some(claims)
     }
 
     fn signature(&self, message: &[u8]) -> Option<Vec<u8>> {

@@ -78,16 +78,22 @@ impl Node {
         let deadline = Instant::now() + self.limits.call_timeout;
         while Instant::now() < deadline {
             let caller = self.caller_by_password(client, None, name, password).await?;
+            let is_old = caller.has_used_old_password();
             let auth_revision = caller.auth.ok_or_else(disabled_error)?.revision();
             if let Some(jwt) = &self.shared.auth.settings.jwt {
-                let token = jwt.sign(name, auth_revision, self.clock.wall_ms());
+                let token = jwt.sign_login(name, auth_revision, is_old, self.clock.wall_ms());
                 return token.ok_or(LoginFailure::CannotSign);
             }
             let random = || self.entropy.random_u64();
             let random = format!("{:016x}{:016x}", random(), random());
             let token_sha256 = hash_token(&random);
-            let proof =
-                AuthChange::Authenticate { user: name.to_owned(), token_sha256, auth_revision };
+            let user = name.to_owned();
+            let proof = match is_old {
+                true => {
+                    AuthChange::AuthenticateWithOldPassword { user, token_sha256, auth_revision }
+                }
+                false => AuthChange::Authenticate { user, token_sha256, auth_revision },
+            };
             match self.propose(Some(Principal::Server), Command::Auth(proof)).await {
                 Ok(_) => return Ok(format!("{random}.{}", self.applied_index())),
                 Err(failure) if failure == old_revision_error() => {}
@@ -124,21 +130,21 @@ impl Node {
     async fn verify(&self, attempt: Attempt<'_>) -> Result<Caller, LoginFailure> {
         let stopped = |_| LoginFailure::Failed(Failure::Stopping);
         loop {
-            let hash = self.stored_hash(attempt)?;
-            let account = hash.is_some().then(|| attempt.name.to_owned());
-            let login = self.fingerprint(attempt, hash.as_ref());
+            let hashes = self.stored_hashes(attempt)?;
+            let account = hashes.first().map(|_| attempt.name.to_owned());
+            let login = self.fingerprint(attempt, &hashes);
             let found =
                 locked(&self.shared.auth.passwords).look_up(&account, login, attempt.source);
-            if hash.is_some() && !matches!(found, Lookup::Hit) {
+            if account.is_some() && !matches!(found, Lookup::Hit(_)) {
                 // Not the user's own share, because the password may be wrong. Holders do not queue behind guesses.
                 let step = if attempt.source.is_hold() { "renewing" } else { "logging in" };
                 fair::set_user(&format!("{} ({step})", attempt.name));
             }
-            let is_right = match found {
-                Lookup::Hit => true,
+            let matched = match found {
+                Lookup::Hit(hash) => Some(hash),
                 Lookup::Pending(verdict) => verdict.await.map_err(stopped)?,
                 Lookup::Miss(sender, verdict) => {
-                    self.start_check(attempt, account, hash.clone(), login, sender);
+                    self.start_check(attempt, account, hashes, login, sender);
                     verdict.await.map_err(stopped)?
                 }
                 Lookup::Throttled(other) => {
@@ -146,7 +152,7 @@ impl Node {
                     continue;
                 }
             };
-            let hash = hash.filter(|_| is_right).ok_or(LoginFailure::Wrong)?;
+            let hash = matched.ok_or(LoginFailure::Wrong)?;
             match self.caller_with(Some(Proof::Password(attempt.name.to_owned(), hash))) {
                 // The password has changed during the check.
                 Err(Failure::InvalidToken) => {}
@@ -155,30 +161,29 @@ impl Node {
         }
     }
 
-    /// `None` if there is no such user.
-    fn stored_hash(&self, attempt: Attempt<'_>) -> Result<Option<PasswordHash>, LoginFailure> {
+    /// The present password, and an old one that is still valid. Empty if there is no such user.
+    fn stored_hashes(&self, attempt: Attempt<'_>) -> Result<Vec<PasswordHash>, LoginFailure> {
         let auth = self.auth();
         if !auth.is_enabled() {
             return Err(disabled_error());
         }
-        let Some(user) = auth.user(attempt.name) else { return Ok(None) };
+        let Some(user) = auth.user(attempt.name) else { return Ok(Vec::new()) };
         if user.password_hash.is_none() {
             attempt.refusal_log()();
             return Err(LoginFailure::Passwordless);
         }
-        Ok(user.password_hash.clone())
+        // After an outage, the leader may not have ended it yet.
+        let old = user.old_password.iter().filter(|old| !old.is_due(self.clock.wall_ms()));
+        Ok(user.password_hash.iter().chain(old.map(|old| &old.hash)).cloned().collect())
     }
 
     /// Its key is secret, so the time of a comparison reveals nothing about a password.
-    fn fingerprint(&self, attempt: Attempt<'_>, hash: Option<&PasswordHash>) -> Fingerprint {
+    fn fingerprint(&self, attempt: Attempt<'_>, hashes: &[PasswordHash]) -> Fingerprint {
         let new_key = || hmac::Key::new(hmac::HMAC_SHA256, &random_bytes(self.entropy.as_ref()));
         let key = self.shared.auth.fingerprint_key.get_or_init(new_key);
         let mut context = hmac::Context::with_key(key);
-        let mut hash = hash.map_or("", |hash| &hash.0);
-        if mutant::is("cache-outlives-password") {
-            hash = "";
-        }
-        for part in [attempt.name.as_bytes(), hash.as_bytes(), attempt.password] {
+        let hashes = hashes.iter().map(|hash| hash.0.as_bytes());
+        for part in hashes.chain([attempt.name.as_bytes(), attempt.password]) {
             context.update(&part.len().to_le_bytes());
             context.update(part);
         }
@@ -190,14 +195,14 @@ impl Node {
         &self,
         attempt: Attempt<'_>,
         account: AccountName,
-        hash: Option<PasswordHash>,
+        hashes: Vec<PasswordHash>,
         login: Fingerprint,
-        verdict: oneshot::Sender<bool>,
+        verdict: oneshot::Sender<Option<PasswordHash>>,
     ) {
         let (shared, mut stopping) = (self.shared.clone(), self.stopping());
         let cost = shared.auth.settings.bcrypt_cost;
-        let (password, stored) = (attempt.password.to_vec(), hash.clone());
-        let check = run_bcrypt(self.is_simulated, move || matches_hash(&password, stored, cost));
+        let password = attempt.password.to_vec();
+        let check = run_bcrypt(self.is_simulated, move || matching_hash(&password, hashes, cost));
         let log_refusal = attempt.refusal_log();
         self.spawn(async move {
             let checked = tokio::select! {
@@ -208,16 +213,17 @@ impl Node {
             // Locked first, so that a change of the password either shows here or removes the entry afterwards.
             let mut passwords = locked(&shared.auth.passwords);
             let auth = shared.auth.table.load();
-            let user = account.as_ref().zip(hash);
-            let is_current = user.is_some_and(|(name, hash)| has_password(&auth, name, &hash));
-            passwords.finish(&account, login, is_current && checked == Ok(true));
+            let is_valid = |hash: &PasswordHash| {
+                account.as_ref().is_some_and(|name| has_password(&auth, name, hash))
+            };
+            passwords.finish(&account, login, checked.clone().ok().flatten().filter(is_valid));
             drop(passwords);
-            let Ok(is_right) = checked else { return };
-            if !is_right {
+            let Ok(matched) = checked else { return };
+            if matched.is_none() {
                 log_refusal();
             }
             // Fails if all callers have left.
-            let _ = verdict.send(is_right);
+            let _ = verdict.send(matched);
         });
     }
 
@@ -237,6 +243,19 @@ impl Node {
         Ok(PasswordHash(hash.expect("the cost is within bcrypt's range")))
     }
 
+    /// Whether `password` is the present one of the user `name`. Only for administrators, because a miss is not charged.
+    pub(crate) async fn is_password_of(
+        &self,
+        name: &str,
+        password: String,
+    ) -> Result<bool, Failure> {
+        let hashes =
+            Vec::from_iter(self.auth().user(name).and_then(|user| user.password_hash.clone()));
+        let cost = self.shared.auth.settings.bcrypt_cost;
+        let check = move || matching_hash(password.as_bytes(), hashes, cost).is_some();
+        self.with_timeout(run_bcrypt(self.is_simulated, check)).await
+    }
+
     /// How many checks with bcrypt this member has begun.
     #[cfg(test)]
     pub(crate) fn password_checks(&self) -> usize {
@@ -245,19 +264,21 @@ impl Node {
 }
 
 pub(super) fn has_password(auth: &Auth, name: &str, hash: &PasswordHash) -> bool {
-    auth.user(name).is_some_and(|user| user.password_hash.as_ref() == Some(hash))
+    let Some(user) = auth.user(name) else { return false };
+    if mutant::is("check-outlives-password") {
+        return true;
+    }
+    user.password_hash.as_ref() == Some(hash)
+        || user.old_password.as_ref().is_some_and(|old| old.hash == *hash)
 }
 
-/// Takes equally long if there is no such user (`None`).
-fn matches_hash(password: &[u8], hash: Option<PasswordHash>, cost: u32) -> bool {
-    match hash {
-        // An invalid hash matches no password.
-        Some(hash) => bcrypt::verify(password, &hash.0).unwrap_or(false),
-        None => {
-            let _ = bcrypt::hash_with_salt(password, cost, [0; 16]);
-            false
-        }
+/// Takes as long without `hashes` as with one, so that the time does not reveal whether a user exists.
+fn matching_hash(password: &[u8], hashes: Vec<PasswordHash>, cost: u32) -> Option<PasswordHash> {
+    if hashes.is_empty() {
+        let _ = bcrypt::hash_with_salt(password, cost, [0; 16]);
     }
+    // An invalid hash matches no password.
+    hashes.into_iter().find(|hash| bcrypt::verify(password, &hash.0).unwrap_or(false))
 }
 
 async fn run_bcrypt<T: Send + 'static>(

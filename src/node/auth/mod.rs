@@ -16,6 +16,7 @@
 //! | [`tokens`], [`jwt`] | the two kinds of tokens |
 //! | [`sessions`], [`streams`] | work that outlasts its token |
 //! | [`proposals`], [`pacing`] | commands succeed while users and roles change |
+//! | [`rotation`] | an old password stays valid for a time |
 //! | [`first_user`] | a new cluster begins with authentication |
 
 mod first_user;
@@ -24,6 +25,7 @@ mod login;
 mod pacing;
 mod passwords;
 mod proposals;
+mod rotation;
 mod sessions;
 mod streams;
 mod tokens;
@@ -45,8 +47,8 @@ use self::tokens::{MAX_TOKENS, TokenHash, Tokens, hash_token};
 use super::{Failure, Node, locked};
 use crate::clock::Clock;
 use crate::machine::{
-    Access, Auth, AuthChange, AuthRejection, Machine, PasswordHash, Principal, Rejection, Right,
-    Txn,
+    Access, Auth, AuthChange, AuthRejection, Machine, OLDEST_LOGIN, PasswordHash, Principal,
+    Rejection, Right, Txn,
 };
 use crate::types::LeaseId;
 use crate::{fair, mutant};
@@ -111,23 +113,32 @@ impl AuthState {
     /// Applies the effect of an entry: a change of users or roles, or a login.
     pub fn on_change(&self, machine: &Machine, change: &AuthChange) {
         match change {
-            AuthChange::Authenticate { user, token_sha256, auth_revision: _ } => {
-                let now = self.clock.monotonic();
-                let expires_at = now + self.settings.token_ttl;
-                locked(&self.tokens).insert(*token_sha256, user, now, expires_at);
+            AuthChange::Authenticate { user, token_sha256, auth_revision } => {
+                self.add_token(*token_sha256, user, *auth_revision)
+            }
+            AuthChange::AuthenticateWithOldPassword { user, token_sha256, .. } => {
+                self.add_token(*token_sha256, user, OLDEST_LOGIN)
+            }
+            AuthChange::UserEndOldPassword { name, replaced_at } => {
+                self.end_logins(machine, Some((name, *replaced_at)))
             }
             AuthChange::UserAdd { name, .. } => {
                 locked(&self.users_added_at).insert(name.clone(), machine.auth().revision());
                 self.publish(machine);
             }
             AuthChange::UserDelete { name } => {
-                self.end_logins(machine, Some(name));
+                self.end_logins(machine, Some((name, u64::MAX)));
                 locked(&self.users_added_at).remove(name);
                 self.revocations.send_replace(());
             }
-            AuthChange::UserChangePassword { name, .. } => self.end_logins(machine, Some(name)),
+            AuthChange::UserChangePassword { name, .. } => {
+                self.end_logins(machine, Some((name, u64::MAX)))
+            }
             AuthChange::Disable => self.end_logins(machine, None),
-            AuthChange::RoleAdd { .. } | AuthChange::UserGrantRole { .. } => self.publish(machine),
+            AuthChange::RoleAdd { .. }
+            | AuthChange::UserGrantRole { .. }
+            | AuthChange::UserRotatePassword { .. }
+            | AuthChange::UserAllowBackups { .. } => self.publish(machine),
             // A granted permission can replace a wider one.
             AuthChange::RoleGrantPermission { .. }
             | AuthChange::RoleRevokePermission { .. }
@@ -138,6 +149,12 @@ impl AuthState {
                 self.revocations.send_replace(());
             }
         }
+    }
+
+    fn add_token(&self, token: TokenHash, user: &str, auth_revision: u64) {
+        let now = self.clock.monotonic();
+        let expires_at = now + self.settings.token_ttl;
+        locked(&self.tokens).insert(token, user, auth_revision, now, expires_at);
     }
 
     /// Notes that apply has rejected a command, of any member.
@@ -154,15 +171,15 @@ impl AuthState {
         self.revocations.send_replace(());
     }
 
-    /// Publishes tables in which the logins of `user` have ended, or those of all users.
-    fn end_logins(&self, machine: &Machine, user: Option<&str>) {
+    /// Publishes tables in which the logins of a user from before an auth revision have ended, or all of all users.
+    fn end_logins(&self, machine: &Machine, user: Option<(&str, u64)>) {
         // Locked first, so that no caller combines a token that ends here with the new revision.
         let mut tokens = locked(&self.tokens);
         self.logins_ended_at.store(machine.auth().revision(), Ordering::SeqCst);
         self.publish(machine);
         match user {
-            Some(user) => {
-                tokens.remove_user(user);
+            Some((user, before)) => {
+                tokens.remove_user(user, before);
                 locked(&self.passwords).forget(user);
             }
             None => {
@@ -241,6 +258,12 @@ impl Caller {
     /// Refuses callers without credentials.
     pub fn check_user(&self) -> Result<(), Failure> {
         self.auth.as_ref().map_or(Ok(()), |auth| Ok(auth.check_user(self.principal())?))
+    }
+
+    /// Refuses callers that may not save and confirm snapshots.
+    pub(crate) fn check_backups(&self) -> Result<(), Failure> {
+        let user = self.user().and_then(|name| self.auth.as_ref()?.user(name));
+        if user.is_some_and(|user| user.may_back_up) { Ok(()) } else { self.check_admin() }
     }
 
     /// Refuses callers that are not administrators.

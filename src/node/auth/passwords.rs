@@ -14,6 +14,7 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::Shared;
 
+use crate::machine::PasswordHash;
 use crate::mutant;
 use crate::types::LeaseId;
 
@@ -25,14 +26,14 @@ const MANY_CHECKS_PER_USER: usize = 64;
 /// Bounds the memory. Only this limit delays a source that has no unfinished check.
 const MAX_CHECKS_PER_USER: usize = 1_024;
 
-/// A keyed hash of a user's name, its stored hash and a password.
+/// A keyed hash of a user's name, its stored hashes and a password.
 pub(super) type Fingerprint = [u8; 32];
 
 /// The name of a user. All unknown names are `None`, so that inventing names gains no allowance.
 pub(super) type AccountName = Option<String>;
 
-/// Whether the password is right. Fails if the check could not be finished.
-pub(super) type Verdict = Shared<oneshot::Receiver<bool>>;
+/// The stored hash that the password has matched, if it is right. Fails if the check could not be finished.
+pub(super) type Verdict = Shared<oneshot::Receiver<Option<PasswordHash>>>;
 
 /// What a miss is charged to, together with the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,19 +51,19 @@ impl Source {
 }
 
 pub(super) enum Lookup {
-    Hit,
+    Hit(PasswordHash),
     /// The caller must check the password, and then call [`Passwords::finish`] and send the verdict.
-    Miss(oneshot::Sender<bool>, Verdict),
+    Miss(oneshot::Sender<Option<PasswordHash>>, Verdict),
     /// An equal login is being checked.
     Pending(Verdict),
     /// The cache was not asked. Try again after this check of another login.
     Throttled(Verdict),
 }
 
-/// Has at most one entry for each user.
+/// Has at most one entry for each valid password: a user's present one, and its old one.
 #[derive(Default)]
 pub(super) struct Passwords {
-    verified: BTreeMap<String, Fingerprint>,
+    verified: BTreeMap<String, Vec<(Fingerprint, PasswordHash)>>,
     /// The oldest first. No list is empty.
     unfinished: BTreeMap<AccountName, Vec<Check>>,
     #[cfg(test)]
@@ -77,16 +78,22 @@ struct Check {
 
 impl Passwords {
     pub fn look_up(&mut self, name: &AccountName, login: Fingerprint, source: Source) -> Lookup {
-        let is_verified = || name.as_ref().and_then(|name| self.verified.get(name)) == Some(&login);
-        if mutant::is("cache-before-allowance") && is_verified() {
-            return Lookup::Hit;
+        let hit = || {
+            let (_, hash) =
+                self.verified.get(name.as_ref()?)?.iter().find(|(it, _)| *it == login)?;
+            Some(Lookup::Hit(hash.clone()))
+        };
+        if mutant::is("cache-before-allowance")
+            && let Some(hit) = hit()
+        {
+            return hit;
         }
         let checks = self.unfinished.get(name).map_or(&[][..], Vec::as_slice);
         if let Some(check) = blocking_check(checks, source) {
             return Lookup::Throttled(check.verdict.clone());
         }
-        if is_verified() {
-            return Lookup::Hit;
+        if let Some(hit) = hit() {
+            return hit;
         }
         if let Some(equal) = checks.iter().find(|check| check.login == login) {
             return Lookup::Pending(equal.verdict.clone());
@@ -102,15 +109,17 @@ impl Passwords {
         Lookup::Miss(sender, verdict)
     }
 
-    /// Ends the check of a miss. `is_valid` says whether the password is the user's present one.
-    pub fn finish(&mut self, name: &AccountName, login: Fingerprint, is_valid: bool) {
+    /// Ends the check of a miss. `valid` is the hash that the password has matched, if the user still has it.
+    pub fn finish(&mut self, name: &AccountName, login: Fingerprint, valid: Option<PasswordHash>) {
         let checks = self.unfinished.get_mut(name).expect("each miss is finished once");
         checks.retain(|check| check.login != login);
         if checks.is_empty() {
             self.unfinished.remove(name);
         }
-        if is_valid && let Some(name) = name {
-            self.verified.insert(name.clone(), login);
+        if let (Some(name), Some(valid)) = (name, valid) {
+            let verified = self.verified.entry(name.clone()).or_default();
+            verified.retain(|(_, hash)| *hash != valid);
+            verified.push((login, valid));
         }
     }
 
@@ -149,7 +158,7 @@ mod tests {
     fn warm() -> (Passwords, AccountName) {
         let (mut cache, user) = (Passwords::default(), Some("alice".to_owned()));
         assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Miss(..)));
-        cache.finish(&user, RIGHT, true);
+        cache.finish(&user, RIGHT, Some(PasswordHash(String::new())));
         (cache, user)
     }
 
@@ -161,9 +170,9 @@ mod tests {
         for _ in 0..1_000 {
             assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Pending(_)));
         }
-        cache.finish(&user, RIGHT, true);
+        cache.finish(&user, RIGHT, Some(PasswordHash(String::new())));
         for _ in 0..1_000 {
-            assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Hit));
+            assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Hit(_)));
         }
         assert!(cache.unfinished.is_empty());
     }
@@ -177,11 +186,11 @@ mod tests {
         for login in [RIGHT, [99; 32]] {
             assert!(matches!(cache.look_up(&user, login, host(0)), Lookup::Throttled(_)));
         }
-        assert!(matches!(cache.look_up(&user, RIGHT, host(1)), Lookup::Hit));
+        assert!(matches!(cache.look_up(&user, RIGHT, host(1)), Lookup::Hit(_)));
         assert!(matches!(cache.look_up(&Some("bob".into()), RIGHT, host(0)), Lookup::Miss(..)));
 
-        cache.finish(&user, [0; 32], false);
-        assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Hit));
+        cache.finish(&user, [0; 32], None);
+        assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Hit(_)));
         assert!(matches!(cache.look_up(&user, [0; 32], host(0)), Lookup::Miss(..)));
     }
 
@@ -195,11 +204,11 @@ mod tests {
             }
         };
         guess_from(&mut cache, MANY_CHECKS_PER_USER);
-        assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Hit));
+        assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Hit(_)));
         assert!(matches!(cache.look_up(&user, RIGHT, host(1)), Lookup::Throttled(_)));
         guess_from(&mut cache, 2 * MAX_CHECKS_PER_USER);
         assert_eq!(cache.unfinished[&user].len(), MAX_CHECKS_PER_USER);
         assert!(matches!(cache.look_up(&user, RIGHT, host(0)), Lookup::Throttled(_)));
-        assert!(matches!(cache.look_up(&user, RIGHT, Source::Hold(LeaseId(1))), Lookup::Hit));
+        assert!(matches!(cache.look_up(&user, RIGHT, Source::Hold(LeaseId(1))), Lookup::Hit(_)));
     }
 }

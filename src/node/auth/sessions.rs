@@ -5,7 +5,7 @@
 //! as long as the session lasts, and for nothing else.
 
 use super::{AuthState, Caller, Credentials, Proof, TokenHash, hash_token};
-use crate::machine::{LASTING_SESSIONS_SINCE, Machine};
+use crate::machine::{ACCOUNTS_SINCE, LASTING_SESSIONS_SINCE, Machine, SessionAction};
 use crate::mutant;
 use crate::node::{Failure, Node, locked};
 use crate::types::LeaseId;
@@ -22,14 +22,22 @@ impl Node {
         caller.map_or_else(|| self.caller_now(credentials), Ok)
     }
 
-    /// The hash of the token in `credentials`, if the session on `lease` should remember it and does not yet.
+    /// What makes the session on `lease` remember the token in `credentials`, if it should and does not yet.
     pub(crate) fn new_login(
         &self,
         credentials: Credentials<'_>,
         lease: LeaseId,
-    ) -> Option<TokenHash> {
+    ) -> Option<SessionAction> {
         let token = self.token_hash(credentials).filter(|_| self.supports(LASTING_SESSIONS_SINCE));
-        token.filter(|token| self.remembered_user(lease, token).is_none())
+        let token_sha256 = token.filter(|token| self.remembered_user(lease, token).is_none())?;
+        let auth_revision = match &self.shared.auth.settings.jwt {
+            Some(jwt) => jwt.password_revision(credentials.token?, self.clock.wall_ms()),
+            None => locked(&self.shared.auth.tokens).auth_revision(&token_sha256),
+        };
+        Some(match auth_revision.filter(|_| self.supports(ACCOUNTS_SINCE)) {
+            Some(auth_revision) => SessionAction::RememberLoginAt { token_sha256, auth_revision },
+            None => SessionAction::RememberLogin { token_sha256 },
+        })
     }
 
     pub(super) fn remembered_user(&self, lease: LeaseId, token: &TokenHash) -> Option<String> {

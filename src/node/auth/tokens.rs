@@ -24,6 +24,8 @@ pub(super) fn hash_token(random: &str) -> TokenHash {
 #[derive(Debug)]
 struct Token {
     user: Arc<str>,
+    /// An auth revision at which its password was the current one.
+    auth_revision: u64,
     /// Monotonic time.
     expires_at: Duration,
 }
@@ -43,7 +45,14 @@ pub(super) struct Tokens {
 
 impl Tokens {
     /// If the table is full, the user with most tokens loses the one that would expire first.
-    pub fn insert(&mut self, hash: TokenHash, user: &str, now: Duration, expires_at: Duration) {
+    pub fn insert(
+        &mut self,
+        hash: TokenHash,
+        user: &str,
+        auth_revision: u64,
+        now: Duration,
+        expires_at: Duration,
+    ) {
         if self.by_hash.contains_key(&hash) {
             return;
         }
@@ -61,7 +70,7 @@ impl Tokens {
         let known = self.by_user.get_key_value(user);
         let user = known.map_or_else(|| user.into(), |(name, _)| name.clone());
         self.edit(&user, |tokens| tokens.insert((expires_at, hash)));
-        self.by_hash.insert(hash, Token { user, expires_at });
+        self.by_hash.insert(hash, Token { user, auth_revision, expires_at });
     }
 
     /// The user of a token. Extends the token's expiry to `now` plus `ttl`.
@@ -79,10 +88,20 @@ impl Tokens {
         Some(user.to_string())
     }
 
-    pub fn remove_user(&mut self, user: &str) {
-        for (_, hash) in self.edit(&user.into(), std::mem::take) {
+    pub fn auth_revision(&self, hash: &TokenHash) -> Option<u64> {
+        self.by_hash.get(hash).map(|token| token.auth_revision)
+    }
+
+    /// Removes the tokens of `user` whose auth revision is lower than `before`.
+    pub fn remove_user(&mut self, user: &str, before: u64) {
+        let user = user.into();
+        let all = self.edit(&user, std::mem::take).into_iter();
+        let (ended, kept): (ByExpiry, _) =
+            all.partition(|(_, hash)| self.by_hash[hash].auth_revision < before);
+        for (_, hash) in ended {
             self.by_hash.remove(&hash);
         }
+        self.edit(&user, |tokens| *tokens = kept);
     }
 
     fn remove_first(&mut self, user: &Arc<str>) {
@@ -124,13 +143,13 @@ mod tests {
     #[test]
     fn a_token_lives_as_long_as_it_is_used() {
         let mut tokens = Tokens::default();
-        tokens.insert(hash(1), "alice", seconds(0), TTL);
+        tokens.insert(hash(1), "alice", 1, seconds(0), TTL);
         assert_eq!(tokens.use_token(&hash(1), seconds(299), TTL).as_deref(), Some("alice"));
         assert_eq!(tokens.use_token(&hash(1), seconds(598), TTL).as_deref(), Some("alice"));
         assert_eq!(tokens.use_token(&hash(2), seconds(598), TTL), None);
         assert_eq!(tokens.use_token(&hash(1), seconds(898), TTL), None);
         // An expired token is removed when the next one is inserted.
-        tokens.insert(hash(2), "bob", seconds(900), seconds(1_200));
+        tokens.insert(hash(2), "bob", 1, seconds(900), seconds(1_200));
         assert_eq!((tokens.by_hash.len(), tokens.users_by_first_expiry.len()), (1, 1));
     }
 
@@ -138,9 +157,9 @@ mod tests {
     fn a_users_tokens_are_forgotten_together_and_no_others() {
         let mut tokens = Tokens::default();
         for (number, user) in [(1, "alice"), (2, "bob"), (3, "alice")] {
-            tokens.insert(hash(number), user, seconds(0), TTL);
+            tokens.insert(hash(number), user, 1, seconds(0), TTL);
         }
-        tokens.remove_user("alice");
+        tokens.remove_user("alice", 2);
         let user = |tokens: &mut Tokens, number| tokens.use_token(&hash(number), seconds(1), TTL);
         assert_eq!(user(&mut tokens, 1), None);
         assert_eq!(user(&mut tokens, 2).as_deref(), Some("bob"));
@@ -151,10 +170,10 @@ mod tests {
     #[test]
     fn tokens_are_bounded_and_the_oldest_of_the_largest_user_are_evicted() {
         let mut tokens = Tokens::default();
-        tokens.insert(hash(usize::MAX), "bob", seconds(0), TTL / 2);
+        tokens.insert(hash(usize::MAX), "bob", 1, seconds(0), TTL / 2);
         for number in 0..=MAX_TOKENS {
             let now = Duration::from_millis(number as u64);
-            tokens.insert(hash(number), "alice", now, now + TTL);
+            tokens.insert(hash(number), "alice", 1, now, now + TTL);
         }
         assert_eq!(tokens.by_hash.len(), MAX_TOKENS);
         assert_eq!(tokens.by_user["alice"].len(), MAX_TOKENS - 1);
@@ -163,7 +182,7 @@ mod tests {
         assert!(tokens.use_token(&hash(2), now, TTL).is_some());
         assert!(tokens.use_token(&hash(usize::MAX), now, TTL).is_some());
 
-        tokens.insert(hash(0), "bob", 2 * TTL, 3 * TTL);
+        tokens.insert(hash(0), "bob", 1, 2 * TTL, 3 * TTL);
         assert_eq!(tokens.by_hash.len(), MAX_TOKENS + 1 - MAX_REMOVED_PER_LOGIN);
     }
 }

@@ -18,6 +18,8 @@ impl Node {
         let mut role = self.watch_role();
         while role.wait_for(|role| role.leading.is_some()).await.is_ok() {
             self.note_wall_clock().await;
+            // It shares this timer, so that an idle leader does not wake more often.
+            self.end_old_passwords().await;
             tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), INTERVAL)).await;
         }
     }

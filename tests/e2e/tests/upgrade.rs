@@ -264,8 +264,7 @@ async fn upgrade_watched_members(release: Release) {
         watchers.wait_for_revisions(REVISIONS).await;
         replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
     }
-    // This build supports version 3. A cluster of 0.4.0 has that already, so its members can return without a hold.
-    wait_for_version_above(&cluster, 2.0).await;
+    wait_for_version_above(&cluster, latest_release().cluster_version.into()).await;
     watchers.wait_for_revisions(REVISIONS).await;
     let reported = watchers.stop().await;
     let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
@@ -488,6 +487,29 @@ async fn the_latest_release_opens_what_this_build_writes_at_its_cluster_version(
     let mut cluster = released_cluster(latest_release(), 1).await;
     cluster.kill(0);
     open_in_the_other(cluster, program(), &latest_release().program()).await;
+}
+
+/// A backup job may keep its program long after the members were upgraded.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
+async fn releases_save_and_restore_a_backup_of_the_newest_cluster_version() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.start_all().await;
+    wait_for_version_above(&cluster, latest_release().cluster_version.into()).await;
+    let at = format!("--endpoints={}", cluster.endpoint(0));
+    let added = run(program(), &cluster, &["user", "add", "saver:secret", "--backups", &at]).await;
+    assert_eq!(added.exit, Exit::Code(0), "{added:?}");
+    let client = Config::default().endpoints(cluster.endpoints()).build().expect("a client");
+    let _held = client.lock("held").acquire().await.expect("the lock");
+    // The first release does not read etcd's format.
+    for release in Release::all().into_iter().skip(1) {
+        let file = cluster.dir().join(format!("backup-{}", release.cluster_version));
+        let (file, data) = (file.display().to_string(), format!("--data-dir={}.d", file.display()));
+        for command in [&["snapshot", "save", &file, &at][..], &["restore", &file, &data]] {
+            let ran = run(&release.program(), &cluster, command).await;
+            assert_eq!(ran.exit, Exit::Code(0), "{release:?}: {ran:?}");
+        }
+    }
 }
 
 async fn open_in_the_other(mut cluster: Cluster, writer: &Path, reader: &Path) {

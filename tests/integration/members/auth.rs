@@ -1,5 +1,6 @@
 //! Access rights, checked on any member. The expected answers are those of etcd 3.7.
 
+mod accounts;
 mod changes;
 mod logins;
 

@@ -31,7 +31,7 @@ pub(super) const WRITE: (u32, u32) = (1, 1);
 pub(super) struct Stream {
     requests: mpsc::UnboundedSender<SessionRequest>,
     responses: Streaming<SessionResponse>,
-    lease: i64,
+    pub(super) lease: i64,
 }
 
 fn enter(id: u64, wants: &[(&str, (u32, u32))]) -> Enter {
@@ -67,7 +67,7 @@ impl Stream {
         Ok(Stream { requests, responses: responses.into_inner(), lease })
     }
 
-    async fn open_as(member: &Running, token: &str) -> Stream {
+    pub(super) async fn open_as(member: &Running, token: &str) -> Stream {
         let open = Request::Open(Open { owner: "me".into(), ttl_seconds: 600 });
         let mut stream = Stream::begin(member, token, open, 0).await.unwrap();
         let Response::Attached(attached) = stream.next().await else { panic!("not attached") };

@@ -185,6 +185,24 @@ impl From<SessionRejection> for Status {
     }
 }
 
+/// An error of the Accounts service. Unlike the others, it can refuse a change of users for its content.
+pub(crate) fn accounts_status(failure: Failure) -> Status {
+    use AuthRejection::{NoPassword, RotationUnderWay, UserNotFound};
+    match failure {
+        Failure::Rejected(Rejection::Auth(NoPassword | RotationUnderWay | UserNotFound)) => {
+            with_reason(failure.into(), Reason::BadRequest)
+        }
+        other => holdfast_status(other),
+    }
+}
+
+pub(crate) fn bad_rotation(max_days: u64) -> Status {
+    let text = format!(
+        "a rotation needs a new password, and keeps the old one for 1 second to {max_days} days"
+    );
+    own_status(Code::InvalidArgument, Reason::BadRequest, text)
+}
+
 /// The error that ends the stream of a session. Its client attaches again after UNAVAILABLE, and logs in again after
 /// UNAUTHENTICATED.
 pub(crate) fn session_status(failure: Failure) -> Status {

@@ -22,6 +22,13 @@ const SINCE: &[(u32, &str)] = &[
     (2, "effect RequestChanged"),
     (3, "command Note"),
     (3, "command Session RememberLogin"),
+    (4, "command Session RememberLoginAt"),
+    (4, "command Auth UserRotatePassword"),
+    (4, "command Auth UserEndOldPassword"),
+    (4, "command Auth AuthenticateWithOldPassword"),
+    (4, "command Auth UserAllowBackups"),
+    (4, "refusal RotationUnderWay"),
+    (4, "refusal NoPassword"),
 ];
 
 /// Defines a function that returns the name of a variant, and the list of all names.
@@ -92,6 +99,11 @@ kinds!(command, COMMANDS: Command {
     Command::Session(SessionCommand { action: SessionAction::Detach, .. }) => "command Session Detach",
     Command::Session(SessionCommand { action: SessionAction::Close, .. }) => "command Session Close",
     Command::Session(SessionCommand { action: SessionAction::RememberLogin { .. }, .. }) => "command Session RememberLogin",
+    Command::Session(SessionCommand { action: SessionAction::RememberLoginAt { .. }, .. }) => "command Session RememberLoginAt",
+    Command::Auth(AuthChange::UserRotatePassword { .. }) => "command Auth UserRotatePassword",
+    Command::Auth(AuthChange::UserEndOldPassword { .. }) => "command Auth UserEndOldPassword",
+    Command::Auth(AuthChange::AuthenticateWithOldPassword { .. }) => "command Auth AuthenticateWithOldPassword",
+    Command::Auth(AuthChange::UserAllowBackups { .. }) => "command Auth UserAllowBackups",
     Command::FencedShared { .. } => "command FencedShared",
     Command::ExpireRequests(_) => "command ExpireRequests",
     Command::Note(Note::Clock { .. }) => "command Note Clock",
@@ -195,6 +207,8 @@ kinds!(refusal, REFUSALS: AuthRejection {
     AuthRejection::TooManyRolesOfUser => "refusal TooManyRolesOfUser",
     AuthRejection::NameTooLong => "refusal NameTooLong",
     AuthRejection::RoleTooLarge => "refusal RoleTooLarge",
+    AuthRejection::RotationUnderWay => "refusal RotationUnderWay",
+    AuthRejection::NoPassword => "refusal NoPassword",
 });
 
 kinds!(effect, EFFECTS: Effect {

@@ -10,6 +10,8 @@ const UNOWNED: i64 = 0x12;
 const EXPIRED: i64 = 0x13;
 /// The lock that they share.
 const SHARED: &str = "n/s";
+/// Users with no, one and two passwords.
+const ACCOUNTS: [&str; 3] = ["passwordless", "settled", "rotating"];
 
 /// Adds the sessions that [`all`] refers to: two readers hold a lock, and a writer waits.
 pub fn prepare(recorder: &mut Recorder) {
@@ -29,6 +31,37 @@ pub fn prepare(recorder: &mut Recorder) {
     recorder.ok(enter(EXPIRED, 1, &[(SHARED, READ)]));
     recorder.ok(open(UNOWNED));
     recorder.ok(enter(UNOWNED, 1, &[(SHARED, WRITE)]));
+    if recorder.machine().version().number >= ACCOUNTS_SINCE {
+        for name in ACCOUNTS {
+            let password_hash = (name != "passwordless").then(|| PasswordHash("old".to_owned()));
+            recorder
+                .ok(Command::Auth(AuthChange::UserAdd { name: name.to_owned(), password_hash }));
+        }
+        recorder.ok(Command::Auth(rotate("rotating")));
+    }
+}
+
+fn rotate(name: &str) -> AuthChange {
+    let (name, password_hash) = (name.to_owned(), PasswordHash("new".to_owned()));
+    AuthChange::UserRotatePassword { name, password_hash, old_ends_unix_seconds: 9 }
+}
+
+fn of_account(machine: &Machine, name: &str) -> [Command; 6] {
+    let (auth, name) = (machine.auth(), || name.to_owned());
+    let old = auth.user(&name()).and_then(|user| user.old_password.as_ref());
+    let (token_sha256, auth_revision) = ([7; 32], auth.revision());
+    let changes = [
+        rotate(&name()),
+        AuthChange::UserEndOldPassword {
+            name: name(),
+            replaced_at: old.map_or(1, |it| it.replaced_at),
+        },
+        AuthChange::AuthenticateWithOldPassword { user: name(), token_sha256, auth_revision },
+        AuthChange::UserChangePassword { name: name(), password_hash: PasswordHash(name()) },
+        AuthChange::UserAllowBackups { name: name(), allowed: true },
+        AuthChange::UserAllowBackups { name: name(), allowed: false },
+    ];
+    changes.map(Command::Auth)
 }
 
 /// Each command that the machine's version allows, with one variant for each rule that applies to it. `tokens` are
@@ -75,6 +108,11 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
     if machine.version().number >= LASTING_SESSIONS_SINCE {
         let login = || SessionAction::RememberLogin { token_sha256: [7; 32] };
         all.extend([OWNED, UNOWNED].map(|lease| sessions::command(lease, 1, login())));
+    }
+    if machine.version().number >= ACCOUNTS_SINCE {
+        let login = SessionAction::RememberLoginAt { token_sha256: [7; 32], auth_revision: 5 };
+        all.push(sessions::command(OWNED, 1, login));
+        all.extend(ACCOUNTS.into_iter().flat_map(|name| of_account(machine, name)));
     }
     all
 }
