@@ -23,9 +23,9 @@ use crate::client::ClientError;
 use crate::client::endpoints::{
     Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
 };
-use crate::pb::etcdserverpb::SnapshotRequest;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::pb::etcdserverpb::{SnapshotRequest, TxnRequest};
 
 /// The timeout for each chunk. It is long because a member reads its whole state before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -105,11 +105,21 @@ async fn catch_up(endpoints: &mut Endpoints) -> Result<Option<i64>, ClientError>
         let is_repeated = !tried.borrow_mut().insert(channel.url().to_string());
         let accepts_learner = is_repeated || channel.url() == last;
         async move {
-            match KvClient::new(channel).range(smallest_read()).await {
+            let mut kv = KvClient::new(channel);
+            let header = match kv.range(smallest_read()).await {
+                // A user for backups may read no key. An empty transaction needs no right, but only Holdfast makes it
+                // linearizable. etcd refuses such a user the snapshot anyway.
+                Err(status) if status.code() == Code::PermissionDenied => {
+                    let read = kv.txn(with_leader(TxnRequest::default())).await;
+                    read.map(|read| read.map(|read| read.header))
+                }
+                read => read.map(|read| read.map(|read| read.header)),
+            };
+            match header {
                 Err(status) if accepts_learner && is_learner_error(&status) => {
                     Ok(Response::new(None))
                 }
-                read => Ok(read?.map(|read| Some(read.header.map_or(0, |header| header.revision)))),
+                header => Ok(header?.map(|header| Some(header.map_or(0, |it| it.revision)))),
             }
         }
     });

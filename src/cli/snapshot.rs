@@ -50,10 +50,10 @@ const SAVE_HELP: &str = "\
 Examples:
   holdfast snapshot save backup.db
   holdfast snapshot save --keep 14 /var/backups/holdfast/
-  holdfast snapshot save - | gzip > backup.db.gz
+  (set -o pipefail; holdfast snapshot save - | gzip > backup.part && mv backup.part backup.db.gz)
   holdfast snapshot save --data-dir /var/lib/holdfast last.db
 
-With authentication, the user needs the role root.";
+With authentication, the user needs the right from `holdfast user grant-backups`, or the role root.";
 
 #[derive(Debug, Clone, Args)]
 struct SaveOptions {
@@ -174,6 +174,11 @@ async fn save_cluster(
         download(&mut endpoints, &scratch.draft(), true).await.map_err(|error| match error {
             DownloadError::Session(ClientError::Unreachable(_)) => {
                 format!("{error}; without a majority, stop a member and save with --data-dir")
+            }
+            DownloadError::Session(ClientError::Refused(ref status))
+                if status.code() == tonic::Code::PermissionDenied =>
+            {
+                format!("{error}; the user needs the right from `holdfast user grant-backups`, or the role root")
             }
             error => error.to_string(),
         })?;

@@ -119,3 +119,34 @@ async fn a_member_without_a_majority_is_not_saved() {
     assert_eq!(code(&save(&format!("{at},{other}"), dir.path(), &["saved"]).await), Some(0));
     assert_has_the_key(&dir.path().join("saved")).await;
 }
+
+#[tokio::test]
+async fn the_right_to_back_up_is_enough_to_save_and_to_confirm() {
+    let (_cluster, at) = filled().await;
+    let succeed = async |arguments: &[&str]| {
+        let output = holdfast(&at, arguments).output().await.expect("the program runs");
+        assert_eq!(code(&output), Some(0), "{arguments:?}");
+        output.stdout
+    };
+    succeed(&["user", "add", "root:secret"]).await;
+    succeed(&["user", "add", "saver:secret"]).await;
+    succeed(&["auth", "enable"]).await;
+    let dir = TempDir::new().unwrap();
+    let arguments = ["saved", "--user=saver:secret"];
+
+    let refused = save(&at, dir.path(), &arguments).await;
+    assert_eq!(code(&refused), Some(1));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("permission denied"), "{refused:?}");
+    assert_eq!(names(dir.path()), [""; 0]);
+    if is_etcd() {
+        // etcd has no such right.
+        return;
+    }
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("grant-backups"), "{refused:?}");
+
+    succeed(&["user", "grant-backups", "saver", "--user=root:secret"]).await;
+    assert_eq!(code(&save(&at, dir.path(), &arguments).await), Some(0));
+    assert_has_the_key(&dir.path().join("saved")).await;
+    let status: Value = serde_json::from_slice(&succeed(&["status", "--json"]).await).unwrap();
+    assert!(status["lastBackupAt"].is_u64(), "{status}");
+}
