@@ -5,6 +5,15 @@ x-secure: &secure
   ETCD_CONFIG_FILE: /member/holdfast.yaml
   # For the health check.
   ETCDCTL_CACERT: /member/ca.crt
+  # holdfast.yaml has these settings. An empty value withdraws that of docker-compose.yml or of the image.
+  ETCD_NAME: ""
+  ETCD_INITIAL_CLUSTER: ""
+  ETCD_INITIAL_CLUSTER_STATE: ""
+  ETCD_INITIAL_CLUSTER_TOKEN: ""
+  ETCD_INITIAL_ADVERTISE_PEER_URLS: ""
+  ETCD_ADVERTISE_CLIENT_URLS: ""
+  ETCD_LISTEN_CLIENT_URLS: ""
+  ETCD_LISTEN_PEER_URLS: ""
 
 services:
   member1:

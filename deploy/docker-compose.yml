@@ -1,14 +1,12 @@
 # Three members on one host, each with a volume of its own, reached by clients on the host at
 # 127.0.0.1:2379, :22379 and :32379.
 #
-#   docker-compose --file deploy/docker-compose.yml up --detach --build
-#   holdfast status
+#   docker-compose -p holdfast-trial -f deploy/docker-compose.yml up --detach
 #
-# The image is built from source. Where no registry can be reached, build it from a binary instead:
+# The first start builds the image from source. docs/operate/compose.md says how long that takes, and continues from
+# here. Where no registry can be reached, build the image on the host first:
 #
-#   deploy/build-static
-#   HOLDFAST_CONTEXT=../target/static HOLDFAST_DOCKERFILE=Dockerfile \
-#       docker-compose --file deploy/docker-compose.yml up --detach --build
+#   deploy/build-static && docker build --tag holdfast target/static
 #
 # In this setup neither port authenticates callers, so the client ports are published on loopback
 # only. Three members on one host survive the loss of a container, not of the host.
@@ -44,6 +42,7 @@ x-cluster: &cluster
   ETCD_INITIAL_CLUSTER: member1=http://member1:2380,member2=http://member2:2380,member3=http://member3:2380
   ETCD_INITIAL_CLUSTER_TOKEN: ${HOLDFAST_TOKEN:-holdfast}
   ETCD_INITIAL_CLUSTER_STATE: new
+  HOLDFAST_HOLD_VERSION: ${HOLDFAST_HOLD_VERSION:-}
 
 services:
   member1:

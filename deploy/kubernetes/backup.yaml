@@ -3,7 +3,8 @@
 #   kubectl apply --filename deploy/kubernetes/backup.yaml
 #   kubectl create job --from=cronjob/holdfast-backup backup-now
 #
-# With authentication, add ETCDCTL_USER and ETCDCTL_PASSWORD, from a Secret, of a user with the role root.
+# With authentication, add ETCDCTL_USER and ETCDCTL_PASSWORD, from a Secret, of a user that
+# `holdfast user add backup --backups` has made.
 #
 # Written by deploy/kubernetes/generate from the chart in deploy/helm/holdfast.
 ---

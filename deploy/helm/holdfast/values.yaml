@@ -15,6 +15,10 @@ image:
 # that run `helm template`, such as Argo CD.
 members: 3
 
+# Only the Pods from this number on get changed settings, so that an upgrade can check the cluster before each restart:
+# docs/operate/upgrade.md#under-kubernetes. A restore ignores it.
+partition: 0
+
 # The limit for keys, values and their history. Members keep all of it in memory.
 quota: 2Gi
 
@@ -54,7 +58,7 @@ tls:
     # use as a client.
     requireCertificate: false
 
-# A new cluster requires a login from its first request on. Backups and commands in the Pods log in as root.
+# A new cluster requires a login from its first request on. Commands in the Pods log in as root.
 auth:
   enabled: false
   # A Secret with root's `password`, and its bcrypt `hash`. By default the chart makes NAME-root with a random password,
@@ -85,7 +89,8 @@ backup:
     className: ""
   # A PersistentVolumeClaim of your own, instead of `storage`.
   claimName: ""
-  # With authentication: a Secret with the `username` and `password` of a user with the role root.
+  # With authentication: a Secret with the `username` and `password` of a user from `holdfast user add NAME --backups`:
+  # docs/operate/kubernetes.md#backups-without-root. Without it, backups log in as root if auth.enabled is set.
   userSecretName: ""
 
 # Each Pod that starts waits for a snapshot, and begins a new cluster from it: docs/recovery.md#kubernetes.

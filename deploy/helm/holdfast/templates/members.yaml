@@ -11,6 +11,12 @@ spec:
   # Members of a new cluster wait for each other.
   podManagementPolicy: Parallel
   minReadySeconds: 10
+  {{- /* In a restore, Pods below the partition would return as the old cluster. */}}
+  {{- if and .Values.partition (not .Values.restore.enabled) }}
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {partition: {{ int .Values.partition }}}
+  {{- end }}
   selector:
     matchLabels: {app: {{ $name }}}
   template:

@@ -10,7 +10,7 @@ use holdfast_harness::wait::eventually_blocking;
 use holdfast_harness::{Cluster, Process};
 use serde_json::{Value, json};
 
-use super::{attempt, run};
+use super::{attempt, repository, run};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const LIFETIME: Duration = Duration::from_secs(900);
@@ -102,6 +102,13 @@ impl Namespace<'_> {
     pub fn helm(&self) -> Command {
         let mut command = self.server.client("helm");
         command.args(["--namespace", self.name]);
+        command
+    }
+
+    /// Runs `script` in the repository's root. Its `kubectl` and `helm` find the namespace in `HELM_NAMESPACE`.
+    pub fn bash(&self, script: &str) -> Command {
+        let mut command = self.server.client("bash");
+        command.current_dir(repository("")).env("HELM_NAMESPACE", self.name).args(["-c", script]);
         command
     }
 

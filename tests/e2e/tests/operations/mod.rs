@@ -7,6 +7,8 @@ mod chart;
 mod night;
 mod pods;
 mod prometheus;
+mod runbooks;
+mod scrape;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,6 +20,15 @@ fn repository(path: &str) -> PathBuf {
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(repository(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// The first block of code under a heading of a page in `docs/operate/`.
+fn printed(page: &str, heading: &str) -> String {
+    let page = read(&format!("docs/operate/{page}.md"));
+    let section = page.split("\n## ").find(|it| it.lines().next() == Some(heading));
+    let block = section.expect(heading).split("```").nth(1).expect("a block");
+    let (_language, code) = block.split_once('\n').expect("code");
+    code.to_owned()
 }
 
 /// Runs `command` to its end. Returns its output, or everything that it printed if it fails.

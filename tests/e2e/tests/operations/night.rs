@@ -267,7 +267,7 @@ impl Night {
 }
 
 /// Replaces the certificate and the key of all members at once, and returns the file that has both.
-fn issue(authority: &Authority, life: Duration) -> String {
+pub fn issue(authority: &Authority, life: Duration) -> String {
     authority.sign_for("member", &["127.0.0.1"], SystemTime::now() + life);
     let parts = ["member", "member.key"].map(|it| fs::read(authority.file(it)).expect("signed"));
     let (draft, file) = (authority.file("draft"), authority.file("member.pem"));

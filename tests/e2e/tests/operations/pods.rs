@@ -141,7 +141,8 @@ impl<'a> Pods<'a> {
         format!("{}-{member}", self.name)
     }
 
-    fn container(&self, pod: &str) -> String {
+    /// The name of the container that runs `pod`.
+    pub fn container(&self, pod: &str) -> String {
         format!("{}-{pod}", self.id)
     }
 

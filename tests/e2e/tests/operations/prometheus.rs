@@ -29,7 +29,7 @@ pub struct Prometheus {
 impl Prometheus {
     /// Scrapes `targets` and evaluates `rules` every second.
     pub fn start(targets: &[String], rules: &str) -> Prometheus {
-        let (dir, port) = (TempDir::new().expect("a directory"), Port::reserve());
+        let dir = TempDir::new().expect("a directory");
         let config = json!({
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
             "rule_files": ["rules.yml"],
@@ -37,6 +37,12 @@ impl Prometheus {
         });
         fs::write(dir.path().join("prometheus.yml"), config.to_string()).expect("written");
         fs::write(dir.path().join("rules.yml"), rules).expect("written");
+        Prometheus::start_in(dir)
+    }
+
+    /// Runs with the `prometheus.yml` of `dir`.
+    pub fn start_in(dir: TempDir) -> Prometheus {
+        let port = Port::reserve();
         let mut command = Command::new("prometheus");
         command
             .current_dir(&dir)
@@ -69,7 +75,8 @@ impl Prometheus {
         self.wait_for(&format!(r#"absent(ALERTS{{alertname="{alert}"}})"#));
     }
 
-    fn wait_for(&self, query: &str) {
+    /// Waits until `query` has a result.
+    pub fn wait_for(&self, query: &str) {
         eventually_blocking(TIMEOUT, query, || {
             std::thread::sleep(Duration::from_millis(250));
             items(&self.query(query)).first().map(|_| ())
@@ -120,7 +127,7 @@ impl Prometheus {
         }
     }
 
-    fn query(&self, query: &str) -> Value {
+    pub fn query(&self, query: &str) -> Value {
         self.call("query", &[("query", query)])["result"].take()
     }
 

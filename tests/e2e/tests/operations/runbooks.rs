@@ -1,0 +1,89 @@
+//! The manual's lines for Kubernetes run as printed, and change nothing while a member is down.
+
+use std::fs;
+use std::process::Command;
+
+use holdfast_harness::program::program;
+
+use super::api_server::ApiServer;
+use super::pods::Pods;
+use super::{attempt, printed, run};
+
+/// No kubelet or controller runs here. So `exec` enters the containers of [`Pods`], `delete` only reports its arguments,
+/// and `rollout` reports the stored partition.
+const KUBECTL: &str = r#"
+kubectl() {
+    case "$1 $2" in
+        "exec -i") docker exec --interactive "$CONTAINERS$3" "${@:5}" ;;
+        exec*) docker exec "$CONTAINERS$2" "${@:4}" ;;
+        delete*) echo "step: $*" ;;
+        rollout*)
+            partition=$(kubectl get "$3" --output 'jsonpath={.spec.updateStrategy.rollingUpdate.partition}')
+            echo "step: restart from ${partition:-0}"
+            ;;
+        *) command kubectl --namespace "$HELM_NAMESPACE" "$@" ;;
+    esac
+}
+"#;
+
+#[tokio::test]
+#[ignore = "needs docker kubernetes"]
+async fn the_printed_lines_work_and_spare_a_cluster_with_a_member_down() {
+    let server = ApiServer::start().await;
+    let namespace = server.namespace("runbooks");
+    run(&mut namespace.bash("helm install holdfast deploy/helm/holdfast --set auth.enabled=true"));
+    let pods = Pods::new(namespace, "holdfast");
+    let follow = |page: &str, heading: &str| -> Command {
+        let mut bash = namespace.bash(&format!("{KUBECTL}{}", printed(page, heading)));
+        bash.env("CONTAINERS", pods.container(""));
+        bash.env("VALUES", "env.HOLDFAST_HOLD_VERSION=true").env("MEMBER", "holdfast-2");
+        bash
+    };
+    let settings = || namespace.get("statefulset/holdfast")["spec"].clone();
+    let installed = settings();
+    (0..3).for_each(|member| pods.start(member, program()));
+    pods.eventually(0, &["holdfast", "status"]);
+    // This succeeds once the new cluster has reached the version that has the right.
+    pods.eventually(0, &["holdfast", "user", "grant-backups", "root"]);
+    run(&mut follow("kubernetes", "Backups without root"));
+    let job = namespace.get("cronjob/holdfast-backup")["spec"].to_string();
+    assert!(job.contains("backup-login") && !job.contains("holdfast-root"), "{job}");
+
+    pods.stop(1);
+    pods.back_up(program());
+    for (page, heading) in [
+        ("upgrade", "Under Kubernetes"),
+        ("kubernetes", "Replace a member"),
+        ("kubernetes", "Grow to five"),
+    ] {
+        let refusal = attempt(&mut follow(page, heading)).expect_err(heading);
+        assert!(refusal.contains("holdfast-1") && steps(&refusal).is_empty(), "{refusal}");
+        assert_eq!(settings(), installed, "{heading}");
+    }
+    pods.start(1, program());
+    pods.eventually(0, &["holdfast", "status"]);
+
+    let upgraded = run(&mut follow("upgrade", "Under Kubernetes"));
+    assert_eq!(steps(&upgraded), ["restart from 2", "restart from 1", "restart from 0"]);
+    assert!(settings().to_string().contains("HOLDFAST_HOLD_VERSION"));
+
+    pods.stop(2);
+    pods.wait_until_ready(&[0, 1]);
+    let replaced = run(&mut follow("kubernetes", "Replace a member"));
+    assert_eq!(steps(&replaced), ["delete pvc/data-holdfast-2 pod/holdfast-2"]);
+    fs::remove_dir_all(pods.volume("data-holdfast-2")).expect("removed");
+    pods.start(2, program());
+    pods.eventually(0, &["holdfast", "status"]);
+
+    let partition = || settings()["updateStrategy"]["rollingUpdate"]["partition"].as_u64();
+    run(&mut follow("kubernetes", "Grow to five"));
+    assert_eq!(partition(), Some(3));
+    let restore = "helm upgrade holdfast deploy/helm/holdfast --reuse-values --set restore.enabled=true,backup.enabled=false";
+    run(&mut namespace.bash(restore));
+    assert_eq!(partition().unwrap_or(0), 0, "a restore must reach every Pod");
+}
+
+/// What [`KUBECTL`] has reported.
+fn steps(output: &str) -> Vec<&str> {
+    output.lines().filter_map(|line| line.strip_prefix("step: ")).collect()
+}
