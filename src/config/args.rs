@@ -423,8 +423,8 @@ impl From<MemberArgs> for ServerArgs {
 }
 
 impl ServerArgs {
-    /// Fills flags that were not given from their variables in `environment`. Returns the variables that belong
-    /// to no flag. As in etcd, an empty variable counts as not set.
+    /// Fills flags that were not given from their variables in `environment`. As in etcd, an empty variable
+    /// counts as not set.
     ///
     /// # Errors
     ///
@@ -432,7 +432,7 @@ impl ServerArgs {
     pub(super) fn fill_from(
         &mut self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<Vec<String>, ConfigError> {
+    ) -> Result<(), ConfigError> {
         let mut variables = BTreeMap::new();
         for (variable, value) in environment {
             // A name that is not valid UTF-8 belongs to no flag.
@@ -468,7 +468,7 @@ impl ServerArgs {
             }
         }
         self.etcd_flags.fill_from(&mut variables);
-        Ok(variables.into_keys().collect())
+        Ok(())
     }
 
     pub(super) fn settings(&mut self) -> Vec<(&'static str, &mut Option<String>)> {
@@ -537,6 +537,18 @@ pub(super) fn flag_names() -> BTreeSet<String> {
         names.extend(flag.get_all_aliases().into_iter().flatten().map(str::to_owned));
     }
     names
+}
+
+/// The flag of each variable, including those with old names.
+pub(super) fn flags_by_variable() -> BTreeMap<String, String> {
+    let command = ServerArgs::augment_args(clap::Command::new("server"));
+    let mut flags = BTreeMap::new();
+    for flag in command.get_arguments() {
+        let Some(long) = flag.get_long() else { continue };
+        let names = flag.get_all_aliases().into_iter().flatten().chain([long]);
+        flags.extend(names.map(|name| (variable(name), long.to_owned())));
+    }
+    flags
 }
 
 /// The environment variable that corresponds to `flag`.

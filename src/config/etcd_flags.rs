@@ -172,7 +172,7 @@ const GROUPS: &[Group] = &[
 /// The flags that were given, with their values.
 #[derive(Debug, Clone, Default)]
 pub struct EtcdFlags {
-    given: BTreeMap<&'static str, String>,
+    pub(super) given: BTreeMap<&'static str, String>,
 }
 
 impl EtcdFlags {

@@ -16,17 +16,7 @@ mod etcd_flags;
 mod file;
 mod log;
 mod own_urls;
-fn lock_prefixes(given: Option<String>) -> Result<Vec<String>, ConfigError> {
-    /// Each prefix adds about 40 series to the metrics.
-    const MAX_PREFIXES: usize = 32;
-    let prefixes: Vec<String> =
-        urls::split(given.as_deref().unwrap_or_default()).map(str::to_owned).collect();
-    match prefixes.len() {
-        ..=MAX_PREFIXES => Ok(prefixes),
-        count => Err(ConfigError::TooMany { flag: flag::LOCK_PREFIXES, count, max: MAX_PREFIXES }),
-    }
-}
-
+mod sources;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -61,7 +51,7 @@ use args::flag;
 use value::{bounded_usize, choice, duration, number, switch, whole_number};
 
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
-const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const DEFAULT_SNAPSHOT_COUNT: u64 = 10_000;
 
 /// Concurrent calls on one connection. Each waiting Lock, watch or keep-alive stream counts as one.
@@ -323,32 +313,6 @@ impl ServerArgs {
         self.check_gathered(config_file, warnings, cores)
     }
 
-    /// Adds the settings of the environment and of the file. Returns that file, and warnings.
-    fn gather(
-        &mut self,
-        environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<(Option<String>, Vec<String>), ConfigError> {
-        let (flags, environment) = (self.clone(), Vec::from_iter(environment));
-        let unknown = self.fill_from(environment.clone())?;
-        let mut warnings: Vec<String> = unknown
-            .into_iter()
-            .map(|variable| format!("unrecognized environment variable {variable}"))
-            .collect();
-        let config_file = self.config_file.take().filter(|path| !path.is_empty());
-        if let Some(path) = &config_file {
-            // As in etcd, a configuration file replaces all other flags.
-            let found = file::read(path)?;
-            *self = if found.folder.is_some() { flags } else { ServerArgs::default() };
-            self.fill_from(found.settings)?;
-            if let Some(folder) = found.folder {
-                self.fill_from(environment)?;
-                self.data_dir.get_or_insert_with(|| folder.join("data").display().to_string());
-            }
-            warnings = found.warnings;
-        }
-        Ok((config_file, warnings))
-    }
-
     fn check_gathered(
         self,
         config_file: Option<String>,
@@ -603,6 +567,17 @@ impl ServerArgs {
             cors: self.cors.map_or(Ok(Origins::All), |text| urls::origins(&text))?,
             warnings,
         })
+    }
+}
+
+fn lock_prefixes(given: Option<String>) -> Result<Vec<String>, ConfigError> {
+    /// Each prefix adds about 40 series to the metrics.
+    const MAX_PREFIXES: usize = 32;
+    let prefixes: Vec<String> =
+        urls::split(given.as_deref().unwrap_or_default()).map(str::to_owned).collect();
+    match prefixes.len() {
+        ..=MAX_PREFIXES => Ok(prefixes),
+        count => Err(ConfigError::TooMany { flag: flag::LOCK_PREFIXES, count, max: MAX_PREFIXES }),
     }
 }
 

@@ -16,6 +16,7 @@ mod access;
 mod files;
 mod flags;
 mod templates;
+mod variables;
 
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", args_conflicts_with_subcommands = true)]
@@ -202,7 +203,8 @@ fn every_flag_overrides_its_environment_variable() {
     assert_eq!((config.name.as_str(), config.worker_threads, config.max_txn_ops), ("env", 5, 9));
     let config = check_in(&["--name", "flag", "--max-txn-ops=10"], &environment_values).unwrap();
     assert_eq!((config.name.as_str(), config.worker_threads, config.max_txn_ops), ("flag", 5, 10));
-    assert!(config.warnings.is_empty());
+    assert_eq!(config.warnings.len(), 2);
+    assert_eq!(config.warnings[1], "ETCD_NAME is ignored: --name has another value");
 }
 
 #[test]
@@ -479,7 +481,8 @@ fn old_names_of_flags_and_variables_still_work() {
     let new = ("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "7s");
     assert_eq!(interval(check_in(&[], &[old]).unwrap()), 6);
     let both = check_in(&[], &[old, new]).unwrap();
-    assert!(both.warnings.is_empty(), "{:?}", both.warnings);
+    assert_eq!(both.warnings.len(), 1);
+    assert!(both.warnings[0].contains("is ignored: the variable with its newer name"));
     assert_eq!(interval(both), 7);
 }
 

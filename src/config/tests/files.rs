@@ -2,13 +2,15 @@
 
 use super::*;
 
-/// Checks a file together with flags and a variable that would take effect without it.
+/// Checks a file together with flags and a variable that would take effect without it. Omits the warnings about those.
 fn check_bytes(bytes: &[u8]) -> Result<Config, ConfigError> {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("etcd.yaml");
     std::fs::write(&path, bytes).unwrap();
     let flags = ["--name=flag", "--config-file", path.to_str().unwrap()];
-    check_in(&flags, &[("ETCD_MAX_TXN_OPS", "9")])
+    let mut config = check_in(&flags, &[("ETCD_MAX_TXN_OPS", "9")])?;
+    config.warnings.retain(|it| !it.contains("is ignored: --config-file"));
+    Ok(config)
 }
 
 pub(super) fn check_file(text: &str) -> Result<Config, ConfigError> {

@@ -1,0 +1,91 @@
+//! Tests of variables beside flags and files.
+
+use super::*;
+
+const PORTABLE: &str = "holdfast-portable: true\nname: a\n";
+
+fn beside(file: &str, flags: &[&str], environment: &[(&str, &str)]) -> Config {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("settings.yaml");
+    std::fs::write(&path, file).unwrap();
+    let named = [("ETCD_CONFIG_FILE", path.to_str().unwrap())];
+    check_in(flags, &[environment, &named].concat()).unwrap()
+}
+
+#[test]
+fn the_version_is_held_beside_any_file() {
+    let refusing = format!("{PORTABLE}holdfast-hold-version: false");
+    for file in ["", "holdfast-hold-version: false", PORTABLE, &refusing] {
+        assert!(!beside(file, &[], &[]).holds_version);
+        let by_variable = beside(file, &[], &[("HOLDFAST_HOLD_VERSION", "1")]);
+        for config in [by_variable, beside(file, &["--holdfast-hold-version"], &[])] {
+            assert_eq!((config.holds_version, config.warnings), (true, vec![]), "{file}");
+        }
+    }
+    for (file, value) in [("holdfast-hold-version: true", "false"), ("", "ture")] {
+        let config = beside(file, &[], &[("HOLDFAST_HOLD_VERSION", value)]);
+        assert_eq!((config.holds_version, config.warnings.len()), (true, 1), "{value}");
+    }
+}
+
+#[test]
+fn what_a_file_replaces_is_named_without_its_value() {
+    let environment =
+        [("ETCD_NAME", "a"), ("HOLDFAST_ROOT_PASSWORD_HASH", "secret"), ("ETCD_PROXY", "secret")];
+    let config = beside("name: a", &["--discovery-password=secret"], &environment);
+    assert_eq!(config.root_password_hash, None);
+    let reason = "is ignored: --config-file replaces all flags and variables; set it in that file";
+    let names = ["--discovery-password", "ETCD_PROXY", "HOLDFAST_ROOT_PASSWORD_HASH"];
+    assert_eq!(config.warnings, names.map(|name| format!("{name} {reason}")));
+
+    let environment = [("ETCD_NAME", "b"), ("ETCD_EXPERIMENTAL_MAX_LEARNERS", "2")];
+    let warning = "ETCD_NAME is ignored: --config-file has another value; change it in that file";
+    assert_eq!(beside(PORTABLE, &[], &environment).warnings, [warning]);
+}
+
+#[test]
+fn a_misspelt_variable_is_named_with_the_right_one() {
+    for name in [
+        "HOLDFAST_HOLD_VERISON",
+        "HOLDFST_HOLD_VERSION",
+        "ETCD_HOLD_VERSION",
+        "ETCD_HOLDFAST_HOLD_VERSION",
+        "holdfast-hold-version",
+    ] {
+        let warning = format!(
+            "unrecognized environment variable {name}: did you mean HOLDFAST_HOLD_VERSION?"
+        );
+        assert_eq!(beside("", &[], &[(name, "true")]).warnings, [warning]);
+    }
+    for name in ["\u{feff}HOLDFAST_UI", "export HOLDFAST_UI", "HOLDFAST_UI: secret"] {
+        let warnings = check_in(&[], &[(name, "x")]).unwrap().warnings;
+        assert!(warnings[0].contains(" HOLDFAST_UI: remove the other"), "{warnings:?}");
+    }
+}
+
+#[test]
+fn variables_of_other_programs_cause_no_warning() {
+    let names = "NAME POD_NAME ECS_NAME ETCD ETCDCTL_CERT_FILE SSL_CERT_FILE HOLDFAST_PASSWORD_FILE \
+                 HOLDFAST_SERVICE_HOST ETCD_SERVICE_PORT_PEER HOLDFAST_PORT ETCD_PORT_2379_TCP_ADDR";
+    let environment = Vec::from_iter(names.split(' ').map(|name| (name, "tcp://a:1")));
+    assert_eq!(check_in(&[], &environment).unwrap().warnings, [""; 0]);
+}
+
+#[test]
+fn an_env_file_means_the_same_with_crlf() {
+    let text = "ETCD_NAME=a\nETCD_DATA_DIR=d\nETCD_INITIAL_CLUSTER_TOKEN=t\nETCD_CERT_FILE=\nHOLDFAST_UI=false\n";
+    let read = |text: &str| {
+        let lines = text.split('\n').filter_map(|line| line.split_once('='));
+        check_in(&[], &Vec::from_iter(lines)).unwrap()
+    };
+    assert_eq!(read(&text.replace('\n', "\r\n")), read(text));
+}
+
+#[test]
+fn a_member_that_ran_with_carriage_returns_keeps_its_data_and_ids() {
+    let folder = tempfile::Builder::new().suffix("\r").tempdir().unwrap();
+    let path = folder.path().to_str().unwrap();
+    let environment = [("ETCD_DATA_DIR", path), ("ETCD_INITIAL_CLUSTER_TOKEN", "t\r")];
+    let config = check_in(&[], &environment).unwrap();
+    assert_eq!((config.data_dir.to_str(), &*config.initial_cluster_token), (Some(path), "t\r"));
+}
