@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::config::ServerArgs;
-use crate::server::check::{faults, open_directories};
+use crate::server::check::examine;
 use crate::types::text::printable;
 
 const RESOLUTION_WAIT: Duration = Duration::from_secs(2);
@@ -17,7 +17,8 @@ const RESOLUTION_WAIT: Duration = Duration::from_secs(2);
 #[command(
     mut_args = |flag| flag.hide(true),
     override_usage = "holdfast check [FLAGS OF A SERVER]",
-    after_help = "Run it as the member's user, with its flags and variables. The member may be running.\n\n\
+    after_help = "Run it as the member's user, with its flags and variables. The member may be running. If it has data, its \
+                  settings are compared with its cluster, and the other members are called.\n\n\
                   Example:\n  holdfast check --config-file cluster/a/holdfast.yaml\n\n\
                   Exit codes: 0 no fault, 1 faults, 2 wrong usage."
 )]
@@ -34,9 +35,9 @@ pub async fn run(options: Options) -> ExitCode {
         if config.unmatched_cluster.is_some() {
             config.match_own_urls(RESOLUTION_WAIT).await;
         }
-        found.extend(faults(&config));
-        warnings = open_directories(&config);
-        warnings.extend(config.warnings);
+        let findings = examine(&config).await;
+        found.extend(findings.faults);
+        warnings = findings.warnings;
     }
     let lines =
         warnings.iter().map(|it| ("warning", it)).chain(found.iter().map(|it| ("fault", it)));

@@ -52,6 +52,7 @@ pub use compaction::auto::AutoCompaction;
 pub(crate) use compaction::when_full::NEARLY_FULL_PERCENT;
 pub use health::certificates::CertificateExpiry;
 pub use health::disk_space::{DiskSpace, DiskState};
+pub(crate) use health::drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
 pub use health::locks::{LockCounts, LockMeters};
 pub use health::memory::{data_memory_limit, process_memory_limit};
 pub use health::meters::Meters;
@@ -228,6 +229,7 @@ pub(crate) struct Shared {
     pub contacts: contacts::Contacts,
     pub space: space::Space,
     pub divergence: divergence::DivergenceState,
+    drift: health::drift::DriftState,
     pub auth: auth::AuthState,
     /// The version that all members support.
     pub version: watch::Sender<ClusterVersion>,
@@ -266,6 +268,7 @@ impl Shared {
             contacts: contacts::Contacts::default(),
             space: space::Space::default(),
             divergence: divergence::DivergenceState::default(),
+            drift: Default::default(),
             auth: auth::AuthState::new(auth, clock.clone(), machine),
             version: watch::Sender::new(machine.version()),
             incarnation: Arc::new(IncarnationCheck::new(machine.incarnation())),

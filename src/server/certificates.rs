@@ -32,6 +32,20 @@ struct Port {
     /// The faults of the files in use. They may be harmless, if the others have other settings.
     tolerated: BTreeSet<String>,
     refused: BTreeSet<String>,
+    /// Only for the client port. Members verify each other by their own settings, so there it is a fault.
+    origins: Option<Origins>,
+}
+
+struct Origins {
+    in_use: Origin,
+    on_disk: Origin,
+}
+
+/// The authority of a certificate.
+#[derive(Clone)]
+struct Origin {
+    issuer: Option<String>,
+    is_foreign: bool,
 }
 
 struct Known {
@@ -51,10 +65,11 @@ impl Certificates {
         clock: &dyn Clock,
     ) -> Result<Certificates, ServerError> {
         let [clients, peers] = check::sides(config);
-        let ports = [
-            Port::new(clients, listeners.clients.iter().chain(&listeners.http), None),
-            Port::new(peers, listeners.peers.iter(), connector),
-        ];
+        let origin = clients.as_ref().map(Origin::read);
+        let origins = origin.map(|it| Origins { in_use: it.clone(), on_disk: it });
+        let clients = Port::new(clients, listeners.clients.iter().chain(&listeners.http), None);
+        let ports =
+            [Port { origins, ..clients }, Port::new(peers, listeners.peers.iter(), connector)];
         let self_signed = config.tls.self_signed.clone();
         let this = Certificates { ports, self_signed, known: BTreeMap::new() };
         let others_connect_by_tls = config.initial_cluster.len() > 1
@@ -128,6 +143,8 @@ impl Certificates {
             warn_at: expiry.warn_at,
         });
         node.set_certificates(published.collect());
+        let origins = self.ports[0].origins.as_ref();
+        node.set_foreign_certificate(origins.is_some_and(|it| it.on_disk.is_foreign));
         let left = in_use.values().filter_map(|expiry| expiry.expires_at.checked_sub(now)).min();
         for (file, expiry) in in_use {
             let first = || Known { expiry: expiry.clone(), reported: None };
@@ -153,7 +170,7 @@ impl Port {
         for fault in &tolerated {
             tracing::warn!(fault, "others may refuse this member's certificate");
         }
-        Port { side, acceptor, connector, tolerated, refused: BTreeSet::new() }
+        Port { side, acceptor, connector, tolerated, refused: BTreeSet::new(), origins: None }
     }
 
     async fn reload(&mut self) {
@@ -171,7 +188,7 @@ impl Port {
             tracing::error!(error, "cannot load the new TLS files; still using the previous ones");
         }
         self.refused = refused;
-        if self.refused.is_empty() {
+        if self.refused.is_empty() && self.accept_origin(has_expired).await {
             self.tolerated = faults;
             if let Some(acceptor) = &self.acceptor {
                 acceptor.reload().await;
@@ -180,6 +197,39 @@ impl Port {
                 connector.reload().await;
             }
         }
+    }
+
+    /// Returns whether to load the certificate on disk, which must not shut out clients that can connect now.
+    async fn accept_origin(&mut self, has_expired: bool) -> bool {
+        let (Some(origins), Some(side)) = (&mut self.origins, self.side.clone()) else {
+            return true;
+        };
+        let found = on_another_thread(async move || Origin::read(&side)).await;
+        let before = std::mem::replace(&mut origins.on_disk, found.clone());
+        if found.is_foreign && !origins.in_use.is_foreign && !has_expired {
+            if !before.is_foreign {
+                tracing::error!(
+                    issuer = found.issuer,
+                    "ca.crt lacks the authority of the certificate for clients; using the previous files until a restart"
+                );
+            }
+            return false;
+        }
+        if found.issuer != origins.in_use.issuer {
+            tracing::warn!(
+                issuer = found.issuer,
+                previous = origins.in_use.issuer,
+                "the new certificate for clients has another issuer: clients that do not trust it cannot connect"
+            );
+        }
+        origins.in_use = found;
+        true
+    }
+}
+
+impl Origin {
+    fn read(side: &Side) -> Origin {
+        Origin { issuer: side.issuer(), is_foreign: side.has_foreign_authority() }
     }
 }
 

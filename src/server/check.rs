@@ -2,12 +2,28 @@
 
 use std::fmt::Display;
 
-use super::{ServerError, prepare};
+use super::{ServerError, drift, prepare};
 use crate::config::Config;
 use crate::node::{DataDir, Jwt, refuse_false_founder};
 use crate::telemetry::LogOutput;
 use crate::tls::{ServerTls, Side};
 use crate::vfs::{OsVfs, private};
+
+/// What `holdfast check` prints, one line each.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub faults: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// Examines the member with `config`. This changes nothing, so it may be running.
+pub(crate) async fn examine(config: &Config) -> Findings {
+    let drift = drift::find(config).await;
+    Findings {
+        faults: [faults(config), drift.faults].concat(),
+        warnings: [open_directories(config), config.warnings.clone(), drift.warnings].concat(),
+    }
+}
 
 /// The TLS of the client port and of the peer port, unless the member generates its certificate.
 pub(super) fn sides(config: &Config) -> [Option<Side>; 2] {
@@ -29,15 +45,14 @@ pub(super) fn sides(config: &Config) -> [Option<Side>; 2] {
 }
 
 /// A warning for each existing directory of the member that is open to other users.
-pub(crate) fn open_directories(config: &Config) -> Vec<String> {
+pub(super) fn open_directories(config: &Config) -> Vec<String> {
     // A member finds a separate log by this link, also without the flag.
     let linked = std::fs::read_link(config.data_dir.join("log")).ok();
     let dirs = [Some(&config.data_dir), config.wal_dir.as_ref().or(linked.as_ref())];
     dirs.into_iter().flatten().filter_map(|dir| private::warning(dir)).collect()
 }
 
-/// One line for each fault. This changes nothing, so the member may be running.
-pub(crate) fn faults(config: &Config) -> Vec<String> {
+fn faults(config: &Config) -> Vec<String> {
     let mut faults = Vec::from_iter(sides(config).iter().flatten().flat_map(Side::faults));
     let mut add = |fault: &dyn Display| faults.push(fault.to_string());
     _ = prepare::check_access(&config.data_dir).inspect_err(|it| add(it));

@@ -8,12 +8,14 @@
 //! | [`metered`] | what connections occupy of the client budget |
 //! | [`test_member`] | a member without files, for the tests of applications |
 //! | [`check`], [`certificates`] | the faults of files, their reload, and when the certificates in use expire |
+//! | [`drift`] | whether the settings still fit the cluster |
 //! | [`transport`], [`coalesce`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
 mod certificates;
 pub(crate) mod check;
 mod coalesce;
 mod discovery;
+mod drift;
 mod error;
 mod incoming;
 mod lifecycle;
@@ -133,6 +135,7 @@ async fn start(
     let started = started.await?;
     let node = started.0.node.clone();
     certificates.watch(node.clone(), hangups);
+    drift::watch(config, node.clone(), dial.clone());
     node.client_budget().set_max_connections(connections_per_group(&listeners, limit));
     let mut server = Server::new(config, started, ports(listeners, limit), metrics);
     let is_restored = DataDir::is_restored(&OsVfs, &config.data_dir);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_client::internal::trust::{self, CLIENT_AUTH, CertificateInfo, Purpose, SERVER_AUTH};
+use tokio_rustls::rustls::CertificateError;
 use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
 
 use super::{Acceptor, ClientTls, Connector, IdentityFiles, ServerTls, TlsError, files};
@@ -36,6 +37,31 @@ impl Side {
             );
         }
         errors.iter().map(TlsError::to_string).collect()
+    }
+
+    /// Whether the certificate lies beside a `ca.crt` from `holdfast init`, and none of its authorities has signed it.
+    /// Any other file of that name may be for another purpose, such as the certificates of clients.
+    pub fn has_foreign_authority(&self) -> bool {
+        let Some(ServerTls { identity, protocol, .. }) = &self.incoming else { return false };
+        let beside = identity.cert.with_file_name("ca.crt");
+        let Ok(trust) = files::trust(Some(&beside), None, &protocol.provider()) else {
+            return false;
+        };
+        let Ok(chain) = files::certificates(&identity.cert) else { return false };
+        let authorities = trust.certificates();
+        let mut names =
+            authorities.iter().filter_map(CertificateInfo::parse).map(|it| it.subject());
+        if !names.any(|it| it.starts_with("CN=Holdfast ") && it.ends_with(" for clients")) {
+            return false;
+        }
+        let verdict = trust.verify(&chain[0], &chain[1..], SERVER_AUTH, UnixTime::now());
+        matches!(verdict, Err(CertificateError::UnknownIssuer | CertificateError::BadSignature))
+    }
+
+    /// The authority at the end of the certificate's chain, if its file can be read.
+    pub fn issuer(&self) -> Option<String> {
+        let chain = files::certificates(&self.incoming.as_ref()?.identity.cert).ok()?;
+        Some(CertificateInfo::parse(chain.last()?)?.fields().issuer().to_string())
     }
 
     /// `None` if the file cannot be read, which the caller has found already.

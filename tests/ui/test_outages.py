@@ -20,7 +20,8 @@ def test_the_page_survives_a_lost_leader_and_a_lost_quorum(page: Page, cluster: 
     cluster.via, third = (leader + 1) % 3, (leader + 2) % 3
     cluster.hold("before", "worker")
     page.goto(cluster.page("cluster"))
-    expect(page.get_by_text("All is well")).to_be_visible()
+    expect(page.get_by_text("Otherwise all is well")).to_be_visible()
+    expect(page.get_by_text("no backup was saved in the last day")).to_be_visible()
     expect(column(page, "Members", "State")).to_have_text(["Up"] * 3)
     expect(rows(page, "Members").filter(has_text="Leader")).to_have_count(1)
     expect(page.get_by_text("Tolerates 1 more failure")).to_be_visible()
@@ -75,9 +76,9 @@ def test_without_its_member_the_page_offers_the_others(page: Page, cluster: Clus
     expect(column(page, "Holder", "Owner")).to_have_text(["worker"])
 
 
-def test_a_warning_is_shown_and_is_no_problem(page: Page, cluster: Cluster) -> None:
+def test_a_note_is_shown_and_is_no_problem(page: Page, cluster: Cluster) -> None:
     def warn(route: Route) -> None:
-        route.fulfill(json={"leader_id": "1", "warnings": ["if <m1> fails, there is no room"]})
+        route.fulfill(json={"leader_id": "1", "notes": ["if <m1> fails, there is no room"]})
 
     page.route("**/holdfast.v1.Monitor/Overview", warn)
     page.goto(cluster.page("cluster"))

@@ -29,6 +29,8 @@ def test_runs_are_shown_with_and_without_a_holder(page: Page, cluster: Cluster) 
     results = column(page, "Runs", "Result")
     with caller(cluster, "2030-01-29", "app1", "exit 37"):
         expect(results).to_have_text(["Failed exit code 37"])
+        expect(page.locator(".track .failed")).to_have_count(1)
+        expect(page.locator(".track .lost")).to_have_count(0)
     with caller(cluster, "2030-01-30", "app2", "cat"):
         expect(results.first).to_have_text("Running")
         cluster.call("v3/lease/revoke", ID=cluster.lock(NAME)["holder"]["lease"])

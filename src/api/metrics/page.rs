@@ -10,7 +10,7 @@ use tonic::Status;
 use crate::budget::Budget;
 use crate::concurrency::QueueServices;
 use crate::metrics::{Counter, Kind, Page, Process};
-use crate::node::{CertificateExpiry, ChangeFailure, DiskSpace, Node, NodeStats};
+use crate::node::{CertificateExpiry, ChangeFailure, DiskSpace, Drift, Node, NodeStats};
 use crate::types::MemberId;
 
 use super::calls::CallMetrics;
@@ -37,6 +37,7 @@ pub fn page(
     page.counter(name, help, queues.server_leases.created());
     super::locks::write(&mut page, node);
     certificates(&mut page, node);
+    drift(&mut page, node);
     backups(&mut page, node);
     disk(&mut page, node);
     client_budget(&mut page, node.client_budget());
@@ -238,6 +239,15 @@ fn certificates(page: &mut Page, node: &Node) {
     gauge("holdfast_certificate_expires_soon", help, &|it| u64::from(now >= it.warn_at));
     let help = "Whether new TLS files are not used because they have faults.";
     page.gauge("holdfast_tls_files_refused", help, u8::from(node.has_refused_files()));
+}
+
+fn drift(page: &mut Page, node: &Node) {
+    let found = node.drift();
+    let help = "Whether this member's settings do not fit its cluster.";
+    let mut family = page.family("holdfast_drift", Kind::Gauge, help);
+    for kind in Drift::KINDS {
+        family.sample(&[("kind", kind)], u8::from(found.iter().any(|it| it.kind() == kind)));
+    }
 }
 
 fn backups(page: &mut Page, node: &Node) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tonic::Code;
 
+use crate::api::grpc::status::is_disk_error;
 use crate::api::holdfast::monitor::overview;
 use crate::cli::cluster::ClusterOptions;
 use crate::client::ClientError;
@@ -70,7 +71,7 @@ pub(super) async fn collect(
     Ok(overview)
 }
 
-async fn list(member: &Endpoints, limit: Duration) -> Result<Vec<Member>, String> {
+pub(super) async fn list(member: &Endpoints, limit: Duration) -> Result<Vec<Member>, String> {
     let mut cluster = ClusterClient::new(member.channel());
     match within(limit, cluster.member_list(MemberListRequest { linearizable: false })).await {
         Ok(listed) => Ok(listed.into_inner().members),
@@ -119,7 +120,7 @@ pub(in crate::cli) fn report(status: &StatusResponse, release: String) -> Member
         used_bytes: bytes(status.db_size_in_use),
         needed_bytes: bytes(status.db_size_in_use),
         limit_bytes: bytes(status.db_size_quota),
-        is_disk_low: status.errors.iter().any(|it| it.contains("the disk of this member")),
+        is_disk_low: status.errors.iter().any(|it| is_disk_error(it)),
         alarms: status.errors.iter().filter_map(alarm).collect(),
         ..Default::default()
     }

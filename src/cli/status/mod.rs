@@ -4,6 +4,7 @@
 //! releases, [`by_etcd_api`] collects what they offer. [`print`] formats the result.
 
 pub(super) mod by_etcd_api;
+mod failures;
 mod print;
 
 use std::io::{self, Write};
@@ -14,11 +15,12 @@ use clap::Args;
 use futures::future::join_all;
 use tonic::Code;
 
+use self::failures::FailedEndpoint;
 use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use crate::client::ClientError;
 use crate::client::endpoints::within;
+use crate::client::{Cause, ClientError};
 use crate::clock::{Clock, SystemClock};
 use crate::pb::holdfastpb::monitor_client::MonitorClient;
 use crate::pb::holdfastpb::{OverviewRequest, OverviewResponse};
@@ -77,30 +79,33 @@ async fn collect(
         let answer = match within(limit, monitor.overview(OverviewRequest {})).await {
             Ok(overview) => Ok(Some(overview.into_inner())),
             Err(status) if lacks_method(&status) => Ok(None),
-            Err(status) => Err(format!("{endpoint}: {}", member.explain(&status).await)),
+            Err(status) => Err(FailedEndpoint {
+                endpoint: endpoint.clone(),
+                text: format!("{endpoint}: {}", member.explain(&status).await),
+                is_timeout: Cause::of(&status) == Some(Cause::TimedOut),
+            }),
         };
         Ok::<_, ClientError>((endpoint, answer))
     });
     let (mut overviews, mut others, mut failures) = (Vec::new(), Vec::new(), Vec::new());
     let all = cluster.open_without_login(&cluster.endpoints())?;
     let (answers, clusters) = tokio::join!(join_all(answers), all.clusters(limit, limit));
-    failures.extend(holdfast_client::internal::conflict(&clusters.named));
     for answer in answers {
         match answer? {
-            (_, Ok(Some(overview))) => overviews.push(overview),
+            (endpoint, Ok(Some(overview))) => overviews.push((endpoint, overview)),
             (endpoint, Ok(None)) => others.push(endpoint),
             (_, Err(failure)) => failures.push(failure),
         }
     }
-    let is_timeout =
-        |text: &String| text.contains("no answer within") || text.ends_with("deadline has elapsed");
     if overviews.is_empty() && others.is_empty() {
-        for failure in failures.iter_mut().filter(|it| is_timeout(it)) {
-            failure.push_str("; a new member answers only once its cluster has formed, and its log names the missing members");
+        for failure in failures.iter_mut().filter(|it| it.is_timeout) {
+            failure.text.push_str("; a new member answers only once its cluster has formed, and its log names the missing members");
         }
     }
     let answering = |it: &OverviewResponse| it.members.iter().filter(|it| it.answers).count();
-    let best = overviews.into_iter().max_by_key(answering);
+    // An earlier release drops the parts of reports from which notes follow.
+    let best = overviews.into_iter().max_by_key(|(_, it)| (answering(it), it.notes.len()));
+    let (source, best) = best.unzip();
     let mut overview = match best {
         Some(overview) => overview,
         None => by_etcd_api::collect(cluster, &others, limit, now_unix_seconds).await?,
@@ -120,7 +125,9 @@ async fn collect(
             overview = named.into_inner();
         }
     }
-    overview.problems.extend(failures);
+    overview.problems.extend(holdfast_client::internal::conflict(&clusters.named));
+    let source = source.or(others.pop());
+    failures::add(&mut overview, failures, cluster, source).await;
     Ok(overview)
 }
 

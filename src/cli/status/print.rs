@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::api::holdfast::monitor::notes::{self, last_backup};
 use crate::api::holdfast::monitor::usage;
 use crate::cli::table::aligned;
 use crate::pb::holdfastpb::{MemberOverview, MemberReport, OverviewResponse};
@@ -25,10 +26,6 @@ fn limit_bytes(overview: &OverviewResponse) -> Option<u64> {
     reports(overview).map(|report| report.limit_bytes).filter(|bytes| *bytes > 0).min()
 }
 
-fn last_backup(overview: &OverviewResponse) -> Option<u64> {
-    reports(overview).map(|report| report.last_backup_unix_seconds).max().filter(|at| *at > 0)
-}
-
 pub(super) fn text(overview: &OverviewResponse, now_unix_seconds: u64) -> String {
     let mut text = String::new();
     if let Some(newest) = &overview.newest {
@@ -50,50 +47,10 @@ pub(super) fn text(overview: &OverviewResponse, now_unix_seconds: u64) -> String
     text
 }
 
-/// Risks that do not change the exit code.
 fn notes(overview: &OverviewResponse, now: u64) -> Vec<String> {
-    /// As in the alert.
-    const MAX_BACKUP_AGE_SECONDS: u64 = 25 * 3600;
-    let reports_backups = overview.newest.as_ref().is_some_and(|it| it.locks_held.is_some());
-    let lacks_backup =
-        last_backup(overview).is_none_or(|at| now.saturating_sub(at) > MAX_BACKUP_AGE_SECONDS);
-    let voters = overview.members.iter().filter(|member| member.is_voter).count();
-    let notes = [
-        (reports_backups && lacks_backup)
-            .then_some("no backup was saved in the last day: run `holdfast snapshot save`"),
-        (voters == 2).then_some("a cluster of two stops when either member fails: add a third"),
-    ];
-    let overloads = overview.members.iter().filter_map(overload);
-    let outdated = overview.members.iter().filter_map(outdated_settings);
-    let warnings = overview.warnings.iter().map(|warning| printable(warning));
-    let general = notes.into_iter().flatten().map(str::to_owned);
-    warnings.chain(overloads).chain(outdated).chain(general).collect()
-}
-
-fn outdated_settings(member: &MemberOverview) -> Option<String> {
-    member.report.as_ref()?.could_found_second_cluster.then(|| {
-        printable(&format!(
-            "{} could found a second cluster if it lost its data, because its initial-cluster is outdated: set its \
-             initial-cluster-state to existing, and restart it",
-            member.label()
-        ))
-    })
-}
-
-fn overload(member: &MemberOverview) -> Option<String> {
-    let largest = member.report.as_ref()?.overload.as_ref()?;
-    let client = if largest.client.is_empty() { "a Unix socket" } else { &largest.client };
-    let connection =
-        format!("connection from {client} causes {} % of its work", largest.client_percent);
-    let cause = match largest.user.as_str() {
-        _ if largest.is_hidden => "log in as an administrator to see by whom".to_owned(),
-        "" => format!("the {connection}"),
-        user => format!(
-            "the {connection}, and all of the user {user} together {} %",
-            largest.user_percent
-        ),
-    };
-    Some(printable(&format!("{} is overloaded: {cause}", member.label())))
+    // Releases before 0.5.0 send only the reports.
+    let all = if overview.notes.is_empty() { &notes::of(overview, now) } else { &overview.notes };
+    all.iter().map(|note| printable(note)).collect()
 }
 
 fn row(overview: &OverviewResponse, member: &MemberOverview, now: u64) -> Vec<String> {

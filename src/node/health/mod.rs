@@ -5,6 +5,7 @@
 //! - [`no_space`]: raises and clears alarm NOSPACE;
 //! - [`disk_stall`]: a disk that hangs;
 //! - [`divergence`]: whether all members computed the same state;
+//! - [`drift`]: whether the settings still fit the cluster;
 //! - [`locks`], [`certificates`], [`last_backup`]: what operators are alerted about;
 //! - [`meters`]: metrics that are counted; [`stats`]: metrics that are read when asked for.
 
@@ -12,6 +13,7 @@ pub(super) mod certificates;
 pub(super) mod disk_space;
 pub(super) mod disk_stall;
 pub(super) mod divergence;
+pub(super) mod drift;
 pub(super) mod last_backup;
 pub(super) mod locks;
 pub(super) mod memory;

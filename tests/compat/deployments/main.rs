@@ -5,6 +5,7 @@
 // Real processes, in real time.
 #![allow(clippy::disallowed_methods)]
 
+mod drift;
 mod member;
 mod names;
 mod observed;

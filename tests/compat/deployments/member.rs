@@ -137,7 +137,13 @@ impl Member {
         self.eventually(name, || self.folder.join(name).exists());
     }
 
-    fn eventually(&self, what: &str, condition: impl Fn() -> bool) {
+    /// Sends SIGHUP.
+    pub fn reload(&self) {
+        self.process.signal(Signal::HUP);
+    }
+
+    /// Waits for `condition`, and shows the log if it does not come true.
+    pub fn eventually(&self, what: &str, condition: impl Fn() -> bool) {
         let until = Instant::now() + LIMIT;
         while !condition() {
             assert!(Instant::now() < until, "{what}: {}", self.log());

@@ -1,9 +1,10 @@
 //! The Monitor service of `holdfast.v1`: whether a lock can be taken, and the cluster at a glance.
 //!
 //! - [`report`]: what each member reports about itself;
-//! - [`verdict`], [`capacity`]: what follows from the reports.
+//! - [`verdict`], [`capacity`], [`notes`]: what follows from the reports.
 
 mod capacity;
+pub(crate) mod notes;
 pub(super) mod report;
 mod verdict;
 

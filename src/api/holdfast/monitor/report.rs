@@ -7,7 +7,7 @@ use prost::Message;
 use tonic::{Code, Request, Response, Status};
 
 use crate::api::etcd::convert::alarm_name;
-use crate::node::{DiskSpace, Node};
+use crate::node::{DiskSpace, Drift, Node};
 use crate::pb::holdfastpb as pb;
 use crate::pb::peer::{Frame, reports_server};
 use crate::raft::frame;
@@ -40,6 +40,13 @@ fn own_report(node: &Node) -> pb::MemberReport {
         expires_unix_seconds: it.expires_at,
         warn_unix_seconds: it.warn_at,
     });
+    let could_found_second_cluster = node.could_found_second_cluster();
+    let mut drift = node.drift();
+    // The first has its own note about the list. With the second, the stored URL may be wrong instead of the list.
+    if could_found_second_cluster || drift.iter().any(|it| matches!(it, Drift::Unreachable { .. }))
+    {
+        drift.retain(|it| !matches!(it, Drift::InitialCluster { .. }));
+    }
     pb::MemberReport {
         release: node.support().release.to_string(),
         leader_id: node.leader().map_or(0, |leader| leader.0),
@@ -60,7 +67,8 @@ fn own_report(node: &Node) -> pb::MemberReport {
             client_percent: it.client_percent,
             is_hidden: false,
         }),
-        could_found_second_cluster: node.could_found_second_cluster(),
+        could_found_second_cluster,
+        drift: drift.iter().map(Drift::to_string).collect(),
         locks_held: Some(locks.held),
         lock_waiters: Some(locks.waiters),
         sessions: Some(node.meters().sessions.get()),

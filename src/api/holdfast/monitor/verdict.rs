@@ -23,6 +23,11 @@ impl MemberOverview {
         self.is_voter && self.answers && self.report.as_ref().is_none_or(is_sound)
     }
 
+    /// Whether it answers, and does not deny that it leads.
+    fn may_lead(&self) -> bool {
+        self.answers && self.report.as_ref().is_none_or(|report| report.leader_id == self.id)
+    }
+
     fn problems(&self, has_quorum: bool, now_unix_seconds: u64) -> Vec<String> {
         let Some(report) = &self.report else {
             let problem = match self.name.is_empty() {
@@ -69,8 +74,9 @@ pub(crate) fn overview(
     let voters = members.iter().filter(|member| member.is_voter).count();
     let answering = members.iter().filter(|member| member.is_voter && member.answers).count();
     let quorum = voters / 2 + 1;
-    // For an election timeout, members still name a leader that has lost its quorum.
-    let led = reports().filter(|report| report.leader_id != 0 && answering >= quorum);
+    let may_lead = |id| members.iter().any(|member| member.id == id && member.may_lead());
+    // For an election timeout, members still name a leader that has died, resigned or lost its quorum.
+    let led = reports().filter(|report| answering >= quorum && may_lead(report.leader_id));
     let leader_id = led.max_by_key(|report| report.applied_index).map_or(0, |it| it.leader_id);
 
     let mut problems = Vec::new();
@@ -96,7 +102,17 @@ pub(crate) fn overview(
     let sound = members.iter().filter(|member| member.is_sound_voter()).count();
     let failure_tolerance = sound.saturating_sub(quorum) as u32;
     let warnings = Vec::from_iter(super::capacity::warning(&members));
-    OverviewResponse { members, leader_id, failure_tolerance, problems, newest, warnings }
+    let notes = Vec::new();
+    let judged = OverviewResponse {
+        members,
+        leader_id,
+        failure_tolerance,
+        problems,
+        newest,
+        warnings,
+        notes,
+    };
+    OverviewResponse { notes: super::notes::of(&judged, now_unix_seconds), ..judged }
 }
 
 /// The problem of the member whose limit is nearest, if it is near.
@@ -160,6 +176,14 @@ mod tests {
         let (tolerance, problems) = judge(|all| all[1..3].iter_mut().for_each(kill));
         assert_eq!(tolerance, 0);
         assert_eq!(problems[0], "no quorum: 1 of 3 voters answer, and 2 are needed");
+    }
+
+    #[test]
+    fn a_leader_counts_only_if_it_confirms_that_it_leads() {
+        assert_eq!(judge(|all| kill(&mut all[0])).1, ["no member leads", "m1: it does not answer"]);
+        let resigned = judge(|all| all[0].report.as_mut().unwrap().leader_id = 0);
+        assert_eq!(resigned.1, ["no member leads"]);
+        assert_eq!(judge(|all| all[0].report = None), (1, vec![]), "an earlier release");
     }
 
     #[test]

@@ -31,6 +31,14 @@ export function ending(place) {
   return { text: gaveUp ? "Gave up" : text, tone };
 }
 
+/**
+ * Whether the place ended against the client's will.
+ * @param {PastPlace} place
+ */
+export function wasLost(place) {
+  return ENDS[place.end]?.[1] === "bad";
+}
+
 /** @param {Lock} lock */
 export function kindBadge({ kind }) {
   return badge("neutral", kind ?? "Free");

@@ -12,7 +12,7 @@ import { id } from "./format.js";
  * @typedef {{ id: string, name?: string, is_voter?: boolean, answers?: boolean, release?: string,
  *   lag_entries?: string, report?: WireReport }} WireMember
  * @typedef {{ members?: WireMember[], leader_id?: string, failure_tolerance?: number,
- *   problems?: string[], warnings?: string[], newest?: WireReport }} WireOverview
+ *   problems?: string[], notes?: string[], newest?: WireReport }} WireOverview
  * @typedef {{ key?: string, range_end?: string }} WireSpan
  */
 
@@ -33,7 +33,7 @@ export async function readOverview() {
     hasQuorum: wire.leader_id !== undefined,
     failureTolerance: wire.failure_tolerance ?? 0,
     problems: wire.problems ?? [],
-    warnings: wire.warnings ?? [],
+    notes: wire.notes ?? [],
     usedBytes: Number(newest.used_bytes ?? 0),
     liveBytes: newest.compacts_when_full ? Number(newest.needed_bytes ?? 0) : undefined,
     limitBytes: limits.length > 0 ? Math.min(...limits) : undefined,

@@ -8,7 +8,7 @@ import { utf8 } from "./bytes.js";
 import { h } from "./dom.js";
 import { counted, DAY, duration, exactDuration, HOUR, MINUTE, SECOND } from "./format.js";
 import { card, choices, empty, faint } from "./parts.js";
-import { ending } from "./places.js";
+import { ending, wasLost } from "./places.js";
 import { plain, words } from "./text.js";
 
 /** @import { Client, Lock, PastPlace } from "./read-locks.js" */
@@ -37,6 +37,7 @@ const STEPS_MS = [
  * @property {boolean} hasHeld
  * @property {string} state
  * @property {boolean} isLost Whether it ended against the client's will.
+ * @property {boolean} hasFailed Whether its job exited with an error.
  */
 
 /**
@@ -85,6 +86,7 @@ export function timeline(route, lock, past, elapsedMs, scale) {
     h("span", {}, h("i.hold"), "Holding"),
     h("span", {}, h("i.wait"), "Waiting"),
     h("span", {}, h("i.lost"), "Expired or forced"),
+    h("span", {}, h("i.failed"), "Job failed"),
     missing > 0 && faint(`Not drawn: ${counted(missing, "place")}`),
   );
   const chart = h("div.timeline", { role: "img", "aria-label": description }, rows, axis);
@@ -102,7 +104,7 @@ function stays(lock, past, elapsedMs) {
   const ended = new Set(past.map((it) => it.token));
   /** @param {Lock["holders"]} places */
   const present = (places) => places.slice(0, MAX_PRESENT).filter((it) => !ended.has(it.token));
-  const open = { ended: 0, isLost: false };
+  const open = { ended: 0, isLost: false, hasFailed: false };
   return [
     ...present(lock.holders).map((client) => {
       const granted = client.heldMs + elapsedMs;
@@ -114,7 +116,7 @@ function stays(lock, past, elapsedMs) {
       return { ...open, client, entered, granted: 0, hasHeld: false, state: "Waiting" };
     }),
     ...past.map((client) => {
-      const { text, tone } = ending(client);
+      const { text } = ending(client);
       const ended = client.endedAgoMs + elapsedMs;
       const granted = ended + client.heldMs;
       const moments = { entered: granted + client.waitedMs, granted, ended };
@@ -123,7 +125,8 @@ function stays(lock, past, elapsedMs) {
         client,
         hasHeld: client.wasGranted,
         state: text,
-        isLost: tone === "bad",
+        isLost: wasLost(client),
+        hasFailed: Boolean(client.exitCode),
       };
     }),
   ];
@@ -179,7 +182,8 @@ function overlap(one, other) {
  * @param {Stay} stay
  * @param {number} windowMs
  */
-function drawStay({ client, entered, granted, ended, hasHeld, state, isLost }, windowMs) {
+function drawStay(stay, windowMs) {
+  const { client, entered, granted, ended, hasHeld, state, isLost, hasFailed } = stay;
   const title = [
     `${plain(utf8(client.label))}, token ${client.token}`,
     `Waited ${exactDuration(client.waitedMs)}`,
@@ -197,6 +201,7 @@ function drawStay({ client, entered, granted, ended, hasHeld, state, isLost }, w
     entered > granted && granted < windowMs && bar("wait", entered, granted),
     hasHeld && bar(ended === 0 ? "hold present" : "hold", granted, ended),
     isLost && bar("lost", ended, ended),
+    hasFailed && !isLost && bar("failed", ended, ended),
   ];
 }
 

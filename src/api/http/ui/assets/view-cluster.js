@@ -19,7 +19,7 @@ export function clusterView(_route, { overview, pages }) {
     const cluster = overview.data;
     return [
       h("h1", {}, "Cluster"),
-      ...(cluster?.warnings ?? []).map(warning),
+      ...(cluster?.notes ?? []).map(note),
       cluster && verdict(cluster),
       cluster && summary(cluster),
       cluster && members(cluster.members, pages.data ?? []),
@@ -29,13 +29,13 @@ export function clusterView(_route, { overview, pages }) {
 }
 
 /** @param {string} text */
-function warning(text) {
-  return h("div.notice.warn", {}, h("strong", {}, "Warning"), h("div", {}, words(text)));
+function note(text) {
+  return h("div.notice.warn", {}, h("strong", {}, "Note"), h("div", {}, words(text)));
 }
 
 /** @param {Overview} overview */
-function verdict({ problems, warnings, hasQuorum }) {
-  const well = warnings.length > 0 ? "Otherwise all is well" : "All is well";
+function verdict({ problems, notes, hasQuorum }) {
+  const well = notes.length > 0 ? "Otherwise all is well" : "All is well";
   if (problems.length === 0) return h("div.notice.good", {}, h("strong", {}, well));
   const items = problems.map((it) => h("li", {}, words(it)));
   const title = h("strong", {}, counted(problems.length, "problem"));
