@@ -88,3 +88,29 @@ tests:
       - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples: [{labels: '{alertname="HoldfastNoRoomForSessions", namespace="tight"}', value: 1}]
+
+  - name: drift is reported unless it is only an outdated list
+    interval: 1m
+    input_series:
+      - {series: 'up{job="holdfast", instance="a"}', values: 1x20}
+      - {series: 'holdfast_drift{job="holdfast", instance="a", kind="logins_off"}', values: 1x20}
+      - {series: 'holdfast_drift{job="holdfast", instance="a", kind="initial_cluster"}', values: 1x20}
+      - {series: 'holdfast_drift{job="holdfast", instance="a", kind="unreachable"}', values: 1x20}
+      - {series: 'holdfast_drift{job="holdfast", instance="a", kind="peer_urls"}', values: 0x20}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, kind) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {value: 1, labels: '{alertname="HoldfastLoginsOff"}'}
+          - {value: 1, labels: '{alertname="HoldfastSettingsDrift", kind="unreachable"}'}
+
+  - name: a certificate that ends the scrapes raises its own alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="holdfast", instance="a"}', values: 1 1 0x20}
+      - {series: 'holdfast_certificate_expiry_timestamp_seconds{job="holdfast", instance="a"}', values: 90 90 stale}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="HoldfastCertificateExpired"}', value: 1}]

@@ -30,7 +30,13 @@ groups:
       - alert: HoldfastNoQuorum
         expr: |
           max by (job, namespace) (etcd_server_has_leader{job=~".*holdfast.*"}) == 0
-          or max by (job, namespace) (up{job=~".*holdfast.*"}) == 0
+          or (
+            max by (job, namespace) (up{job=~".*holdfast.*"}) == 0
+            unless on (job, namespace) (
+              last_over_time(holdfast_certificate_expiry_timestamp_seconds[1d]) < time()
+              and on (job, namespace, instance) up == 0
+            )
+          )
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -94,6 +100,23 @@ groups:
         annotations:
           summary: The alarm CORRUPT is raised for member {{ $labels.member_id }} of {{ $labels.job }}.
           runbook: docs/recovery.md#diverged-members
+
+      - alert: HoldfastLoginsOff
+        expr: max by (job, namespace) (holdfast_drift{kind="logins_off"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Logins were turned off in {{ $labels.job }}. Anyone can take and release its locks.
+          runbook: docs/recovery.md#drift
+
+      # An outdated initial-cluster does no harm at a restart.
+      - alert: HoldfastSettingsDrift
+        expr: holdfast_drift{kind!~"logins_off|initial_cluster"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} reports drift ({{ $labels.kind }}). A restart can cause an outage.
+          runbook: docs/recovery.md#drift
 
   - name: holdfast-locks
     rules:
@@ -196,8 +219,14 @@ groups:
           summary: "{{ $labels.file }} of member {{ $labels.instance }} expires in {{ humanizeDuration $value }}."
           runbook: docs/recovery.md#expired-certificates
 
+      # A scrape through TLS fails once the certificate has expired, so the last known end counts too.
       - alert: HoldfastCertificateExpired
-        expr: holdfast_certificate_expiry_timestamp_seconds < time()
+        expr: |
+          holdfast_certificate_expiry_timestamp_seconds < time()
+          or (
+            last_over_time(holdfast_certificate_expiry_timestamp_seconds[1d]) < time()
+            and on (job, namespace, instance) up == 0
+          )
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.file }} of member {{ $labels.instance }} has expired. New connections fail."
