@@ -3,8 +3,14 @@
 //! Each test takes the shell blocks of one page in order, and fails if one is left over. So a new block needs a line
 //! here. The tests need root for their namespaces, and the migration needs `ETCD` with `etcdutl` beside it.
 //! `tests/clients/test_manual.py` runs the tutorial and the guides, and `tests/e2e/packages` the pages for systemd and Docker.
+//! [`second_year`] and [`losses`] follow several pages through the later changes of a secure cluster.
 
+mod folders;
+mod hosts;
+mod losses;
+mod operator;
 mod page;
+mod second_year;
 mod site;
 
 use std::time::{Duration, Instant, SystemTime};
@@ -71,6 +77,11 @@ fn the_readme_leads_to_a_lock() {
     assert!(began.elapsed() >= Duration::from_secs(10), "the two commands of 5 s overlapped");
 
     drop(single);
+    // `tests/e2e/packages` runs it.
+    page.skip(
+        "Three members in containers",
+        "docker-compose -p holdfast-trial -f deploy/docker-compose.yml up --detach",
+    );
     page.assert_all_taken();
 }
 
@@ -89,6 +100,8 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
     for copy in ["piped.db", "/var/backups/holdfast/*"] {
         assert_equal(&operator.run(&format!("holdfast compare backup.db {copy}")));
     }
+    let printed = operator.run("ETCD_MISTYPED=1 holdfast restore backup.db --data-dir trial");
+    assert!(printed.contains("ETCD_MISTYPED"), "{printed}");
     set_color(&mut operator, "lost");
     drop(members);
     site.erase_data(&MACHINES);
@@ -169,6 +182,21 @@ fn revisions_continue_from_etcd_to_holdfast_and_back() {
     assert_equal(&operator.run(&check));
     drop(members);
     site.erase_data(&MACHINES);
+
+    let mut admin = site.terminal(MACHINES[0]);
+    admin.run("holdfast init a=127.0.0.1 --out cluster");
+    let secure = format!("flags=(--config-file cluster/a/holdfast.yaml)\n{restore}");
+    let member = site.start(&MACHINES[..1], &secure);
+    let check_secure = page.take("Into a secure cluster");
+    assert_equal(&admin.run(&check_secure));
+    admin.fail("holdfast compare move.db $ETCDCTL_ENDPOINTS", "give --ignore-new-root");
+    admin.fail(
+        "holdfast compare --ignore-new-root $ETCDCTL_ENDPOINTS move.db",
+        "different authentication",
+    );
+    admin.run("echo secret | holdfast user add other");
+    admin.fail(&check_secure, "different users: 1");
+    drop(member);
 
     let last = set_color(&mut old, "green");
     assert_equal(&operator.run(&save));

@@ -44,6 +44,14 @@ impl Page {
         self.blocks.remove(position).1
     }
 
+    /// All blocks under `heading`, for steps that a test repeats. There must be exactly `N`.
+    #[track_caller]
+    pub fn section<const N: usize>(&self, heading: &str) -> [String; N] {
+        let blocks = self.blocks.iter().filter(|(own, _)| own == heading);
+        let blocks = Vec::from_iter(blocks.map(|(_, code)| code.clone()));
+        blocks.try_into().unwrap_or_else(|found| panic!("{}, {heading}: {found:#?}", self.path))
+    }
+
     /// Passes over the next block under `heading`, which must be `code`. The caller's comment gives the reason.
     #[track_caller]
     pub fn skip(&mut self, heading: &str, code: &str) {

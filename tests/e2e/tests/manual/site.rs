@@ -69,7 +69,7 @@ impl Site {
 
     /// Opens a terminal on `machine`, with `NAME` and `HOST` set as the manual asks.
     pub fn terminal(&self, Machine { name, host }: Machine) -> Terminal {
-        let network = format!("--net=/proc/{}/ns/net", self.network.shell.id());
+        let network = format!("--net=/proc/{}/ns/net", self.network.pid());
         let mut terminal =
             Terminal::open(self.root.path(), &["nsenter", &network, "unshare", "--mount"]);
         terminal.run(&format!(
@@ -110,7 +110,7 @@ pub struct Terminal {
 
 impl Terminal {
     /// Starts bash in `dir` through the command `wrapper`.
-    fn open(dir: &Path, wrapper: &[&str]) -> Terminal {
+    pub fn open(dir: &Path, wrapper: &[&str]) -> Terminal {
         let (output, writer) = std::io::pipe().unwrap();
         let path = format!("{}/target/debug:{}", dir.display(), std::env::var("PATH").unwrap());
         let shell = Command::new(wrapper[0])
@@ -132,12 +132,24 @@ impl Terminal {
         Terminal { shell, lines, last_script: String::new() }
     }
 
+    pub fn pid(&self) -> u32 {
+        self.shell.id()
+    }
+
+    /// Runs `script` as it would be pasted, without `set -e`. It must fail, and print `reason`.
+    #[track_caller]
+    pub fn fail(&mut self, script: &str, reason: &str) {
+        let output = self.run(&format!("set +e\n(\n{script}\n)\ncode=$?; set -e; test $code != 0"));
+        assert!(output.contains(reason), "{script}\n{output}");
+    }
+
     /// Begins `script` without waiting for it.
     pub fn type_in(&mut self, script: &str) {
         script.clone_into(&mut self.last_script);
         let input = self.shell.stdin.as_mut().expect("it is a pipe");
+        // `set -e` alone would pass over a failure before `&&`.
         // If the shell has exited, the next wait fails with its output.
-        writeln!(input, "{{\n{script}\n}} < /dev/null\necho '{DONE}'").ok();
+        writeln!(input, "{{\n{script}\n}} < /dev/null\ntest $? = 0\necho '{DONE}'").ok();
     }
 
     /// Runs `script`, which must succeed, and returns its output.
