@@ -17,6 +17,7 @@ use crate::backup::restore::{self as from_file, Restored};
 use crate::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
 use crate::machine::{ClusterVersion, RestoreRebase};
 use crate::server;
+use crate::types::text::printable;
 use crate::vfs::private;
 
 /// For settings that have a password of their own, as those of `init` do.
@@ -149,6 +150,9 @@ pub fn restore(options: Options) -> ExitCode {
             }
             report(&restored, &member);
             print_warnings(&restored, rebase);
+            for warning in &config.warnings {
+                eprintln!("holdfast: {}", printable(warning));
+            }
             if config.root_password_hash.is_some() {
                 eprintln!("{LOGIN_ADVICE}");
             }
