@@ -50,16 +50,19 @@ func TestAllCallsEndWhenTheyAreCancelledAsTheirConnectionBreaks(t *testing.T) {
 				// Rarely, net/http has not yet listed its connection for the second call, which is then not sent.
 			}
 		}
+		socket := <-accepted
+		// If the calls are cancelled before the break, no caller of net/http can avoid its race.
 		if ctx.Err() == nil {
 			breaks++
+			socket.Close()
 		}
-		(<-accepted).Close()
 		for range calls {
 			if <-failures == nil {
 				t.Error("a call has succeeded without an answer")
 			}
 		}
 		cancel()
+		socket.Close()
 		conn.retire()
 	}
 	if breaks < rounds/2 {

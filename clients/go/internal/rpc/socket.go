@@ -20,6 +20,14 @@ func (s *watchedSocket) Read(into []byte) (int, error) {
 	return count, err
 }
 
+func (s *watchedSocket) Write(from []byte) (int, error) {
+	count, err := s.Conn.Write(from)
+	if err != nil {
+		s.isBroken.Store(true)
+	}
+	return count, err
+}
+
 // requestContext ends with ctx, unless the socket has broken, which ends the request anyway. If a request is cancelled
 // just then, net/http has a data race (golang/go#73522), which fails the tests of applications that use the detector.
 func (s *watchedSocket) requestContext(ctx context.Context) (context.Context, context.CancelFunc) {
