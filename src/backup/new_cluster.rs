@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use super::archive::Archive;
 use super::format::HASH_BYTES;
 use super::summary::StateSummary;
-use crate::machine::{RestoreRebase, SESSIONS_SINCE};
+use crate::machine::{ACCOUNTS_SINCE, RestoreRebase, SESSIONS_SINCE};
 use crate::node::Identity;
 use crate::node::restore::{BuildError, DataDirBuilder};
 use crate::raft::types::PeerNode;
@@ -52,9 +52,12 @@ pub fn finish(
 ) -> Result<RestoredMember, BuildError> {
     let configured_id = member.identity.cluster_id;
     let mut content_hash = *archive.content_hash();
-    // Release 0.2.0 restores a different state from a file with places of sessions: they are all exclusive.
-    if summary.version.number >= SESSIONS_SINCE {
-        content_hash = Sha256::digest(content_hash).into();
+    // Earlier releases restore another state from the same file, so their members must not join these: places are all
+    // exclusive in 0.2.0, and users have only a password and roles up to 0.4.0.
+    for since in [SESSIONS_SINCE, ACCOUNTS_SINCE] {
+        if summary.version.number >= since {
+            content_hash = Sha256::digest(content_hash).into();
+        }
     }
     let cluster_id = cluster_id(configured_id, &content_hash, archive.is_from_etcd(), rebase);
     let identity = Identity { cluster_id, ..member.identity.clone() };

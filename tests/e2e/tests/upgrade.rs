@@ -504,11 +504,18 @@ async fn releases_save_and_restore_a_backup_of_the_newest_cluster_version() {
     // The first release does not read etcd's format.
     for release in Release::all().into_iter().skip(1) {
         let file = cluster.dir().join(format!("backup-{}", release.cluster_version));
-        let (file, data) = (file.display().to_string(), format!("--data-dir={}.d", file.display()));
-        for command in [&["snapshot", "save", &file, &at][..], &["restore", &file, &data]] {
-            let ran = run(&release.program(), &cluster, command).await;
-            assert_eq!(ran.exit, Exit::Code(0), "{release:?}: {ran:?}");
+        let (file, released) = (file.display().to_string(), release.program());
+        let saved = run(&released, &cluster, &["snapshot", "save", &file, &at]).await;
+        assert_eq!(saved.exit, Exit::Code(0), "{release:?}: {saved:?}");
+        let mut ids = HashSet::new();
+        for (number, restorer) in [&released, program()].into_iter().enumerate() {
+            let data = format!("--data-dir={file}.{number}");
+            let restored = run(restorer, &cluster, &["restore", &file, &data]).await;
+            assert_eq!(restored.exit, Exit::Code(0), "{release:?}: {restored:?}");
+            let (_, rest) = restored.stdout.split_once("in the new cluster ").expect("its id");
+            ids.insert(rest.lines().next().map(str::to_owned));
         }
+        assert_eq!(ids.len(), 2, "members with different users could form one cluster");
     }
 }
 
