@@ -306,6 +306,21 @@ impl Auth {
     fn check(&self, entry: &CommandEntry, leases: &LeaseTable) -> CheckResult {
         let principal = entry.principal.as_ref();
         let access = || self.access(principal);
+        // Any other user may grant leases, and revoke those without keys.
+        let changes_lease = matches!(
+            entry.command,
+            Command::LeaseGrant { .. }
+                | Command::LeaseRevoke { .. }
+                | Command::Session(SessionCommand {
+                    action: SessionAction::Open { .. } | SessionAction::Attach { .. },
+                    ..
+                })
+        );
+        if changes_lease
+            && self.user(entry.user()).is_some_and(|it| it.may_back_up && it.roles.is_empty())
+        {
+            return Err(AuthRejection::PermissionDenied.into());
+        }
         match &entry.command {
             Command::Put(put) => access()?.put(put, leases),
             Command::DeleteRange(delete) => access()?.delete(delete),

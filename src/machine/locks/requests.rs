@@ -81,7 +81,7 @@ impl Machine {
         let (sessions, auth) = (self.sessions.by_lease.clone(), self.auth().clone());
         move || {
             let mut counts = BTreeMap::new();
-            for (_, row) in sessions.unordered() {
+            for (_, row) in sessions.sorted() {
                 let old = auth.user(&row.session.user).and_then(|user| user.old_password.as_ref());
                 if row
                     .login

@@ -538,3 +538,25 @@ fn an_old_password_takes_only_its_own_logins_with_it_also_after_restarts() {
         .unwrap();
     assert_eq!(member.machine.auth().user(&name()).unwrap().old_password, None);
 }
+
+#[test]
+fn a_user_that_only_makes_backups_changes_no_lease() {
+    let (mut member, name) = (guarded(), || "saver".to_owned());
+    for command in [
+        Command::RaiseVersion(ClusterVersion::SUPPORTED),
+        change(AuthChange::UserAdd { name: name(), password_hash: None }),
+        grant(71, 60),
+    ] {
+        apply_as(&mut member, Some(Principal::Server), command).reply.unwrap();
+    }
+    for allowed in [true, false] {
+        let allow = change(AuthChange::UserAllowBackups { name: name(), allowed });
+        apply_as(&mut member, Some(Principal::Server), allow).reply.unwrap();
+        for command in [Command::LeaseRevoke { id: LeaseId(71) }, grant(72, 60), sessions::open(73)]
+        {
+            let by = user(&member, &name());
+            let rejection = apply_as(&mut member, by, command).reply.err();
+            assert_eq!(rejection, allowed.then(|| AuthRejection::PermissionDenied.into()));
+        }
+    }
+}
