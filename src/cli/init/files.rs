@@ -36,6 +36,10 @@ pub fn write(path: &Path, text: &str) -> Result {
         path.with_extension("new"),
         if path.extension() == Some("crt".as_ref()) { 0o644 } else { 0o600 },
     );
+    // An interrupted run may have left it. It is created anew, so that it has the right mode and is no link.
+    if draft.symlink_metadata().is_ok() {
+        fs::remove_file(&draft).map_err(at(&draft))?;
+    }
     let written = File::options().write(true).create_new(true).mode(mode).open(&draft).and_then(
         |mut file| {
             // A container's member may own the file.
@@ -71,5 +75,20 @@ pub fn quoted(text: &str) -> String {
     match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./:,".contains(&byte)) {
         true => text.to_owned(),
         false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_draft_of_an_interrupted_run_is_replaced() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("admin.env");
+        fs::write(file.with_extension("new"), "half").unwrap();
+        write(&file, "whole").unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), "whole");
+        assert_eq!(file.metadata().unwrap().mode() & 0o077, 0);
     }
 }

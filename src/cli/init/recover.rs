@@ -24,7 +24,7 @@ The new folders have new authorities, and trust the old ones too. Finish each st
   1. Copy only ca.crt and peer-ca.crt to each member, and reload it.
   2. Give ca.crt to all clients. A client that has not loaded it cannot connect after step 3.
   3. Copy peer.pem and server.pem to each member, and reload it.
-  4. Run `holdfast init --update --drop-old-authorities`, and repeat steps 1 and 2.
+  4. Run `holdfast init --update --drop-old-authorities`, copy the files that it names, reload each member, and repeat step 2.
 
 If you had added settings to a member's holdfast.yaml, add them to its new one too.";
 

@@ -27,6 +27,7 @@ pub async fn run(options: &Options) -> Result<String> {
     let _lock = lock(out)?;
     let mut plan = Plan::read(out)?;
     let known = plan.members.clone();
+    let was_founded = plan.is_founded;
     let mut cluster = RunningCluster::open(&options.cluster, &out.join(CA_FILE), &known).await?;
     plan.follow(cluster.members(&options.members, &known).await?)?;
     let password = if options.save_password { Some(cluster.root_password().await?) } else { None };
@@ -39,13 +40,14 @@ pub async fn run(options: &Options) -> Result<String> {
         plan.clients.predecessors.clear();
     }
 
+    let has_new_list = !was_founded || plan.members != known;
     let mut changes = Vec::new();
     for member in &plan.members {
         let before = known.iter().find(|it| it.name == member.name);
-        changes.push(of_present(&plan, member, before, options)?);
+        changes.push(of_present(&plan, member, before, has_new_list, options)?);
     }
     for member in known.iter().filter(|it| plan.members.iter().all(|now| now.name != it.name)) {
-        changes.push(of_removed(member, out)?);
+        changes.push(of_removed(&plan, member, out)?);
     }
     let admin_env = admin_env::text(out, &plan, password.as_deref())?;
 
@@ -70,6 +72,7 @@ fn of_present(
     plan: &Plan,
     member: &Member,
     before: Option<&Member>,
+    has_new_list: bool,
     options: &Options,
 ) -> Result<Change> {
     let folder = options.out.join(&member.name);
@@ -77,11 +80,13 @@ fn of_present(
     let has_new_address = before != Some(member);
 
     let mut files = Vec::from(plan.settings(member));
-    files.retain(|(name, _)| {
-        is_missing(name) || options.drop_old_authorities && name.ends_with(".crt")
-    });
+    // The folder of a returning name may trust an authority that was dropped meanwhile.
+    let has_new_trust = options.drop_old_authorities || before.is_none();
+    files.retain(|(name, _)| is_missing(name) || has_new_trust && name.ends_with(".crt"));
+    // Only members may reach a peer port, so it is unknown whether the machine has a peer.pem of the remaining authority.
+    let needs_certificates = has_new_address || has_new_trust;
     let certificates = plan.certificates(member, options.days)?.into_iter();
-    files.extend(certificates.filter(|(name, _)| has_new_address || is_missing(name)));
+    files.extend(certificates.filter(|(name, _)| needs_certificates || is_missing(name)));
     if let Some(mut settings) = read_settings(&folder)? {
         let old_text = settings.text();
         settings.replace("initial-cluster", &plan.initial_cluster());
@@ -94,7 +99,8 @@ fn of_present(
                 settings.replace(key, &url);
             }
         }
-        if settings.text() != old_text {
+        // An interrupted run may have written the new list without asking for the copy.
+        if has_new_list || settings.text() != old_text {
             files.push((SETTINGS_FILE, settings.text()));
         }
     }
@@ -112,17 +118,23 @@ fn of_present(
     Ok(Change { folder, files, advice })
 }
 
-fn of_removed(member: &Member, out: &Path) -> Result<Change> {
+fn of_removed(plan: &Plan, member: &Member, out: &Path) -> Result<Change> {
     let folder = out.join(&member.name);
     let mut files = Vec::new();
     if let Some(mut settings) = read_settings(&folder)? {
         settings.forbid_founding();
         files.push((SETTINGS_FILE, settings.text()));
     }
-    let advice = format!(
-        "not a member; disable its service on {}, and delete its settings there",
-        member.host
-    );
+    let host = &member.host;
+    let advice = match plan.members.iter().find(|it| it.host == *host) {
+        Some(other) => format!(
+            "not a member; never start it again, but keep the service of {} on {host}",
+            other.name
+        ),
+        None => {
+            format!("not a member; disable its service on {host}, and delete its settings there")
+        }
+    };
     Ok(Change { folder, files, advice })
 }
 
