@@ -110,7 +110,7 @@ stage_lint() {
     ! has "the tests of .ci/run" git || .ci/test-run
     if has "the lints of scripts" shellcheck; then
         local -a scripts=(.ci/{run,test-run,*.sh,etcd,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
-        scripts+=(tests/e2e/packages/runbooks tests/sanitize)
+        scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
     fi
@@ -234,6 +234,7 @@ stage_containers() {
     PROGRAM=$HOLDFAST_BIN deploy/package
     tests/e2e/packages/run
     tests/e2e/packages/runbooks
+    ! has "the runbooks for docker-compose" releases || tests/e2e/packages/compose
 }
 
 stage full operations "the Helm chart with a real API server, and the alerts under a real Prometheus"
