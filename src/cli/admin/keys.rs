@@ -228,7 +228,7 @@ pub(super) async fn get(command: Connected<Get>) -> Result {
 pub struct Del {
     #[command(flatten)]
     span: Span,
-    /// Keep the keys of the holders and waiters of locks. The others are then not all deleted at one revision
+    /// Keep the holders and waiters of locks, and the records of --once. The other keys are then not all deleted at one revision
     #[arg(long)]
     spare_locks: bool,
     #[command(flatten)]

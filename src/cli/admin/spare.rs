@@ -1,7 +1,9 @@
-//! `del --spare-locks`: deletes the keys of a range that belong to no holder or waiter.
+//! `del --spare-locks`: deletes the keys of a range that belong to no holder or waiter, and are no records of `--once`.
 //!
 //! Only keys that were read are deleted, each by its name, and only if it still has the lease that it had then. So a
 //! lock that is taken meanwhile is safe, even under the name of such a key. The price is several transactions.
+
+use holdfast_client::internal::once::SEPARATOR;
 
 use super::scan::{Scan, lock_of};
 use super::{Caller, Result};
@@ -26,7 +28,9 @@ pub(super) async fn delete(
     let mut total = DeleteRangeResponse::default();
     match delete_pages(caller, request, fences, &mut total).await {
         Ok(0) => {}
-        Ok(spared) => notice::print(format_args!("spared holders and waiters of locks: {spared}")),
+        Ok(spared) => {
+            notice::print(format_args!("spared holders, waiters and records of --once: {spared}"))
+        }
         Err(error) if total.deleted == 0 => return Err(error),
         Err(error) => {
             return Err(format!("{error}; {} keys were deleted before that", total.deleted).into());
@@ -51,7 +55,7 @@ async fn delete_pages(
     let mut scan = Scan::open(caller, (request.key.clone(), request.range_end.clone())).await?;
     let (mut spared, mut batch_keys) = (0, KEYS_PER_TXN);
     while let Some(mut page) = scan.page(caller).await? {
-        spared += page.extract_if(.., |pair| lock_of(&pair.key, pair.lease).is_some()).count();
+        spared += page.extract_if(.., |pair| is_spared(pair)).count();
         // Otherwise a client that adds keys could keep this command running.
         page.retain(|pair| pair.create_revision <= began_at);
         let mut rest = &page[..];
@@ -72,6 +76,12 @@ async fn delete_pages(
         }
     }
     Ok(spared)
+}
+
+/// Without its record, a finished job would run again.
+fn is_spared(pair: &KeyValue) -> bool {
+    let is_record = pair.key.windows(SEPARATOR.len()).any(|part| part == SEPARATOR.as_bytes());
+    is_record || lock_of(&pair.key, pair.lease).is_some()
 }
 
 fn guarded_delete(pair: &KeyValue, prev_kv: bool) -> RequestOp {

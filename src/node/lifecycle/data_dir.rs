@@ -107,7 +107,7 @@ pub enum DataDirError {
          again; otherwise recover member.json"
     )]
     Unfinished(PathBuf),
-    #[error("data dir {0} is not empty: give another --data-dir, or remove its content")]
+    #[error("data dir {0} is not empty: give another --data-dir, or set its content aside")]
     NotEmpty(PathBuf),
     #[error("{0} is not a Holdfast data directory: it has no member.json; correct --data-dir")]
     NoMemberFile(PathBuf),

@@ -143,7 +143,9 @@ async fn a_rotation_and_the_backup_right_are_shown_until_they_end() {
     let [rotated, warning] = root.exits(0, rotate).await;
     assert_has(&rotated, "Z, used by 1 session\n");
     assert_has(&warning, "before the old one ends");
-    assert_eq!(root.out(rotate).await, rotated);
+    let [repeated, notice] = root.exits(0, rotate).await;
+    assert_eq!(repeated, rotated);
+    assert_has(&notice, "the deadline has not moved");
     root.refusal("user passwd red:third --keep-old 1h").await;
     root.exits(2, "user passwd red:third --keep-old 0").await;
     for login in ["red:pw", "red:new"] {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::calls::{allow_backups, grant_role, require_accounts};
+use super::calls::{accounts, allow_backups, grant_role, require_accounts};
 use super::{Name, Shown, add, show};
 use crate::cli::admin::danger::{Danger, Narrowing, Risky};
 use crate::cli::admin::print::{Listing, line};
 use crate::cli::admin::{Connected, Result, wrong};
-use crate::cli::{duration, password};
+use crate::cli::{duration, notice, password};
 use crate::pb::etcdserverpb as pb;
 use crate::pb::holdfastpb::{Account, RotatePasswordRequest};
 
@@ -171,9 +171,13 @@ async fn passwd(command: Connected<Risky<Passwd>>) -> Result {
         return line("Password updated");
     };
     let keep_old_seconds = keep_old.as_secs() + u64::from(keep_old.subsec_nanos() > 0);
+    let before = accounts(&mut caller, &name).await?.unwrap_or_default();
     let request = RotatePasswordRequest { name, password, keep_old_seconds };
     let account: Account =
         caller.write("/holdfast.v1.Accounts/RotatePassword", request, &[]).await?;
+    if before.iter().any(|it| it.old_password_ends_unix_seconds > 0) {
+        notice::print("the user had this password already, so the deadline has not moved");
+    }
     match show::old_password(&account) {
         Some(old) => line(format!("Password updated\nOld password: {old}")),
         None => line("The user has this password, and no old one is valid"),
