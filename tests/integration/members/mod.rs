@@ -217,7 +217,9 @@ async fn launch(
     let endpoint = url(&clients);
     let (clients, peers) = (vec![plain(clients)], vec![plain(peers)]);
     let ports = ports(Listeners { clients, peers, ..Listeners::default() }, Semaphore::MAX_PERMITS);
-    let mut server = Server::start(&config, &settings(&config), platform, ports).await.unwrap();
+    let mut settings = settings(&config);
+    settings.auth.jwt = config.jwt.as_ref().map(|it| Arc::new(crate::node::Jwt::load(it).unwrap()));
+    let mut server = Server::start(&config, &settings, platform, ports).await.unwrap();
     server.clients.wait_until_ready().await.unwrap();
     Running { server, endpoint, _data: data }
 }
