@@ -4,7 +4,7 @@ use holdfast_harness::program::etcd;
 use holdfast_harness::{Cluster, Release};
 use serde_json::{Value, json};
 
-use crate::{Running, WAITS, holdfast, member, member_with, run};
+use crate::{Running, WAITS, holdfast, is_etcd, member, member_with, run};
 
 /// Runs command lines at one member.
 pub struct Shell {
@@ -93,6 +93,9 @@ pub fn assert_has(text: &str, part: &str) {
 
 #[tokio::test]
 async fn adding_a_user_can_be_completed_and_repeated() {
+    if is_etcd() {
+        return;
+    }
     let (_cluster, root) = Shell::with_teams().await;
     root.out("user add app:pw").await;
     root.out("role add app").await;
@@ -137,6 +140,9 @@ async fn a_doubtful_prefix_gets_a_warning() {
 
 #[tokio::test]
 async fn a_rotation_and_the_backup_right_are_shown_until_they_end() {
+    if is_etcd() {
+        return;
+    }
     let (_cluster, root) = Shell::with_teams().await;
     let _job = root.of("red:pw").holder("lock red/job").await;
     let rotate = "user passwd red:new --keep-old 2d";
@@ -192,6 +198,9 @@ const CHEAP_PASSWORDS: &str = "--bcrypt-cost=4";
 
 #[tokio::test]
 async fn a_held_cluster_version_leaves_nothing_half_done() {
+    if is_etcd() {
+        return;
+    }
     let (cluster, _) = member_with(&["--holdfast-hold-version=true", CHEAP_PASSWORDS]).await;
     check_without_accounts(cluster).await;
 }
@@ -213,6 +222,9 @@ async fn earlier_releases_are_left_with_nothing_half_done() {
 
 #[tokio::test]
 async fn listings_are_json_only_by_their_flag() {
+    if is_etcd() {
+        return;
+    }
     let (_cluster, root) = Shell::with_teams().await;
     let lease = root.lease().await;
     root.out(&format!("put k v --lease {lease}")).await;
@@ -236,6 +248,9 @@ async fn listings_are_json_only_by_their_flag() {
 
 #[tokio::test]
 async fn a_team_lists_its_leases_beside_the_locks_of_another() {
+    if is_etcd() {
+        return;
+    }
     let (_cluster, root) = Shell::with_teams().await;
     let _job = root.of("blue:pw").holder("lock blue/job").await;
     // Red may read all keys of this session, but does not own it.

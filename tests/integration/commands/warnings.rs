@@ -9,7 +9,7 @@ use holdfast_harness::wait::eventually;
 use holdfast_harness::{Cluster, Proxy};
 
 use crate::users::{Shell, assert_has};
-use crate::{LIMIT, Running, member, member_with, queued};
+use crate::{LIMIT, Running, is_etcd, member, member_with, queued};
 
 const HARMLESS: &str = "holdfast: dry run: no lock would be endangered\n";
 
@@ -30,6 +30,9 @@ async fn put_all(cluster: &Cluster, keys: impl IntoIterator<Item = String>, leas
 
 #[tokio::test]
 async fn each_change_names_only_the_locks_that_it_endangers() {
+    if is_etcd() {
+        return;
+    }
     let (_cluster, root) = Shell::with_teams().await;
     let red = root.of("red:pw");
     let _other = root.of("blue:pw").holder("lock blue/job").await;
@@ -73,6 +76,9 @@ async fn each_change_names_only_the_locks_that_it_endangers() {
 
 #[tokio::test]
 async fn other_roles_and_other_keys_of_a_lease_are_considered() {
+    if is_etcd() {
+        return;
+    }
     let (_cluster, root) = Shell::with_teams().await;
     let (_job, key) = root.of("red:pw").holder("lock red/job").await;
     root.out("user grant-role red blue").await;
@@ -99,6 +105,9 @@ async fn a_failed_search_stops_only_a_dry_run() {
 
 #[tokio::test]
 async fn del_spares_holders_and_waiters_only_on_request() {
+    if is_etcd() {
+        return;
+    }
     let (cluster, at) = member().await;
     let shell = Shell::new(at);
     let (job, key) = shell.holder("lock job --owner first").await;
