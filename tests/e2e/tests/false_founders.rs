@@ -145,9 +145,10 @@ async fn status_names_outdated_settings_until_they_are_corrected() {
 
 /// The leader's entries race with the founder's own election, so this tries several times.
 async fn never_rejoins_beside(others: &Path) {
-    let mut cluster = Cluster::start_with(1, &QUICK_CHANGES).await;
+    let mut cluster = Cluster::start_program(others, 1, &QUICK_CHANGES).await;
     grow(&mut cluster, others).await;
     cluster.kill(0);
+    cluster.set_program(0, program());
     cluster.wait_until_serving(1).await;
     for _ in 0..5 {
         fs::remove_dir_all(cluster.data_dir(0)).expect("it has data");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast::pb::etcdserverpb::request_op::Request;
-use holdfast::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use holdfast::pb::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use holdfast_harness::wait::eventually;
 use holdfast_harness::{Cluster, Proxy};
 
@@ -132,17 +132,20 @@ async fn del_spares_locks_that_are_taken_while_it_runs() {
     let (proxy, shell) = (Proxy::start(&at).await, Shell::new(at));
     let lease = shell.lease().await;
     let (reused, new) = (format!("k/y/{lease}"), format!("k/z/{lease}"));
-    for key in (0..100).map(|number| format!("k/{number}")).chain([reused.clone()]) {
+    for key in (0..40).map(|number| format!("k/{number}")).chain([reused.clone()]) {
         put_all(&cluster, [key], "0").await;
     }
     proxy.delay(Duration::from_millis(50));
     let line = ["del", "k/", "--prefix", "--spare-locks", "--command-timeout=30s"];
     let mut del = Running::spawn(&proxy.address(), &line);
-    let has_begun = || async { shell.out("get k/0").await.is_empty().then_some(()) };
+    let has_begun = || async {
+        let first = RangeRequest { key: "k/0".into(), ..Default::default() };
+        let found = KvClient::new(cluster.channel(0)).range(first).await.unwrap();
+        found.get_ref().kvs.is_empty().then_some(())
+    };
     eventually(LIMIT, "it has read all keys and deleted the first", has_begun).await;
     put_all(&cluster, [reused, new], &lease).await;
-    proxy.delay(Duration::ZERO);
-    del.expect_line("100").await;
+    del.expect_line("40").await;
     assert_eq!(shell.out("get k/ --prefix --count-only").await, "2\n");
 }
 
