@@ -25,7 +25,8 @@ use super::request::{ConnectionLifetime, IfTaken, JoinInfo, Request, SESSION_TTL
 use super::rules::{ServerLeases, UnlockRule};
 use super::shared_claims::{ClaimRef, GrantedClaim, SharedClaims, StoredClaim};
 use crate::machine::{
-    Command, DeleteRange, JoinWithClaim, Principal, Proclaim, Rejection, Reply, names_lease,
+    Command, DeleteRange, JoinWithClaim, OWNERS_SINCE, Principal, Proclaim, Rejection, Reply,
+    names_lease,
 };
 use crate::mutant;
 use crate::node::{Caller, Failure, Node, until_true};
@@ -381,7 +382,10 @@ impl Task {
         loop {
             let id = self.node.new_lease_id();
             let ttl_seconds = ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
-            let grant = Command::LeaseGrant { id, ttl_seconds };
+            let grant = match self.node.supports(OWNERS_SINCE) {
+                true => Command::LeaseGrantForLock { id, ttl_seconds },
+                false => Command::LeaseGrant { id, ttl_seconds },
+            };
             match self.node.propose_for(request.caller.clone(), grant).await {
                 Ok(_) => {
                     self.session = Some(id);

@@ -6,7 +6,7 @@
 //!
 //! | alarm | refuses | allows |
 //! | --- | --- | --- |
-//! | [`AlarmKind::NoSpace`] | what makes the store larger | deletes, compaction, renewals, the end of leases, and repeated lock calls |
+//! | [`AlarmKind::NoSpace`] | what makes the store larger | deletes, compaction, renewals, the end of leases, repeated lock calls, and locks from the [reserve](super::reserve) |
 //! | [`AlarmKind::Corrupt`] | every change of keys, leases and history | renewals of leases |
 //! | [`AlarmKind::Diverged`] | nothing | everything: the majority agrees, and the other member has stopped |
 //!
@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Edit;
+use super::reserve::Reserve;
 use super::{Command, Enqueue, Machine, Record, Rejection, Reply, queue_key, schema};
 use crate::types::MemberId;
 
@@ -92,6 +93,12 @@ impl Alarms {
         self.raised.iter().any(|alarm| alarm.kind == kind)
     }
 
+    /// Whether NOSPACE is raised, and all alarms that refuse writes are self-clearing.
+    pub fn is_full_by_itself(&self) -> bool {
+        let mut others = self.raised.difference(&self.self_clearing);
+        !self.self_clearing.is_empty() && others.all(|alarm| alarm.kind == AlarmKind::Diverged)
+    }
+
     pub fn kinds(&self) -> AlarmKinds {
         AlarmKinds { no_space: self.any(AlarmKind::NoSpace), corrupt: self.any(AlarmKind::Corrupt) }
     }
@@ -146,8 +153,8 @@ impl Command {
 }
 
 impl Edit<'_> {
-    /// Returns the rejection for `command` if a raised alarm blocks it.
-    pub(super) fn alarm_refusal(&self, command: &Command) -> Option<Rejection> {
+    /// Returns the rejection for `command` if a raised alarm blocks it, and decides whether the entry uses the reserve.
+    pub(super) fn alarm_refusal(&mut self, command: &Command) -> Option<Rejection> {
         if self.alarms.raised.is_empty() {
             return None;
         }
@@ -156,7 +163,12 @@ impl Edit<'_> {
         let is_exempt = rejection == Rejection::NoSpace
             && (version >= REPEAT_WITHOUT_SPACE_SINCE && command.repeats_place(get)
                 || version >= super::LASTING_SESSIONS_SINCE && command.is_downgrade(get));
-        (!is_exempt).then_some(rejection)
+        if is_exempt {
+            return None;
+        }
+        self.uses_reserve =
+            Reserve::is_open(self.alarms, *self.version) && self.reserve.admits(self.user, command);
+        (!self.uses_reserve).then_some(rejection)
     }
 
     pub(super) fn alarm(&mut self, action: AlarmAction) -> Result<Reply, Rejection> {
@@ -195,7 +207,11 @@ impl Edit<'_> {
                 Reply::Alarm(Some(alarm))
             }
             AlarmAction::Clear(alarm) => {
+                let has_room = is_automatic(alarm);
                 let mut was_raised = self.clear_alarm(alarm);
+                if has_room && !self.alarms.any(AlarmKind::NoSpace) {
+                    self.reserve.clear(self.writer.batch());
+                }
                 if alarm.kind == AlarmKind::Corrupt {
                     was_raised |= self.clear_alarm(Alarm { kind: AlarmKind::Diverged, ..alarm });
                 }

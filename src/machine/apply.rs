@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::alarm::Alarms;
 use super::auth::Auth;
-use super::lease::{self, Lease};
+use super::lease::{self, LeaseTerms, OWNERS_SINCE};
 use super::locks::{
     End, JoiningClient, LASTING_SESSIONS_SINCE, Name, Place, Places, Queues, Sessions,
     names_request,
@@ -15,6 +15,7 @@ use super::locks::{
 use super::mvcc::Writer;
 use super::notes::Notes;
 use super::record::FormerRole;
+use super::reserve::Reserve;
 use super::state::PublishedMember;
 use super::txn::{self, BranchPath};
 use super::{
@@ -70,6 +71,8 @@ impl Machine {
             retired: &self.retired,
             notes: &mut self.notes,
             alarms: &mut self.alarms,
+            reserve: &mut self.reserve,
+            uses_reserve: false,
             auth: &mut self.auth,
             version: &mut self.version,
             user: entry.user(),
@@ -84,13 +87,11 @@ impl Machine {
             previous_heads: BTreeMap::new(),
         };
         let rejection = edit.alarm_refusal(&entry.command);
-        let rejection = rejection.or_else(|| edit.auth.refusal(entry, edit.leases));
+        let rejection = rejection.or_else(|| edit.auth_refusal(entry));
         let reply = match (rejection, &entry.command) {
             (Some(rejection), _) => Err(rejection),
             // Compaction removes from the history, so it bypasses `run`, which only appends.
-            (None, Command::Compact { revision }) => {
-                edit.writer.compact(*revision).map(|()| Reply::Compacted)
-            }
+            (None, Command::Compact { revision }) => edit.compact(*revision),
             (None, Command::Session(command)) => {
                 edit.check_session_user(entry, command).and_then(|()| edit.session(command))
             }
@@ -120,6 +121,9 @@ pub(super) struct Edit<'m> {
     retired: &'m BTreeSet<MemberId>,
     pub(super) notes: &'m mut Notes,
     pub(super) alarms: &'m mut Alarms,
+    pub(super) reserve: &'m mut Reserve,
+    /// Whether the store is full, and the entry is charged to the reserve.
+    pub(super) uses_reserve: bool,
     pub(super) auth: &'m mut Arc<Auth>,
     pub(super) version: &'m mut ClusterVersion,
     /// The authenticated user who proposed the entry; empty without one.
@@ -157,7 +161,8 @@ impl<'m> Edit<'m> {
                 self.writer_client = Some(client);
                 self.fenced(write)
             }
-            Command::LeaseGrant { id, ttl_seconds } => self.grant(*id, *ttl_seconds),
+            Command::LeaseGrant { id, ttl_seconds }
+            | Command::LeaseGrantForLock { id, ttl_seconds } => self.grant(*id, *ttl_seconds),
             Command::LeaseRevoke { id } => {
                 if !self.leases.contains(*id) {
                     return Err(Rejection::LeaseNotFound(*id));
@@ -218,6 +223,16 @@ impl<'m> Edit<'m> {
             Command::Auth(change) => self.change_auth(change),
             Command::Compact { .. } | Command::Session(_) => unreachable!("`apply` runs these"),
         }
+    }
+
+    fn auth_refusal(&self, entry: &CommandEntry) -> Option<Rejection> {
+        self.auth.refusal(entry, self.leases, &|lease| self.is_idle_session_of_another(lease))
+    }
+
+    fn compact(&mut self, revision: i64) -> Result<Reply, Rejection> {
+        self.writer.compact(revision)?;
+        self.reserve.refund_history(revision, self.writer.batch());
+        Ok(Reply::Compacted)
     }
 
     fn checked_put(&mut self, put: &Put) -> Result<Reply, Rejection> {
@@ -311,14 +326,16 @@ impl<'m> Edit<'m> {
         if id.is_none() || self.leases.contains(id) {
             return Err(Rejection::LeaseExists(id));
         }
-        let lease = Lease {
+        let has_user = self.version.number >= OWNERS_SINCE && !self.user.is_empty();
+        let lease = LeaseTerms {
             ttl_seconds,
             deadline: lease::deadline(self.now, ttl_seconds),
             renewed_at_index: self.index,
-            keys: Default::default(),
+            user: has_user.then(|| Arc::new(self.user.to_owned())),
         };
         store_lease(&mut self.effects, self.writer.batch(), id, &lease);
         self.leases.insert(id, lease);
+        self.charge_row();
         Ok(Reply::LeaseGranted { id, ttl_seconds })
     }
 
@@ -341,7 +358,9 @@ impl<'m> Edit<'m> {
         let mut keys = Vec::new();
         let mut ended = 0;
         for id in ids {
-            let Some(lease) = self.leases.remove(id) else { continue };
+            let Some(terms) = self.leases.terms().get(&id) else { continue };
+            self.reserve.refund_row(terms.user(), self.writer.batch());
+            let lease = self.leases.remove(id).expect("it has terms");
             self.writer.batch().remove(schema::lease_key(id));
             self.effects.push(Effect::LeaseEnded { id });
             self.end_session(id);
@@ -368,7 +387,9 @@ impl<'m> Edit<'m> {
     ) -> Record {
         let attached_to = prev.as_ref().map_or(LeaseId::NONE, |prev| prev.lease());
         let created = prev.is_none();
+        let replaced = prev.as_ref().filter(|_| self.uses_reserve).cloned();
         let record = self.writer.put(key, value, lease, prev);
+        self.charge_place(&record, replaced.as_ref());
         // The lease and the place share this.
         let mut shared_key = None;
         if attached_to != lease {
@@ -420,8 +441,8 @@ impl<'m> Edit<'m> {
 }
 
 /// Stores a lease that was granted or renewed, and adds the effect.
-fn store_lease(effects: &mut Vec<Effect>, batch: &mut Batch, id: LeaseId, lease: &Lease) {
-    batch.put(schema::lease_key(id), codec::encode_lease(&lease.terms()));
-    let &Lease { deadline, renewed_at_index, .. } = lease;
+fn store_lease(effects: &mut Vec<Effect>, batch: &mut Batch, id: LeaseId, lease: &LeaseTerms) {
+    batch.put(schema::lease_key(id), codec::encode_lease(lease));
+    let &LeaseTerms { deadline, renewed_at_index, .. } = lease;
     effects.push(Effect::LeaseHeld { id, deadline, renewed_at_index });
 }

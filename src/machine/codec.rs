@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::lease::{Lease, LeaseTerms};
+use super::lease::LeaseTerms;
 use super::locks::{ForcedRelease, Login, MAX_HOLDERS, PlaceInfo, Registration, SessionRow, Share};
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
@@ -39,6 +39,8 @@ const FORMAT_WITH_ROLE: u8 = 2;
 const FORMAT_WITH_LOGIN: u8 = 2;
 /// A session, followed by the hash and the auth revision of its login.
 const FORMAT_WITH_LOGIN_AT: u8 = 3;
+/// A lease, followed by its user.
+const FORMAT_WITH_USER: u8 = 2;
 /// The meta record with a digest.
 const FORMAT_WITH_DIGEST: u8 = 2;
 /// The meta record from cluster version 1 on. In this format and all later ones the version follows the
@@ -186,15 +188,23 @@ pub(super) fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, 
 }
 
 pub(super) fn encode_lease(terms: &LeaseTerms) -> Vec<u8> {
-    encode(terms, 27)
+    let plain = (terms.ttl_seconds, terms.deadline, terms.renewed_at_index);
+    match terms.user() {
+        "" => encode(&plain, 27),
+        user => encode_as(FORMAT_WITH_USER, &(plain, user), 30 + user.len()),
+    }
 }
 
-pub(super) fn decode_lease(key: &[u8], bytes: &[u8]) -> Result<(LeaseId, Lease), Fault> {
+pub(super) fn decode_lease(key: &[u8], bytes: &[u8]) -> Result<(LeaseId, LeaseTerms), Fault> {
     let id = schema::lease_id(key).ok_or_else(|| bad_key("lease", key))?;
-    let stored: LeaseTerms =
-        decode(bytes).map_err(|reason| corrupt(format!("lease {id}"), reason))?;
-    let LeaseTerms { ttl_seconds, deadline, renewed_at_index } = stored;
-    Ok((id, Lease { ttl_seconds, deadline, renewed_at_index, keys: Default::default() }))
+    let decoded = match bytes.first() {
+        Some(&FORMAT_WITH_USER) => decode_as(FORMAT_WITH_USER, bytes),
+        _ => decode(bytes).map(|plain| (plain, String::new())),
+    };
+    let ((ttl_seconds, deadline, renewed_at_index), user): (_, String) =
+        decoded.map_err(|reason| corrupt(format!("lease {id}"), reason))?;
+    let user = (!user.is_empty()).then(|| user.into());
+    Ok((id, LeaseTerms { ttl_seconds, deadline, renewed_at_index, user }))
 }
 
 /// The meta record in format 1, of releases without a digest.

@@ -164,6 +164,11 @@ pub enum Command {
     /// Deletes the places of these requests, if [`Command::LeaseExpire`] would end their sessions. The leases stay.
     ExpireRequests(Vec<(ExpiredLease, u64)>),
     Note(super::Note),
+    /// [`Command::LeaseGrant`] for a lock call without a lease of its own. It may use the reserve of a full store.
+    LeaseGrantForLock {
+        id: LeaseId,
+        ttl_seconds: i64,
+    },
 }
 
 /// The cluster version of [`Command::DropTombstones`].

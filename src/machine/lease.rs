@@ -1,4 +1,4 @@
-//! Leases: their deadlines, and the keys attached to them.
+//! Leases: their deadlines, their users, and the keys attached to them.
 //!
 //! Deadlines are in cluster time, which entries carry, so they are equal on all members. This module does
 //! not end a lease when its deadline passes: the leader proposes that, and [`LeaseTable::is_expired`] checks
@@ -8,15 +8,18 @@
 //! leases themselves are stored.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use super::ExpiredLease;
 use super::table::Table;
 use crate::mutant;
 use crate::types::{LeaseId, Timestamp};
+
+/// The first cluster version in which a lease has a user. `version.rs` lists the rules that keep users apart from then on.
+pub(crate) const OWNERS_SINCE: u32 = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
@@ -30,17 +33,24 @@ pub struct Lease {
 }
 
 /// A lease without its keys, as it is stored.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone)]
 pub(super) struct LeaseTerms {
     pub ttl_seconds: i64,
     pub deadline: Timestamp,
     pub renewed_at_index: u64,
+    /// The user that was granted it. This takes one word, and the leases of a table share each name.
+    pub user: Option<Arc<String>>,
 }
 
-impl Lease {
-    pub(super) fn terms(&self) -> LeaseTerms {
-        let &Lease { ttl_seconds, deadline, renewed_at_index, keys: _ } = self;
-        LeaseTerms { ttl_seconds, deadline, renewed_at_index }
+impl LeaseTerms {
+    /// Empty if it was granted without a login, or before [`OWNERS_SINCE`].
+    pub fn user(&self) -> &str {
+        self.user.as_deref().map_or("", String::as_str)
+    }
+
+    /// The terms as earlier cluster versions have them.
+    pub fn without_user(&self) -> LeaseTerms {
+        LeaseTerms { user: None, ..*self }
     }
 }
 
@@ -50,6 +60,8 @@ pub struct LeaseTable {
     terms: Table<LeaseId, LeaseTerms>,
     leases: BTreeMap<LeaseId, Lease>,
     by_deadline: BTreeSet<(Timestamp, LeaseId)>,
+    /// The users in `terms`, with the number of their leases.
+    users: BTreeMap<Arc<String>, usize>,
 }
 
 impl LeaseTable {
@@ -115,29 +127,45 @@ impl LeaseTable {
     }
 
     /// Adds a lease. Its id must be unused: check [`LeaseTable::contains`] first.
-    pub(super) fn insert(&mut self, id: LeaseId, lease: Lease) {
-        self.by_deadline.insert((lease.deadline, id));
-        self.terms.insert(id, lease.terms());
+    pub(super) fn insert(&mut self, id: LeaseId, mut terms: LeaseTerms) {
+        if let Some(user) = terms.user.take() {
+            let entry = self.users.entry(user);
+            terms.user = Some(entry.key().clone());
+            *entry.or_default() += 1;
+        }
+        let LeaseTerms { ttl_seconds, deadline, renewed_at_index, .. } = terms;
+        let lease = Lease { ttl_seconds, deadline, renewed_at_index, keys: BTreeSet::new() };
+        self.by_deadline.insert((deadline, id));
+        self.terms.insert(id, terms);
         let earlier = self.leases.insert(id, lease);
         assert!(earlier.is_none(), "lease {id} is granted twice");
     }
 
     /// Renews the lease for its full TTL from `now`. `None` if it does not exist.
-    pub(super) fn renew(&mut self, id: LeaseId, now: Timestamp, index: u64) -> Option<&Lease> {
+    pub(super) fn renew(&mut self, id: LeaseId, now: Timestamp, index: u64) -> Option<&LeaseTerms> {
         let lease = self.leases.get_mut(&id)?;
         self.by_deadline.remove(&(lease.deadline, id));
         lease.deadline = deadline(now, lease.ttl_seconds);
         lease.renewed_at_index = index;
         self.by_deadline.insert((lease.deadline, id));
-        *self.terms.get_mut(&id).expect("each lease has terms") = lease.terms();
-        Some(lease)
+        let terms = self.terms.get_mut(&id).expect("each lease has terms");
+        terms.deadline = lease.deadline;
+        terms.renewed_at_index = index;
+        Some(terms)
     }
 
     /// Removes a lease and returns it, with its attached keys.
     pub(super) fn remove(&mut self, id: LeaseId) -> Option<Lease> {
         let lease = self.leases.remove(&id)?;
         self.by_deadline.remove(&(lease.deadline, id));
-        self.terms.remove(&id);
+        let row = self.terms.remove(&id).expect("each lease has terms");
+        if let Some(user) = &row.1.user {
+            let count = self.users.get_mut(user).expect("its leases are counted");
+            *count -= 1;
+            if *count == 0 {
+                self.users.remove(user);
+            }
+        }
         Some(lease)
     }
 
@@ -169,12 +197,12 @@ pub(super) fn deadline(now: Timestamp, ttl_seconds: i64) -> Timestamp {
 mod tests {
     use super::*;
 
-    fn lease(ttl_seconds: i64, index: u64) -> Lease {
-        Lease {
+    fn lease(ttl_seconds: i64, index: u64) -> LeaseTerms {
+        LeaseTerms {
             ttl_seconds,
             deadline: deadline(Timestamp(0), ttl_seconds),
             renewed_at_index: index,
-            keys: BTreeSet::new(),
+            user: Some(Arc::new("u".to_owned())),
         }
     }
 
@@ -207,6 +235,19 @@ mod tests {
         table.renew(LeaseId(1), Timestamp(0), 8).unwrap();
         assert!(!table.is_expired(&seen, Timestamp(99_000)));
         assert!(!table.is_expired(&ExpiredLease { id: LeaseId(2), ..seen }, Timestamp(99_000)));
+    }
+
+    #[test]
+    fn leases_share_the_name_of_their_user_until_the_last_one_ends() {
+        let mut table = LeaseTable::default();
+        let [first, second] = [1, 2].map(LeaseId).map(|id| {
+            table.insert(id, lease(10, 1));
+            Arc::downgrade(table.terms.get(&id).unwrap().user.as_ref().unwrap())
+        });
+        assert!(first.ptr_eq(&second));
+        table.remove(LeaseId(1)).unwrap();
+        table.remove(LeaseId(2)).unwrap();
+        assert_eq!(first.upgrade(), None);
     }
 
     #[test]

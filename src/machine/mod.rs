@@ -16,6 +16,7 @@
 //! | [`command`], [`group`], [`properties`], [`outcome`] | what is applied, and what it yields |
 //! | [`state`], [`apply`], [`txn`] | the machine, and the rules of each command |
 //! | [`mvcc`], [`record`], [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state |
+//! | [`reserve`] | the locks that a full store still grants |
 //! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
 //! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
 
@@ -36,6 +37,7 @@ mod lease_keys;
 mod locks;
 mod mvcc;
 mod notes;
+mod reserve;
 pub mod schema;
 mod snapshot;
 mod state;
@@ -60,6 +62,7 @@ pub use command::*;
 pub use digest::{DIGEST_VERSION, Digest};
 pub use group::GROUPS_SINCE;
 pub(crate) use group::SERIES_SINCE;
+pub(crate) use lease::OWNERS_SINCE;
 pub use lease::{Lease, LeaseTable};
 pub(crate) use lease_keys::LeaseKeys;
 pub use locks::{

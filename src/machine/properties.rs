@@ -111,6 +111,9 @@ impl Command {
                 Properties { since: super::DROP_TOMBSTONES_SINCE, changes_data: true, ..internal }
             }
             Command::LeaseGrant { .. } => write(Operation::LeaseGrant, ROW_BYTES),
+            Command::LeaseGrantForLock { .. } => {
+                Properties { since: super::OWNERS_SINCE, ..write(Operation::LeaseGrant, ROW_BYTES) }
+            }
             Command::LeaseRevoke { .. } | Command::LeaseExpire { .. } => {
                 write(Operation::LeaseRevoke, 0)
             }

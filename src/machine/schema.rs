@@ -17,6 +17,7 @@
 //! 'r' revision (12)     one record of the key history
 //! 's' lease id (8)      a session
 //! 'u' name              a user
+//! 'v' name              what a user has taken from the reserve for locks
 //! 'x' member id (8)     a removed member, whose id is never used again
 //! ```
 //!
@@ -45,6 +46,7 @@ pub const CLAIMS_PREFIX: u8 = b'q';
 pub const RECORD_PREFIX: u8 = crate::storage::RECORD_PREFIX;
 pub const SESSION_PREFIX: u8 = b's';
 pub const USER_PREFIX: u8 = b'u';
+pub(super) const RESERVE_PREFIX: u8 = b'v';
 pub const RETIRED_PREFIX: u8 = b'x';
 
 /// What the pairs of a table describe. This decides how a start, a backup and a restore treat them.
@@ -52,7 +54,7 @@ pub const RETIRED_PREFIX: u8 = b'x';
 pub enum Subject {
     /// The position in the log. Not part of the machine.
     Raft,
-    /// Members of this cluster, the sessions that they serve, and the history of its locks. A restore drops these pairs.
+    /// Members of this cluster, their alarms and sessions, and the history of its locks. A restore drops these pairs.
     Members,
     Leases,
     /// A place in a queue. In an image, the pair's key is the prefix and the key of the place.
@@ -69,9 +71,8 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
     const META_PREFIX: u8 = META_KEY[0];
     match *key.first()? {
         RAFT_PREFIX => Some(Subject::Raft),
-        ALARM_PREFIX | PAST_PREFIX | MEMBER_PREFIX | RETIRED_PREFIX | SESSION_PREFIX => {
-            Some(Subject::Members)
-        }
+        ALARM_PREFIX | PAST_PREFIX | MEMBER_PREFIX | RESERVE_PREFIX | RETIRED_PREFIX
+        | SESSION_PREFIX => Some(Subject::Members),
         _ if key == NOTES_KEY => Some(Subject::Members),
         LEASE_PREFIX => Some(Subject::Leases),
         CLAIMS_PREFIX | PLACE_PREFIX | CELL_PREFIX => Some(Subject::Place),
@@ -186,6 +187,10 @@ pub fn role_key(name: &str) -> Vec<u8> {
 pub fn name(key: &[u8]) -> Option<String> {
     let (_prefix, name) = key.split_first()?;
     String::from_utf8(name.to_vec()).ok().filter(|name| !name.is_empty())
+}
+
+pub(super) fn reserve_key(user: &str) -> Vec<u8> {
+    [&[RESERVE_PREFIX], user.as_bytes()].concat()
 }
 
 pub fn member_key(id: MemberId) -> [u8; 9] {

@@ -11,6 +11,7 @@ use super::auth;
 use super::locks::{Cell, LockHistory, PlaceInfo, Places, Queues, Sessions};
 use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space, Turnover};
 use super::notes::Notes;
+use super::reserve::Reserve;
 use super::schema::Subject;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
 use crate::storage::{Batch, Engine};
@@ -40,6 +41,7 @@ pub struct Machine {
     pub(super) retired: BTreeSet<MemberId>,
     pub(super) notes: Notes,
     pub(super) alarms: Alarms,
+    pub(super) reserve: Reserve,
     pub(super) auth: Arc<Auth>,
     pub(super) space: Space,
     /// The time of the newest entry.
@@ -140,6 +142,7 @@ impl Machine {
             machine.alarms.load(alarm, value);
             Ok(())
         })?;
+        scan(engine, schema::RESERVE_PREFIX, |key, value| machine.reserve.load(key, value))?;
         if let Some(notes) = engine.get(&schema::NOTES_KEY)? {
             machine.notes = Notes::decode(&notes)?;
         }
@@ -204,6 +207,7 @@ impl Machine {
             retired: BTreeSet::new(),
             notes: Notes::default(),
             alarms: Alarms::default(),
+            reserve: Reserve::default(),
             auth: Arc::default(),
             space: Space::default(),
             now: meta.now,
@@ -375,6 +379,9 @@ impl Machine {
             hasher.number(lease.renewed_at_index);
             hasher.number(lease.keys.len() as u64);
             lease.keys.iter().for_each(|key| hasher.bytes(key));
+            if let Some(user) = self.leases.terms().get(&id).and_then(|it| it.user.as_ref()) {
+                hasher.bytes(user.as_bytes());
+            }
         }
         for (id, member) in &self.members {
             hasher.number(id.0);
@@ -408,7 +415,7 @@ impl Machine {
         for alarm in &self.alarms.raised {
             hasher.bytes(&[&schema::alarm_key(*alarm), self.alarms.value(*alarm)].concat());
         }
-        for (key, value) in self.auth.pairs() {
+        for (key, value) in self.reserve.pairs().chain(self.auth.pairs()) {
             hasher.bytes(&key);
             hasher.bytes(&value);
         }

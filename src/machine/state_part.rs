@@ -1,12 +1,11 @@
 //! The pairs of a stored state as typed values: for conversion from and to etcd's files, and for comparisons.
 
-use std::collections::BTreeSet;
-
 use super::auth::{StoredAuth, User, compare_ranges};
+use super::lease::LeaseTerms;
 use super::state::Meta;
 use super::{
-    ClusterVersion, Fault, Lease, Machine, Pair, PasswordHash, Permission, PlaceInfo, Record,
-    codec, schema,
+    ClusterVersion, Fault, Machine, Pair, PasswordHash, Permission, PlaceInfo, Record, codec,
+    schema,
 };
 use crate::types::{LeaseId, Timestamp};
 
@@ -80,7 +79,7 @@ impl StatePart {
         Ok(match key.first() {
             Some(&schema::LEASE_PREFIX) => {
                 let (id, lease) = codec::decode_lease(key, value)?;
-                let Lease { ttl_seconds, deadline, .. } = lease;
+                let LeaseTerms { ttl_seconds, deadline, .. } = lease;
                 StatePart::Lease { id, ttl_seconds, deadline }
             }
             Some(&schema::USER_PREFIX) => {
@@ -108,9 +107,8 @@ impl StatePart {
                 (schema::META_KEY.into(), codec::encode_meta(&meta))
             }
             StatePart::Lease { id, ttl_seconds, deadline } => {
-                let keys = BTreeSet::new();
-                let lease = Lease { ttl_seconds, deadline, renewed_at_index: 0, keys };
-                (schema::lease_key(id).into(), codec::encode_lease(&lease.terms()))
+                let terms = LeaseTerms { ttl_seconds, deadline, renewed_at_index: 0, user: None };
+                (schema::lease_key(id).into(), codec::encode_lease(&terms))
             }
             StatePart::AuthMeta { enabled, revision } => {
                 (schema::AUTH_KEY.into(), codec::encode(&StoredAuth { enabled, revision }, 10))

@@ -26,6 +26,9 @@
 //! | | | the tombstone of a session's place remembers whether that was shared (`record.rs`) |
 //! | | | a series of a session's commands with one envelope (`group.rs`) |
 //! | 4 | 0.5.0 | a user's old password, and its right to make backups (`auth/user.rs`); sessions remember the age of their login |
+//! | | | leases have users (`lease.rs`), and other users cannot use a session without a place (`auth/rights.rs`) |
+//! | | | a full store grants locks from a reserve (`reserve.rs`); the command `LeaseGrantForLock` |
+//! | | | the largest user makes room in the history of locks |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -72,7 +75,7 @@ impl ClusterVersion {
         ClusterVersion { number: 3, release: Release { major: 0, minor: 4, patch: 0 } };
 
     /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
-    /// notes, users, the roles in tombstones and the history of locks.
+    /// notes, users and those of leases, the reserve, the roles in tombstones and the history of locks.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
             2..=4 => {

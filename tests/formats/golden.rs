@@ -355,6 +355,8 @@ fn entries() -> Vec<(&'static str, CommandEntry)> {
     entries.push(("0-put-by-user", by(user)));
     entries.extend(session_commands().into_iter().map(|(name, it)| (name, entry_of(it))));
     entries.extend(account_commands().into_iter().map(|(name, it)| (name, entry_of(it))));
+    let grant = Command::LeaseGrantForLock { id: LeaseId(7), ttl_seconds: 60 };
+    entries.push(("32-lease-grant-for-lock", entry_of(grant)));
     entries
 }
 
@@ -407,6 +409,29 @@ fn a_user_with_two_passwords_and_its_session() {
     let stored = |key: &[u8]| engine.get(key).expect("read").expect("it is stored");
     let values = [("u-value", stored(b"uroot")), ("s-value", stored(b"s\0\0\0\0\0\0\0\x07"))];
     compare("stored_accounts.txt", &values.map(|(name, it)| (name.to_owned(), it)).into());
+    assert_eq!(Machine::load(&engine).expect("it loads").hash(), machine.hash());
+}
+
+#[test]
+fn the_lease_of_a_user_and_its_charge_in_a_full_store() {
+    let (mut machine, mut engine) = (Machine::new(), Memory::new());
+    let alice = Principal::User { name: "alice".to_owned(), auth_revision: 1 };
+    let steps = [
+        (Principal::Server, Command::RaiseVersion(ClusterVersion::SUPPORTED)),
+        (Principal::Server, Command::Alarm(AlarmAction::Raise(alarm()))),
+        (alice.clone(), Command::LeaseGrantForLock { id: LeaseId(7), ttl_seconds: 60 }),
+        (alice, claimed(JoinKind::Enqueue(enqueue()))),
+    ];
+    for ((by, command), index) in steps.into_iter().zip(1..) {
+        let mut batch = Batch::default();
+        let entry = CommandEntry { principal: Some(by), ..entry_of(command) };
+        let outcome = machine.apply(Position { term: 1, index }, &entry, &mut batch);
+        outcome.expect("applied").reply.expect("not rejected");
+        engine.apply(batch).expect("stored");
+    }
+    let stored = |key: &[u8]| engine.get(key).expect("read").expect("it is stored");
+    let values = [("l-value", stored(b"l\0\0\0\0\0\0\0\x07")), ("v-value", stored(b"valice"))];
+    compare("stored_owners.txt", &values.map(|(name, it)| (name.to_owned(), it)).into());
     assert_eq!(Machine::load(&engine).expect("it loads").hash(), machine.hash());
 }
 

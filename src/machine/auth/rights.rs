@@ -154,6 +154,14 @@ impl Spans {
 #[derive(Debug, Clone, Copy)]
 pub struct Access<'a>(Option<&'a Rights>);
 
+/// What decides who may end a lease, or attach a key to it.
+#[derive(Clone, Copy)]
+struct Leases<'a> {
+    table: &'a LeaseTable,
+    /// Whether the lease is only for another user and administrators, whatever its keys are.
+    is_private: &'a dyn Fn(LeaseId) -> bool,
+}
+
 type CheckResult = Result<(), Rejection>;
 
 impl Access<'_> {
@@ -199,7 +207,13 @@ impl Access<'_> {
 
     /// Checks all ranges in both branches of a read-only transaction.
     pub fn read_txn(&self, txn: &Txn) -> CheckResult {
-        self.txn(txn, &LeaseTable::default())
+        self.txn(txn, Leases { table: &LeaseTable::default(), is_private: &|_| false })
+    }
+
+    fn change_lease(&self, leases: Leases<'_>, id: LeaseId) -> CheckResult {
+        self.lease(Right::Write, leases.table, id)?;
+        let is_denied = self.0.is_some() && !id.is_none() && (leases.is_private)(id);
+        if is_denied { Err(AuthRejection::PermissionDenied.into()) } else { Ok(()) }
     }
 
     fn key(&self, right: Right, key: &Bytes) -> CheckResult {
@@ -208,9 +222,9 @@ impl Access<'_> {
 
     /// To attach a key to a lease, the caller must have write access to all keys of the lease, because it
     /// can then delete them.
-    fn put(&self, put: &Put, leases: &LeaseTable) -> CheckResult {
+    fn put(&self, put: &Put, leases: Leases<'_>) -> CheckResult {
         self.key(Right::Write, &put.key)?;
-        self.lease(Right::Write, leases, put.lease.unwrap_or(LeaseId::NONE))?;
+        self.change_lease(leases, put.lease.unwrap_or(LeaseId::NONE))?;
         if put.prev_kv { self.key(Right::Read, &put.key) } else { Ok(()) }
     }
 
@@ -220,7 +234,7 @@ impl Access<'_> {
     }
 
     /// Checks both branches, because the choice of the branch also reveals something about the data.
-    fn txn(&self, txn: &Txn, leases: &LeaseTable) -> CheckResult {
+    fn txn(&self, txn: &Txn, leases: Leases<'_>) -> CheckResult {
         if self.0.is_none() {
             return Ok(());
         }
@@ -233,7 +247,7 @@ impl Access<'_> {
         })
     }
 
-    fn fenced(&self, fences: &[Fence], write: &KvWrite, leases: &LeaseTable) -> CheckResult {
+    fn fenced(&self, fences: &[Fence], write: &KvWrite, leases: Leases<'_>) -> CheckResult {
         fences.iter().try_for_each(|fence| self.queue(Right::Read, &fence.name))?;
         match write {
             KvWrite::Put(put) => self.put(put, leases),
@@ -242,11 +256,11 @@ impl Access<'_> {
         }
     }
 
-    fn enqueue(&self, enqueue: &Enqueue, leases: &LeaseTable) -> CheckResult {
+    fn enqueue(&self, enqueue: &Enqueue, leases: Leases<'_>) -> CheckResult {
         let Enqueue { name, lease, .. } = enqueue;
         self.key(Right::Write, &queue_key(name, *lease))?;
         self.queue(Right::Read, name)?;
-        self.lease(Right::Write, leases, *lease)
+        self.change_lease(leases, *lease)
     }
 }
 
@@ -294,22 +308,25 @@ impl Auth {
         }
     }
 
-    /// Returns the rejection for `entry` if its principal is not authorized.
+    /// Returns the rejection for `entry` if its principal is not authorized. [`Leases`] describes the other arguments.
     pub(in crate::machine) fn refusal(
         &self,
         entry: &CommandEntry,
-        leases: &LeaseTable,
+        table: &LeaseTable,
+        is_private: &dyn Fn(LeaseId) -> bool,
     ) -> Option<Rejection> {
+        let leases = Leases { table, is_private };
         if self.enabled { self.check(entry, leases).err() } else { None }
     }
 
-    fn check(&self, entry: &CommandEntry, leases: &LeaseTable) -> CheckResult {
+    fn check(&self, entry: &CommandEntry, leases: Leases<'_>) -> CheckResult {
         let principal = entry.principal.as_ref();
         let access = || self.access(principal);
-        // Any other user may grant leases, and revoke those without keys.
+        // Any other user may grant leases, and revoke plain ones without keys.
         let changes_lease = matches!(
             entry.command,
             Command::LeaseGrant { .. }
+                | Command::LeaseGrantForLock { .. }
                 | Command::LeaseRevoke { .. }
                 | Command::Session(SessionCommand {
                     action: SessionAction::Open { .. } | SessionAction::Attach { .. },
@@ -344,15 +361,17 @@ impl Auth {
                     })
                 }
                 SessionAction::Relax(relax) => access()?.key(Right::Write, &relax.key(*lease)),
-                SessionAction::Close => access()?.lease(Right::Write, leases, *lease),
+                SessionAction::Close => access()?.change_lease(leases, *lease),
                 SessionAction::Open { .. }
                 | SessionAction::Attach { .. }
                 | SessionAction::RememberLogin { .. }
                 | SessionAction::RememberLoginAt { .. }
                 | SessionAction::Leave { .. } => access().map(drop),
             },
-            Command::LeaseGrant { .. } => self.check_user(principal),
-            Command::LeaseRevoke { id } => access()?.lease(Right::Write, leases, *id),
+            Command::LeaseGrant { .. } | Command::LeaseGrantForLock { .. } => {
+                self.check_user(principal)
+            }
+            Command::LeaseRevoke { id } => access()?.change_lease(leases, *id),
             Command::Enqueue(enqueue) | Command::Join(Join { enqueue, .. }) => {
                 access()?.enqueue(enqueue, leases)
             }

@@ -5,7 +5,8 @@
 //!
 //! - a lock keeps its newest holders and, apart from them, its newest waiters. So a busy lock displaces only its own
 //!   rows, and waiters that give up displace no holders;
-//! - beyond the limits for all locks together, the oldest row goes.
+//! - beyond the limits for all locks together, the oldest row goes. From cluster version 4 on, that is the oldest row of
+//!   the user with the most, or an earlier one of the same lock.
 //!
 //! A row has a hash of its lock's name in place of the name, which can be as long as a request. From cluster version
 //! 3 on, a head with the name and a job's exit code precedes it: see [`Row`].
@@ -17,7 +18,9 @@ use sha2::{Digest, Sha256};
 
 use super::{LockHistory, PlaceInfo, ReleaseRequest, queue_name};
 use crate::machine::apply::Edit;
-use crate::machine::{Command, CommandEntry, Machine, NOTES_SINCE, Principal, Record, codec};
+use crate::machine::{
+    Command, CommandEntry, Machine, NOTES_SINCE, OWNERS_SINCE, Principal, Record, codec,
+};
 use crate::types::Timestamp;
 
 /// The first cluster version with a history of locks.
@@ -130,9 +133,9 @@ impl PastPlace {
     }
 }
 
-/// Checks a stored row.
-pub(super) fn group_of(row: &[u8]) -> Result<Group, String> {
-    codec::decode(Row::split(row).place).map(|place: PastPlace| place.group())
+/// Checks a stored row. Returns its group and its user.
+pub(super) fn check_row(row: &[u8]) -> Result<(Group, String), String> {
+    codec::decode(Row::split(row).place).map(|place: PastPlace| (place.group(), place.user))
 }
 
 impl LockHistory {
@@ -193,7 +196,8 @@ impl Edit<'_> {
             taker,
             release_request: info.release_request,
         };
-        self.places.history.add(place.group(), |row| {
+        let has_shares = self.version.number >= OWNERS_SINCE;
+        self.places.history.add(place.group(), &place.user, has_shares, |row| {
             if self.version.number >= NOTES_SINCE {
                 let length = u8::try_from(name.len()).unwrap_or(0);
                 row.extend([WITH_HEAD, 0, 0, length]);

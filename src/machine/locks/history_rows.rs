@@ -3,6 +3,9 @@
 //! Rows are stored in chunks, because the engine's cost is in the number of pairs. A chunk keeps its removed rows until
 //! they are three quarters of it. Loading removes them again: by the first rule, and by the number of the oldest row,
 //! which the newest chunk states. A new chunk takes the key of a deleted one, because the engine keeps emptied pages.
+//!
+//! Loading cannot repeat the removal of a row of the largest user, after which the first rule would also spare earlier
+//! rows. So such a removal stores all chunks that keep removed rows.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,7 +13,8 @@ use std::ops::Range;
 
 use serde_bytes::Bytes;
 
-use super::history::{Group, group_of};
+use super::history::{Group, check_row};
+use super::history_users::{HistoryUsers, UserName};
 use crate::machine::{Fault, Pair, codec, schema};
 use crate::storage::Batch;
 
@@ -20,6 +24,8 @@ const MAX_WAITERS: usize = 50;
 /// The limits of all locks together. The size is that of the encoded rows.
 const MAX_ROWS: usize = 20_000;
 const MAX_BYTES: usize = 4 << 20;
+/// A row weighs its size, but at least this. So the weight is its larger share of the two limits.
+const MIN_WEIGHT: usize = MAX_BYTES / MAX_ROWS;
 /// How many consecutive numbers a chunk covers, and their usual size.
 const CHUNK_ROWS: u64 = 32;
 const CHUNK_BYTES: usize = 4 << 10;
@@ -32,12 +38,15 @@ pub struct LockHistory {
     chunks: BTreeMap<u64, Chunk>,
     /// The numbers of the rows, ascending. Never empty.
     groups: BTreeMap<Group, VecDeque<u64>>,
+    users: HistoryUsers,
     rows: usize,
     size_bytes: usize,
     next_number: u64,
     /// The chunks to store, and the keys of those to delete.
     changed: BTreeSet<u64>,
     emptied: Vec<u64>,
+    /// The chunks whose stored form may keep removed rows.
+    stale: BTreeSet<u64>,
     /// The numbers in the keys of deleted chunks. Together with those in use, they have no gap.
     free_keys: BTreeSet<u64>,
 }
@@ -46,8 +55,8 @@ pub struct LockHistory {
 struct Chunk {
     /// The number in its key, which differs between members.
     key: u64,
-    /// The position of each row in the chunk, its group, and where it is in `bytes`.
-    rows: VecDeque<(u8, Group, Range<usize>)>,
+    /// The position of each row in the chunk, its group, its user, and where it is in `bytes`.
+    rows: VecDeque<(u8, Group, UserName, Range<usize>)>,
     bytes: Vec<u8>,
     removed_bytes: usize,
     stored_rows: usize,
@@ -70,9 +79,9 @@ impl Chunk {
         found.expect("a number has its row")
     }
 
-    /// Returns the size of the row. Removed rows take at most three quarters of `bytes`.
-    fn remove(&mut self, number: u64) -> usize {
-        let (.., removed) = self.rows.remove(self.find(number)).expect("it was just found");
+    /// Returns the user and the size of the row. Removed rows take at most three quarters of `bytes`.
+    fn remove(&mut self, number: u64) -> (UserName, usize) {
+        let (.., user, removed) = self.rows.remove(self.find(number)).expect("it was just found");
         self.removed_bytes += removed.len();
         if self.removed_bytes * 4 > self.bytes.len() * 3 {
             let mut kept = Vec::with_capacity(self.bytes.len() - self.removed_bytes);
@@ -83,7 +92,7 @@ impl Chunk {
             (self.bytes, self.removed_bytes) = (kept, 0);
             self.rows.shrink_to_fit();
         }
-        removed.len()
+        (user, removed.len())
     }
 }
 
@@ -111,7 +120,8 @@ impl LockHistory {
             history.chunks.insert(number, Chunk::new(key, rows.len()));
             for (position, row) in rows {
                 history.next_number = number * CHUNK_ROWS + u64::from(position);
-                history.push(group_of(row).map_err(corrupt)?, |bytes| bytes.extend_from_slice(row));
+                let (group, user) = check_row(row).map_err(corrupt)?;
+                history.push(group, &user, |bytes| bytes.extend_from_slice(row));
             }
             while let Some((_, group)) = history.oldest().filter(|(first, _)| *first < oldest) {
                 history.remove_oldest(group);
@@ -136,6 +146,7 @@ impl LockHistory {
         while let Some(number) = self.changed.pop_first() {
             let Some(chunk) = self.chunks.get_mut(&number) else { continue };
             chunk.stored_rows = chunk.rows.len();
+            self.stale.remove(&number);
             batch.put(schema::past_key(chunk.key), self.encode(number));
         }
     }
@@ -143,7 +154,7 @@ impl LockHistory {
     fn encode(&self, number: u64) -> Vec<u8> {
         let Chunk { rows, bytes, .. } = &self.chunks[&number];
         let listed =
-            rows.iter().map(|(position, _, range)| (*position, Bytes::new(&bytes[range.clone()])));
+            rows.iter().map(|(position, .., range)| (*position, Bytes::new(&bytes[range.clone()])));
         let stored: StoredChunk<'_> =
             (number, self.oldest().map_or(0, |it| it.0), listed.collect());
         codec::encode(&stored, 20 + 4 * rows.len() + bytes.len())
@@ -160,43 +171,70 @@ impl LockHistory {
 
     pub(super) fn row(&self, number: u64) -> &[u8] {
         let chunk = &self.chunks[&(number / CHUNK_ROWS)];
-        &chunk.bytes[chunk.rows[chunk.find(number)].2.clone()]
+        &chunk.bytes[chunk.rows[chunk.find(number)].3.clone()]
     }
 
     pub(super) fn row_mut(&mut self, number: u64) -> &mut [u8] {
         self.changed.insert(number / CHUNK_ROWS);
         let chunk = self.chunks.get_mut(&(number / CHUNK_ROWS)).expect("a row has its chunk");
-        let range = chunk.rows[chunk.find(number)].2.clone();
+        let range = chunk.rows[chunk.find(number)].3.clone();
         &mut chunk.bytes[range]
     }
 
     /// The rows of granted places, newest first.
     pub(super) fn holders(&self) -> impl Iterator<Item = &[u8]> {
         self.chunks.values().rev().flat_map(|chunk| {
-            let granted = chunk.rows.iter().rev().filter(|(_, (_, was_granted), _)| *was_granted);
+            let granted = chunk.rows.iter().rev().filter(|(_, (_, was_granted), ..)| *was_granted);
             granted.map(|(.., range)| &chunk.bytes[range.clone()])
         })
     }
 
     /// Adds the row that `write` appends. The newest row is never removed, so no number is used twice.
-    pub(super) fn add(&mut self, group: Group, write: impl FnOnce(&mut Vec<u8>)) {
+    /// If the history `has_shares`, the largest user makes room.
+    pub(super) fn add(
+        &mut self,
+        group: Group,
+        user: &str,
+        has_shares: bool,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         self.changed.insert(self.next_number / CHUNK_ROWS);
-        self.push(group, write);
+        self.push(group, user, write);
         while self.rows > MAX_ROWS || self.size_bytes > MAX_BYTES && self.rows > 1 {
-            self.remove_oldest(self.oldest().expect("there are rows").1);
+            let (_, oldest) = self.oldest().expect("there are rows");
+            let group = if has_shares { self.group_of_largest_user() } else { oldest };
+            self.remove_oldest(group);
+            if group != oldest {
+                self.changed.extend(std::mem::take(&mut self.stale));
+            }
         }
     }
 
+    /// The group of the oldest row of the largest user that has more than the newest row.
+    fn group_of_largest_user(&self) -> Group {
+        let number = self.users.oldest_rows().find(|number| number + 1 < self.next_number);
+        let number = number.expect("there are two rows");
+        let chunk = &self.chunks[&(number / CHUNK_ROWS)];
+        chunk.rows[chunk.find(number)].1
+    }
+
     /// Adds the newest row, within the limit of its group.
-    fn push(&mut self, group @ (_, was_granted): Group, write: impl FnOnce(&mut Vec<u8>)) {
+    fn push(
+        &mut self,
+        group @ (_, was_granted): Group,
+        user: &str,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
         let (number, next_key) =
             (self.next_number, (self.chunks.len() + self.emptied.len()) as u64);
         let new = || Chunk::new(self.free_keys.pop_first().unwrap_or(next_key), 0);
         let chunk = self.chunks.entry(number / CHUNK_ROWS).or_insert_with(new);
         let start = chunk.bytes.len();
         write(&mut chunk.bytes);
-        chunk.rows.push_back(((number % CHUNK_ROWS) as u8, group, start..chunk.bytes.len()));
-        self.size_bytes += chunk.bytes.len() - start;
+        let range = start..chunk.bytes.len();
+        self.size_bytes += range.len();
+        let user = self.users.add(user, number, range.len().max(MIN_WEIGHT));
+        chunk.rows.push_back(((number % CHUNK_ROWS) as u8, group, user, range));
         (self.rows, self.next_number) = (self.rows + 1, number + 1);
         let numbers = self.groups.entry(group).or_default();
         numbers.push_back(number);
@@ -214,12 +252,18 @@ impl LockHistory {
             numbers.remove();
         }
         let chunk = self.chunks.get_mut(&(number / CHUNK_ROWS)).expect("a row has its chunk");
-        (self.rows, self.size_bytes) = (self.rows - 1, self.size_bytes - chunk.remove(number));
+        let (user, size_bytes) = chunk.remove(number);
+        self.users.remove(user, number, size_bytes.max(MIN_WEIGHT));
+        self.rows -= 1;
+        self.size_bytes -= size_bytes;
         if chunk.rows.is_empty() {
             self.emptied.push(chunk.key);
             self.chunks.remove(&(number / CHUNK_ROWS));
+            self.stale.remove(&(number / CHUNK_ROWS));
         } else if chunk.rows.len() * 4 <= chunk.stored_rows {
             self.changed.insert(number / CHUNK_ROWS);
+        } else {
+            self.stale.insert(number / CHUNK_ROWS);
         }
     }
 }

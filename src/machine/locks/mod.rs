@@ -10,7 +10,7 @@
 //! - [`holders`]: which of them hold the lock;
 //! - [`places`], [`packed_place`]: what is stored about a place besides its key;
 //! - [`cells`]: where the places of sessions are stored;
-//! - [`history`], [`history_rows`]: the places that have left their queues;
+//! - [`history`], [`history_rows`], [`history_users`]: the places that have left their queues;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`shares`]: the weights, limits and slots of places;
 //! - [`commands`], [`sessions`]: what entries do to queues;
@@ -21,6 +21,7 @@ mod claims;
 mod commands;
 mod history;
 mod history_rows;
+mod history_users;
 mod holders;
 mod key;
 mod packed_place;

@@ -185,6 +185,10 @@ impl Edit<'_> {
             self.effects.push(Effect::RequestChanged { lease, id: share.id });
         }
         if let Some(info) = info {
+            // The key of a detached place may stay.
+            if let Some(own) = info.registration.as_ref().filter(|it| it.lease == record.lease()) {
+                self.reserve.refund_place(&own.user, record, self.writer.batch());
+            }
             self.record_end(record, info);
         }
         let place = (create_revision, self.writer.shared(key));

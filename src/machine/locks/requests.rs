@@ -69,6 +69,13 @@ impl Machine {
         self.sessions.get(lease)
     }
 
+    /// The user that was granted `lease`, or that has its session. It is empty without a login, and for a plain lease from
+    /// before cluster version 4. `None` if the lease does not exist.
+    pub(crate) fn lease_user(&self, lease: LeaseId) -> Option<&str> {
+        let terms = self.leases.terms().get(&lease)?;
+        Some(self.session(lease).map_or(terms.user(), |session| &session.user))
+    }
+
     /// The hash of the token that may keep the session on `lease`, and its user.
     pub(crate) fn session_login(&self, lease: LeaseId) -> Option<(&[u8; 32], &str)> {
         let row = self.sessions.by_lease.get(&lease)?;

@@ -13,8 +13,8 @@ use super::key::{queue_key, queue_name, request_key};
 use super::{End, PlaceInfo, Registration, Share, names_lease};
 use crate::machine::apply::Edit;
 use crate::machine::{
-    AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, OLDEST_LOGIN, Principal,
-    Rejection, Reply, Right, Table, codec, schema,
+    AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, OLDEST_LOGIN, OWNERS_SINCE,
+    Principal, Rejection, Reply, Right, Table, codec, schema,
 };
 use crate::mutant;
 use crate::types::{KeyRange, LeaseId};
@@ -182,6 +182,7 @@ impl Edit<'_> {
             let granted = self.grant(lease, *ttl_seconds)?;
             let (user, owner, client) = (self.user.to_owned(), owner.clone(), client.clone());
             self.store_session(lease, Session { epoch, is_absent: false, user, owner, client });
+            self.charge_row();
             return Ok(granted);
         }
         let session = self.sessions.get(lease).ok_or(SessionRejection::Ended)?;
@@ -251,6 +252,16 @@ impl Edit<'_> {
             }
             _ => Err(AuthRejection::UserEmpty.into()),
         }
+    }
+
+    /// Whether `lease` is that of another user's session, and no place protects it by the rights to its key.
+    pub(in crate::machine) fn is_idle_session_of_another(&self, lease: LeaseId) -> bool {
+        self.version.number >= OWNERS_SINCE
+            && self
+                .sessions
+                .get(lease)
+                .is_some_and(|it| !it.user.is_empty() && it.user != self.user)
+            && !self.leases.keys(lease).any(|key| self.places.is_place(key))
     }
 
     fn store_session(&mut self, lease: LeaseId, session: Session) {
@@ -334,7 +345,8 @@ impl Edit<'_> {
 
     /// Ends the session of a lease that ends, if it has one.
     pub(in crate::machine) fn end_session(&mut self, lease: LeaseId) {
-        if self.sessions.by_lease.remove(&lease).is_some() {
+        if let Some(row) = self.sessions.by_lease.remove(&lease) {
+            self.reserve.refund_row(&row.1.session.user, self.writer.batch());
             self.writer.batch().remove(schema::session_key(lease));
             self.effects.push(Effect::RequestChanged { lease, id: 0 });
         }
@@ -367,7 +379,9 @@ impl Edit<'_> {
 
     fn create_place(&mut self, lease: LeaseId, enter: &Enter, want: &Want, key: &[u8]) {
         let &Want { ref name, weight, limit, ref value } = want;
-        let create_revision = self.writer.put(key, value, lease, None).create_revision();
+        let record = self.writer.put(key, value, lease, None);
+        self.charge_place(&record, None);
+        let create_revision = record.create_revision();
         let shared = self.writer.shared(key);
         let key = shared.to_bytes();
         self.leases.attach(lease, key.clone());

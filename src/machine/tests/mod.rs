@@ -10,6 +10,7 @@ mod fuzz;
 mod history;
 mod locks;
 mod model;
+mod owners;
 mod places;
 mod ranges;
 mod replicas;

@@ -380,7 +380,8 @@ impl Model {
                 self.compacted = *revision;
                 Reply::Compacted
             }
-            Command::LeaseGrant { id, ttl_seconds } => {
+            Command::LeaseGrant { id, ttl_seconds }
+            | Command::LeaseGrantForLock { id, ttl_seconds } => {
                 if self.leases.contains_key(&id.0) {
                     return Err(Rejection::LeaseExists(*id));
                 }

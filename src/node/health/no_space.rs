@@ -127,7 +127,7 @@ impl Node {
             true => "and the alarm clears itself",
             false => "then disarm the alarm",
         };
-        format!("{free} or raise the limit, {end}")
+        format!("{free} or raise the limit, {end}; `holdfast usage` shows what fills the store")
     }
 
     fn warn_if_nearly_full(&self, pressure: &mut Pressure) {
@@ -142,7 +142,9 @@ impl Node {
             return;
         }
         let cure = match size.compacts {
-            true => " with live data: delete keys or raise the limit",
+            true => {
+                " with live data: delete keys or raise the limit; `holdfast usage` shows what fills it"
+            }
             false => ": compact the history, or set --holdfast-compact-when-full to have that done",
         };
         tracing::warn!(
@@ -238,6 +240,6 @@ impl Node {
                 percent(limit_bytes, PROCESS_FULL_PERCENT) + client_bytes,
             )
         };
-        Ok(!self.limits.process_bytes.is_some_and(is_process_full))
+        Ok(!self.process_limit_bytes().is_some_and(is_process_full))
     }
 }

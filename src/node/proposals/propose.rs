@@ -89,7 +89,7 @@ impl Node {
         turn: Turn,
     ) -> Result<Applied, Failure> {
         self.check_disk_space(&command).and(self.check_version(&command))?;
-        self.check_space(&command).await?;
+        self.check_space(principal.as_ref(), &command).await?;
         let permit = self.admit(principal.as_ref(), from_ref(&command), true).await?;
         let (id, payload) = self.encode(principal, command, self.time_in(term)?)?;
         let mut call = self.append_in_term(term, id, payload, permit)?;
@@ -161,7 +161,7 @@ impl Node {
         command: Command,
     ) -> Result<Answer, Failure> {
         self.check_version(&command)?;
-        self.check_space(&command).await?;
+        self.check_space(principal.as_ref(), &command).await?;
         let permit = self.admit(principal.as_ref(), from_ref(&command), false).await?;
         let role = self.shared.role.get();
         let Some(leading) = role.leading else {

@@ -6,10 +6,12 @@
 //! The state machine itself enforces the alarms, at the same entry on every member. The check here only keeps commands
 //! that it would reject out of the log. Commands that are in flight when the alarm is raised can still exceed the
 //! limits: at most the calls that may be open (`calls.rs`).
+//!
+//! Locks pass the alarm within their reserve (`machine/reserve.rs`), and wait for a compaction when history fills that.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::machine::{AlarmKinds, Command, Machine, Rejection};
+use crate::machine::{AlarmKinds, Command, Machine, Principal, Rejection};
 use crate::node::health::no_space::Pressure;
 use crate::node::{Failure, Node};
 
@@ -84,11 +86,65 @@ impl Node {
     }
 
     /// Refuses `command` if an alarm forbids it, or if it exceeds the quota or the memory of this member
-    /// and no compaction makes room. The latter raises alarm NOSPACE.
-    pub(super) async fn check_space(&self, command: &Command) -> Result<(), Failure> {
+    /// and no compaction makes room. The latter raises alarm NOSPACE. A lock may then use the reserve.
+    pub(super) async fn check_space(
+        &self,
+        principal: Option<&Principal>,
+        command: &Command,
+    ) -> Result<(), Failure> {
         if self.has_space(command) {
             return Ok(());
         }
+        // Boxed, so that the future of every write stays small.
+        Box::pin(async {
+            if self.fits_reserve(principal, command).await? {
+                return Ok(());
+            }
+            let checked = self.check_limits(command).await;
+            // That may have raised the alarm, or caught up with it.
+            let is_full = checked == Err(Rejection::NoSpace.into());
+            if is_full && self.fits_reserve(principal, command).await? { Ok(()) } else { checked }
+        })
+        .await
+    }
+
+    /// Whether the reserve is open and has room for `command`, after a compaction if one is due and allowed.
+    async fn fits_reserve(
+        &self,
+        principal: Option<&Principal>,
+        command: &Command,
+    ) -> Result<bool, Failure> {
+        if !command.may_use_reserve() || !self.machine().is_reserve_open() {
+            return Ok(false);
+        }
+        let is_due = self.machine().compaction_for_reserve().is_some();
+        if is_due && self.store_size().compacts {
+            self.with_timeout(self.compact_for_reserve()).await?;
+        }
+        let user = match principal {
+            Some(Principal::User { name, .. }) => name,
+            Some(Principal::Server) | None => "",
+        };
+        Ok(self.machine().reserve_admits(user, command))
+    }
+
+    async fn compact_for_reserve(&self) -> Result<(), Failure> {
+        let _pressure = self.shared.space.pressure.lock().await;
+        let Some(revision) = self.machine().compaction_for_reserve() else { return Ok(()) };
+        match self.call_as_server(Command::Compact { revision }).await {
+            Ok(_) => {
+                self.meters().space_compactions.increment();
+                tracing::info!(revision, "compacted the oldest history to make room for locks");
+                Ok(())
+            }
+            // A client or another member was faster.
+            Err(Failure::Rejected(Rejection::Compacted { .. })) => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// [`Node::check_space`] without the reserve, for a command that is not accepted at once.
+    async fn check_limits(&self, command: &Command) -> Result<(), Failure> {
         let (space, limit_bytes) = (&self.shared.space, self.store_limit_bytes());
         // The local state may be stale: the client may already have cleared the alarm or compacted through
         // another member. Catch up before refusing it.
@@ -103,8 +159,7 @@ impl Node {
             }
             Some(Obstacle::Alarm(rejection)) => Err(rejection.into()),
             Some(Obstacle::Quota { limit_bytes }) => {
-                // Boxed, so that the future of every write stays small.
-                Box::pin(self.make_room(command.growth_bytes(), limit_bytes)).await
+                self.make_room(command.growth_bytes(), limit_bytes).await
             }
         }
     }

@@ -16,8 +16,8 @@ use crate::pb::etcdserverpb::{
 };
 use crate::pb::holdfastpb::AcquireRequest;
 use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::v3lockpb::LockRequest;
 use crate::pb::v3lockpb::lock_client::LockClient;
+use crate::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 const QUOTA_BYTES: i64 = 1 << 20;
 const QUOTA: &str = "--quota-backend-bytes=1048576";
@@ -82,13 +82,6 @@ async fn a_full_store_refuses_writes_until_it_is_compacted() {
             code_and_message(KvClient::new(channel.clone()).put(put("s", 0)).await.unwrap_err()),
             no_space
         );
-        let lock = LockRequest { name: "m".into(), lease: 0 };
-        let refused = LockClient::new(channel.clone()).lock(lock).await.unwrap_err();
-        assert_eq!(code_and_message(refused), (Code::Unknown, no_space.1.clone()));
-        let acquire = AcquireRequest { name: "m".into(), ttl_seconds: 10, ..Default::default() };
-        let refused = LocksClient::new(channel.clone()).acquire(acquire).await.unwrap_err();
-        assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-        assert!(refused.message().contains("NOSPACE"), "{refused}");
         assert_eq!(member.node().used_bytes(), cluster[asked].node().used_bytes());
     }
 
@@ -135,6 +128,54 @@ async fn delete_all(kv: &mut KvClient<Channel>) -> i64 {
     let (key, range_end) = ("live/".into(), "live0".into());
     let deleted = kv.delete_range(DeleteRangeRequest { key, range_end, ..Default::default() });
     deleted.await.unwrap().into_inner().header.unwrap().revision
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_full_store_grants_locks_on_all_members_unless_an_operator_has_raised_the_alarm() {
+    let cluster = cluster(3, &[QUOTA]).await;
+    let mut kv = fill(&cluster[0]).await;
+    let lock = |name: String| LockRequest { name: name.into(), lease: 0 };
+    let acquire =
+        |name: String| AcquireRequest { name: name.into(), ttl_seconds: 60, ..Default::default() };
+    for (n, member) in cluster.iter().enumerate() {
+        latest(member).await;
+        let channel = member.connect().await;
+        LockClient::new(channel.clone()).lock(lock(format!("lock{n}"))).await.unwrap();
+        LocksClient::new(channel).acquire(acquire(format!("acquire{n}"))).await.unwrap();
+        let mut session = super::sessions::Stream::open_as(member, "").await;
+        session.take(1, &[(&format!("session{n}"), (1, 1))]).await;
+    }
+    assert_eq!(kv.put(put("k", 0)).await.unwrap_err().code(), Code::ResourceExhausted);
+
+    let channel = cluster[0].connect().await;
+    let raise = request(AlarmAction::Activate, 1, AlarmType::Nospace);
+    MaintenanceClient::new(channel.clone()).alarm(raise).await.unwrap();
+    let refused = LockClient::new(channel.clone()).lock(lock("m".into())).await.unwrap_err();
+    let no_space = "etcdserver: mvcc: database space exceeded".to_owned();
+    assert_eq!(code_and_message(refused), (Code::Unknown, no_space));
+    let refused = LocksClient::new(channel).acquire(acquire("m".into())).await.unwrap_err();
+    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+    assert!(refused.message().contains("NOSPACE"), "{refused}");
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn the_history_of_locks_uses_up_the_reserve_only_if_it_must_be_kept() {
+    for (flags, expected) in [(&[QUOTA][..], 40), (&[QUOTA, KEEPS_HISTORY], 14)] {
+        let cluster = cluster(1, flags).await;
+        fill(&cluster[0]).await;
+        let mut client = LockClient::new(cluster[0].connect().await);
+        let lock = LockRequest { name: vec![b'n'; 500_000].into(), lease: 0 };
+        let mut granted = 0;
+        while granted < 40
+            && let Ok(held) = client.lock(lock.clone()).await
+        {
+            client.unlock(UnlockRequest { key: held.into_inner().key }).await.unwrap();
+            granted += 1;
+        }
+        assert_eq!((granted, cluster[0].node().alarms().len()), (expected, 1));
+    }
 }
 
 #[tokio::test]

@@ -27,6 +27,7 @@ const SINCE: &[(u32, &str)] = &[
     (4, "command Auth UserEndOldPassword"),
     (4, "command Auth AuthenticateWithOldPassword"),
     (4, "command Auth UserAllowBackups"),
+    (4, "command LeaseGrantForLock"),
     (4, "refusal RotationUnderWay"),
     (4, "refusal NoPassword"),
 ];
@@ -49,6 +50,7 @@ kinds!(command, COMMANDS: Command {
     Command::Txn(_) => "command Txn",
     Command::Compact { .. } => "command Compact",
     Command::LeaseGrant { .. } => "command LeaseGrant",
+    Command::LeaseGrantForLock { .. } => "command LeaseGrantForLock",
     Command::LeaseRevoke { .. } => "command LeaseRevoke",
     Command::LeaseRenew { .. } => "command LeaseRenew",
     Command::LeaseExpire { .. } => "command LeaseExpire",

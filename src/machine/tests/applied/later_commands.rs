@@ -114,6 +114,11 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
         all.push(sessions::command(OWNED, 1, login));
         all.extend(ACCOUNTS.into_iter().flat_map(|name| of_account(machine, name)));
     }
+    if machine.version().number >= OWNERS_SINCE {
+        all.extend(
+            [1, 0x15].map(|id| Command::LeaseGrantForLock { id: LeaseId(id), ttl_seconds: 9 }),
+        );
+    }
     all
 }
 

@@ -1,7 +1,9 @@
 //! Each limit: the last value that is accepted, and the first that is refused.
 
 use super::super::sessions::{self, READ, WRITE, enter, leave, open};
-use super::histories::{Recorder, add_role, add_user, claimed, enqueue, grant_role, join, permit};
+use super::histories::{
+    Recorder, add_role, add_user, claimed, enqueue, grant_role, join, permit, user,
+};
 use super::*;
 use crate::types::Incarnation;
 
@@ -28,12 +30,40 @@ pub fn all(version: ClusterVersion) -> Vec<History> {
         ("tombstones at the compacted revision", tombstones),
     ];
     let of_sessions = of_sessions.into_iter().filter(|_| version.number >= SESSIONS_SINCE);
-    let recorded = all.into_iter().chain(of_sessions).map(|(name, record)| {
+    let of_users: [(&str, Record); 1] = [("the shares of the reserve and the history", shares)];
+    let of_users = of_users.into_iter().filter(|_| version.number >= OWNERS_SINCE);
+    let recorded = all.into_iter().chain(of_sessions).chain(of_users).map(|(name, record)| {
         let mut recorder = Recorder::new(name, version);
         record(&mut recorder);
         recorder.finish()
     });
     recorded.collect()
+}
+
+/// In a full store, each user takes locks until it is refused. Then all of them end, and overfill the history.
+fn shares(recorder: &mut Recorder) {
+    recorder.by = Some(Principal::Server);
+    recorder.ok(alarms::raise(1, AlarmKind::NoSpace));
+    for (lease, by) in [(1, "red"), (2, "blue")] {
+        let name = by.repeat(16 << 10);
+        recorder.by = Some(user(by, u64::MAX));
+        let (owner, client) = (name.clone(), String::new());
+        recorder.ok(sessions::command(
+            lease,
+            1,
+            SessionAction::Open { ttl_seconds: 9, owner, client },
+        ));
+        let mut id = 1;
+        while recorder.apply(enter(lease, id, &[(&name, READ)])).is_ok() {
+            id += 1;
+        }
+    }
+    recorder.by = Some(Principal::Server);
+    for id in [2, 1].map(LeaseId) {
+        recorder.ok(Command::LeaseRevoke { id });
+    }
+    recorder.ok(Command::Compact { revision: 50 });
+    recorder.ok(alarms::clear(1, AlarmKind::NoSpace));
 }
 
 fn alarms(recorder: &mut Recorder) {
