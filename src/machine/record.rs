@@ -7,8 +7,12 @@
 //!
 //! Each write of a key reads these fields of the previous record, which is rarely in the CPU cache. So they
 //! are at the start of the allocation, where they are loaded together.
+//!
+//! A full store must have room for the tombstones of all its keys. So the tombstone of a long key refers to the pair
+//! that it deletes, and has no copy of the key.
 
 use std::fmt;
+use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwapAny;
@@ -27,15 +31,58 @@ struct Header {
     sub: u32,
     /// The length of the key, and in the lowest bits the flags for stored numbers.
     key_bytes_and_flags: u32,
+    link: Link,
+}
+
+/// `deleted` if the flags include [`SHARES_KEY`], and `end` otherwise. An enum would add a word to every record.
+union Link {
     /// Zero until [`Record::set_end`]. Then the tombstone's sub revision, two flags, and the distance to its main revision.
-    end: AtomicU64,
+    end: ManuallyDrop<AtomicU64>,
+    /// The pair that has the key of this tombstone.
+    deleted: ManuallyDrop<Record>,
 }
 
 const HAS_ENDED: u64 = 1 << 32;
 const WAS_SHARED: u64 = 1 << 33;
 const LIFETIME_SHIFT: u32 = 34;
 
+impl Drop for Header {
+    fn drop(&mut self) {
+        if self.shares_key() {
+            // SAFETY: the flags name the field that `Header::new` has set, and it is not used again.
+            unsafe { ManuallyDrop::drop(&mut self.link.deleted) }
+        }
+    }
+}
+
 impl Header {
+    fn new(
+        Revision { main, sub }: Revision,
+        key_bytes_and_flags: u32,
+        deleted: Option<Record>,
+    ) -> Header {
+        assert_eq!(key_bytes_and_flags & SHARES_KEY == SHARES_KEY, deleted.is_some());
+        let link = match deleted {
+            Some(pair) => Link { deleted: ManuallyDrop::new(pair) },
+            None => Link { end: ManuallyDrop::default() },
+        };
+        Header { main, sub, key_bytes_and_flags, link }
+    }
+
+    fn shares_key(&self) -> bool {
+        self.key_bytes_and_flags & SHARES_KEY == SHARES_KEY
+    }
+
+    fn deleted(&self) -> Option<&Record> {
+        // SAFETY: the flags name the field that `Header::new` has set.
+        if self.shares_key() { Some(unsafe { &self.link.deleted }) } else { None }
+    }
+
+    fn end(&self) -> Option<&AtomicU64> {
+        // SAFETY: the flags name the field that `Header::new` has set.
+        if self.shares_key() { None } else { Some(unsafe { &self.link.end }) }
+    }
+
     fn mod_revision(&self) -> Revision {
         Revision::new(self.main, self.sub)
     }
@@ -60,6 +107,16 @@ pub(super) enum FormerRole {
     Place { shared_since: Option<i64> },
 }
 
+impl FormerRole {
+    fn to_bytes(self) -> [u8; NUMBER_BYTES] {
+        let number = match self {
+            FormerRole::Data => -1,
+            FormerRole::Place { shared_since } => shared_since.unwrap_or(0),
+        };
+        number.to_ne_bytes()
+    }
+}
+
 /// Flags for the numbers that are stored before the key and value, eight bytes each in this order. A number
 /// is stored only if it differs from its default.
 const CREATED_EARLIER: u32 = 1;
@@ -69,6 +126,14 @@ const HAS_LEASE: u32 = 4;
 const TOMBSTONE: u32 = 8;
 /// A tombstone that stores [`Record::former_role`].
 const WITH_ROLE: u32 = TOMBSTONE | CREATED_EARLIER;
+/// A tombstone with [`Link::deleted`]. Its own key is empty, and the number of this flag is zero.
+const SHARES_KEY: u32 = TOMBSTONE | LATER_VERSION;
+
+/// Copying a key of up to this length takes little memory, and saves its readers a cache miss.
+const MAX_COPIED_KEY_BYTES: usize = 16;
+/// A tombstone may outlive its pair by one compaction. So it refers to the pair only if the value exceeds the key by at
+/// most this, which keeps the memory that it retains near the size that it counts for.
+const MAX_RETAINED_EXCESS_BYTES: usize = 128;
 
 const FLAG_BITS: u32 = 4;
 const NUMBER_BYTES: usize = 8;
@@ -98,13 +163,7 @@ impl Record {
                 }
             }
         }
-        let Revision { main, sub } = mod_revision;
-        let head = Header {
-            main,
-            sub,
-            key_bytes_and_flags: key_bytes << FLAG_BITS | flags,
-            end: 0.into(),
-        };
+        let head = Header::new(mod_revision, key_bytes << FLAG_BITS | flags, None);
         Record(allocate(head, [numbers[..stored].as_flattened(), key, value]))
     }
 
@@ -115,23 +174,38 @@ impl Record {
     }
 
     /// A tombstone that remembers what its key was. No read, event or hash shows that.
-    pub(super) fn tombstone_with(
-        key: &[u8],
-        Revision { main, sub }: Revision,
-        role: FormerRole,
-    ) -> Record {
+    pub(super) fn tombstone_with(key: &[u8], at: Revision, role: FormerRole) -> Record {
         let key_bytes =
             u32::try_from(key.len() << FLAG_BITS).expect("a key is smaller than a request");
-        let number = match role {
-            FormerRole::Data => -1,
-            FormerRole::Place { shared_since } => shared_since.unwrap_or(0),
+        let head = Header::new(at, key_bytes | WITH_ROLE, None);
+        Record(allocate(head, [&role.to_bytes(), key, &[]]))
+    }
+
+    /// The tombstone that deletes this pair.
+    pub(super) fn deletion(&self, at: Revision, role: Option<FormerRole>) -> Record {
+        let sharing = |flags, role: &[u8]| {
+            let head = Header::new(at, flags, Some(self.clone()));
+            Record(allocate(head, [role, &[0; NUMBER_BYTES], &[]]))
         };
-        let head = Header { main, sub, key_bytes_and_flags: key_bytes | WITH_ROLE, end: 0.into() };
-        Record(allocate(head, [&number.to_ne_bytes(), key, &[]]))
+        match (self.lends_key(), role) {
+            (true, Some(role)) => sharing(SHARES_KEY | WITH_ROLE, &role.to_bytes()),
+            (true, None) => sharing(SHARES_KEY, &[]),
+            (false, Some(role)) => Record::tombstone_with(self.key(), at, role),
+            (false, None) => Record::tombstone(self.key(), at),
+        }
+    }
+
+    /// Whether [`Record::deletion`] refers to this record instead of copying its key.
+    pub(super) fn lends_key(&self) -> bool {
+        let key_bytes = self.key().len();
+        key_bytes > MAX_COPIED_KEY_BYTES
+            && self.value().len() <= key_bytes + MAX_RETAINED_EXCESS_BYTES
+            && !self.is_tombstone()
     }
 
     pub(super) fn former_role(&self) -> Option<FormerRole> {
-        let number = self.0.slice.first_chunk().filter(|_| self.flags() == WITH_ROLE)?;
+        let number =
+            self.0.slice.first_chunk().filter(|_| self.flags() & WITH_ROLE == WITH_ROLE)?;
         Some(match i64::from_ne_bytes(*number) {
             ..0 => FormerRole::Data,
             since => FormerRole::Place { shared_since: (since > 0).then_some(since) },
@@ -144,14 +218,13 @@ impl Record {
         let was_shared = tombstone.former_role() != Some(FormerRole::Place { shared_since: None });
         let flags = if was_shared { HAS_ENDED | WAS_SHARED } else { HAS_ENDED };
         let lifetime = (main - self.head().main).cast_unsigned();
-        self.head()
-            .end
-            .store(lifetime << LIFETIME_SHIFT | flags | u64::from(sub), Ordering::Release);
+        let end = self.head().end().expect("a put has its own key");
+        end.store(lifetime << LIFETIME_SHIFT | flags | u64::from(sub), Ordering::Release);
     }
 
     /// The revision of that tombstone.
     pub(super) fn end(&self) -> Option<Revision> {
-        let end = self.head().end.load(Ordering::Acquire);
+        let end = self.head().end()?.load(Ordering::Acquire);
         (end != 0).then(|| {
             Revision::new(self.head().main + (end >> LIFETIME_SHIFT).cast_signed(), end as u32)
         })
@@ -160,7 +233,7 @@ impl Record {
     /// A copy of that tombstone.
     pub(super) fn own_tombstone(&self) -> Option<Record> {
         let end = self.end()?;
-        let was_shared = self.head().end.load(Ordering::Relaxed) & WAS_SHARED != 0;
+        let was_shared = self.head().end()?.load(Ordering::Relaxed) & WAS_SHARED != 0;
         let shared_since = was_shared.then_some(self.head().main);
         Some(Record::tombstone_with(self.key(), end, FormerRole::Place { shared_since }))
     }
@@ -177,7 +250,8 @@ impl Record {
     }
 
     pub fn key(&self) -> &[u8] {
-        &self.0.slice[self.key_offset()..self.value_offset()]
+        let owner = self.head().deleted().unwrap_or(self);
+        &owner.0.slice[owner.key_offset()..owner.value_offset()]
     }
 
     pub fn value(&self) -> &[u8] {
@@ -191,6 +265,9 @@ impl Record {
             fn as_ref(&self) -> &[u8] {
                 &self.0.0.slice
             }
+        }
+        if let Some(deleted) = self.head().deleted() {
+            return (deleted.shared().0, Bytes::new());
         }
         let whole = Bytes::from_owner(Owner(self.clone()));
         let (key, value) = (self.key_offset(), self.value_offset());
@@ -364,6 +441,25 @@ mod tests {
         drop(record);
         assert_eq!(value.as_ptr(), target);
         assert_eq!(&value[..], b"v");
+    }
+
+    #[test]
+    fn a_tombstone_shares_a_long_key_unless_that_retains_a_large_value() {
+        let at = Revision::new(9, 3);
+        let place = FormerRole::Place { shared_since: Some(4) };
+        for (key_bytes, value_bytes, shares) in [(5, 5, false), (99, 5, true), (99, 999, false)] {
+            let (key, value) = (vec![b'k'; key_bytes], vec![b'v'; value_bytes]);
+            let plain = Record::tombstone(&key, at);
+            let pair = Record::new(RecordParts { value: &value, version: 2, ..plain.parts() });
+            for role in [None, Some(FormerRole::Data), Some(place)] {
+                let tombstone = pair.deletion(at, role);
+                assert_eq!(tombstone, plain);
+                assert_eq!((tombstone.former_role(), tombstone.end()), (role, None));
+                assert_eq!(tombstone.shared(), plain.shared());
+                assert_eq!(std::ptr::eq(tombstone.key(), pair.key()), shares);
+            }
+            assert!(Arc::from_thin(pair.0).is_unique(), "the tombstones have released the pair");
+        }
     }
 
     #[test]

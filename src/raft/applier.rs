@@ -178,7 +178,6 @@ impl Applier {
                 batch,
                 &mut started_at,
             )?;
-            self.unsent.append(batch);
         }
         if commands.is_empty() {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
@@ -214,7 +213,7 @@ impl Applier {
     ) -> Result<usize, Fault> {
         let (succeeded, work) = {
             let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-            let outcome = machine.apply_unfinished(position, entry, batch)?;
+            let outcome = machine.apply_into(position, entry, batch, &mut self.unsent)?;
             let done = (outcome.reply.is_ok(), outcome.events.len().max(1));
             (self.observer)(&machine, Observed::Entry { position, entry, outcome, is_last });
             done
@@ -332,7 +331,8 @@ fn decode(entry: &LogEntry) -> Result<Vec<CommandEntry>, Fault> {
 pub fn replay(machine: &mut Machine, state: &mut RaftState, entry: &LogEntry) -> Result<(), Fault> {
     let batch = &mut Batch::default();
     for command in decode(entry)? {
-        machine.apply(position(entry.log_id), &command, batch)?;
+        machine.apply_into(position(entry.log_id), &command, batch, &mut FlatBatch::default())?;
+        machine.finish_batch(batch);
     }
     apply_membership(machine, state, entry, batch);
     state.applied = Some(entry.log_id);

@@ -91,8 +91,13 @@ impl Block {
         &self.bytes
     }
 
+    /// Large records can leave half of the buffer unused, and one batch may hold very many blocks. Those are copied.
     pub fn into_bytes(self) -> Vec<u8> {
-        self.bytes
+        if self.bytes.len() < self.bytes.capacity() / 8 * 7 {
+            self.bytes().to_vec()
+        } else {
+            self.bytes
+        }
     }
 
     /// Whether the block has room for a value of this length.

@@ -25,7 +25,7 @@ mod writer;
 
 use std::io;
 
-pub(crate) use flat::FlatBatch;
+pub(crate) use flat::{DeferredPuts, FlatBatch, PutVisitor};
 pub use home::{Engines, MemoryEngines, StagedState, StateDir, engines};
 pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX};
@@ -108,12 +108,26 @@ pub trait Engine: Send {
     #[doc(hidden)]
     fn write_flat(&mut self, parts: &[FlatBatch]) -> io::Result<()> {
         let mut batch = Batch::default();
-        parts.iter().flat_map(FlatBatch::items).for_each(|item| batch.push(item));
+        for part in parts.iter().flat_map(FlatBatch::parts) {
+            match part {
+                flat::Part::Item(item) => batch.push(item),
+                flat::Part::Deferred(puts) => puts.encode(&mut |key, value| {
+                    batch.put(key, value);
+                    Ok(())
+                })?,
+            }
+        }
         self.apply(batch)
     }
 
     /// Makes every batch applied before the call durable.
     fn flush(&mut self) -> io::Result<()>;
+
+    /// Empties the engine's cache if the process is short of memory. This may flush it.
+    #[doc(hidden)]
+    fn relieve_memory(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 

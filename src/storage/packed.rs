@@ -24,8 +24,8 @@ use super::blocks::{
     self, BLOCK_PREFIX, Block, REMOVED_PREFIX, block_key, decode_removed, encode_removed,
     first_revision, removed_key,
 };
-use super::flat::{Item, Kind};
-use super::{Batch, Engine, FlatBatch};
+use super::flat::{Item, Kind, Part};
+use super::{Batch, DeferredPuts, Engine, FlatBatch};
 use crate::types::Revision;
 
 /// The prefix of record keys. A revision in the form of [`Revision::to_bytes`] follows.
@@ -34,6 +34,12 @@ pub const RECORD_PREFIX: u8 = b'r';
 /// The engine keeps a block in memory from when it is read until it is removed. So a removal writes its result each time
 /// it has read this much.
 const REWRITE_BYTES: usize = 1 << 20;
+
+/// To change a block, the engine loads a page of up to this many, and keeps it.
+const PAGE_BLOCKS: usize = 32;
+/// A removal of scattered records would load the whole state that way. So the engine may free its cache each time that
+/// remaining blocks of this size were loaded, which is a quarter of a small member's spare memory.
+const MAX_LOADED_BYTES: usize = 24 << 20;
 
 /// Wraps an [`Engine`] and stores the records in blocks.
 pub struct Packed {
@@ -53,10 +59,14 @@ struct Directory {
     open: Option<Block>,
     /// The newest record ever written.
     newest: Option<Revision>,
+    /// The blocks that removals have probably left in the engine's cache, and their size.
+    loaded: BTreeSet<Revision>,
+    loaded_bytes: usize,
 }
 
 struct BlockInfo {
     records: usize,
+    bytes: usize,
     removed: BTreeSet<Revision>,
 }
 
@@ -90,7 +100,7 @@ impl Packed {
                 }
                 true
             })?;
-            directory.blocks.insert(first, BlockInfo { records, removed });
+            directory.blocks.insert(first, BlockInfo { records, bytes: bytes.len(), removed });
             Ok(())
         })?;
         directory.open = self.open_block(&directory)?;
@@ -165,7 +175,8 @@ impl Directory {
             batch.put(block_key(full.first()), full.into_bytes());
         }
         let block = self.open.get_or_insert_with(|| {
-            self.blocks.insert(revision, BlockInfo { records: 0, removed: BTreeSet::new() });
+            self.blocks
+                .insert(revision, BlockInfo { records: 0, bytes: 0, removed: BTreeSet::new() });
             Block::new(revision)
         });
         block.push(revision, value);
@@ -173,12 +184,20 @@ impl Directory {
         Ok(())
     }
 
-    /// Updates the number of records of the open block.
+    fn append_all(&mut self, puts: &dyn DeferredPuts, batch: &mut Batch) -> io::Result<()> {
+        puts.encode(&mut |key, value| match classify_key(key)? {
+            KeyKind::Record(revision) => self.append(revision, value, batch),
+            KeyKind::Other => unreachable!("only records are deferred"),
+        })
+    }
+
+    /// Updates the number of records and the size of the open block.
     fn update_open_count(&mut self) {
         if let Some(open) = &self.open
             && let Some(contents) = self.blocks.get_mut(&open.first())
         {
             contents.records = open.records() as usize;
+            contents.bytes = open.bytes().len();
         }
     }
 
@@ -201,6 +220,24 @@ impl Directory {
         touched.into_iter().filter(is_sparse).collect()
     }
 
+    /// Counts the blocks that remain in the page of the block `first`. Those before it stand for that page, because the next
+    /// ones are often about to be removed. Returns true, and begins again, at [`MAX_LOADED_BYTES`].
+    fn count_loaded(&mut self, first: Revision) -> bool {
+        let page = self.blocks.range(..=first).rev().take(PAGE_BLOCKS);
+        for (neighbour, contents) in page.clone() {
+            if self.loaded.insert(*neighbour) {
+                self.loaded_bytes += contents.bytes;
+            }
+        }
+        let is_full = self.loaded_bytes >= MAX_LOADED_BYTES;
+        if is_full {
+            // Otherwise a page of large values would reach the limit again with each block that follows it.
+            self.loaded = page.map(|(neighbour, _)| *neighbour).collect();
+            self.loaded_bytes = 0;
+        }
+        is_full
+    }
+
     /// Rewrites the block `bytes` without its removed records, into `batch`.
     fn rewrite(&mut self, first: Revision, bytes: &[u8], batch: &mut Batch) -> io::Result<()> {
         let contents =
@@ -214,6 +251,7 @@ impl Directory {
         })?;
         contents.removed.clear();
         contents.records = remaining.records() as usize;
+        contents.bytes = remaining.bytes().len();
         self.open.take_if(|open| open.first() == first);
         // The list of removed records is deleted last. If a crash leaves it behind, it only names records
         // that no longer exist.
@@ -221,6 +259,7 @@ impl Directory {
             batch.put(block_key(first), remaining.bytes());
         } else {
             self.blocks.remove(&first);
+            self.loaded.remove(&first);
             batch.garbage.push(block_key(first).into());
         }
         batch.garbage.push(removed_key(first).into());
@@ -233,7 +272,7 @@ impl Packed {
     ///
     /// Errors of the underlying engine; `InvalidInput` for a record that is not later than all others, and for
     /// keys that are reserved for this engine.
-    fn write<'a>(&mut self, items: impl Iterator<Item = Item<'a>>) -> io::Result<()> {
+    fn write<'a>(&mut self, parts: impl Iterator<Item = Part<'a>>) -> io::Result<()> {
         self.ensure_loaded()?;
         let Packed { engine, directory, inner_batch } = self;
         let directory = directory.get_mut().as_mut().expect("it was just read");
@@ -241,7 +280,15 @@ impl Packed {
         let mut removed = Vec::new();
         let mut appended = false;
         let mut others = LatestChanges::default();
-        for item @ (kind, key, value) in items {
+        for part in parts {
+            let item @ (kind, key, value) = match part {
+                Part::Item(item) => item,
+                Part::Deferred(puts) => {
+                    directory.append_all(puts, &mut blocks)?;
+                    appended = true;
+                    continue;
+                }
+            };
             match (classify_key(key)?, kind) {
                 (KeyKind::Record(revision), Kind::Put | Kind::Create) => {
                     directory.append(revision, value, &mut blocks)?;
@@ -272,6 +319,10 @@ impl Packed {
             let bytes = engine.get(&block_key(first))?.ok_or_else(|| missing_block_error(first))?;
             read_bytes += bytes.len();
             directory.rewrite(first, &bytes, inner_batch)?;
+            if directory.count_loaded(first) {
+                engine.write_batch(inner_batch)?;
+                engine.relieve_memory()?;
+            }
         }
         engine.write_batch(inner_batch)
     }
@@ -279,13 +330,13 @@ impl Packed {
 
 impl Engine for Packed {
     fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
-        let written = self.write(batch.items());
+        let written = self.write(batch.items().map(Part::Item));
         batch.clear();
         written
     }
 
     fn write_flat(&mut self, parts: &[FlatBatch]) -> io::Result<()> {
-        self.write(parts.iter().flat_map(FlatBatch::items))
+        self.write(parts.iter().flat_map(FlatBatch::parts))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -31,6 +31,7 @@ use std::time::Duration;
 use ::sled::Db;
 
 use super::{Batch, Change, Engine, flushed};
+use crate::metrics::{anonymous_memory_bytes, memory_limit_bytes};
 use crate::vfs::{OsVfs, REPLACE_MEMBER, remedy};
 
 /// The engine of this release. A leaf is written and cached as a whole, so it must not hold many pairs when
@@ -277,6 +278,16 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     fn flush(&mut self) -> io::Result<()> {
         self.flush_and_record()?;
         if self.cached_since_open.get() > REOPEN_CACHE_MULTIPLE * self.cache_bytes as u64 {
+            self.reopen()?;
+        }
+        Ok(())
+    }
+
+    fn relieve_memory(&mut self) -> io::Result<()> {
+        // Reopening takes time. Below half of the limit, even a copy of the whole state would fit.
+        let memory = anonymous_memory_bytes().zip(memory_limit_bytes());
+        if memory.is_some_and(|(used_bytes, limit_bytes)| used_bytes > limit_bytes / 2) {
+            self.flush_and_record()?;
             self.reopen()?;
         }
         Ok(())

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
 use super::{Batch, Engine, FlatBatch};
+use crate::metrics::return_unused_memory;
 use crate::vfs::DiskActivity;
 
 /// The overhead of a change in the queue, in addition to its bytes.
@@ -31,6 +32,10 @@ const CHANGE_OVERHEAD_BYTES: usize = 64;
 
 /// Smaller flushes measure the latency of the disk, not its throughput.
 const MIN_MEASURED_BYTES: u64 = 1 << 20;
+
+/// Unused memory is returned before a batch of this weight. Only deletes of very many keys and the largest requests reach
+/// it, and the engine needs the memory that the applier has just freed.
+const LARGE_BATCH_BYTES: usize = 16 << 20;
 
 #[derive(Clone)]
 pub struct WriterOptions {
@@ -466,6 +471,9 @@ impl Worker {
     fn apply(&mut self, merged: MergedBatch) -> Result<(), Stopped> {
         let MergedBatch { first_index, index, parts, weight, permit } = merged;
         let applied = self.applied;
+        if weight >= LARGE_BATCH_BYTES {
+            return_unused_memory();
+        }
         self.work.begin(weight as u64);
         self.call(|engine| {
             if first_index < applied {

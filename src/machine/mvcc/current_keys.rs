@@ -16,12 +16,14 @@ pub struct CurrentKeys {
     counted: CountedKeys,
     /// The records that were written since readers got `counted`.
     pub(super) unpublished_records: usize,
+    /// `Some` while the caller of an entry accepts records beside the batch: see [`super::deletion`].
+    pub(super) deferred: Option<Vec<Record>>,
 }
 
 impl CurrentKeys {
     /// `histories` are those of the keys in `counted`.
     pub fn new(histories: ChainTable, counted: CountedKeys) -> CurrentKeys {
-        CurrentKeys { histories, counted, unpublished_records: 0 }
+        CurrentKeys { histories, counted, unpublished_records: 0, deferred: None }
     }
 
     /// The current pair of `key`.

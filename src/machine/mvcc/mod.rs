@@ -18,6 +18,7 @@ mod chain;
 mod compaction;
 mod counted_keys;
 mod current_keys;
+mod deletion;
 mod ended;
 mod hash;
 mod index;

@@ -13,6 +13,7 @@
 //! ```
 
 use super::chain::{Chain, ChainTable};
+use super::deletion::deletion_bytes;
 use super::{CountedKeys, CurrentKeys, History};
 use crate::machine::{Record, Rejection};
 use crate::types::Revision;
@@ -35,6 +36,8 @@ pub struct Space {
     tombstone_bytes: u64,
     /// The bytes freed by compactions so far, including records that are not physically removed yet.
     pub(super) compacted_bytes: u64,
+    /// The sum of [`deletion_bytes`] over the current pairs.
+    pub(super) deletion_bytes: u64,
 }
 
 impl Space {
@@ -50,6 +53,7 @@ impl Space {
         if let Some(previous) = previous {
             if !previous.is_tombstone() {
                 self.obsolete_bytes += record_bytes(previous);
+                self.deletion_bytes -= deletion_bytes(previous);
             } else if previous.mod_revision().main == main {
                 self.tombstone_bytes -= record_bytes(previous);
                 self.obsolete_bytes += record_bytes(previous);
@@ -59,6 +63,8 @@ impl Space {
         self.added_bytes += record_bytes;
         if record.is_tombstone() {
             self.tombstone_bytes += record_bytes;
+        } else {
+            self.deletion_bytes += deletion_bytes(record);
         }
         self.obsolete_bytes
     }
@@ -105,7 +111,7 @@ pub struct HistoryLoader<'a> {
 
 impl HistoryLoader<'_> {
     /// Adds the next record.
-    pub fn insert(&mut self, record: Record) {
+    pub fn insert(&mut self, mut record: Record) {
         if record.mod_revision().main > self.history.compacted() {
             self.record_compacted_bytes();
         }
@@ -123,7 +129,13 @@ impl HistoryLoader<'_> {
                 }
                 return;
             }
-            Some(chain) => chain.push(record.clone()),
+            Some(chain) => {
+                // A restart must not need more memory than the delete did.
+                if let Some(pair) = previous.filter(|it| record.is_tombstone() && it.lends_key()) {
+                    record = pair.deletion(record.mod_revision(), record.former_role());
+                }
+                chain.push(record.clone());
+            }
             None => {
                 let chain = Chain::with_first(&record);
                 self.histories.add(chain.clone());

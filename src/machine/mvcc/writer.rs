@@ -1,5 +1,7 @@
 //! The changes of one entry to the key history.
 
+use super::deletion::MAX_ENCODED_BYTES;
+use super::space::record_bytes;
 use super::{CurrentKeys, History, RECORDS_PER_PUBLISHED_KEYS, SharedKey, Snapshot, Space};
 use crate::machine::record::FormerRole;
 use crate::machine::{Event, Record, RecordParts, Rejection, codec, schema};
@@ -17,6 +19,10 @@ pub struct Writer<'a> {
     events: Vec<Event>,
     /// Whether a key was created or deleted.
     keys_changed: bool,
+    /// The size of the tombstones among the events.
+    tombstone_bytes: u64,
+    /// How many of the first events have their records in the batch.
+    encoded: usize,
 }
 
 impl<'a> Writer<'a> {
@@ -35,6 +41,8 @@ impl<'a> Writer<'a> {
             batch,
             events: Vec::new(),
             keys_changed: false,
+            tombstone_bytes: 0,
+            encoded: 0,
         }
     }
 
@@ -119,10 +127,8 @@ impl<'a> Writer<'a> {
 
     /// Deletes `prev`, the current pair of its key.
     pub(in crate::machine) fn delete(&mut self, prev: Record, role: Option<FormerRole>) {
-        let tombstone = match role {
-            Some(role) => Record::tombstone_with(prev.key(), self.next_revision(), role),
-            None => Record::tombstone(prev.key(), self.next_revision()),
-        };
+        let tombstone = prev.deletion(self.next_revision(), role);
+        self.tombstone_bytes += record_bytes(&tombstone);
         self.add(tombstone, Some(prev));
     }
 
@@ -135,6 +141,9 @@ impl<'a> Writer<'a> {
                 self.publish_keys(revision);
             }
             self.history.publish(revision, self.keys_changed);
+        }
+        if let Some(deferred) = &mut self.keys.deferred {
+            deferred.extend(self.events[self.encoded..].iter().map(|event| event.record.clone()));
         }
         (revision, self.events)
     }
@@ -155,7 +164,12 @@ impl<'a> Writer<'a> {
     }
 
     fn add(&mut self, record: Record, prev: Option<Record>) -> Record {
-        self.batch.put(schema::record_key(record.mod_revision()), codec::encode_record(&record));
+        // Records are stored in order, so the puts after a deferred tombstone are deferred too.
+        if self.tombstone_bytes <= MAX_ENCODED_BYTES || self.keys.deferred.is_none() {
+            self.batch
+                .put(schema::record_key(record.mod_revision()), codec::encode_record(&record));
+            self.encoded += 1;
+        }
         let obsolete_bytes = match &prev {
             Some(prev) => self.space.add(&record, Some(prev)),
             None => self.space.add(&record, self.deleted_by_this_entry(&record).as_ref()),

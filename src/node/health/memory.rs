@@ -17,6 +17,9 @@
 //!
 //! [`sessions`](super::sessions) have a pool beside that budget. What they take of it is not unused, and counts for the alarm.
 //!
+//! Deleting keys takes memory too, and the expiry of a lease cannot be refused. So the process limit is lowered until one
+//! entry can delete all keys.
+//!
 //! Huge pages are enabled only while the member is busy and uses more than [`HUGE_PAGES_MIN_BYTES`]. In a small
 //! or idle member, their overhead would dominate memory usage.
 
@@ -58,6 +61,9 @@ const FLOOD_VALUES: u64 = 3 * ENGINE_VALUES;
 /// But it takes no more than is written in this many checks, so single large writes cost no history.
 const FLOOD_CHECKS: u64 = 64;
 
+/// No delete needs more memory than this multiple of the store's size.
+const MAX_DELETION_MULTIPLE: u64 = 4;
+
 /// The time between two checks. Members write far less than the spare memory in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while no entry is applied: only reads allocate memory then.
@@ -82,6 +88,12 @@ pub fn data_memory_limit(limit_bytes: u64) -> u64 {
 /// `limit_bytes`.
 pub fn process_memory_limit(limit_bytes: u64) -> u64 {
     limit_bytes - (limit_bytes / 10).max(MIN_SPARE_BYTES.min(limit_bytes / 2))
+}
+
+/// How far the process limit is lowered for a delete that needs `deletion_bytes`. It may also use the third of the spare
+/// memory that is not for clients.
+fn deletion_reserve_bytes(limit_bytes: u64, deletion_bytes: u64) -> u64 {
+    deletion_bytes.saturating_sub((limit_bytes - process_memory_limit(limit_bytes)) / 3)
 }
 
 /// The client budget of a process with `limit_bytes` of memory, a store of `store_bytes`, and sessions that take
@@ -169,6 +181,26 @@ impl Node {
         Some(anonymous_memory_bytes()?.saturating_sub(self.client_budget.used_bytes() as u64))
     }
 
+    /// The memory usage above which the cluster refuses more data. Waits for the applier.
+    pub(in crate::node) fn process_limit_bytes(&self) -> Option<u64> {
+        let deletion_bytes = self.machine().deletion_bytes();
+        self.process_limit_beside(deletion_bytes)
+    }
+
+    fn process_limit_beside(&self, deletion_bytes: u64) -> Option<u64> {
+        let reserve_bytes =
+            self.limits.total_bytes.map_or(0, |it| deletion_reserve_bytes(it, deletion_bytes));
+        Some(self.limits.process_bytes?.saturating_sub(reserve_bytes))
+    }
+
+    /// By how much [`Node::process_limit_bytes`] is lowered. If a process of `used_bytes` is certainly below that limit, this
+    /// returns zero without waiting for the applier.
+    fn reserved_bytes(&self, used_bytes: Option<u64>) -> u64 {
+        let lowest_bytes = self.process_limit_beside(MAX_DELETION_MULTIPLE * self.used_bytes());
+        let process_bytes = self.limits.process_bytes.filter(|_| used_bytes > lowest_bytes);
+        process_bytes.map_or(0, |bytes| bytes - self.process_limit_bytes().unwrap_or(bytes))
+    }
+
     /// Adapts the client budget to the store, and to the `used_bytes` of the process. Returns how much of these
     /// may be due to clients. `peaks` is kept between calls.
     fn adapt_client_budget(&self, used_bytes: Option<u64>, peaks: &mut VecDeque<usize>) -> u64 {
@@ -215,14 +247,18 @@ impl Node {
                 let checked_bytes = std::mem::replace(&mut checked_store_bytes, store_bytes);
                 let growth_bytes = store_bytes.saturating_sub(checked_bytes);
                 let engine_bytes = growth_bytes / entries.max(1) * ENGINE_VALUES;
-                let early_bytes = process_bytes - engine_bytes.min(process_bytes / 4);
+                let reserved_bytes =
+                    if growth_bytes > 0 { self.reserved_bytes(used_bytes) } else { 0 };
+                let full_bytes = process_bytes - reserved_bytes;
+                let early_bytes =
+                    full_bytes.min(process_bytes - engine_bytes.min(process_bytes / 4));
                 if growth_bytes > 0 && is_full(used_bytes, early_bytes) {
                     // The usage may include the engine's copies already, so the store must confirm the danger.
                     let peak_bytes = BASE_BYTES + store_bytes + 2 * engine_bytes;
                     let safe_bytes =
                         process_bytes.midpoint(self.limits.total_bytes.unwrap_or(u64::MAX));
                     let limit_bytes =
-                        if peak_bytes > safe_bytes { early_bytes } else { process_bytes };
+                        if peak_bytes > safe_bytes { early_bytes } else { full_bytes };
                     self.relieve_memory(limit_bytes, growth_bytes, client_bytes).await;
                 } else if self.used_bytes() > memory_bytes {
                     // Fails if it has raised the alarm. After other failures, the next check repeats it.
@@ -298,6 +334,12 @@ mod tests {
                 "{limit}, {store}"
             );
         }
+    }
+
+    #[test]
+    fn a_delete_is_reserved_for_once_it_exceeds_a_third_of_the_spare_memory() {
+        assert_eq!(deletion_reserve_bytes(512 << 20, 32 << 20), 0);
+        assert_eq!(deletion_reserve_bytes(512 << 20, 132 << 20), 100 << 20);
     }
 
     #[test]

@@ -213,6 +213,24 @@ fn large_blocks_are_removed_one_at_a_time_and_a_crash_between_them_restores_no_r
 }
 
 #[test]
+fn scattered_removals_fill_the_cache_and_consecutive_ones_do_not() {
+    for (first, step, expected) in [(1, 1, 0), (33, 1, 1), (13, 13, 4)] {
+        let mut directory = Directory::default();
+        for main in 1..=104 {
+            let block =
+                BlockInfo { records: 1, bytes: MAX_LOADED_BYTES / 24, removed: BTreeSet::new() };
+            directory.blocks.insert(Revision::first_of(main), block);
+        }
+        let mut reliefs = 0;
+        for removed in (first..=104).step_by(step).map(Revision::first_of) {
+            directory.blocks.remove(&removed);
+            reliefs += usize::from(directory.count_loaded(removed));
+        }
+        assert_eq!(reliefs, expected, "every {step} from {first}");
+    }
+}
+
+#[test]
 fn out_of_order_records_and_reserved_keys_are_refused() {
     let mut packed = Packed::new(Box::new(Memory::new()));
     let mut put = |key: Vec<u8>| {
@@ -239,7 +257,12 @@ fn only_a_key_that_did_not_exist_before_its_batch_needs_no_removal() {
     batch.remove("brief");
     let (mut flat, mut latest) = (FlatBatch::default(), LatestChanges::default());
     flat.append(&mut batch);
-    flat.items().for_each(|item| latest.add(item));
+    flat.parts()
+        .map(|part| match part {
+            Part::Item(item) => item,
+            Part::Deferred(_) => unreachable!("nothing was deferred"),
+        })
+        .for_each(|item| latest.add(item));
     let expected: [Item<'_>; 2] = [(Kind::Remove, b"old", b""), (Kind::Put, b"kept", b"2")];
     assert_eq!(Vec::from_iter(latest.finish()), expected);
 }

@@ -344,6 +344,32 @@ async fn very_many_unread_sessions() {
 
 #[tokio::test]
 #[ignore = "slow: fills the store"]
+async fn a_full_store_of_keys_ends_with_its_lease() {
+    const LEASE: i64 = 7;
+    let member = Member::with_values(0).await;
+    let wire = member.wire.clone();
+    wire.lease_grant(3_600, LEASE).await.expect("a lease");
+    for round in 0.. {
+        let puts = (0..100).map(|number| {
+            let key = format!("v{round}/{number:k<2000}").into();
+            Op::RequestPut(PutRequest { key, lease: LEASE, ..put(8) })
+        });
+        if let Err(status) = wire.txn(txn(puts)).await {
+            assert!(status.message().ends_with("database space exceeded"), "{status}");
+            break;
+        }
+    }
+    // On a slow machine, the call times out while its entry is applied.
+    let revoked = wire.lease_revoke(LEASE).await;
+    let is_empty = || async { (wire.range(values(1)).await.ok()?.count == 0).then_some(()) };
+    eventually(LONG_TIMEOUT, &format!("the keys are gone after {revoked:?}"), is_empty).await;
+    let has_room = || async { wire.put("k", "v").await.ok() };
+    eventually(LONG_TIMEOUT, "the alarm clears itself", has_room).await;
+    member.check_peak("the end of a lease with all keys");
+}
+
+#[tokio::test]
+#[ignore = "slow: fills the store"]
 async fn large_writes_that_fill_the_store_raise_the_alarm_in_time() {
     let member = Member::with_values(0).await;
     let writers = (0..50).map(async |writer| {
