@@ -2,19 +2,16 @@
 //! the first state of a restored cluster.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 
-use super::auth::User;
 use super::mvcc::{History, HistoryPin};
 use super::schema::Subject;
 use super::state::Meta;
-use super::tables::Tables;
-use super::{ACCOUNTS_SINCE, ClusterVersion, Fault, PlaceInfo, Record, codec, incarnation, schema};
+use super::tables::{BackupTables, CHUNK_BYTES, Pairs, Tables};
+use super::{Fault, Record, codec, incarnation, schema};
 use crate::types::Revision;
 
-/// The size of keys and values in a chunk, unless a single pair is larger.
-const CHUNK_BYTES: usize = 256 * 1024;
-/// Encoding this many rows of the tables takes a few milliseconds.
+/// Sorting this many rows of the tables takes a few milliseconds.
 const MAX_SMALL_ROWS: usize = 10_000;
 /// The size of a record without its key and value.
 const RECORD_HEADER_BYTES: usize = 32;
@@ -26,14 +23,17 @@ pub type Pair = (Vec<u8>, Vec<u8>);
 /// [`super::Machine::load`] accepts and that has the same [`super::Machine::hash`].
 ///
 /// The image is consistent while further entries are applied: it has copies of the tables, and the records up to its
-/// revision never change. The tables are encoded at their first use, which may take seconds, and the records chunk by
+/// revision never change. The tables are sorted at their first use, which may take a second. All pairs are encoded chunk by
 /// chunk. A clone continues from the current position of the original.
 #[derive(Clone)]
 pub struct Image {
     history: Arc<History>,
-    tables: LazyPairs,
-    newer: Arc<[Vec<Pair>; 2]>,
-    has_large_tables: bool,
+    tables: Arc<Tables>,
+    stored: Arc<OnceLock<Pairs>>,
+    /// Replaces `stored`.
+    backup: Option<Arc<BackupTables>>,
+    /// Only for [`Image::tables`].
+    encoded: Arc<OnceLock<Vec<Pair>>>,
     /// How many pairs of `tables` were yielded.
     tables_done: usize,
     next: Option<Revision>,
@@ -42,19 +42,14 @@ pub struct Image {
     _pin: HistoryPin,
 }
 
-type LazyPairs = Arc<LazyLock<Vec<Pair>, Box<dyn FnOnce() -> Vec<Pair> + Send>>>;
-
-fn lazily(pairs: impl FnOnce() -> Vec<Pair> + Send + 'static) -> LazyPairs {
-    Arc::new(LazyLock::new(Box::new(pairs)))
-}
-
 impl Image {
     pub(super) fn new(history: &Arc<History>, tables: Tables) -> Image {
         Image {
             _pin: history.pin(),
-            has_large_tables: tables.rows() > MAX_SMALL_ROWS,
-            tables: lazily(move || tables.into_pairs()),
-            newer: Arc::default(),
+            tables: Arc::new(tables),
+            stored: Arc::default(),
+            backup: None,
+            encoded: Arc::default(),
             tables_done: 0,
             next: Some(Revision::default()),
             last: Revision::last_of(history.published()),
@@ -66,62 +61,19 @@ impl Image {
     /// verify a file while they save it, and would refuse a later version. A restored cluster raises it again.
     ///
     /// It then has no history of locks and no sessions, whose places are exclusive. A second call changes nothing. Call it
-    /// before cloning, or the tables are copied.
+    /// before cloning, or the tables are sorted twice.
     pub(crate) fn convert_for_backup(&mut self) -> Result<(), Fault> {
-        let Some(first) = self.tables.first().filter(|(key, _)| *key == schema::META_KEY) else {
-            return Ok(());
-        };
-        let (meta, first) = (codec::decode_meta(&first.1)?, first.clone());
-        let version = meta.version.of_stored_forms();
-        if version == meta.version {
-            return Ok(());
+        if self.backup.is_none() {
+            self.backup = Some(Arc::new(self.tables.for_backup()?));
+            self.encoded = Arc::default();
         }
-        let mut tables = match Arc::get_mut(&mut self.tables) {
-            Some(unshared) => std::mem::take(&mut **unshared),
-            None => self.tables.to_vec(),
-        };
-        tables[0].1 = codec::encode_meta(&Meta { version, ..meta });
-        tables.retain(|(key, _)| {
-            !matches!(key.first(), Some(&(schema::SESSION_PREFIX | schema::PAST_PREFIX)))
-                && *key != schema::NOTES_KEY
-        });
-        let (mut places, mut users) = (Vec::new(), Vec::new());
-        for (key, value) in &mut tables {
-            match key.first() {
-                // No alarm is self-clearing in that version. A restore drops alarms in any case.
-                Some(&schema::ALARM_PREFIX) => value.clear(),
-                Some(&schema::PLACE_PREFIX) if codec::has_share(value) => {
-                    let exclusive = PlaceInfo { share: None, ..codec::decode_place(value)? };
-                    let shared = std::mem::replace(value, codec::encode_place(&exclusive));
-                    places.push((key.clone(), shared));
-                }
-                Some(&schema::USER_PREFIX) if User::is_extended(value) => {
-                    let User { password_hash, roles, .. } = User::decode(value)?;
-                    let extended =
-                        std::mem::replace(value, User::new(password_hash, roles).encode());
-                    users.push((key.clone(), extended));
-                }
-                _ => {}
-            }
-        }
-        if !places.is_empty() {
-            let version = match meta.version.number {
-                ..ACCOUNTS_SINCE => meta.version,
-                _ => ClusterVersion::WITH_PLAIN_USERS,
-            };
-            places.push((first.0.clone(), codec::encode_meta(&Meta { version, ..meta })));
-        }
-        if !users.is_empty() {
-            users.push(first);
-        }
-        (self.tables, self.newer) = (lazily(move || tables), Arc::new([places, users]));
         Ok(())
     }
 
     /// The pairs that replace those with the same keys in a backup, for a release that can read them. The first layer has the
-    /// places of sessions that [`Image::convert_for_backup`] has found, and the second the users of cluster version 4.
-    pub(crate) fn newer(&self) -> &[Vec<Pair>; 2] {
-        &self.newer
+    /// places of sessions that [`Image::convert_for_backup`] has found, and the second the users and leases of cluster version 4.
+    pub(crate) fn newer(&self) -> &[Pairs] {
+        self.backup.as_ref().map_or(&[], |backup| &backup.newer)
     }
 
     /// The revision of the state.
@@ -131,12 +83,20 @@ impl Image {
 
     /// Whether the first use of the tables takes too long for the runtime.
     pub(crate) fn has_large_tables(&self) -> bool {
-        self.has_large_tables
+        self.tables.rows() > MAX_SMALL_ROWS
     }
 
     /// All pairs except the records: the meta record, then the leases, then the others.
+    pub(crate) fn table_pairs(&self) -> &Pairs {
+        match &self.backup {
+            Some(backup) => &backup.pairs,
+            None => self.stored.get_or_init(|| self.tables.stored()),
+        }
+    }
+
+    /// All pairs except the records, encoded at once. A running member may lack the memory for that.
     pub fn tables(&self) -> &[Pair] {
-        &self.tables
+        self.encoded.get_or_init(|| self.table_pairs().after(0).collect())
     }
 
     /// The next records, in the order of their revisions; empty after the last. They are not yielded again.
@@ -166,14 +126,14 @@ impl Iterator for Image {
     fn next(&mut self) -> Option<Vec<Pair>> {
         let mut chunk = Vec::new();
         let mut remaining_bytes = CHUNK_BYTES;
-        while let Some(pair) = self.tables.get(self.tables_done) {
-            self.tables_done += 1;
-            remaining_bytes = remaining_bytes.saturating_sub(size_bytes(pair));
-            chunk.push(pair.clone());
+        for pair in self.table_pairs().after(self.tables_done) {
+            remaining_bytes = remaining_bytes.saturating_sub(size_bytes(&pair));
+            chunk.push(pair);
             if remaining_bytes == 0 {
-                return Some(chunk);
+                break;
             }
         }
+        self.tables_done += chunk.len();
         chunk.extend(self.take_records(remaining_bytes).iter().map(|record| {
             let key = schema::record_key(record.mod_revision()).into();
             (key, codec::encode_record(record))

@@ -130,6 +130,14 @@ impl<K: Hash + Ord, V> Table<K, V> {
         self.shards.iter().flat_map(|shard| shard.iter()).map(|row| &**row)
     }
 
+    /// Handles on all rows, by key.
+    pub fn sorted_rows(&self) -> Vec<Row<K, V>> {
+        let mut rows = Vec::with_capacity(self.len);
+        rows.extend(self.shards.iter().flat_map(|shard| shard.iter()).cloned());
+        rows.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        rows
+    }
+
     /// All rows, by key.
     pub fn sorted(&self) -> Vec<&(K, V)> {
         let mut rows = Vec::with_capacity(self.len);

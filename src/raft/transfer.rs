@@ -58,7 +58,7 @@ const INSTALL_DEADLINE: Duration = Duration::from_secs(600);
 /// A new connection waits this long for the previous one to stop. Only an installation takes longer.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The receiver makes the chunks durable in groups of this size, to limit the memory for unwritten data.
-const CHUNKS_PER_FLUSH: u64 = 256;
+const CHUNKS_PER_FLUSH: u64 = 64;
 /// The longest pause of the sender between two chunks.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
@@ -228,7 +228,7 @@ impl SnapshotSender {
     async fn encode_next(&mut self) -> Result<Option<Frame>, Status> {
         if self.encoded == 0 && self.rest.has_large_tables() {
             let image = self.rest.clone();
-            blocking(false, move || Ok(image.tables().len())).await?;
+            blocking(false, move || Ok(image.table_pairs().after(0).next())).await?;
         }
         let started_at = Instant::now();
         let Some(chunk) = self.rest.next() else { return Ok(None) };

@@ -66,11 +66,11 @@ struct HashTable {
 }
 
 const HASH_TABLES: [HashTable; 4] = [
-    // `split` moves rows between shards, and `unordered` is in `NOT_IN_MACHINE`.
+    // `split` moves rows between shards, `sorted_rows` sorts them, and `unordered` is in `NOT_IN_MACHINE`.
     HashTable {
         file: "machine/table.rs",
         field: "shards",
-        users: "default locate split row insert_row get_mut remove unordered",
+        users: "default locate split row insert_row get_mut remove unordered sorted_rows",
     },
     HashTable { file: "machine/mvcc/chain.rs", field: "tables", users: "default get add remove" },
     HashTable {

@@ -30,15 +30,14 @@ use crate::machine::{
 };
 use crate::types::{KeyRange, Revision};
 
-/// How many table pairs one step processes.
-const PAIRS_PER_STEP: usize = 500;
-
 /// Plans or writes the file of an image.
 pub struct Encoder {
     writer: Writer,
     image: Image,
     header: Header,
     numbers: StateMeta,
+    /// The users and roles among the pairs written so far.
+    auth: Vec<Pair>,
     next: Step,
     /// The revision of the last record written.
     last: Revision,
@@ -96,8 +95,8 @@ impl Encoder {
     fn new(writer: Writer, mut image: Image, header: Header) -> Result<Encoder, Fault> {
         image.convert_for_backup()?;
         let mut numbers = None;
-        for pair in image.tables().iter().take(1) {
-            if let StatePart::Meta(found) = StatePart::decode(pair)? {
+        for pair in image.table_pairs().after(0).take(1) {
+            if let StatePart::Meta(found) = StatePart::decode(&pair)? {
                 numbers = Some(found);
             }
         }
@@ -112,6 +111,7 @@ impl Encoder {
             image,
             header,
             numbers,
+            auth: Vec::new(),
             next,
             last: Revision::default(),
             hash: Sha256::new(),
@@ -163,8 +163,9 @@ impl Encoder {
             self.put(&0_u64.to_be_bytes(), &header);
             return Step::Internal { pair, entries: 1 };
         }
-        let tables = self.image.tables();
-        let pairs = &tables[pair..tables.len().min(pair + PAIRS_PER_STEP)];
+        let pairs = &self.image.table_pairs().chunk(pair);
+        let is_auth = |(key, _): &&Pair| schema::subject(key) == Some(schema::Subject::Auth);
+        self.auth.extend(pairs.iter().filter(is_auth).cloned());
         if pairs.is_empty() {
             self.writer.end_bucket(HOLDFAST);
             return Step::Newer { layer: 0, pair: 0 };
@@ -178,7 +179,7 @@ impl Encoder {
         let Some(newer) = self.image.newer().get(layer) else {
             return Step::Leases { pair: 0, negative: false };
         };
-        let pairs = &newer[pair..newer.len().min(pair + PAIRS_PER_STEP)];
+        let pairs = &newer.chunk(pair);
         if pairs.is_empty() {
             if pair > 0 {
                 self.writer.end_bucket(HOLDFAST_NEWER[layer]);
@@ -192,9 +193,10 @@ impl Encoder {
 
     /// Writes the next batch of leases. etcd sorts lease ids as unsigned numbers, so negative ids come last.
     fn put_leases(&mut self, pair: usize, negative: bool) -> Result<Step, Fault> {
-        let tables = &self.image.tables()[1..];
-        let leases = tables.partition_point(|(key, _)| key.first() == Some(&schema::LEASE_PREFIX));
-        let end = leases.min(pair + PAIRS_PER_STEP);
+        // The leases follow the meta record.
+        let mut leases = self.image.table_pairs().chunk(1 + pair);
+        leases.retain(|(key, _)| key.first() == Some(&schema::LEASE_PREFIX));
+        let end = pair + leases.len();
         if pair == end && !negative {
             return Ok(Step::Leases { pair: 0, negative: true });
         }
@@ -202,7 +204,7 @@ impl Encoder {
             self.writer.end_bucket(LEASES);
             return Ok(Step::Auth);
         }
-        for pair in &tables[pair..end] {
+        for pair in &leases {
             if let StatePart::Lease { id, ttl_seconds, .. } = StatePart::decode(pair)?
                 && (id.0 < 0) == negative
             {
@@ -219,8 +221,7 @@ impl Encoder {
 
     fn put_auth(&mut self) -> Result<(), Fault> {
         let (mut numbers, mut users, mut roles) = ((false, 1), Vec::new(), Vec::new());
-        let is_auth = |(key, _): &&Pair| schema::subject(key) == Some(schema::Subject::Auth);
-        for pair in self.image.tables().iter().filter(is_auth) {
+        for pair in &self.auth {
             match StatePart::decode(pair)? {
                 StatePart::AuthMeta { enabled, revision } => numbers = (enabled, revision),
                 StatePart::User { name, password_hash, roles } => {
