@@ -231,6 +231,9 @@ pub struct Del {
     /// Keep the holders and waiters of locks, and the records of --once. The other keys are then not all deleted at one revision
     #[arg(long)]
     spare_locks: bool,
+    /// Delete a few keys at a time, so that very many keys delay no other client. They are then not deleted at one revision
+    #[arg(long)]
+    in_pages: bool,
     #[command(flatten)]
     caution: Caution,
     #[command(flatten)]
@@ -238,7 +241,7 @@ pub struct Del {
 }
 
 pub(super) async fn del(command: Connected<Del>) -> Result {
-    let (Del { span, spare_locks, caution, change }, mut caller) = command.open().await?;
+    let (Del { span, spare_locks, in_pages, caution, change }, mut caller) = command.open().await?;
     let fence = change.fences();
     let Change { prev_kv, form, .. } = change;
     let (key, range_end) = span.range()?;
@@ -251,8 +254,8 @@ pub(super) async fn del(command: Connected<Del>) -> Result {
         return Ok(());
     }
     let request = DeleteRangeRequest { key, range_end, prev_kv };
-    let answer: DeleteRangeResponse = match spare_locks {
-        true => spare::delete(&mut caller, &request, &fence).await?,
+    let answer: DeleteRangeResponse = match spare_locks || in_pages {
+        true => spare::delete(&mut caller, &request, &fence, spare_locks).await?,
         false => caller.write("KV/DeleteRange", request, &fence).await?,
     };
     if form.is_json() {

@@ -1,7 +1,7 @@
-//! `del --spare-locks`: deletes the keys of a range that belong to no holder or waiter, and are no records of `--once`.
+//! `del --in-pages` and `del --spare-locks`: deletes the keys of a range in small transactions.
 //!
-//! Only keys that were read are deleted, each by its name, and only if it still has the lease that it had then. So a
-//! lock that is taken meanwhile is safe, even under the name of such a key. The price is several transactions.
+//! Only keys that were read are deleted, each by its name. If locks are spared, a key must also still have the lease that it
+//! had then. So a lock that is taken meanwhile is safe, even under the name of such a key.
 
 use holdfast_client::internal::once::SEPARATOR;
 
@@ -24,9 +24,10 @@ pub(super) async fn delete(
     caller: &mut Caller,
     request: &DeleteRangeRequest,
     fences: &[(&'static str, String)],
+    spares_locks: bool,
 ) -> Result<DeleteRangeResponse> {
     let mut total = DeleteRangeResponse::default();
-    match delete_pages(caller, request, fences, &mut total).await {
+    match delete_pages(caller, request, fences, spares_locks, &mut total).await {
         Ok(0) => {}
         Ok(spared) => {
             notice::print(format_args!("spared holders, waiters and records of --once: {spared}"))
@@ -44,6 +45,7 @@ async fn delete_pages(
     caller: &mut Caller,
     request: &DeleteRangeRequest,
     fences: &[(&'static str, String)],
+    spares_locks: bool,
     total: &mut DeleteRangeResponse,
 ) -> Result<usize> {
     // This branch is never taken. It checks the fences, and the right to the whole range, before anything is deleted.
@@ -54,13 +56,14 @@ async fn delete_pages(
 
     let mut scan = Scan::open(caller, (request.key.clone(), request.range_end.clone())).await?;
     let (mut spared, mut batch_keys) = (0, KEYS_PER_TXN);
+    let delete_key = if spares_locks { guarded_delete } else { plain_delete };
     while let Some(mut page) = scan.page(caller).await? {
-        spared += page.extract_if(.., |pair| is_spared(pair)).count();
+        spared += page.extract_if(.., |pair| spares_locks && is_spared(pair)).count();
         // Otherwise a client that adds keys could keep this command running.
         page.retain(|pair| pair.create_revision <= began_at);
         let mut rest = &page[..];
         while let Some(batch) = rest.chunks(batch_keys).next() {
-            let success = batch.iter().map(|pair| guarded_delete(pair, request.prev_kv)).collect();
+            let success = batch.iter().map(|pair| delete_key(pair, request.prev_kv)).collect();
             let txn = TxnRequest { success, ..Default::default() };
             match caller.write::<TxnResponse>("KV/Txn", txn, fences).await {
                 Ok(answer) => {
@@ -84,6 +87,11 @@ fn is_spared(pair: &KeyValue) -> bool {
     is_record || lock_of(&pair.key, pair.lease).is_some()
 }
 
+fn plain_delete(pair: &KeyValue, prev_kv: bool) -> RequestOp {
+    let delete = DeleteRangeRequest { key: pair.key.clone(), prev_kv, ..Default::default() };
+    operation(Request::RequestDeleteRange(delete))
+}
+
 fn guarded_delete(pair: &KeyValue, prev_kv: bool) -> RequestOp {
     let same_lease = Compare {
         key: pair.key.clone(),
@@ -92,8 +100,7 @@ fn guarded_delete(pair: &KeyValue, prev_kv: bool) -> RequestOp {
         target_union: Some(TargetUnion::Lease(pair.lease)),
         ..Default::default()
     };
-    let delete = DeleteRangeRequest { key: pair.key.clone(), prev_kv, ..Default::default() };
-    let success = vec![operation(Request::RequestDeleteRange(delete))];
+    let success = vec![plain_delete(pair, prev_kv)];
     operation(Request::RequestTxn(TxnRequest {
         compare: vec![same_lease],
         success,

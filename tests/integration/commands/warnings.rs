@@ -126,6 +126,22 @@ async fn del_spares_holders_and_waiters_only_on_request() {
 }
 
 #[tokio::test]
+async fn del_in_pages_deletes_the_whole_range_over_several_revisions() {
+    let (cluster, at) = member().await;
+    let shell = Shell::new(at);
+    let lease = shell.lease().await;
+    let keys = (0..120).map(|number| format!("k{number}/{lease}"));
+    put_all(&cluster, keys.chain(["l".to_owned()]), &lease).await;
+    let [out, warning] = shell.exits(0, "del k --prefix --in-pages").await;
+    assert_eq!(out, "120\n");
+    assert_has(&warning, "of 120 locks");
+    assert_eq!(shell.out("get k --from-key --count-only").await, "1\n");
+    let now: serde_json::Value = serde_json::from_str(&shell.out("get l -w json").await).unwrap();
+    let before = now["header"]["revision"].as_i64().unwrap() - 1;
+    assert_eq!(shell.out(&format!("get k --prefix --count-only --rev {before}")).await, "20\n");
+}
+
+#[tokio::test]
 async fn del_spares_locks_that_are_taken_while_it_runs() {
     // This limit leaves room for one key in each transaction.
     let (cluster, at) = member_with(&["--max-txn-ops=2"]).await;
