@@ -1,5 +1,7 @@
 //! Passes each published event to the live watchers that want it.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
@@ -304,17 +306,58 @@ impl HubState {
     /// As [`HubState::offer_one`], for several events. Each watcher gets all of its events at once, so a stream
     /// never sees a part of a revision.
     fn offer_many(&self, revision: i64, events: &[Event]) -> OfferSummary {
-        let mut matches = Vec::new();
-        for (order, event) in events.iter().enumerate() {
-            self.index.visit(event.record.key(), |watcher| matches.push((watcher, order)));
+        let matches = self.matches(events);
+        let mut offers = Vec::new();
+        for Match { watchers, runs } in matches.values() {
+            offers.extend(watchers.iter().map(|watcher| (watcher, runs)));
         }
-        matches.sort_unstable_by_key(|(watcher, order)| (watcher.serial(), *order));
+        offers.sort_unstable_by_key(|(watcher, _)| watcher.serial());
         let mut offered = OfferSummary::default();
-        for group in matches.chunk_by(|(a, _), (b, _)| a.serial() == b.serial()) {
-            let watcher = group[0].0;
-            let events = group.iter().map(|(_, order)| &events[*order]);
+        for (watcher, runs) in offers {
+            let events = runs.iter().flat_map(|run| &events[run.clone()]);
             offered.record(watcher, watcher.offer(revision, events));
         }
         offered
+    }
+
+    /// By the serial of the first watcher.
+    fn matches(&self, events: &[Event]) -> BTreeMap<u64, Match<'_>> {
+        let mut matches = BTreeMap::new();
+        for (order, event) in events.iter().enumerate() {
+            self.index.visit_groups(event.record.key(), |watchers| {
+                let empty = || Match { watchers, runs: Vec::new() };
+                let runs = &mut matches.entry(watchers[0].serial()).or_insert_with(empty).runs;
+                match runs.last_mut() {
+                    Some(run) if run.end == order => run.end += 1,
+                    _ => runs.push(order..order + 1),
+                }
+            });
+        }
+        matches
+    }
+}
+
+/// The watchers of one range, and the positions of their events in a revision. A delete and the end of a lease have their
+/// events in the order of keys, so each takes one run, however many keys and watchers it concerns.
+struct Match<'a> {
+    watchers: &'a [Arc<Watcher>],
+    runs: Vec<Range<usize>>,
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::watch::WatchSpec;
+    use crate::watch::testing::{Fixture, all};
+
+    #[test]
+    fn matching_a_large_revision_takes_no_memory_for_each_event_and_watcher() {
+        let mut fixture = Fixture::new();
+        (0..100).for_each(|number| _ = fixture.put(&number.to_string(), ""));
+        let mut stream = fixture.stream();
+        (0..20).for_each(|_| _ = stream.create(WatchSpec::new(all(), 0)).unwrap());
+        let live = fixture.hub.lock();
+        let matches = live.matches(&fixture.history);
+        let sizes = matches.values().map(|it| (it.watchers.len(), it.runs.len(), it.runs[0].len()));
+        assert_eq!(Vec::from_iter(sizes), [(20, 1, 100)]);
     }
 }

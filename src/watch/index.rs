@@ -56,11 +56,16 @@ impl Index {
 
     /// Calls `visit` with each watcher whose range contains `key`.
     pub fn visit<'a>(&'a self, key: &[u8], mut visit: impl FnMut(&'a Arc<Watcher>)) {
+        self.visit_groups(key, |group| group.iter().for_each(&mut visit));
+    }
+
+    /// As [`Index::visit`], with all watchers of one range at a time. No group is empty.
+    pub fn visit_groups<'a>(&'a self, key: &[u8], mut visit: impl FnMut(&'a [Arc<Watcher>])) {
         if let Some(group) = self.keys.get(key) {
-            group.0.iter().for_each(&mut visit);
+            visit(&group.0);
         }
         if !self.spans.is_empty() {
-            self.spans.visit_containing(key, &mut |group| group.0.iter().for_each(&mut visit));
+            self.spans.visit_containing(key, &mut |group| visit(&group.0));
         }
     }
 
