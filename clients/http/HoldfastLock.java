@@ -125,6 +125,10 @@ public final class HoldfastLock {
       if (answer.status() == 200) {
         return answer;
       }
+      // No member grants a lock after these errors.
+      if (List.of("no_space", "corrupt").contains(answer.field("error"))) {
+        throw new Failure(answer.field("error"), answer.body());
+      }
       boolean continues = answer.mayPass() ? now() < askUntil : answer.status() == 409 && keep > 0;
       if (!continues) {
         throw new Failure(answer.mayPass() ? "unavailable" : answer.field("error"), answer.body());

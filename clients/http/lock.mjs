@@ -15,6 +15,8 @@ const READ = 0.1;
 const QUESTIONS = 5;
 // The cluster has been replaced when answers of another one outnumber failed attempts by this many.
 const REPLACED = 16;
+// No member grants a lock after these errors. Renewals are still repeated while the lock is valid.
+const LASTING = ["no_space", "corrupt"];
 const now = () => performance.now() / 1000;
 
 /**
@@ -137,6 +139,7 @@ function connect(urls, send) {
       if (!other && response.ok && (verb === "release" || answer.handle))
         return { ...answer, sentAt };
       if (answer.error && response.status < 500 && response.status !== 429) return answer;
+      if (verb === "acquire" && LASTING.includes(answer.error)) return answer;
       why = answer.message ?? `the status is ${response.status}`;
     } catch (error) {
       foreign = Math.max(foreign - 1, 0);

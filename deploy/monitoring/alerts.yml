@@ -164,7 +164,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The alarm NOSPACE is raised in {{ $labels.job }}. No lock can be taken and no key written.
+          summary: The alarm NOSPACE is raised in {{ $labels.job }}. No key can be written, and locks have at most a small reserve.
           runbook: docs/recovery.md#full-store
 
       - alert: HoldfastDiskNearlyFull

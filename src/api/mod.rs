@@ -49,6 +49,7 @@ use crate::pb::holdfastpb::journal_server::JournalServer;
 use crate::pb::holdfastpb::locks_server::LocksServer;
 use crate::pb::holdfastpb::monitor_server::MonitorServer;
 use crate::pb::holdfastpb::upgrade_server::UpgradeServer;
+use crate::pb::holdfastpb::usage_server::UsageServer;
 use crate::pb::v3electionpb::election_server::ElectionServer;
 use crate::pb::v3lockpb::lock_server::LockServer;
 
@@ -106,6 +107,7 @@ pub struct Api {
     timings: Arc<Timings>,
     send_times: Arc<SendTimes>,
     queues: QueueServices,
+    http_locks: Arc<http::locks::Locks>,
     pub(crate) movable: Arc<MovableStreams>,
     options: Options,
 }
@@ -116,7 +118,17 @@ impl Api {
         let timings = Arc::new(Timings::new(node.clock().clone()));
         let queues = QueueServices::new(node.clone(), options.lock_rules);
         let movable = Arc::new(MovableStreams::new(node.session_move_requests().clone()));
-        Api { node, calls, timings, send_times: Arc::default(), queues, movable, options }
+        let http_locks = Arc::new(http::locks::Locks::new(node.clone()));
+        Api {
+            node,
+            calls,
+            timings,
+            send_times: Arc::default(),
+            queues,
+            http_locks,
+            movable,
+            options,
+        }
     }
 
     /// All services of the client port, for a server that supports HTTP/1.1 and HTTP/2.
@@ -141,7 +153,7 @@ impl Api {
             let (node, services) = (self.node.clone(), services.clone());
             let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes()));
             (http, own) = (http.merge(gateway.clone().etcd_routes()), gateway.own_routes());
-            own = own.merge(http::locks::routes(self.node.clone()));
+            own = own.merge(http::locks::routes(&self.http_locks));
             if self.options.ui {
                 (http, own) = (http.merge(ui::entrance()), own.merge(ui::routes()));
             }
@@ -185,7 +197,10 @@ impl Api {
     fn metrics(&self) -> Router {
         let (queues, calls) = (self.queues.clone(), self.calls.clone());
         let (timings, send_times) = (self.timings.clone(), self.send_times.clone());
-        routes::metrics_route(move || page::page(&queues, &calls, &timings, &send_times))
+        let http_locks = self.http_locks.clone();
+        routes::metrics_route(move || {
+            page::page(&queues, &calls, &timings, &send_times) + &http_locks.metrics()
+        })
     }
 }
 
@@ -268,6 +283,8 @@ client_services! {
         |api| holdfast::monitor::MonitorService::new(api.node.clone());
     accounts: AccountsServer<holdfast::accounts::AccountsService> =
         |api| holdfast::accounts::AccountsService { node: api.node.clone() };
+    usage: UsageServer<holdfast::usage::UsageService> =
+        |api| holdfast::usage::UsageService::new(api.node.clone());
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<etcd::lease::LeaseService> = |api| etcd::lease::LeaseService::new(api.node.clone());

@@ -27,7 +27,7 @@ const LOCK_USER_DIVISOR: usize = 8;
 pub struct Account {
     pub(super) budget: Arc<Budget>,
     pub(super) id: u64,
-    peer: Option<SocketAddr>,
+    pub(super) peer: Option<SocketAddr>,
     charged: AtomicUsize,
     pub(super) open_calls: AtomicUsize,
     pub(super) uses_locks: AtomicBool,
@@ -135,7 +135,7 @@ impl Account {
             client = self.peer.map(display),
             reason,
             budget_bytes = self.budget.limit_bytes(),
-            "closed a client's connection to free memory; correct that client, or give this member more memory"
+            "closed a client's connection to free memory; find the largest user with `holdfast usage`, or give this member more memory"
         );
     }
 }

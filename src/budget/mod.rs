@@ -29,6 +29,7 @@ mod sessions;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -197,12 +198,23 @@ impl Budget {
         }
     }
 
-    /// The open connections. Among equals, the oldest comes first.
-    fn heaviest_first(&self) -> Vec<Arc<Account>> {
+    /// The clients' addresses of the open connections.
+    pub fn peers(&self) -> Vec<Option<SocketAddr>> {
+        self.open_accounts().iter().map(|account| account.peer).collect()
+    }
+
+    /// Oldest first.
+    fn open_accounts(&self) -> Vec<Arc<Account>> {
         // Dropping an account takes the lock, so none is dropped in this statement.
         let mut all: Vec<_> =
             lock(&self.accounts).open.values().filter_map(Weak::upgrade).collect();
         all.retain(|account| !account.is_closed());
+        all
+    }
+
+    /// The open connections. Among equals, the oldest comes first.
+    fn heaviest_first(&self) -> Vec<Arc<Account>> {
+        let mut all = self.open_accounts();
         all.sort_by_cached_key(|account| std::cmp::Reverse(account.weight()));
         all
     }

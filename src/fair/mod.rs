@@ -107,6 +107,13 @@ impl Scheduler {
         })
     }
 
+    /// The user of the connection from `address`, if that has a flow.
+    pub fn user_at(&self, address: &str) -> Option<String> {
+        let flow = lock(&self.flows).by_name.get(address)?.upgrade()?;
+        let [user, _] = flow.payers();
+        Some(user.name.to_string())
+    }
+
     /// How many permits for `resource` are not granted yet.
     pub fn waiting(&self, resource: Resource) -> usize {
         self.supply(resource).waiting

@@ -78,6 +78,7 @@ pub use reads::lock_list::LockQuery;
 pub(crate) use reads::long::MAX_INLINE_STEPS;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
+pub(crate) use reads::usage::{Holdings, LeaseUse};
 pub(crate) use session_changes::ChangedRequests;
 pub use upgrade::Support;
 pub use waiters::{BecameFirst, Waiter, Waiters};

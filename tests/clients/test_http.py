@@ -52,6 +52,31 @@ def test_a_handle_works_on_every_member_and_through_a_failover(cluster: Cluster)
     call(cluster, "renew", others[0], handle=successor["handle"]).expect(503)
 
 
+def test_requests_are_counted_by_their_result(single: Cluster) -> None:
+    def metric(name: str) -> int:
+        with urlopen(f"{single.endpoints[0]}/metrics") as page:
+            samples = dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines())
+        return int(samples[f"holdfast_http_lock_{name}"])
+
+    def requests(verb: str, result: str) -> int:
+        return metric(f'requests_total{{result="{result}",verb="{verb}"}}')
+
+    held = call(single, "acquire", name="a").expect(200)
+    call(single, "acquire", name="a").expect(409)
+    waiter = call(single, "acquire", name="a", wait_seconds=600)
+    single.await_places("a", 2)
+    assert metric("waiters") >= 1
+    waiter.hang_up()
+    single.await_places("a", 1)
+    call(single, "release", handle=held["handle"]).expect(200)
+    call(single, "renew", handle=held["handle"]).expect(410)
+    single.post("/v3/maintenance/alarm", {"action": "ACTIVATE", "memberID": 1, "alarm": "NOSPACE"})
+    assert "holdfast usage" in call(single, "acquire", name="b").expect(503)["message"]
+    for result in ("ok", "busy", "cancelled", "no_space"):
+        assert requests("acquire", result) == 1, result
+    assert (requests("renew", "lost"), requests("renew", "ok")) == (1, 0)
+
+
 def test_renew_checks_the_place(single: Cluster) -> None:
     for remove in (["del"], ["put"], ["lease"]):
         held = call(single, "acquire", name=remove[0]).expect(200)

@@ -141,6 +141,12 @@ def test_a_grant_whose_answer_is_lost_is_found_again(single: Cluster, callers: C
         assert (held.driver.process.wait(), single.places(held.driver.client)) == (0, [])
 
 
+def test_a_lasting_refusal_is_not_repeated(single: Cluster, callers: Callers) -> None:
+    single.post("/v3/maintenance/alarm", {"action": "ACTIVATE", "memberID": 1, "alarm": "NOSPACE"})
+    for refused in callers.start(single, wait=600):
+        refused.fails("no_space")
+
+
 def test_a_stray_member_is_passed_and_a_replaced_cluster_is_given_up(
     single: Cluster, callers: Callers
 ) -> None:

@@ -41,6 +41,19 @@ def test_a_login_leads_to_the_address_that_was_opened(page: Page, cluster: Clust
     expect(rows(page, "Members")).to_have_count(3)
 
 
+def test_an_administrator_sees_who_fills_the_cluster(page: Page, cluster: Cluster) -> None:
+    page.goto(cluster.page())
+    log_in(page, "root", cluster.root_password)
+    expect(page.get_by_role("button", name="Log out")).to_be_visible()
+    expect(rows(page, "Locks").first).to_be_visible()
+    page.get_by_role("link", name="Usage").click()
+    of_root = rows(page, "Users").filter(has_text="root")
+    expect(of_root.locator("td[data-title='Places']")).to_have_text("3")
+    check_layout(page, "usage")
+    page.get_by_role("link", name="payroll/secret/").click()
+    expect(column(page, "Largest prefixes", "Keys")).to_have_text(["1"])
+
+
 def test_a_user_sees_and_does_only_what_the_role_allows(page: Page, cluster: Cluster) -> None:
     page.goto(cluster.page())
     log_in(page, "few")
@@ -55,7 +68,7 @@ def test_a_user_sees_and_does_only_what_the_role_allows(page: Page, cluster: Clu
     page.get_by_role("link", name="Keys").click()
     expect(column(page, "Keys", "Key")).to_contain_text(["jobs/report/", "shared/cache/"])
     expect(rows(page, "Keys")).to_have_count(2)
-    for forbidden in ("locks/payroll/secret", "keys/payroll/secret"):
+    for forbidden in ("locks/payroll/secret", "keys/payroll/secret", "usage"):
         page.goto(cluster.page(forbidden))
         expect(page.get_by_role("alert")).to_have_text("Your roles may not read this.")
 

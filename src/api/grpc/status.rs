@@ -21,7 +21,8 @@ use crate::api::etcd::convert;
 
 pub use own::{LockRefusal, from_enter_failure, from_watch_failure, holdfast_status};
 pub(crate) use own::{
-    accounts_status, bad_rotation, misread_json, reason_of, session_status, with_reason,
+    accounts_status, bad_revocation, bad_rotation, misread_json, reason_of, session_status,
+    with_reason,
 };
 
 /// Errors that are found before a proposal or a read, and errors that only the lock and election services use.
@@ -422,7 +423,8 @@ impl From<Exhausted> for Status {
         let text = match exhausted {
             Exhausted::Busy => {
                 "holdfast: too many requests: this member's memory for clients is used up; \
-                 try again, have fewer calls and watches open, or give the member more memory"
+                 try again, have fewer calls and watches open, or give the member more memory; \
+                 `holdfast usage` shows who its clients are"
                     .to_owned()
             }
             Exhausted::TooLarge { bytes } => format!(

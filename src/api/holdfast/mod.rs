@@ -1,5 +1,5 @@
 //! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`],
-//! [`accounts`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
+//! [`accounts`], [`usage`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
 pub(crate) mod accounts;
 pub(crate) mod convert;
@@ -10,3 +10,4 @@ pub mod locks;
 pub(crate) mod monitor;
 pub(crate) mod session;
 pub mod upgrade;
+pub(crate) mod usage;

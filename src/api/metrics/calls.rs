@@ -157,6 +157,14 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
             ("ListAccounts", RpcKind::Unary),
         ],
     ),
+    (
+        "holdfast.v1.Usage",
+        &[
+            ("Measure", RpcKind::Unary),
+            ("UserLeases", RpcKind::Unary),
+            ("RevokeLeases", RpcKind::Unary),
+        ],
+    ),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),

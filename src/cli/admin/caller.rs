@@ -39,7 +39,16 @@ impl Caller {
         method: &str,
         message: impl Message + Clone + 'static,
     ) -> Result<A> {
-        let limit = self.endpoints.time_limit();
+        self.read_within(self.endpoints.time_limit(), method, message).await
+    }
+
+    /// As [`Caller::read`], with another time limit.
+    pub async fn read_within<A: Message + Default + 'static>(
+        &mut self,
+        limit: Duration,
+        method: &str,
+        message: impl Message + Clone + 'static,
+    ) -> Result<A> {
         let call = |channel| unary(channel, method, Request::new(message.clone()));
         Ok(self.endpoints.call_with_attempts_of(limit, limit, call).await?)
     }

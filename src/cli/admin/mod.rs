@@ -1,6 +1,7 @@
 //! The commands that take etcdctl's everyday arguments: [`keys`], [`watch`], [`members`], [`accounts`] and [`upkeep`].
 //!
 //! Each is a few calls of etcd's API through a [`Caller`]. Those that can cost clients their locks warn with [`danger`].
+//! [`usage`] has no counterpart in etcdctl.
 
 mod accounts;
 mod caller;
@@ -11,6 +12,7 @@ mod print;
 mod scan;
 mod spare;
 mod upkeep;
+mod usage;
 mod watch;
 
 use std::process::ExitCode;
@@ -58,6 +60,9 @@ pub enum Command {
     /// Drop the history of keys before a revision
     #[command(alias = "compaction")]
     Compact(Connected<upkeep::Compact>),
+    /// Show each user's connections, sessions, places and leases, and the largest prefixes
+    #[command(after_help = "Examples:\n  holdfast usage\n  holdfast usage billing/ --json")]
+    Usage(Connected<usage::Usage>),
 }
 
 // The arguments of a command, and those of its connection.
@@ -130,6 +135,7 @@ pub async fn run(command: Command) -> ExitCode {
         Command::Auth(it) => accounts::auth(it).await,
         Command::Alarm(it) => upkeep::alarm(it).await,
         Command::Compact(it) => upkeep::compact(it).await,
+        Command::Usage(it) => usage::run(it).await,
     };
     let Err(Error { text, exit_code, .. }) = done else { return ExitCode::SUCCESS };
     if !text.is_empty() {

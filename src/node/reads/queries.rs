@@ -60,6 +60,11 @@ impl Node {
         self.machine().alarms().collect()
     }
 
+    /// Whether locks are granted from the reserve of a full store.
+    pub(crate) fn has_open_reserve(&self) -> bool {
+        self.machine().is_reserve_open()
+    }
+
     /// The time of the newest entry applied here.
     pub fn cluster_time(&self) -> Timestamp {
         self.machine().now()

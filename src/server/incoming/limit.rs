@@ -83,7 +83,7 @@ impl ConnectionLimit {
         match self.when_full {
             WhenFull::Wait => tracing::warn!(
                 "connection limit reached, no file descriptors to spare: new connections wait until \
-                 one closes; raise the limit (ulimit -n, LimitNOFILE) or find the client that opens so many"
+                 one closes; raise the limit (ulimit -n, LimitNOFILE) or find their user with `holdfast usage`"
             ),
             WhenFull::CloseOldest => tracing::warn!(
                 "connection limit of --listen-metrics-urls reached: each new connection closes the oldest; \

@@ -14,6 +14,7 @@ mod outages;
 mod saves;
 mod terminal;
 mod transfers;
+mod usage;
 mod users;
 mod warnings;
 

@@ -129,13 +129,17 @@ impl From<LockRefusal> for Status {
             LockRefusal::LeaseNotFound => {
                 own_status(Code::NotFound, Reason::LeaseNotFound, "lease not found")
             }
-            LockRefusal::TooManyStreams(max) => many(&format!("more than {max} streams")),
+            LockRefusal::TooManyStreams(max) => many(&format!(
+                "more than {max} streams; `holdfast usage` shows who has the sessions"
+            )),
             LockRefusal::TooManyLocks(max) => {
                 many(&format!("more than {max} locks; watch a longer prefix"))
             }
             LockRefusal::TooManyHolds(max) => many(&format!("more than {max} holds")),
             LockRefusal::TooManyRequests => many("too many requests"),
-            LockRefusal::NoSpace => full("the store is larger than its quota: alarm NOSPACE"),
+            LockRefusal::NoSpace => full(
+                "the store is larger than its quota: alarm NOSPACE; `holdfast usage` shows what fills it",
+            ),
             LockRefusal::DiskFull => full("the disk is nearly full"),
             LockRefusal::Corrupt => own_status(
                 Code::DataLoss,
@@ -200,6 +204,12 @@ pub(crate) fn bad_rotation(max_days: u64) -> Status {
     let text = format!(
         "a rotation needs a new password, and keeps the old one for 1 second to {max_days} days"
     );
+    own_status(Code::InvalidArgument, Reason::BadRequest, text)
+}
+
+pub(crate) fn bad_revocation(max_leases: usize) -> Status {
+    let text =
+        format!("a revocation needs a user, and takes at most {max_leases} leases at a time");
     own_status(Code::InvalidArgument, Reason::BadRequest, text)
 }
 

@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 pub(crate) use report::ReportService;
 pub(crate) use verdict::{overview, usage};
 
+use self::notes::SEE_USAGE;
 use crate::api::grpc::callers;
 use crate::machine::{AlarmKind, Command};
 use crate::node::{DiskSpace, Failure, Node};
@@ -63,10 +64,14 @@ impl MonitorService {
         if is_raised(AlarmKind::Corrupt) {
             Some("alarm CORRUPT is raised: the members have diverged".to_owned())
         } else if is_raised(AlarmKind::NoSpace) {
-            Some(format!("alarm NOSPACE is raised: the store has {usage}"))
+            let reserve = match node.has_open_reserve() {
+                true => "; the exception is a small reserve for the locks of each user",
+                false => "",
+            };
+            Some(format!("alarm NOSPACE is raised: the store has {usage}{reserve}; {SEE_USAGE}"))
         } else {
             let is_full = limit_bytes.is_some_and(|limit| size.needed_bytes() + LOCK_BYTES > limit);
-            is_full.then(|| format!("the store is full: it has {usage}"))
+            is_full.then(|| format!("the store is full: it has {usage}; {SEE_USAGE}"))
         }
     }
 }

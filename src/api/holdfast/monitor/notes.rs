@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use super::verdict::nearly_full;
 use crate::pb::holdfastpb::{MemberOverview, OverviewResponse};
+
+pub(super) const SEE_USAGE: &str = "`holdfast usage` shows what fills the store";
 
 /// The notes that follow from the other fields of `overview`. `now` is in seconds since 1970.
 pub(crate) fn of(overview: &OverviewResponse, now: u64) -> Vec<String> {
@@ -13,6 +16,7 @@ pub(crate) fn of(overview: &OverviewResponse, now: u64) -> Vec<String> {
         last_backup(overview).is_none_or(|at| now.saturating_sub(at) > MAX_BACKUP_AGE_SECONDS);
     let voters = overview.members.iter().filter(|member| member.is_voter).count();
     let notes = [
+        is_store_filling(overview).then_some(SEE_USAGE),
         (reports_backups && lacks_backup)
             .then_some("no backup was saved in the last day: run `holdfast snapshot save`"),
         (voters == 2).then_some("a cluster of two stops when either member fails: add a third"),
@@ -22,6 +26,12 @@ pub(crate) fn of(overview: &OverviewResponse, now: u64) -> Vec<String> {
     let warnings = overview.warnings.iter().cloned().chain(drift(&overview.members));
     let general = notes.into_iter().flatten().map(str::to_owned);
     warnings.chain(overloads).chain(outdated).chain(general).collect()
+}
+
+fn is_store_filling(overview: &OverviewResponse) -> bool {
+    let reports = overview.members.iter().filter_map(|member| member.report.as_ref());
+    let mut alarms = overview.newest.iter().flat_map(|newest| &newest.alarms);
+    nearly_full(reports).is_some() || alarms.any(|alarm| alarm.name == "NOSPACE")
 }
 
 fn outdated_settings(member: &MemberOverview) -> Option<String> {

@@ -1,9 +1,11 @@
 //! What a member reports about itself, and how another member asks for that.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::api::etcd::convert::alarm_name;
@@ -15,6 +17,8 @@ use crate::types::MemberId;
 
 /// A member that takes longer counts as not answering.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Marks a request for the connections by user, and its answer. Counting them is too much work for every report.
+const CONNECTIONS: &str = "holdfast-connections";
 
 /// Answers the other members.
 pub(crate) struct ReportService {
@@ -25,6 +29,12 @@ pub(crate) struct ReportService {
 impl reports_server::Reports for ReportService {
     async fn report(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
+        if request.metadata().contains_key(CONNECTIONS) {
+            let counts = self.node.connections_by_user().await?;
+            let mut response = Response::new(frame::encode(&counts)?);
+            response.metadata_mut().insert(CONNECTIONS, MetadataValue::from_static("1"));
+            return Ok(response);
+        }
         frame::encode(&own_report(&self.node).encode_to_vec()).map(Response::new)
     }
 }
@@ -85,6 +95,22 @@ pub(in crate::api::holdfast) async fn ask(node: &Node, member: MemberId) -> pb::
     let answers = answer.is_some();
     let (release, report) = answer.unwrap_or_default();
     pb::MemberOverview { id: member.0, answers, release, report, ..Default::default() }
+}
+
+/// The connections of `member` by user. `None` if it does not answer, or runs a release that does not count them.
+pub(in crate::api::holdfast) async fn connections(
+    node: &Node,
+    member: MemberId,
+) -> Option<BTreeMap<String, u64>> {
+    if member == node.identity().member_id {
+        return node.connections_by_user().await.ok();
+    }
+    let mut request = Request::new(frame::encode(&()).ok()?);
+    request.metadata_mut().insert(CONNECTIONS, MetadataValue::from_static("1"));
+    let mut peer = node.links_to(member)?.reports();
+    let response = tokio::time::timeout(TIMEOUT, peer.report(request)).await.ok()?.ok()?;
+    response.metadata().get(CONNECTIONS)?;
+    frame::decode(response.get_ref()).ok()
 }
 
 fn with_release(report: pb::MemberReport) -> (String, Option<pb::MemberReport>) {

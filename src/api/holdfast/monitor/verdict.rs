@@ -116,7 +116,7 @@ pub(crate) fn overview(
 }
 
 /// The problem of the member whose limit is nearest, if it is near.
-fn nearly_full<'a>(reports: impl Iterator<Item = &'a MemberReport>) -> Option<String> {
+pub(super) fn nearly_full<'a>(reports: impl Iterator<Item = &'a MemberReport>) -> Option<String> {
     let shares = reports.filter_map(|it| {
         Some(((u128::from(it.needed_bytes) * 100).checked_div(u128::from(it.limit_bytes))?, it))
     });
@@ -176,6 +176,18 @@ mod tests {
         let (tolerance, problems) = judge(|all| all[1..3].iter_mut().for_each(kill));
         assert_eq!(tolerance, 0);
         assert_eq!(problems[0], "no quorum: 1 of 3 voters answer, and 2 are needed");
+    }
+
+    #[test]
+    fn a_full_store_has_a_note_that_leads_to_its_cause() {
+        let has_note = |needed_bytes, alarm: &str| {
+            let alarms = vec![RaisedAlarm { name: alarm.to_owned(), member_id: 1 }];
+            let report =
+                MemberReport { needed_bytes, limit_bytes: 100, alarms, ..Default::default() };
+            let member = MemberOverview { report: Some(report), ..Default::default() };
+            overview(vec![member], NOW).notes.iter().any(|it| it.contains("holdfast usage"))
+        };
+        assert!(has_note(90, "CORRUPT") && has_note(10, "NOSPACE") && !has_note(10, "CORRUPT"));
     }
 
     #[test]

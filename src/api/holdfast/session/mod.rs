@@ -112,6 +112,10 @@ pub(super) async fn start(
         Ok(role) = roles.wait_for(|role| role.leader.is_some()) => *role,
         () = until_true(&mut leaderless) => return Err(LockRefusal::NoLeader.into()),
     };
+    if role.leader != Some(node.identity().member_id) {
+        // The leader decides about the login. This only counts the connection for its user here too.
+        _ = node.caller_now(client.credentials());
+    }
     let (downstream, responses) = Downstream::new(incoming, connection.memory.charge());
     let responses = match metadata.get(CAN_MOVE).is_some_and(|value| value == "1") {
         true => movable.add(responses).left_stream(),
@@ -185,7 +189,7 @@ async fn check_room(node: &Node, downstream: &Downstream) -> Result<(), Status> 
     }
     budget.refused_calls.increment();
     tracing::warn!(
-        "refused a new session, because the memory for sessions is used up; give this member more memory"
+        "refused a new session, because the memory for sessions is used up; find their user with `holdfast usage`, or give this member more memory"
     );
     Err(status::with_reason(Exhausted::Busy.into(), Reason::TooManyRequests))
 }

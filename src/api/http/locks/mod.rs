@@ -4,6 +4,7 @@
 
 mod fields;
 mod login;
+mod meters;
 mod problem;
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use tonic::metadata::MetadataMap;
 
 use self::fields::{Fields, Handle};
+use self::meters::Meters;
 pub(super) use self::problem::Problem;
 use super::origin::is_json;
 use crate::api::grpc::callers;
@@ -32,6 +34,7 @@ use crate::budget::CallKind;
 use crate::concurrency::locks::NotGranted;
 use crate::concurrency::polled::{self, Grant, Login, Polled};
 use crate::machine::{Right, SESSIONS_SINCE};
+use crate::metrics::Page;
 use crate::node::{Failure, Node};
 
 const DESCRIPTION: &str = include_str!("../../../../proto/locks.openapi.json");
@@ -49,17 +52,16 @@ enum Verb {
     Release,
 }
 
-struct Locks {
+pub struct Locks {
     node: Arc<Node>,
     waiting: Arc<Semaphore>,
+    meters: Meters,
 }
 
-pub fn routes(node: Arc<Node>) -> Router {
-    let waiting = Arc::new(Semaphore::new(MAX_WAITING));
-    let locks = Arc::new(Locks { node, waiting });
+pub fn routes(locks: &Arc<Locks>) -> Router {
     let route = |verb| {
         let locks = locks.clone();
-        any(async move |request| locks.serve(verb, request).await)
+        any(async move |request| locks.serve_and_count(verb, request).await)
     };
     Router::new()
         .route("/v1/locks/acquire", route(Verb::Acquire))
@@ -69,6 +71,34 @@ pub fn routes(node: Arc<Node>) -> Router {
 }
 
 impl Locks {
+    pub fn new(node: Arc<Node>) -> Locks {
+        Locks { node, waiting: Arc::new(Semaphore::new(MAX_WAITING)), meters: Meters::new() }
+    }
+
+    /// Its part of `/metrics`.
+    pub fn metrics(&self) -> String {
+        let mut page = Page::default();
+        self.meters.write(&mut page);
+        let help = "Requests to /v1/locks that wait on this member, and places that it keeps between polls.";
+        page.gauge(
+            "holdfast_http_lock_waiters",
+            help,
+            MAX_WAITING - self.waiting.available_permits(),
+        );
+        page.into_text()
+    }
+
+    async fn serve_and_count(&self, verb: Verb, request: Request) -> Result<Response, Problem> {
+        let counted = self.meters.begin(verb);
+        let answer = self.serve(verb, request).await;
+        counted.end(match &answer {
+            Ok(response) if response.status() == StatusCode::CONFLICT => "busy",
+            Ok(_) => "ok",
+            Err(problem) => problem.error,
+        });
+        answer
+    }
+
     async fn serve(&self, verb: Verb, mut request: Request) -> Result<Response, Problem> {
         let arrived_at = Instant::now();
         let connection = Connection::from_extensions(request.extensions());
@@ -162,7 +192,10 @@ impl Locks {
             None => u128::from(self.node.new_claim()) << 64 | u128::from(self.node.new_claim()),
         };
         let permit =
-            self.waiting.clone().try_acquire_owned().map_err(|_| Failure::TooManyRequests)?;
+            self.waiting.clone().try_acquire_owned().map_err(|_| {
+            let text = format!("too many requests: {MAX_WAITING} wait at this member; `holdfast usage` shows whose they are");
+            Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
+        })?;
         Ok(match Polled::new(self.node.clone(), login, secret).acquire(wish, permit).await? {
             Ok(grant) => granted(secret, &grant, arrived_at),
             Err(queue) => self.busy(&queue),

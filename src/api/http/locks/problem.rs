@@ -12,7 +12,7 @@ use crate::pb::holdfastpb::Reason;
 
 pub struct Problem {
     status: StatusCode,
-    error: &'static str,
+    pub(super) error: &'static str,
     message: String,
 }
 
@@ -34,11 +34,21 @@ impl Problem {
         let message = format!("{cause}: repeat the request, if possible at another member");
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
     }
+
+    /// A refusal that all members make until its cause is removed.
+    fn lasting(error: &'static str, cause: &str) -> Problem {
+        let message = format!("{cause}; repeating the request does not help");
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, error, message)
+    }
 }
 
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Problem {
-        status::holdfast_status(failure).into()
+        match failure {
+            // Unlike a full store, it may concern only this member.
+            Failure::DiskFull => Problem::unavailable(&failure.to_string()),
+            _ => status::holdfast_status(failure).into(),
+        }
     }
 }
 
@@ -57,6 +67,9 @@ impl From<Status> for Problem {
             }
             Reason::SessionEnded => Problem::unavailable("the place in the queue was removed"),
             Reason::Superseded => Problem::unavailable("a later call has the same request_id"),
+            Reason::NoSpace => Problem::lasting("no_space", text),
+            Reason::Corrupt => Problem::lasting("corrupt", text),
+            Reason::ClusterVersion => Problem::lasting("cluster_version", text),
             _ => Problem::unavailable(text),
         }
     }
@@ -71,10 +84,36 @@ impl IntoResponse for Problem {
                 (WWW_AUTHENTICATE, r#"Basic realm="holdfast", charset="UTF-8""#)
             }
             StatusCode::METHOD_NOT_ALLOWED => (ALLOW, "POST"),
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => (RETRY_AFTER, "1"),
+            _ if matches!(self.error, "overloaded" | "unavailable") => (RETRY_AFTER, "1"),
             _ => return response,
         };
         response.headers_mut().insert(name, HeaderValue::from_static(value));
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::http::locks::Verb;
+    use crate::api::http::locks::meters::Meters;
+    use crate::machine::Rejection;
+
+    #[test]
+    fn only_a_refusal_that_can_pass_invites_a_repetition() {
+        for (failure, error, invites) in [
+            (Rejection::NoSpace.into(), "no_space", false),
+            (Rejection::Corrupt.into(), "corrupt", false),
+            (Failure::NotYetSupported, "cluster_version", false),
+            (Failure::DiskFull, "unavailable", true),
+            (Failure::NoLeader, "unavailable", true),
+            (Failure::TooManyRequests, "overloaded", true),
+        ] {
+            let problem = Problem::from(failure);
+            assert_eq!(problem.error, error);
+            assert_eq!(problem.into_response().headers().contains_key(RETRY_AFTER), invites);
+            // It panics if the metric lacks this result.
+            Meters::new().begin(Verb::Acquire).end(error);
+        }
     }
 }

@@ -26,8 +26,8 @@ const ASSETS: &[(&str, &str, &[u8])] = assets! {
     "text/css; charset=utf-8": "parts.css", "shell.css", "table.css", "theme.css", "timeline.css";
     "text/javascript; charset=utf-8": "api.js", "bytes.js", "dom.js", "feed.js", "format.js", "keyboard.js",
         "main.js", "parts.js", "places.js", "read-cluster.js", "read-keys.js", "read-locks.js", "read-runs.js",
-        "release.js", "route.js", "runs.js", "shell.js", "text.js", "timeline.js", "view-cluster.js", "view-keys.js",
-        "view-lock.js", "view-locks.js", "view-login.js";
+        "read-usage.js", "release.js", "route.js", "runs.js", "shell.js", "text.js", "timeline.js", "view-cluster.js",
+        "view-keys.js", "view-lock.js", "view-locks.js", "view-login.js", "view-usage.js";
 };
 
 /// Allows only the member's own files and API. Trusted types keep scripts from turning any text into HTML.

@@ -1,9 +1,10 @@
 //! `user`, `role` and `auth`.
 //!
-//! [`users`] and [`roles`] have the first two, with [`add`] and [`show`] for the longer commands of `user`.
+//! [`users`] and [`roles`] have the first two, with [`add`], [`leases`] and [`show`] for the longer commands of `user`.
 
 mod add;
 pub(super) mod calls;
+mod leases;
 mod roles;
 mod show;
 mod users;

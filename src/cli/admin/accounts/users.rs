@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use super::calls::{accounts, allow_backups, grant_role, require_accounts};
-use super::{Name, Shown, add, show};
+use super::{Name, Shown, add, leases, show};
 use crate::cli::admin::danger::{Danger, Narrowing, Risky};
 use crate::cli::admin::print::{Listing, line};
 use crate::cli::admin::{Connected, Result, wrong};
@@ -39,6 +39,9 @@ pub enum User {
     GrantBackups(Connected<Name>),
     /// Take the right to make backups from a user
     RevokeBackups(Connected<Name>),
+    /// End a user's leases and sessions, with their keys and locks. The records of lock --once stay
+    #[command(after_help = "Example:\n  holdfast user revoke-leases billing --dry-run")]
+    RevokeLeases(Connected<leases::Revocation>),
 }
 
 #[derive(Debug, Args)]
@@ -131,6 +134,7 @@ pub(in crate::cli::admin) async fn user(action: User) -> Result {
         User::Passwd(command) => passwd(command).await,
         User::GrantBackups(command) => set_backups(command, true).await,
         User::RevokeBackups(command) => set_backups(command, false).await,
+        User::RevokeLeases(command) => leases::revoke(command).await,
         User::GrantRole(command) => {
             let (Pairing { name, role }, mut caller) = command.open().await?;
             grant_role(&mut caller, &name, &role).await?;

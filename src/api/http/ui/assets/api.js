@@ -60,10 +60,11 @@ export const login = {
  * @param {string} path Below the member's root, as in `v3/kv/range`.
  * @param {object} request
  * @param {Record<string, string>} [headers]
+ * @param {number} [timeoutMs]
  * @returns {Promise<unknown>}
  * @throws {CallError}
  */
-export async function call(path, request, headers) {
+export async function call(path, request, headers, timeoutMs = CALL_TIMEOUT_MS) {
   const token = sessionStorage.getItem(TOKEN);
   let response;
   let text;
@@ -78,7 +79,7 @@ export async function call(path, request, headers) {
         ...headers,
       },
       body: JSON.stringify(request),
-      signal: AbortSignal.timeout(CALL_TIMEOUT_MS),
+      signal: AbortSignal.timeout(timeoutMs),
     });
     text = await response.text();
   } catch {
@@ -103,9 +104,10 @@ export async function call(path, request, headers) {
  * Like `call`, but fails at once while the member has no leader.
  * @param {string} path
  * @param {object} request
+ * @param {number} [timeoutMs]
  */
-export function read(path, request) {
-  return call(path, request, { "Grpc-Metadata-Hasleader": "true" });
+export function read(path, request, timeoutMs) {
+  return call(path, request, { "Grpc-Metadata-Hasleader": "true" }, timeoutMs);
 }
 
 /**

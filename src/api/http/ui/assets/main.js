@@ -14,6 +14,7 @@ import { clusterView } from "./view-cluster.js";
 import { keysView, keyView } from "./view-keys.js";
 import { lockView } from "./view-lock.js";
 import { locksView } from "./view-locks.js";
+import { usageView } from "./view-usage.js";
 
 /** @import { Route } from "./route.js" */
 
@@ -32,6 +33,7 @@ let view = open(route);
 /** @param {Route} route */
 function open(route) {
   if (route.view === "cluster") return clusterView(route, context);
+  if (route.view === "usage") return usageView(route);
   if (route.view === "keys") return route.name ? keyView(route) : keysView(route, context);
   return route.name ? lockView(route, context) : locksView(route, context);
 }

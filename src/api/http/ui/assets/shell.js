@@ -69,6 +69,7 @@ function navigation(section, { data, isStale }) {
     { "aria-label": "Views" },
     link("locks", "Locks"),
     link("keys", "Keys"),
+    link("usage", "Usage"),
     link("cluster", "Cluster", problems > 0 && warning),
   );
 }
