@@ -151,7 +151,7 @@ impl Node {
             return Ok(());
         }
         let (size, free_disk_bytes) = (self.store_size(), self.disk().free_bytes);
-        let memory = self.limits.process_bytes.and_then(|it| Some((self.own_memory_bytes()?, it)));
+        let memory = self.process_limit_bytes().and_then(|it| Some((self.own_memory_bytes()?, it)));
         let above = |share| {
             let (taken_bytes, limit_bytes) = memory?;
             Some((taken_bytes.checked_sub(percent(limit_bytes, share))?, taken_bytes))
