@@ -22,6 +22,7 @@ pub mod machine;
 pub mod metrics;
 pub(crate) mod mutant;
 pub mod node;
+mod payer;
 pub mod pb;
 pub mod raft;
 pub mod server;

@@ -229,7 +229,7 @@ macro_rules! client_services {
                     let server = $server::new(make(api))
                         .max_decoding_message_size(api.receive_bytes())
                         .accept_compressed(CompressionEncoding::Gzip);
-                    let $field = Gate::new(server, state.clone());
+                    let $field = Gate::new(server, state.clone()).with_users_of(&api.node);
                 )*
                 let reflection = Gate::new(Reflection, state.clone());
                 let alpha_reflection = Gate::new(Reflection, state);

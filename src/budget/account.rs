@@ -6,21 +6,25 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
+use tokio::time::Instant;
 
-use super::sessions::AccountSessions;
-use super::{Backlog, Budget, Level, lock};
+use super::tenancy::Tenancy;
+use super::{Backlog, Budget, Holding, Level, Limit, lock};
 
 /// Set in `Account::charged` once the connection is closed. In one atomic with the sum, so that each change
 /// counts either before or after the closing.
 const CLOSED: usize = 1 << (usize::BITS - 1);
 
-/// A connection is heavy if it has more than this fraction of what all may have.
+/// A connection is heavy if it has more than this fraction of what all may have. On the smallest member that is
+/// about 30 streams, which an ordinary client does not reach.
 const HEAVY_DIVISOR: usize = 64;
 
-/// A connection with up to this many calls is refused only if it is heavy.
+/// A connection with up to this many calls is refused only if it is heavy, so that a flood does not shut out a client
+/// that makes one call after another.
 const FEW_CALLS: usize = 16;
 
-/// A connection that has used locks or leases counts this many times less when one must be closed.
+/// A connection that has used locks or leases counts this many times less when one must be closed, because its
+/// client may lose its place in a queue.
 const LOCK_USER_DIVISOR: usize = 8;
 
 /// The part of a [`Budget`] that belongs to one connection.
@@ -32,7 +36,10 @@ pub struct Account {
     pub(super) open_calls: AtomicUsize,
     pub(super) uses_locks: AtomicBool,
     pub(super) backlog: Arc<Backlog>,
-    pub(super) sessions: Mutex<AccountSessions>,
+    pub(super) tenancy: Mutex<Tenancy>,
+    /// The number of its [`Holding`]s.
+    pub(super) holdings: AtomicUsize,
+    pub(super) opened_at: Instant,
     /// The task that serves the connection.
     task: AtomicWaker,
 }
@@ -54,7 +61,9 @@ impl Account {
             open_calls: AtomicUsize::new(0),
             uses_locks: AtomicBool::new(false),
             backlog,
-            sessions: Mutex::default(),
+            tenancy: Mutex::default(),
+            holdings: AtomicUsize::new(0),
+            opened_at: Instant::now(),
             task: AtomicWaker::new(),
         });
         accounts.open.insert(account.id, Arc::downgrade(&account));
@@ -63,7 +72,7 @@ impl Account {
 
     /// An empty charge to this account.
     pub fn charge(self: &Arc<Account>) -> Charge {
-        Charge { account: Some(self.clone()), bytes: 0 }
+        Charge { account: Some(self.clone()), bytes: 0, is_lasting: false }
     }
 
     pub fn charged_bytes(&self) -> usize {
@@ -87,7 +96,7 @@ impl Account {
     /// Whether further work must be refused, if it is refused from `level` on.
     pub(super) fn is_refused_at(&self, level: Level) -> bool {
         self.budget.is_at(level)
-            && (self.is_heavy()
+            && (self.is_heavy() && !self.is_crowded_by_another()
                 || self.is_closed()
                 || self.budget.is_at(Level::Overdrawn) && self.open_calls.load(Relaxed) > FEW_CALLS)
     }
@@ -102,7 +111,7 @@ impl Account {
         let factor = if self.open_calls.load(Relaxed) == 0 { 2 } else { 1 };
         let divisor = if self.uses_locks.load(Relaxed) { LOCK_USER_DIVISOR } else { 1 };
         // What the pool covers would free nothing for other clients.
-        let session_bytes = lock(&self.sessions).open_bytes();
+        let session_bytes = lock(&self.tenancy).session_bytes();
         self.charged_bytes().saturating_sub(session_bytes) * factor / divisor
     }
 
@@ -130,12 +139,14 @@ impl Account {
         }
         self.budget.closing_bytes.fetch_add(charged, Relaxed);
         self.budget.closed_connections.increment();
+        self.change_tenancy(|tenancy| tenancy.is_evicted = true);
         self.task.wake();
         tracing::warn!(
             client = self.peer.map(display),
+            user = %self.payer(),
             reason,
             budget_bytes = self.budget.limit_bytes(),
-            "closed a client's connection to free memory; find the largest user with `holdfast usage`, or give this member more memory"
+            "closed a client's connection to make room; see what each user has with `holdfast usage`, or raise this member's limit"
         );
     }
 }
@@ -151,6 +162,8 @@ impl Drop for Account {
 pub struct Charge {
     account: Option<Arc<Account>>,
     bytes: usize,
+    /// Whether it counts towards the share of the account's user.
+    is_lasting: bool,
 }
 
 impl Charge {
@@ -160,12 +173,20 @@ impl Charge {
 
     /// An empty charge to the same account.
     pub fn sibling(&self) -> Charge {
-        Charge { account: self.account.clone(), bytes: 0 }
+        Charge { account: self.account.clone(), bytes: 0, is_lasting: false }
+    }
+
+    /// See [`Account::holding`].
+    pub fn holding(&self) -> Option<Holding> {
+        self.account.as_ref().map(Account::holding)
     }
 
     /// Sets the size, for memory that is in use already. That may close connections, including this one.
     pub fn resize(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
+        if let Some(account) = self.account.as_ref().filter(|_| self.is_lasting) {
+            account.change_tenancy(|it| it.lasting_bytes = it.lasting_bytes + bytes - before);
+        }
         match &self.account {
             Some(account) if bytes > before => account.add(bytes - before),
             Some(account) if bytes < before => account.release(before - bytes),
@@ -184,11 +205,20 @@ impl Charge {
         fits
     }
 
-    /// Adds `bytes` for something that lasts, such as a watch. Returns false if the connection may have no more.
+    /// Adds `bytes` for something that lasts, such as a watch. Returns false if the connection or its user may have no more.
     pub fn grow_lasting(&mut self, bytes: usize) -> bool {
-        if let Some(account) = self.account.as_ref().filter(|it| it.is_refused_at(Level::Tight)) {
-            account.budget.refused_calls.increment();
-            return false;
+        if let Some(account) = &self.account {
+            if account.is_refused_at(Level::Tight) {
+                account.budget.refused_calls.increment();
+                return false;
+            }
+            if account.budget.check_share(&account.payer(), Limit::LastingBytes).is_err() {
+                return false;
+            }
+            if !self.is_lasting {
+                account.change_tenancy(|it| it.lasting_bytes += self.bytes);
+                self.is_lasting = true;
+            }
         }
         self.resize(self.bytes + bytes);
         true

@@ -15,6 +15,7 @@ const BLOCKED_BYTES: usize = 64 << 10;
 /// A connection stops reading when one step of its task has begun or cancelled this many calls. Each takes about 25 µs, and
 /// several times that in fresh memory. So a thousand would keep a member with a tenth of a core from its heartbeats.
 const CALLS_PER_STEP: usize = 128;
+/// Few enough that the calls of a step are refused before their memory adds up.
 const THROTTLED_CALLS_PER_STEP: usize = 16;
 
 #[derive(Debug, Default)]

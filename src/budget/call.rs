@@ -1,11 +1,11 @@
 //! What one call occupies: itself, its request, and its answers until they have left the HTTP library.
 //!
-//! A message above [`SMALL_BYTES`] needs a *share* before it is allocated. That is a charge if the message is of
+//! A message above [`SMALL_BYTES`] needs an *allotment* before it is allocated. That is a charge if the message is of
 //! medium size and there is ample room, and otherwise a reservation.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -14,10 +14,11 @@ use futures::task::AtomicWaker;
 use super::backlog::FRAME_BYTES;
 use super::reservations::{MAX_WAIT, Reservation};
 use super::sessions::MAX_CALL_BYTES;
-use super::{Account, Charge, Exhausted, Level, lock};
+use super::{Account, Charge, Exhausted, Holding, Level, Limit, lock};
 
 /// Messages that need up to this much are charged without a check.
 pub const SMALL_BYTES: usize = 8 << 10;
+/// Up to this size, a message needs no reservation while there is ample room. So ordinary calls never lock the queue.
 const MEDIUM_BYTES: usize = 128 << 10;
 /// Streams combine small messages into frames of up to this size.
 const COMBINED_BYTES: usize = 48 << 10;
@@ -26,6 +27,7 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// A call with its task, its stream in the library, and a request and an answer of up to [`INCLUDED_BYTES`].
 const CALL_BYTES: usize = 6 << 10;
+/// Enough for the messages of a lock, which then need no charge of their own.
 const INCLUDED_BYTES: usize = 512;
 /// What a stream or a waiter needs in addition.
 const LASTING_CALL_BYTES: usize = 10 << 10;
@@ -38,13 +40,19 @@ const MAX_OPEN_REQUEST_BYTES: usize = 5 << 20;
 const JSON_PERCENT: usize = 250;
 
 /// How a call is treated when memory is short.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct CallKind {
     /// A stream, or a call that may wait for a lock.
     pub is_lasting: bool,
     /// It ends or prolongs a lock or lease. Refusing it would free nothing.
     pub is_never_refused: bool,
     pub uses_locks: bool,
+    /// It begins something that lasts, and cannot be a holder that returns. See [`CallMemory::check_share`].
+    pub is_new_work: bool,
+    /// It counts towards [`Limit::LockStreams`].
+    pub is_lock_stream: bool,
+    /// A stream that keeps a lease alive. A session reports by itself whether it holds a lock.
+    pub is_holding: bool,
 }
 
 /// The memory of one call. Clones refer to the same. The default has no account and no limit.
@@ -57,6 +65,7 @@ struct Call {
     base_bytes: AtomicUsize,
     /// The part of that which belongs to the pool of sessions.
     session_bytes: AtomicUsize,
+    lasting: OnceLock<Lasting>,
     /// Charged until the next frame is sent.
     open_request_bytes: AtomicUsize,
     unsent_frames: AtomicUsize,
@@ -64,60 +73,67 @@ struct Call {
     sender: AtomicWaker,
     has_answered: AtomicBool,
     is_json: AtomicBool,
-    /// Whether `shares` was ever used. Small calls never lock it.
-    has_shares: AtomicBool,
-    shares: Mutex<Shares>,
+    /// Whether `allotments` was ever used. Small calls never lock it.
+    has_allotments: AtomicBool,
+    allotments: Mutex<Allotments>,
+}
+
+/// What a lasting call adds to the tenancy of its connection.
+struct Lasting {
+    bytes: usize,
+    is_lock_stream: bool,
+    _holding: Option<Holding>,
 }
 
 #[derive(Default)]
-struct Shares {
-    request: Option<Share>,
+struct Allotments {
+    request: Option<Allotment>,
     /// Whether the client is still sending that request.
     is_arriving: bool,
-    answer: Option<Share>,
+    answer: Option<Allotment>,
     /// The receive buffer of a stream, which keeps the size of its largest message.
     buffer_bytes: usize,
 }
 
-enum Share {
+enum Allotment {
     Charged(Charge),
     Reserved(Reservation),
 }
 
-impl Share {
-    fn medium(account: &Arc<Account>, bytes: usize) -> Option<Share> {
+impl Allotment {
+    fn medium(account: &Arc<Account>, bytes: usize) -> Option<Allotment> {
         let mut charge = account.charge();
         if bytes <= SMALL_BYTES {
             charge.resize(bytes);
         } else if bytes > MEDIUM_BYTES || !charge.grow_within(Level::Half, bytes) {
             return None;
         }
-        Some(Share::Charged(charge))
+        Some(Allotment::Charged(charge))
     }
 
     /// For an answer that exists already, and so cannot wait.
-    fn take(account: &Arc<Account>, bytes: usize) -> Result<Share, Exhausted> {
-        if let Some(share) = Share::medium(account, bytes) {
-            return Ok(share);
+    fn take(account: &Arc<Account>, bytes: usize) -> Result<Allotment, Exhausted> {
+        if let Some(allotment) = Allotment::medium(account, bytes) {
+            return Ok(allotment);
         }
-        Reservation::take(account, bytes).map(Share::Reserved).or_else(|reason| {
+        Reservation::take(account, bytes).map(Allotment::Reserved).or_else(|reason| {
             let mut charge = account.charge();
             charge
                 .grow_within(Level::Critical, bytes)
-                .then_some(Share::Charged(charge))
+                .then_some(Allotment::Charged(charge))
                 .ok_or(reason)
         })
     }
 
     fn bytes(&self) -> usize {
         match self {
-            Share::Charged(charge) => charge.bytes(),
-            Share::Reserved(reservation) => reservation.bytes(),
+            Allotment::Charged(charge) => charge.bytes(),
+            Allotment::Reserved(reservation) => reservation.bytes(),
         }
     }
 
     fn reservation(&self) -> Option<&Reservation> {
-        if let Share::Reserved(reservation) = self { Some(reservation) } else { None }
+        if let Allotment::Reserved(reservation) = self { Some(reservation) } else { None }
     }
 }
 
@@ -131,13 +147,14 @@ impl CallMemory {
             account: account.clone(),
             base_bytes: AtomicUsize::new(bytes),
             session_bytes: AtomicUsize::new(0),
+            lasting: OnceLock::new(),
             open_request_bytes: AtomicUsize::new(0),
             unsent_frames: AtomicUsize::new(0),
             sender: AtomicWaker::new(),
             has_answered: AtomicBool::new(false),
             is_json: AtomicBool::new(false),
-            has_shares: AtomicBool::new(false),
-            shares: Mutex::default(),
+            has_allotments: AtomicBool::new(false),
+            allotments: Mutex::default(),
         })))
     }
 
@@ -145,7 +162,7 @@ impl CallMemory {
     ///
     /// # Errors
     ///
-    /// If memory is short, and the connection has more than its share.
+    /// If memory is short, and the connection is heavy.
     pub fn admit(&self, kind: CallKind) -> Result<(), Exhausted> {
         let Some(call) = &self.0 else { return Ok(()) };
         let level = if kind.is_lasting { Level::Tight } else { Level::Critical };
@@ -156,9 +173,36 @@ impl CallMemory {
             call.account.uses_locks.store(true, Relaxed);
         }
         if kind.is_lasting {
-            call.keep(LASTING_CALL_BYTES);
+            call.lasting.get_or_init(|| call.begin_lasting(kind));
         }
         Ok(())
+    }
+
+    /// Whether [`CallMemory::check_share`] may fail. If not, the caller need not be known yet.
+    pub fn is_crowded(&self) -> bool {
+        self.0.as_ref().is_some_and(|call| call.account.budget.is_crowded())
+    }
+
+    /// Decides whether this call, which is admitted and authenticated, may begin new lasting work.
+    ///
+    /// # Errors
+    ///
+    /// If its user has its share of a limit that the call needs.
+    pub fn check_share(&self) -> Result<(), Exhausted> {
+        let Some(call) = &self.0 else { return Ok(()) };
+        let payer = call.account.payer();
+        let check = |limit| call.account.budget.check_share(&payer, limit);
+        let lasting = call.lasting.get();
+        if lasting.is_some_and(|it| it.is_lock_stream) {
+            check(Limit::LockStreams)?;
+        }
+        let lasting_calls = lock(&call.account.tenancy).lasting_calls;
+        // A further call takes no further descriptor.
+        if lasting_calls == usize::from(lasting.is_some()) {
+            check(Limit::Connections)?;
+        }
+        let is_session = call.session_bytes.load(Relaxed) > 0;
+        check(if is_session { Limit::SessionBytes } else { Limit::LastingBytes })
     }
 
     /// Lets the pool of sessions cover this call, which is admitted, and its connection. Call it once.
@@ -181,7 +225,7 @@ impl CallMemory {
         }
     }
 
-    /// Makes sure that the current request has a share of `bytes`. The client has yet to send `missing_bytes`.
+    /// Makes sure that the current request has an allotment of `bytes`. The client has yet to send `missing_bytes`.
     ///
     /// # Errors
     ///
@@ -192,36 +236,36 @@ impl CallMemory {
         missing_bytes: usize,
     ) -> Result<(), Exhausted> {
         let Some(call) = &self.0 else { return Ok(()) };
-        let before = call.shares().request.take();
-        let share = match before {
-            Some(share) if share.bytes() >= bytes => Ok(share),
-            Some(Share::Reserved(reservation)) => call.grow(reservation, bytes).await,
-            _charged => match Share::medium(&call.account, bytes) {
-                Some(share) => Ok(share),
+        let before = call.allotments().request.take();
+        let allotment = match before {
+            Some(allotment) if allotment.bytes() >= bytes => Ok(allotment),
+            Some(Allotment::Reserved(reservation)) => call.grow(reservation, bytes).await,
+            _charged => match Allotment::medium(&call.account, bytes) {
+                Some(allotment) => Ok(allotment),
                 None => within_max_wait(call.wait(bytes, true)).await,
             },
         };
-        let share = share.map_err(|reason| call.refuse(reason))?;
-        if let Some(reservation) = share.reservation() {
+        let allotment = allotment.map_err(|reason| call.refuse(reason))?;
+        if let Some(reservation) = allotment.reservation() {
             reservation.begin_transfer(missing_bytes);
         }
-        let mut shares = call.shares();
-        (shares.request, shares.is_arriving) = (Some(share), missing_bytes > 0);
+        let mut allotments = call.allotments();
+        (allotments.request, allotments.is_arriving) = (Some(allotment), missing_bytes > 0);
         Ok(())
     }
 
-    /// Adds `bytes` to the share of the request, for the work that it causes. Fails like
+    /// Adds `bytes` to the allotment of the request, for the work that it causes. Fails like
     /// [`CallMemory::reserve_request`].
     pub async fn reserve_work(&self, bytes: usize) -> Result<(), Exhausted> {
         let Some(call) = &self.0 else { return Ok(()) };
-        let before = call.shares().request.as_ref().map_or(0, Share::bytes);
+        let before = call.allotments().request.as_ref().map_or(0, Allotment::bytes);
         self.reserve_request(before + bytes, 0).await
     }
 
     /// More of the request has arrived.
     pub fn on_received(&self, bytes: usize) {
-        if let Some(call) = self.with_shares()
-            && let Some(Share::Reserved(reservation)) = &call.shares().request
+        if let Some(call) = self.with_allotments()
+            && let Some(Allotment::Reserved(reservation)) = &call.allotments().request
         {
             reservation.advance(bytes);
         }
@@ -239,18 +283,18 @@ impl CallMemory {
         }
     }
 
-    /// A stream has processed a request of `bytes` that had a share. Only its buffer remains.
+    /// A stream has processed a request of `bytes` that had an allotment. Only its buffer remains.
     pub fn on_processed(&self, bytes: usize) {
         let Some(call) = &self.0 else { return };
-        let mut shares = call.shares();
-        let (share, growth_bytes) =
-            (shares.request.take(), bytes.saturating_sub(shares.buffer_bytes));
-        shares.buffer_bytes += growth_bytes;
-        drop((shares, share));
+        let mut allotments = call.allotments();
+        let (allotment, growth_bytes) =
+            (allotments.request.take(), bytes.saturating_sub(allotments.buffer_bytes));
+        allotments.buffer_bytes += growth_bytes;
+        drop((allotments, allotment));
         call.keep(growth_bytes);
     }
 
-    /// Gets a share of `bytes` for the next answer of a read. While it waits, the call keeps `kept_bytes`.
+    /// Gets an allotment of `bytes` for the next answer of a read. While it waits, the call keeps `kept_bytes`.
     ///
     /// # Errors
     ///
@@ -259,7 +303,7 @@ impl CallMemory {
         self.reserve(bytes, async |call, bytes| {
             let mut kept = call.account.charge();
             if !kept.grow_within(Level::Tight, kept_bytes) {
-                return Reservation::take(&call.account, bytes).map(Share::Reserved);
+                return Reservation::take(&call.account, bytes).map(Allotment::Reserved);
             }
             within_max_wait(call.wait(bytes, false)).await
         })
@@ -284,22 +328,22 @@ impl CallMemory {
     async fn reserve(
         &self,
         bytes: usize,
-        wait: impl AsyncFnOnce(&Call, usize) -> Result<Share, Exhausted>,
+        wait: impl AsyncFnOnce(&Call, usize) -> Result<Allotment, Exhausted>,
     ) -> Result<(), Exhausted> {
         let Some(call) = self.0.as_ref().filter(|_| bytes > SMALL_BYTES) else { return Ok(()) };
         let bytes = if call.is_json.load(Relaxed) { bytes * JSON_PERCENT / 100 } else { bytes };
-        if let Some(arriving_bytes) = call.drop_shares() {
+        if let Some(arriving_bytes) = call.drop_allotments() {
             // A stream may receive while it answers, and must not keep a reservation while it waits for another.
             let mut charge = call.account.charge();
             charge.resize(arriving_bytes);
-            call.shares().request = Some(Share::Charged(charge));
+            call.allotments().request = Some(Allotment::Charged(charge));
         }
-        let share = match Share::medium(&call.account, bytes) {
-            Some(share) => share,
+        let allotment = match Allotment::medium(&call.account, bytes) {
+            Some(allotment) => allotment,
             // Boxed, so that the futures of small calls stay small.
             None => Box::pin(wait(call, bytes)).await.map_err(|reason| call.refuse(reason))?,
         };
-        call.shares().answer = Some(share);
+        call.allotments().answer = Some(allotment);
         Ok(())
     }
 
@@ -327,12 +371,12 @@ impl CallMemory {
     ///
     /// # Errors
     ///
-    /// If it is large, has no share, and finds no room.
+    /// If it is large, has no allotment, and finds no room.
     pub fn send(&self, data: Bytes) -> Result<(Bytes, Unsent), Exhausted> {
         let Some(call) = &self.0 else { return Ok((data, Unsent::default())) };
-        let share = call.share_for(data.len()).map_err(|reason| call.refuse(reason))?;
-        if share.is_some() {
-            let mut rest = Unsent { data, owner: share.map(|it| (call.clone(), Arc::new(it))) };
+        let allotment = call.allotment_for(data.len()).map_err(|reason| call.refuse(reason))?;
+        if allotment.is_some() {
+            let mut rest = Unsent { data, owner: allotment.map(|it| (call.clone(), Arc::new(it))) };
             return Ok((rest.next().unwrap_or_default(), rest));
         }
         let is_included = data.len() <= INCLUDED_BYTES && !call.has_answered.load(Relaxed);
@@ -343,13 +387,13 @@ impl CallMemory {
 
     /// The service has ended the call.
     pub fn end(&self) {
-        if let Some(call) = self.with_shares() {
-            call.drop_shares();
+        if let Some(call) = self.with_allotments() {
+            call.drop_allotments();
         }
     }
 
-    fn with_shares(&self) -> Option<&Arc<Call>> {
-        self.0.as_ref().filter(|call| call.has_shares.load(Relaxed))
+    fn with_allotments(&self) -> Option<&Arc<Call>> {
+        self.0.as_ref().filter(|call| call.has_allotments.load(Relaxed))
     }
 }
 
@@ -360,22 +404,38 @@ impl fmt::Debug for CallMemory {
 }
 
 async fn within_max_wait(
-    share: impl Future<Output = Result<Share, Exhausted>>,
-) -> Result<Share, Exhausted> {
-    tokio::time::timeout(MAX_WAIT, share).await.unwrap_or(Err(Exhausted::Busy))
+    allotment: impl Future<Output = Result<Allotment, Exhausted>>,
+) -> Result<Allotment, Exhausted> {
+    tokio::time::timeout(MAX_WAIT, allotment).await.unwrap_or(Err(Exhausted::Busy))
 }
 
 impl Call {
-    fn shares(&self) -> std::sync::MutexGuard<'_, Shares> {
-        self.has_shares.store(true, Relaxed);
-        lock(&self.shares)
+    fn allotments(&self) -> std::sync::MutexGuard<'_, Allotments> {
+        self.has_allotments.store(true, Relaxed);
+        lock(&self.allotments)
     }
 
-    /// Returns the size of the request's share if that request is still arriving.
-    fn drop_shares(&self) -> Option<usize> {
-        let mut shares = self.shares();
-        shares.answer = None;
-        shares.request.take().filter(|_| shares.is_arriving).map(|share| share.bytes())
+    /// Returns the size of the request's allotment if that request is still arriving.
+    fn drop_allotments(&self) -> Option<usize> {
+        let mut allotments = self.allotments();
+        allotments.answer = None;
+        allotments
+            .request
+            .take()
+            .filter(|_| allotments.is_arriving)
+            .map(|allotment| allotment.bytes())
+    }
+
+    fn begin_lasting(&self, kind: CallKind) -> Lasting {
+        let holding = kind.is_holding.then(|| self.account.holding());
+        self.keep(LASTING_CALL_BYTES);
+        let bytes = self.base_bytes.load(Relaxed);
+        self.account.change_tenancy(|tenancy| {
+            tenancy.lasting_calls += 1;
+            tenancy.lasting_bytes += bytes;
+            tenancy.lock_streams += usize::from(kind.is_lock_stream);
+        });
+        Lasting { bytes, is_lock_stream: kind.is_lock_stream, _holding: holding }
     }
 
     /// Charges `bytes` until the call ends.
@@ -388,45 +448,49 @@ impl Call {
         self.account.budget.refuse(reason)
     }
 
-    async fn wait(&self, bytes: usize, is_request: bool) -> Result<Share, Exhausted> {
-        Reservation::wait(&self.account, bytes, is_request).await.map(Share::Reserved)
+    async fn wait(&self, bytes: usize, is_request: bool) -> Result<Allotment, Exhausted> {
+        Reservation::wait(&self.account, bytes, is_request).await.map(Allotment::Reserved)
     }
 
     /// Enlarges the `reservation` of a request. If that must wait, what has arrived becomes a charge meanwhile.
-    async fn grow(&self, mut reservation: Reservation, bytes: usize) -> Result<Share, Exhausted> {
+    async fn grow(
+        &self,
+        mut reservation: Reservation,
+        bytes: usize,
+    ) -> Result<Allotment, Exhausted> {
         let mut kept = self.account.charge();
         match reservation.resize(bytes) {
             Err(Exhausted::Busy) if kept.grow_within(Level::Tight, reservation.bytes() / 2) => {
                 drop(reservation);
                 within_max_wait(self.wait(bytes, true)).await
             }
-            resized => resized.map(|()| Share::Reserved(reservation)),
+            resized => resized.map(|()| Allotment::Reserved(reservation)),
         }
     }
 
-    /// The share for a frame of `bytes`. `None` for a small one.
-    fn share_for(&self, bytes: usize) -> Result<Option<Share>, Exhausted> {
+    /// The allotment for a frame of `bytes`. `None` for a small one.
+    fn allotment_for(&self, bytes: usize) -> Result<Option<Allotment>, Exhausted> {
         let is_small = bytes <= COMBINED_BYTES;
-        let prepaid = self.has_shares.load(Relaxed).then(|| {
-            let mut shares = self.shares();
+        let prepaid = self.has_allotments.load(Relaxed).then(|| {
+            let mut allotments = self.allotments();
             // An answer that repeats its request, such as the key of a granted lock, is never refused.
-            let may_cover = !is_small && !shares.is_arriving;
-            let covers = |request: &mut Share| may_cover && request.bytes() >= bytes;
-            shares.answer.take().or_else(|| shares.request.take_if(covers))
+            let may_cover = !is_small && !allotments.is_arriving;
+            let covers = |request: &mut Allotment| may_cover && request.bytes() >= bytes;
+            allotments.answer.take().or_else(|| allotments.request.take_if(covers))
         });
-        let mut share = match prepaid.flatten() {
+        let mut allotment = match prepaid.flatten() {
             _ if is_small => return Ok(None),
-            Some(share) => share,
-            None => Share::take(&self.account, bytes)?,
+            Some(allotment) => allotment,
+            None => Allotment::take(&self.account, bytes)?,
         };
-        match &mut share {
-            Share::Charged(charge) => charge.resize(bytes),
-            Share::Reserved(reservation) => {
+        match &mut allotment {
+            Allotment::Charged(charge) => charge.resize(bytes),
+            Allotment::Reserved(reservation) => {
                 reservation.resize(bytes.min(reservation.bytes()))?;
                 reservation.begin_transfer(bytes);
             }
         }
-        Ok(Some(share))
+        Ok(Some(allotment))
     }
 }
 
@@ -438,6 +502,13 @@ impl Drop for Call {
         if let bytes @ 1.. = *self.session_bytes.get_mut() {
             self.account.end_session(bytes);
         }
+        if let Some(lasting) = self.lasting.get() {
+            self.account.change_tenancy(|tenancy| {
+                tenancy.lasting_calls -= 1;
+                tenancy.lasting_bytes -= lasting.bytes;
+                tenancy.lock_streams -= usize::from(lasting.is_lock_stream);
+            });
+        }
         self.account.open_calls.fetch_sub(1, Relaxed);
     }
 }
@@ -446,7 +517,7 @@ impl Drop for Call {
 #[derive(Default)]
 pub struct Unsent {
     data: Bytes,
-    owner: Option<(Arc<Call>, Arc<Share>)>,
+    owner: Option<(Arc<Call>, Arc<Allotment>)>,
 }
 
 impl Unsent {
@@ -459,9 +530,9 @@ impl Iterator for Unsent {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
-        let (call, share) = self.owner.as_ref()?;
+        let (call, allotment) = self.owner.as_ref()?;
         let data = self.data.split_to(self.data.len().min(PIECE_BYTES));
-        let piece = Piece::wrap(call, data, FRAME_BYTES, Some(share.clone()));
+        let piece = Piece::wrap(call, data, FRAME_BYTES, Some(allotment.clone()));
         if self.data.is_empty() {
             *self = Unsent::default();
         }
@@ -474,7 +545,7 @@ struct Piece {
     data: Bytes,
     call: Arc<Call>,
     charged_bytes: usize,
-    share: Option<Arc<Share>>,
+    allotment: Option<Arc<Allotment>>,
 }
 
 impl Piece {
@@ -482,13 +553,13 @@ impl Piece {
         call: &Arc<Call>,
         data: Bytes,
         charged_bytes: usize,
-        share: Option<Arc<Share>>,
+        allotment: Option<Arc<Allotment>>,
     ) -> Bytes {
         if charged_bytes > 0 {
             call.account.add(charged_bytes);
             call.unsent_frames.fetch_add(1, Relaxed);
         }
-        Bytes::from_owner(Piece { data, call: call.clone(), charged_bytes, share })
+        Bytes::from_owner(Piece { data, call: call.clone(), charged_bytes, allotment })
     }
 }
 
@@ -501,7 +572,7 @@ impl AsRef<[u8]> for Piece {
 impl Drop for Piece {
     fn drop(&mut self) {
         let call = &self.call;
-        if let Some(reservation) = self.share.as_deref().and_then(Share::reservation) {
+        if let Some(reservation) = self.allotment.as_deref().and_then(Allotment::reservation) {
             reservation.advance(self.data.len());
         }
         if call.open_request_bytes.load(Relaxed) > 0 {

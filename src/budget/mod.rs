@@ -13,30 +13,46 @@
 //! library buffers. Closing a connection is the only way to free those buffers, so it is the last resort of both
 //! halves.
 //!
+//! An account belongs to a user ([`tenancy`]). The [`ledger`] sums what each user keeps open, [`shares`] refuses the new
+//! work of the largest, and [`eviction`] closes its connections. `docs/internals/sharing.md` explains the design.
+//!
 //! Invariants:
 //!
 //! - A charge never waits.
+//! - An account's tenancy is locked before the ledger, and neither is locked while a connection is closed.
 //! - A call does not wait for a reservation while it keeps the one of its request, so waiters cannot block each other.
 //! - One reservation may exceed the budget if the process has the memory, so a lone call is served.
 
 mod account;
 mod backlog;
 mod call;
+mod eviction;
+mod ledger;
 mod reservations;
 mod sessions;
+mod shares;
+mod tenancy;
 
+#[cfg(test)]
+mod share_tests;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
 pub use self::account::{Account, Charge};
 pub use self::backlog::Backlog;
 pub use self::call::{CallKind, CallMemory, SMALL_BYTES, Unsent};
+pub use self::ledger::Limit;
+pub use self::shares::MAX_LOCK_STREAMS;
+pub use self::tenancy::Holding;
 
+use self::ledger::Ledger;
 use self::reservations::Queue;
 use crate::metrics::Counter;
 
@@ -48,6 +64,8 @@ pub type HasRoom = dyn Fn(usize) -> bool + Send + Sync;
 pub enum Exhausted {
     /// Other calls use the budget. A later attempt may succeed.
     Busy,
+    /// The caller's user has its share of this limit.
+    OverShare(Limit),
     /// The process lacks the memory for one message that needs this much.
     TooLarge { bytes: usize },
 }
@@ -61,7 +79,7 @@ pub enum Level {
     Tight = 6,
     /// Heavy connections get no further calls, except those that release or renew something.
     Critical = 7,
-    /// The heaviest connections are closed.
+    /// The heaviest connections of the largest user are closed.
     Full = 8,
     /// The calls of closed connections are slow to end, so every connection with many calls counts as heavy.
     Overdrawn = 12,
@@ -84,6 +102,10 @@ pub struct Budget {
     accounts: Mutex<Accounts>,
     queue: Mutex<Queue>,
     sessions: sessions::Pool,
+    ledger: Mutex<Ledger>,
+    /// When a displacement last found no connection to close.
+    searched_in_vain_at: Mutex<Option<Instant>>,
+    lacks_descriptors: Notify,
     has_room: Box<HasRoom>,
     pub refused_calls: Counter,
     pub closed_connections: Counter,
@@ -111,6 +133,9 @@ impl Budget {
             accounts: Mutex::default(),
             queue: Mutex::default(),
             sessions: sessions::Pool::default(),
+            ledger: Mutex::default(),
+            searched_in_vain_at: Mutex::default(),
+            lacks_descriptors: Notify::new(),
             has_room,
             refused_calls: Counter::default(),
             closed_connections: Counter::default(),
@@ -154,13 +179,6 @@ impl Budget {
         self.counted_bytes() > self.bytes_at(level)
     }
 
-    /// Closes the heaviest connection, if it is heavy. For a process that is short of memory despite the budget.
-    pub fn shed(&self) {
-        if let Some(account) = self.heaviest_first().first().filter(|it| it.is_heavy()) {
-            account.close("the process is about to run out of memory");
-        }
-    }
-
     fn half_bytes(&self) -> usize {
         self.half_bytes.load(Relaxed)
     }
@@ -181,26 +199,16 @@ impl Budget {
         self.counted_bytes().saturating_sub(closing_bytes)
     }
 
-    /// Closes connections if the charges exceed their half. Frees a little more, because the search visits all,
-    /// but not at the cost of locks.
-    fn enforce(&self) {
-        let half_bytes = self.half_bytes();
-        if self.staying_bytes() <= half_bytes {
-            return;
-        }
-        self.peak_bytes.fetch_max(self.used_bytes(), Relaxed);
-        for account in self.heaviest_first() {
-            let margin = if account.uses_locks.load(Relaxed) { 0 } else { half_bytes / 32 };
-            if self.staying_bytes() <= half_bytes - margin {
-                break;
+    /// How many connections each user has.
+    pub fn connections_by_user(&self) -> BTreeMap<String, u64> {
+        let mut counts = BTreeMap::new();
+        for account in self.open_accounts() {
+            let tenancy = lock(&account.tenancy);
+            if tenancy.connections() > 0 {
+                *counts.entry(tenancy.payer.to_string()).or_default() += 1;
             }
-            account.close("the client budget is used up, and this connection is the first to go");
         }
-    }
-
-    /// The clients' addresses of the open connections.
-    pub fn peers(&self) -> Vec<Option<SocketAddr>> {
-        self.open_accounts().iter().map(|account| account.peer).collect()
+        counts
     }
 
     /// Oldest first.
@@ -209,13 +217,6 @@ impl Budget {
         let mut all: Vec<_> =
             lock(&self.accounts).open.values().filter_map(Weak::upgrade).collect();
         all.retain(|account| !account.is_closed());
-        all
-    }
-
-    /// The open connections. Among equals, the oldest comes first.
-    fn heaviest_first(&self) -> Vec<Arc<Account>> {
-        let mut all = self.open_accounts();
-        all.sort_by_cached_key(|account| std::cmp::Reverse(account.weight()));
         all
     }
 

@@ -13,8 +13,11 @@ use tokio::sync::oneshot;
 
 use super::{Account, Budget, Exhausted, lock};
 
+/// How often transfers are judged while calls wait. Short beside the grace, so that its end is noticed in time.
 const TICK: Duration = Duration::from_millis(100);
+/// A transfer may stall for this long, which outlasts a few retransmissions of TCP.
 const GRACE_TICKS: usize = 20;
+/// The further time that a whole message earns. With the grace it is below [`MAX_WAIT`].
 const TRANSFER_TICKS: usize = 100;
 /// A connection has this many times as long if only its own calls wait.
 const OWN_WAITERS_FACTOR: usize = 5;

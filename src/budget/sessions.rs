@@ -11,7 +11,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use super::{Account, Budget, Level};
+use super::tenancy::Tenancy;
+use super::{Account, Budget, Level, Limit, lock};
 use crate::mutant;
 
 /// The most that a Session call counts here. Unusually large metadata remain an ordinary charge.
@@ -25,11 +26,9 @@ const POOLED_PER_CHARGED_BYTE: usize = 7;
 
 pub(super) struct Pool {
     size_bytes: AtomicUsize,
-    /// From this value of `open_bytes` on, no new session opens.
+    /// The capacity of [`Limit::SessionBytes`].
     limit_bytes: AtomicUsize,
-    /// The open Session calls and their connections.
-    open_bytes: AtomicUsize,
-    /// The same, and the connections that have had a session.
+    /// The open Session calls and their connections, and the connections that have had a session.
     eligible_bytes: AtomicUsize,
     connections: AtomicUsize,
     max_connections: AtomicUsize,
@@ -40,7 +39,6 @@ impl Default for Pool {
         Pool {
             size_bytes: 0.into(),
             limit_bytes: usize::MAX.into(),
-            open_bytes: 0.into(),
             eligible_bytes: 0.into(),
             connections: 0.into(),
             max_connections: usize::MAX.into(),
@@ -48,59 +46,45 @@ impl Default for Pool {
     }
 }
 
-/// The part of an [`Account`] that belongs to sessions.
-#[derive(Default)]
-pub(super) struct AccountSessions {
-    /// Zero without a connection, as for a session that a follower forwards.
-    connection_bytes: usize,
-    call_bytes: usize,
-    has_had_any: bool,
-}
-
-impl AccountSessions {
-    pub fn open_bytes(&self) -> usize {
-        if self.call_bytes > 0 { self.connection_bytes + self.call_bytes } else { 0 }
+impl Pool {
+    pub fn limit_bytes(&self) -> usize {
+        self.limit_bytes.load(Relaxed)
     }
 
-    fn eligible_bytes(&self) -> usize {
-        if self.has_had_any { self.connection_bytes + self.call_bytes } else { 0 }
+    /// With and without sessions.
+    pub fn connections(&self) -> usize {
+        self.connections.load(Relaxed)
     }
 
-    fn connections(&self) -> usize {
-        usize::from(self.connection_bytes > 0)
+    pub fn max_connections(&self) -> usize {
+        self.max_connections.load(Relaxed)
+    }
+
+    /// Makes a `change`, and adapts the sums.
+    pub fn follow(&self, tenancy: &mut Tenancy, change: impl FnOnce(&mut Tenancy)) {
+        let sums = [&self.eligible_bytes, &self.connections];
+        let parts = |it: &Tenancy| [it.eligible_bytes(), it.connections()];
+        let before = parts(tenancy);
+        change(tenancy);
+        for ((sum, before), after) in sums.into_iter().zip(before).zip(parts(tenancy)) {
+            sum.fetch_add(after.wrapping_sub(before), Relaxed);
+        }
     }
 }
 
 impl Account {
-    /// Records what the connection is always charged. Zero: it has closed.
-    pub fn set_connection_bytes(&self, bytes: usize) {
-        self.change_sessions(|sessions| sessions.connection_bytes = bytes);
-    }
-
     pub(super) fn begin_session(&self, call_bytes: usize) {
-        self.change_sessions(|sessions| {
-            sessions.call_bytes += call_bytes;
-            sessions.has_had_any = true;
+        self.change_tenancy(|tenancy| {
+            tenancy.session_call_bytes += call_bytes;
+            tenancy.has_had_session = true;
         });
     }
 
     pub(super) fn end_session(&self, call_bytes: usize) {
-        self.change_sessions(|sessions| sessions.call_bytes -= call_bytes);
+        self.change_tenancy(|tenancy| tenancy.session_call_bytes -= call_bytes);
         // Without another call it keeps no lock, and must not be preferred to a client that connects to attach.
         if self.open_calls.load(Relaxed) == 1 {
             self.uses_locks.store(false, Relaxed);
-        }
-    }
-
-    fn change_sessions(&self, change: impl FnOnce(&mut AccountSessions)) {
-        let pool = &self.budget.sessions;
-        let sums = [&pool.open_bytes, &pool.eligible_bytes, &pool.connections];
-        let parts = |it: &AccountSessions| [it.open_bytes(), it.eligible_bytes(), it.connections()];
-        let mut sessions = super::lock(&self.sessions);
-        let before = parts(&sessions);
-        change(&mut sessions);
-        for ((sum, before), after) in sums.into_iter().zip(before).zip(parts(&sessions)) {
-            sum.fetch_add(after.wrapping_sub(before), Relaxed);
         }
     }
 }
@@ -140,19 +124,22 @@ impl Budget {
         self.sessions.eligible_bytes.load(Relaxed).min(self.sessions.size_bytes.load(Relaxed))
     }
 
-    /// Whether the open Session calls take more than their limit.
-    pub fn has_too_many_sessions(&self) -> bool {
-        self.sessions.open_bytes.load(Relaxed) > self.sessions.limit_bytes.load(Relaxed)
+    /// How much the pool covers of `eligible_bytes`. If it is too small, it covers the same fraction of all.
+    pub(super) fn covered_of(&self, eligible_bytes: usize) -> usize {
+        let all_bytes = self.sessions.eligible_bytes.load(Relaxed);
+        let size_bytes = self.sessions.size_bytes.load(Relaxed);
+        if all_bytes <= size_bytes {
+            return eligible_bytes;
+        }
+        (eligible_bytes as u128 * size_bytes as u128 / all_bytes as u128) as usize
     }
 
     /// For how many further sessions there are memory and file descriptors.
     pub fn room_for_sessions(&self) -> usize {
-        let left = |max: &AtomicUsize, used: &AtomicUsize| {
-            max.load(Relaxed).saturating_sub(used.load(Relaxed))
-        };
         let pool = &self.sessions;
-        let by_memory = left(&pool.limit_bytes, &pool.open_bytes) / SESSION_BYTES;
-        by_memory.min(left(&pool.max_connections, &pool.connections))
+        let open_bytes = lock(&self.ledger).total[Limit::SessionBytes];
+        let by_memory = pool.limit_bytes().saturating_sub(open_bytes) / SESSION_BYTES;
+        by_memory.min(pool.max_connections().saturating_sub(pool.connections()))
     }
 }
 
@@ -179,7 +166,7 @@ mod tests {
         connection.resize(CONNECTION_BYTES);
         account.set_connection_bytes(CONNECTION_BYTES);
         let call = CallMemory::begin(&account, 2 << 10);
-        let kind = CallKind { is_lasting: true, is_never_refused: false, uses_locks: true };
+        let kind = CallKind { is_lasting: true, uses_locks: true, ..CallKind::default() };
         assert!(call.admit(kind).is_ok() || account.is_closed());
         Client { account, connection, call }
     }
@@ -199,9 +186,9 @@ mod tests {
         let budget = budget();
         assert_eq!(budget.room_for_sessions(), 1_024);
         let mut clients = sessions(&budget, 1_024);
-        assert!(budget.room_for_sessions() == 0 && !budget.has_too_many_sessions());
+        assert_eq!(budget.room_for_sessions(), 0);
         clients.extend(sessions(&budget, 1));
-        assert!(budget.has_too_many_sessions());
+        assert!(clients[1_024].call.check_share().is_err());
 
         budget.set_session_pool(0, 16 * MIB);
         budget.set_limit_bytes(16 * MIB);
@@ -229,7 +216,7 @@ mod tests {
         let mut former = sessions(&budget, 1_024);
         former.iter_mut().for_each(|it| it.call = CallMemory::default());
         let present = sessions(&budget, 300);
-        assert!(!budget.has_too_many_sessions());
+        assert_eq!(present[299].call.check_share(), Ok(()));
         assert!(former.iter().any(|it| it.account.is_closed()));
         assert!(present.iter().all(|it| !it.account.is_closed()));
     }

@@ -11,7 +11,14 @@ use tokio::time::Instant;
 use super::*;
 
 const MIB: usize = 1 << 20;
-const PLAIN: CallKind = CallKind { is_lasting: false, is_never_refused: false, uses_locks: false };
+const PLAIN: CallKind = CallKind {
+    is_lasting: false,
+    is_never_refused: false,
+    uses_locks: false,
+    is_new_work: false,
+    is_lock_stream: false,
+    is_holding: false,
+};
 
 fn connect(budget: &Arc<Budget>) -> Arc<Account> {
     Account::open(budget, None, Arc::default())

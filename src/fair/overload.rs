@@ -1,17 +1,20 @@
 //! Notices that clients have to wait, and finds the one that costs most.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::Arc;
 
+use super::units::{Moment, Nanos};
 use super::{Scheduler, lock};
 use crate::types::text::printable;
 
-const SECOND: u64 = 1_000_000_000;
-/// A member is overloaded if work waits this long for a permit, again and again during [`PERIOD`].
-const LONG_WAIT: u64 = SECOND / 20;
-const PERIOD: u64 = 2 * SECOND;
-const LOG_INTERVAL: u64 = 60 * SECOND;
+/// A member is overloaded if work waits this long for a permit, again and again during [`PERIOD`]. It is several times as
+/// long as a full turn or a full log takes.
+const LONG_WAIT: Nanos = Nanos::from_millis(50);
+/// A single burst is over sooner, and the report still shows what is happening now.
+const PERIOD: Nanos = Nanos::from_secs(2);
+/// A lasting overload must not flood the log.
+const LOG_INTERVAL: Nanos = Nanos::from_secs(60);
 
-/// The user that has cost most during the last period, and its connection that has.
+/// The payer that has cost most during the last period, and its connection that has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Consumer {
     /// Empty for callers without a login.
@@ -25,9 +28,9 @@ pub struct Consumer {
 #[derive(Default)]
 pub(super) struct Detector {
     /// The overload is over at this time, unless there is another long wait.
-    ends_at: u64,
-    counted_at: u64,
-    silent_until: u64,
+    ends_at: Moment,
+    counted_at: Moment,
+    silent_until: Moment,
     largest: Option<Consumer>,
 }
 
@@ -39,7 +42,7 @@ impl Scheduler {
     }
 
     /// A permit was granted that has waited `since` then.
-    pub(super) fn note_wait(&self, since: u64) {
+    pub(super) fn note_wait(&self, since: Moment) {
         let now = self.now();
         if now < since + LONG_WAIT {
             return;
@@ -63,21 +66,25 @@ impl Scheduler {
         }
     }
 
+    /// Finds the largest consumer, and resets the usage of all classes.
     fn take_counts(&self) -> Option<Consumer> {
-        let users = lock(&self.users).all();
-        let users = Vec::from_iter(users.into_iter().map(|it| (it.used.swap(0, Relaxed), it)));
-        let total: u64 = users.iter().map(|(used, _)| used).sum();
-        let (by_user, user) = users.into_iter().max_by_key(|(used, _)| *used)?;
+        let payers = lock(&self.payers).all();
+        let payers = Vec::from_iter(payers.into_iter().map(|it| (it.usage.take(), it)));
+        let total = payers.iter().fold(Nanos::ZERO, |sum, (usage, _)| sum + *usage);
+        let (payer_usage, largest) = payers.into_iter().max_by_key(|(usage, _)| *usage)?;
         let flows = lock(&self.flows).all();
-        let flows = flows.iter().map(|it| it.payers()).map(|it| (it[1].used.swap(0, Relaxed), it));
-        let own = flows.filter(|(_, [its_user, _])| its_user.name == user.name);
-        let (by_client, [_, connection]) = own.max_by_key(|(used, _)| *used)?;
-        let percent = |used: u64| (used / (total / 100).max(1)).min(100) as u32;
+        let own = flows.iter().filter_map(|flow| {
+            let billing = lock(&flow.billing).clone();
+            let usage = billing.path.flow.usage.take();
+            Arc::ptr_eq(&billing.path.payer, &largest).then_some((usage, flow, billing.payer))
+        });
+        let (flow_usage, flow, payer) = own.max_by_key(|(usage, ..)| *usage)?;
+        let percent = |usage: Nanos| (usage.0 / (total.0 / 100).max(1)).min(100) as u32;
         Some(Consumer {
-            user: user.name.to_string(),
-            client: connection.name.to_string(),
-            user_percent: percent(by_user),
-            client_percent: percent(by_client),
+            user: payer.to_string(),
+            client: flow.address.to_string(),
+            user_percent: percent(payer_usage),
+            client_percent: percent(flow_usage),
         })
     }
 }

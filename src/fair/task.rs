@@ -1,13 +1,12 @@
-//! Runs the tasks of clients in turns, and charges the time that each step has taken.
+//! Runs the tasks of clients in turns, and charges the time that each *step*, or poll, has taken.
 //!
 //! The runtime runs tasks in the order in which they became ready. A heartbeat passes through several, and would wait
-//! behind all clients at each. So clients get a limited time, the *turn*. The next one begins when the runtime has run
+//! behind all clients at each. So clients get a time slice, the *turn*. The next one begins when the runtime has run
 //! everything else and read its sockets. Time is measured, so it covers keys, bytes, and calls that are abandoned.
 
 use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, ready};
 
@@ -16,23 +15,28 @@ use futures::future::BoxFuture;
 use rustix::time::{ClockId, clock_gettime};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::permit::Supply;
+use super::pool::Pool;
+use super::priority::TokenBucket;
+use super::units::{Atomic, Moment, Nanos, Units};
 use super::{Flow, Permit, Resource, Scheduler};
 use crate::blocking::blocking;
 use crate::mutant;
+use crate::payer::Standing;
 
-/// The least cost of a step. On a simulated clock every step costs this.
-const MIN_STEP_NANOS: u64 = 2_000;
-const FIRST_STEP_NANOS: u64 = 10_000;
+/// The least cost of a step, so that every turn ends. On a simulated clock every step costs this.
+const MIN_STEP: Nanos = Nanos::from_micros(2);
+/// The estimate for the first step of a task that keeps locks. It is above the least, so that fewer new tasks enter one turn.
+const FIRST_STEP: Nanos = Nanos::from_micros(10);
 /// During a longer step the thread may have been stopped, as under a container's limit. Then its processor time counts.
-const LONG_STEP_NANOS: u64 = 500_000;
+/// Shorter steps are not worth that system call.
+const LONG_STEP: Nanos = Nanos::from_micros(500);
 /// Other processes rarely keep a thread from running for this long, but a container's limit does.
-const STOP_NANOS: u64 = 40_000_000;
-/// A task goes first for one part in this many of the time, and saves that up for [`SAVED_NANOS`]. A renewal takes far less.
-const KEEPING_DIVISOR: u64 = 200;
-const SAVED_NANOS: u64 = 1_000_000_000;
-/// A connection may begin one such task in this time. Further ones have to earn their priority first.
-const START_NANOS: u64 = 10_000_000;
+const THROTTLING_GAP: Nanos = Nanos::from_millis(40);
+/// The latest step is one part in this many of the moving average, which so follows a change soon but damps an outlier.
+const SMOOTHING: u64 = 4;
+/// A turn that has spent this multiple of its limit runs no more granted steps. Low estimates would otherwise delay
+/// consensus without a bound.
+const MAX_OVERRUN: u64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
@@ -41,40 +45,52 @@ pub enum Purpose {
     Other,
 }
 
+#[derive(Clone)]
+struct Current {
+    flow: Arc<Flow>,
+    /// The purpose of the tasks that the running one starts.
+    purpose: Cell<Purpose>,
+}
+
+#[derive(Clone, Copy)]
+struct Reading {
+    at: Moment,
+    thread_time: Nanos,
+}
+
 tokio::task_local! {
-    /// The flow of the running task, and the purpose of those that it starts.
-    static CURRENT: (Arc<Flow>, Cell<Purpose>);
+    static CURRENT: Current;
 }
 
 thread_local! {
-    /// When this thread's processor time was last read, and its value. Reading it takes a system call.
-    static LAST_READING: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+    /// Kept, because reading this thread's processor time takes a system call.
+    static LAST_READING: Cell<Reading> = const { Cell::new(Reading { at: Moment(0), thread_time: Nanos::ZERO }) };
 }
 
 /// `None` in the member's own tasks.
 pub fn current() -> Option<Arc<Flow>> {
-    CURRENT.try_with(|(flow, _)| flow.clone()).ok()
+    CURRENT.try_with(|it| it.flow.clone()).ok()
 }
 
 /// Whether the current task should keep its steps short, because each takes many times as long as usual.
 pub fn is_starved() -> bool {
-    CURRENT.try_with(|(flow, _)| flow.scheduler.was_stopped()).unwrap_or(false)
+    CURRENT.try_with(|it| it.flow.scheduler.is_throttled()).unwrap_or(false)
 }
 
-/// Counts the current flow, if there is one, for this user.
-pub fn set_user(name: &str) {
-    _ = CURRENT.try_with(|(flow, _)| flow.set_user(name));
+/// Charges the current flow, if there is one, and its account to this payer. Allocates only if that is a change.
+pub fn set_payer(name: &str, standing: Standing) {
+    _ = CURRENT.try_with(|it| it.flow.set_payer(name, standing));
 }
 
 /// Sets the purpose that further tasks [`inherit`].
 pub fn set_purpose(purpose: Purpose) {
-    _ = CURRENT.try_with(|(_, inherited)| inherited.set(purpose));
+    _ = CURRENT.try_with(|it| it.purpose.set(purpose));
 }
 
 /// Makes `work` a task of the current flow, if there is one.
 pub fn inherit(work: BoxFuture<'static, ()>) -> impl Future<Output = ()> + Send {
-    match CURRENT.try_with(|(flow, purpose)| (flow.clone(), purpose.get())) {
-        Ok((flow, purpose)) => flow.run(purpose, work).left_future(),
+    match CURRENT.try_with(Current::clone) {
+        Ok(Current { flow, purpose }) => flow.run(purpose.get(), work).left_future(),
         Err(_) => work.right_future(),
     }
 }
@@ -90,12 +106,15 @@ pub async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let Some(flow) = current() else { return blocking(false, move || Ok(work())).await };
-    let permit = flow.request(resource, 1, false);
+    let permit = flow.request(resource, Units(1), false);
     let run = async move {
         let permit = permit.granted().await;
         let charged = move || {
-            let (mut permit, began, done) = (permit, thread_nanos(), work());
-            permit.cost = Some(thread_nanos() - began);
+            // Moves the whole permit into the closure, which would otherwise capture only its cost.
+            let mut permit = permit;
+            let began = thread_time();
+            let done = work();
+            permit.cost = Some(thread_time() - began);
             Ok(done)
         };
         blocking(false, charged).await
@@ -117,9 +136,10 @@ pub async fn end_step() {
     pause.await;
 }
 
-fn thread_nanos() -> u64 {
+/// The processor time that this thread has used.
+fn thread_time() -> Nanos {
     let time = clock_gettime(ClockId::ThreadCPUTime);
-    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
+    Nanos::from_secs(time.tv_sec as u64) + Nanos(time.tv_nsec as u64)
 }
 
 impl Flow {
@@ -129,22 +149,19 @@ impl Flow {
         purpose: Purpose,
         work: BoxFuture<'static, ()>,
     ) -> impl Future<Output = ()> + Send {
-        let mut paid_at = 0;
-        if purpose == Purpose::Keeping {
-            let now = self.scheduler.now();
-            paid_at = (self.starts_paid_at.load(Relaxed).max(now) + START_NANOS)
-                .min(now + 2 * SAVED_NANOS);
-            self.starts_paid_at.store(paid_at, Relaxed);
-        }
+        let priority = match purpose {
+            Purpose::Keeping => self.starts.start_task(self.scheduler.now()),
+            Purpose::Other => TokenBucket::default(),
+        };
         let task = Task {
             flow: self.clone(),
             purpose,
             work,
             permit: None,
-            paid_at,
-            step_nanos: AtomicU64::new(FIRST_STEP_NANOS),
+            priority,
+            step_cost: Atomic::new(FIRST_STEP),
         };
-        CURRENT.scope((self, Cell::new(purpose)), task)
+        CURRENT.scope(Current { flow: self, purpose: Cell::new(purpose) }, task)
     }
 }
 
@@ -154,32 +171,32 @@ struct Task {
     work: BoxFuture<'static, ()>,
     /// For the next step, if that had to wait.
     permit: Option<Permit>,
-    /// When it will have earned the time in which it went first.
-    paid_at: u64,
-    step_nanos: AtomicU64,
+    /// While it has tokens, a task that keeps locks uses [`Resource::Keeping`].
+    priority: TokenBucket,
+    step_cost: Atomic<Nanos>,
 }
 
 impl Task {
-    /// What such a step has lately taken. The long steps of a connection say nothing about those of its calls.
-    fn step_nanos(&self) -> &AtomicU64 {
-        if self.purpose == Purpose::Keeping { &self.step_nanos } else { &self.flow.step_nanos }
+    /// The moving average of such a step. The long steps of a connection say nothing about those of its calls.
+    fn step_cost(&self) -> &Atomic<Nanos> {
+        if self.purpose == Purpose::Keeping { &self.step_cost } else { &self.flow.step_cost }
     }
 
     /// The resource for the next step, when that may run.
-    fn poll_turn(&mut self, context: &mut Context<'_>, now: u64) -> Poll<Resource> {
-        let expected = self.step_nanos().load(Relaxed).max(MIN_STEP_NANOS);
+    fn poll_turn(&mut self, context: &mut Context<'_>, now: Moment) -> Poll<Resource> {
+        let expected = self.step_cost().get().max(MIN_STEP).of_runtime();
         let Task { flow, permit, .. } = self;
         let mut is_keeping = self.purpose == Purpose::Keeping;
         if mutant::is("keeping-waits") {
             is_keeping = false;
         }
         if permit.is_none() {
-            let goes_first = is_keeping && self.paid_at <= now + SAVED_NANOS;
-            let resource = if goes_first { Resource::Keeping } else { Resource::Runtime };
+            let has_priority = is_keeping && self.priority.has_tokens(now);
+            let resource = if has_priority { Resource::Keeping } else { Resource::Runtime };
             if mutant::is("calls-at-once") {
                 return Poll::Ready(resource);
             }
-            if flow.scheduler.supply(resource).has_room() {
+            if flow.scheduler.pool(resource).has_room() {
                 return Poll::Ready(resource);
             }
             *permit = Some(flow.request(resource, expected, is_keeping));
@@ -187,11 +204,11 @@ impl Task {
         let permit = permit.as_mut().expect("it was just set");
         loop {
             ready!(permit.poll_granted(context));
-            let supply = flow.scheduler.supply(permit.resource);
-            if supply.spent < 2 * supply.offered() {
+            let pool = flow.scheduler.pool(permit.resource);
+            if pool.spent < pool.limit() * MAX_OVERRUN {
                 return Poll::Ready(permit.resource);
             }
-            drop(supply);
+            drop(pool);
             // The steps before it took far longer than expected.
             *permit = flow.request(permit.resource, expected, true);
         }
@@ -205,28 +222,29 @@ impl Future for Task {
         let task = &mut *self;
         let began = task.flow.scheduler.now();
         let resource = ready!(task.poll_turn(context, began));
-        if began.abs_diff(LAST_READING.get().0) > LONG_STEP_NANOS {
-            LAST_READING.set((began, thread_nanos()));
+        if began.abs_diff(LAST_READING.get().at) > LONG_STEP {
+            LAST_READING.set(Reading { at: began, thread_time: thread_time() });
         }
         let polled = task.work.poll_unpin(context);
-        let (scheduler, step_nanos) = (&task.flow.scheduler, task.step_nanos());
-        let mut cost = scheduler.now().saturating_sub(began).max(MIN_STEP_NANOS);
-        if cost > LONG_STEP_NANOS {
-            let used = thread_nanos() - LAST_READING.get().1;
-            if cost > used + STOP_NANOS {
-                scheduler.note_stop();
+        let scheduler = &task.flow.scheduler;
+        let mut cost = scheduler.now().since(began).max(MIN_STEP);
+        if cost > LONG_STEP {
+            let used = thread_time() - LAST_READING.get().thread_time;
+            if cost > used + THROTTLING_GAP {
+                scheduler.note_throttling();
             }
             cost = cost.min(used);
         }
-        step_nanos.store((3 * step_nanos.load(Relaxed) + cost) / 4, Relaxed);
+        let average = task.step_cost();
+        average.set((average.get() * (SMOOTHING - 1) + cost) / SMOOTHING);
         if resource == Resource::Keeping {
-            task.paid_at = task.paid_at.max(began) + cost * KEEPING_DIVISOR;
+            task.priority.take(cost, began);
         }
         match task.permit.take() {
             Some(mut permit) => permit.cost = Some(cost),
             None => {
-                task.flow.count(cost);
-                scheduler.spend(resource, scheduler.supply(resource), 0, cost);
+                task.flow.record_usage(cost);
+                scheduler.spend(resource, scheduler.pool(resource), Units::ZERO, cost);
             }
         }
         polled
@@ -238,25 +256,27 @@ impl Scheduler {
     pub(super) fn spend(
         self: &Arc<Self>,
         resource: Resource,
-        mut supply: MutexGuard<'_, Supply>,
-        reserved: u64,
-        cost: u64,
+        mut pool: MutexGuard<'_, Pool>,
+        reserved: Units,
+        cost: Nanos,
     ) {
-        supply.spent += cost;
-        supply.add(reserved.cast_signed() - cost.cast_signed());
-        let is_over = supply.spent >= supply.least / 2 || supply.waiting > 0;
-        if cost == 0 || !is_over || std::mem::replace(&mut supply.is_turn_ending, true) {
+        pool.spent += cost.of_runtime();
+        pool.in_use += cost.of_runtime();
+        pool.release(reserved);
+        // Ending early lets a light load begin its next turn before any step has to queue.
+        let is_over = pool.spent >= pool.throttled_capacity / 2 || pool.waiting > 0;
+        if cost == Nanos::ZERO || !is_over || std::mem::replace(&mut pool.is_turn_ending, true) {
             return;
         }
-        drop(supply);
+        drop(pool);
         let scheduler = self.clone();
         tokio::spawn(async move {
             tokio::task::yield_now().await;
-            let mut supply = scheduler.supply(resource);
-            let spent = std::mem::take(&mut supply.spent);
-            supply.is_turn_ending = false;
-            supply.grow_if_due(&scheduler);
-            supply.add(spent.cast_signed());
+            let mut pool = scheduler.pool(resource);
+            let spent = std::mem::take(&mut pool.spent);
+            pool.is_turn_ending = false;
+            pool.grow_if_due(&scheduler);
+            pool.release(spent);
         });
     }
 }

@@ -1,12 +1,13 @@
 //! The scheduler on a clock that stands still, so that each step costs the same.
 
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::FutureExt;
 
 use super::*;
 use crate::clock::ManualClock;
+use crate::payer::Standing;
 
 fn scheduler() -> (Arc<Scheduler>, Arc<ManualClock>) {
     let clock = Arc::new(ManualClock::default());
@@ -15,7 +16,7 @@ fn scheduler() -> (Arc<Scheduler>, Arc<ManualClock>) {
 
 fn flow(scheduler: &Arc<Scheduler>, user: &str, address: &str) -> Arc<Flow> {
     let flow = scheduler.flow(address);
-    flow.set_user(user);
+    flow.set_payer(user, Standing::User);
     flow
 }
 
@@ -23,7 +24,10 @@ fn flow(scheduler: &Arc<Scheduler>, user: &str, address: &str) -> Arc<Flow> {
 fn shares<const N: usize>(scheduler: &Arc<Scheduler>, flows: [(Arc<Flow>, u64); N]) -> [u64; N] {
     let full = scheduler.flow("full").try_take(Resource::Log, WRITE_UNITS, false);
     let mut asked = flows.map(|(flow, units)| {
-        (units, Vec::from_iter((0..2_000).map(|_| flow.request(Resource::Log, units, false))))
+        (
+            units,
+            Vec::from_iter((0..2_000).map(|_| flow.request(Resource::Log, Units(units), false))),
+        )
     });
     drop(full);
     let is_granted = |permit: &mut Permit| {
@@ -46,7 +50,7 @@ fn users_share_by_cost_and_then_their_connections() {
         [256, 256, 512]
     );
     assert_eq!(scheduler.waiting(Resource::Log), 0);
-    assert_eq!(shares(&scheduler, [(scheduler.flow("alone"), 1)]), [WRITE_UNITS]);
+    assert_eq!(shares(&scheduler, [(scheduler.flow("alone"), 1)]), [WRITE_UNITS.0]);
 }
 
 #[test]
@@ -62,13 +66,13 @@ fn a_new_connection_soon_gets_its_share_of_the_log_beside_older_ones() {
 #[test]
 fn one_slow_step_delays_a_renewal_by_one_round_of_a_crowd() {
     let (scheduler, _) = scheduler();
-    let payers = Vec::from_iter((0..100).map(|it| scheduler.flow(&it.to_string()).payers()));
+    let paths = Vec::from_iter((0..100).map(|it| scheduler.flow(&it.to_string()).path()));
     let mut queue = queue::FairQueue::new(Resource::Keeping);
-    for (value, payers) in payers.iter().enumerate().cycle().take(10_000) {
-        queue.push(payers, true, 0, queue::Item { cost: 20_000, value });
+    for (value, path) in paths.iter().enumerate().cycle().take(10_000) {
+        queue.push(path, true, Moment(0), queue::Item { cost: Nanos(20_000), value });
     }
     let slow = queue.pop().unwrap();
-    queue.correct(&payers[slow], 4_000_000);
+    queue.correct(&paths[slow], Nanos(20_000), Nanos(4_020_000));
     assert_eq!(std::iter::from_fn(|| queue.pop()).position(|it| it == slow), Some(99));
 }
 
@@ -76,7 +80,8 @@ fn one_slow_step_delays_a_renewal_by_one_round_of_a_crowd() {
 async fn writes_gather_for_a_few_turns_and_only_while_clients_wait() {
     let (scheduler, clock) = scheduler();
     let turns = async |writes| {
-        let (mut gathering, mut turns) = (std::pin::pin!(scheduler.gather(|| writes)), 0);
+        let mut gathering = std::pin::pin!(scheduler.gather(|| writes));
+        let mut turns = 0;
         while futures::poll!(&mut gathering).is_pending() {
             turns += 1;
         }
@@ -84,21 +89,22 @@ async fn writes_gather_for_a_few_turns_and_only_while_clients_wait() {
     };
     assert_eq!(turns(10).await, 0);
     let flow = scheduler.flow("a");
-    let _waiting = [100 * TURN_NANOS, 1].map(|it| flow.request(Resource::Runtime, it, false));
+    let _waiting =
+        [QUANTUM.of_runtime() * 100, Units(1)].map(|it| flow.request(Resource::Runtime, it, false));
     assert_eq!([turns(1).await, turns(10).await, turns(500).await], [0, 8, 0]);
     let mut gathering = std::pin::pin!(scheduler.gather(|| 10));
     assert!(futures::poll!(&mut gathering).is_pending());
     clock.advance(Duration::from_millis(25));
     assert!(futures::poll!(gathering).is_ready(), "one long turn is the last");
-    scheduler.note_stop();
+    scheduler.note_throttling();
     assert_eq!(turns(10).await, 0);
 }
 
 #[test]
 fn a_member_that_is_stopped_keeps_fewer_writes_in_flight_for_a_while() {
     let (scheduler, clock) = scheduler();
-    scheduler.note_stop();
-    for expected in [128, WRITE_UNITS] {
+    scheduler.note_throttling();
+    for expected in [128, WRITE_UNITS.0] {
         assert_eq!(shares(&scheduler, [(scheduler.flow("a"), 1)]), [expected]);
         clock.advance(Duration::from_secs(3));
     }
@@ -112,11 +118,13 @@ fn connections_that_come_for_one_call_do_not_starve_a_lasting_one() {
         let flow = if slot == 0 { lasting.clone() } else { scheduler.flow(&call.to_string()) };
         flow.request(Resource::Log, WRITE_UNITS, false).granted().boxed()
     };
-    let (mut asked, mut served) = ([0, 1, 2, 3].map(|slot| ask(slot, slot)), 0);
+    let mut asked = [0, 1, 2, 3].map(|slot| ask(slot, slot));
+    let mut served = 0;
     for call in 4..104 {
         let (slot, _permit) =
             (0..4).find_map(|slot| Some((slot, (&mut asked[slot]).now_or_never()?))).unwrap();
-        (asked[slot], served) = (ask(slot, call), served + usize::from(slot == 0));
+        asked[slot] = ask(slot, call);
+        served += usize::from(slot == 0);
     }
     assert!(served >= 8, "{served}");
 }
@@ -126,11 +134,15 @@ fn a_connection_passes_a_full_log_with_only_a_few_releases() {
     let (scheduler, _) = scheduler();
     let flow = scheduler.flow("a");
     let _full = flow.try_take(Resource::Log, WRITE_UNITS, false);
-    assert!(flow.try_take(Resource::Log, 1, false).is_none());
+    assert!(flow.try_take(Resource::Log, Units(1), false).is_none());
     for _ in 0..2 {
-        let passed = Vec::from_iter((0..100).filter_map(|_| flow.try_take(Resource::Log, 1, true)));
+        let passed =
+            Vec::from_iter((0..100).filter_map(|_| flow.try_take(Resource::Log, Units(1), true)));
         assert_eq!(passed.len(), 16);
-        assert!(scheduler.flow("b").try_take(Resource::Log, 1, false).is_some(), "its only write");
+        assert!(
+            scheduler.flow("b").try_take(Resource::Log, Units(1), false).is_some(),
+            "its only write"
+        );
     }
 }
 
@@ -141,16 +153,17 @@ fn a_few_writes_pass_a_full_log_and_leave_room_for_releases_and_other_connection
     let take = |flow: usize, units, is_urgent| {
         scheduler.flow(&flow.to_string()).try_take(Resource::Log, units, is_urgent)
     };
-    let all = |flow| Vec::from_iter((0..100).filter_map(|_| take(flow, 1, false)));
+    let all = |flow| Vec::from_iter((0..100).filter_map(|_| take(flow, Units(1), false)));
     let passed = Vec::from_iter((0..8).map(all));
     assert_eq!(passed[0].len(), 8);
     assert!(take(0, MAX_OVERDRAFTS, true).is_some());
-    assert!(take(8, 1, false).is_some());
+    assert!(take(8, Units(1), false).is_some());
 }
 
 /// Starts 20,000 calls on `flows`, then `task`. Returns how many of the calls have run when the task has taken three steps.
 async fn calls_before(flows: &[Arc<Flow>], task: Option<(Arc<Flow>, Purpose)>) -> usize {
-    let (ran, (done, seen)) = (Arc::new(AtomicUsize::new(0)), tokio::sync::oneshot::channel());
+    let ran = Arc::new(AtomicUsize::new(0));
+    let (done, seen) = tokio::sync::oneshot::channel();
     let calls = Vec::from_iter(flows.iter().cycle().take(20_000).map(|flow| {
         let ran = ran.clone();
         tokio::spawn(
@@ -174,7 +187,8 @@ async fn calls_before(flows: &[Arc<Flow>], task: Option<(Arc<Flow>, Purpose)>) -
 #[tokio::test]
 async fn consensus_renewals_and_modest_clients_pass_a_flood() {
     let (scheduler, clock) = scheduler();
-    let (greedy, modest) = ([scheduler.flow("greedy")], scheduler.flow("modest"));
+    let greedy = [scheduler.flow("greedy")];
+    let modest = scheduler.flow("modest");
     clock.advance(Duration::from_secs(10));
     assert!(calls_before(&greedy, None).await < 4_000);
     assert!(calls_before(&greedy, Some((greedy[0].clone(), Purpose::Keeping))).await < 4_000);
@@ -204,25 +218,26 @@ async fn on_a_member_that_is_stopped_a_renewal_waits_for_few_new_connections() {
             () = renewal => {}
         }
         assert!(expected.contains(&accepted), "{accepted}");
-        scheduler.note_stop();
+        scheduler.note_throttling();
     }
 }
 
 #[tokio::test]
 async fn work_keeps_its_thread_after_its_caller_has_given_up() {
     let (scheduler, _) = scheduler();
-    let (flow, threads) = (scheduler.flow("a"), scheduler.supply(Resource::Passwords).capacity);
-    let _others = flow.try_take(Resource::Passwords, threads - 1, false);
-    let ((began, begins), (end, ends)) =
-        (tokio::sync::oneshot::channel(), std::sync::mpsc::channel::<()>());
+    let flow = scheduler.flow("a");
+    let threads = scheduler.pool(Resource::Passwords).capacity;
+    let _others = flow.try_take(Resource::Passwords, threads - Units(1), false);
+    let (began, begins) = tokio::sync::oneshot::channel();
+    let (end, ends) = std::sync::mpsc::channel::<()>();
     let work = on_thread(Resource::Passwords, move || (began.send(()), ends.recv()));
     let caller = tokio::spawn(flow.clone().run(Purpose::Other, work.map(drop).boxed()));
     begins.await.unwrap();
     caller.abort();
     caller.await.unwrap_err();
-    assert!(flow.try_take(Resource::Passwords, 1, false).is_none());
+    assert!(flow.try_take(Resource::Passwords, Units(1), false).is_none());
     drop(end);
-    flow.request(Resource::Passwords, 1, false).granted().await;
+    flow.request(Resource::Passwords, Units(1), false).granted().await;
 }
 
 #[test]
@@ -232,9 +247,9 @@ fn the_largest_consumer_is_named_while_long_waits_last() {
     let flows = flows.map(|(user, address, cost)| (flow(&scheduler, user, address), cost));
     for _ in 0..3 {
         assert_eq!(scheduler.largest_consumer(), None);
-        flows.iter().for_each(|(flow, cost)| flow.count(*cost));
+        flows.iter().for_each(|(flow, cost)| flow.record_usage(Nanos(*cost)));
         clock.advance(Duration::from_secs(1));
-        scheduler.note_wait(0);
+        scheduler.note_wait(Moment(0));
     }
     let largest = scheduler.largest_consumer().unwrap();
     assert_eq!(

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use super::{Scheduler, lock};
 
-/// The pause after a step, as a multiple of its duration.
+/// The pause after a step, as a multiple of its duration. Long work then leaves two thirds of a processor to writes.
 const PAUSE_FACTOR: u32 = 2;
+/// A step may seem long only because its thread was stopped. That must not stall the work further.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
-/// A member is busy for this long after a step has noticed a write.
+/// A member is busy for this long after a step has noticed a write. It bridges the gaps between commits.
 const BUSY_FOR: Duration = Duration::from_millis(10);
 
 /// The runtime's timers last at least this long, so shorter pauses are added up.
@@ -29,7 +30,8 @@ impl Pace {
     /// The pause after a step that `took` this long, and ended `now` at `revision`.
     fn after(&mut self, took: Duration, now: Duration, revision: i64) -> Option<Duration> {
         if self.revision != revision {
-            (self.revision, self.noticed_at) = (revision, now);
+            self.revision = revision;
+            self.noticed_at = now;
         }
         if now.saturating_sub(self.noticed_at) < BUSY_FOR {
             self.owed += took * PAUSE_FACTOR;
@@ -55,7 +57,8 @@ mod tests {
 
     #[test]
     fn a_read_pauses_in_proportion_and_only_beside_writes() {
-        let (mut pace, us) = (Pace::default(), Duration::from_micros);
+        let mut pace = Pace::default();
+        let us = Duration::from_micros;
         assert_eq!(pace.after(us(300), us(300), 1), None);
         assert_eq!(pace.after(us(300), us(600), 2), Some(us(1_200)));
         assert_eq!(pace.after(us(900_000), us(900_600), 2), None);

@@ -169,9 +169,10 @@ impl Transport {
                             let peer = stream.connection().peer;
                             let account =
                                 budget.as_ref().map(|it| Account::open(it, peer, stream.backlog()));
-                            let flow = scheduler
-                                .as_ref()
-                                .map(|it| it.flow(&stream.connection().peer_address()));
+                            let flow =
+                                scheduler.as_ref().zip(account.as_ref()).map(|(it, account)| {
+                                    it.connection_flow(&stream.connection().peer_address(), account)
+                                });
                             let serving =
                                 serve_connection(builder, stream, services, closing, account)
                                     .boxed();

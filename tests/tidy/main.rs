@@ -15,10 +15,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// From the bottom up: a module names itself and what is in an earlier row.
-const LAYERS: [&[&str]; 12] = [
-    &["mutant", "types"],
+const LAYERS: [&[&str]; 13] = [
+    &["mutant", "payer", "types"],
     &["blocking", "clock", "codec", "dial", "metrics", "pb", "vfs"],
-    &["budget", "fair", "fuzz", "storage"],
+    &["budget"],
+    &["fair", "fuzz", "storage"],
     &["machine"],
     &["raft", "watch"],
     &["node"],

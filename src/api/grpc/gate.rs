@@ -25,6 +25,7 @@ use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use tokio::sync::watch;
 use tonic::body::Body;
+use tonic::metadata::MetadataMap;
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 use tower::Service;
@@ -36,8 +37,8 @@ use super::request_head::is_grpc;
 use super::request_memory::{RequestLimits, ReservedRequest, call_kind};
 use super::status::{self, Refusal};
 use crate::api::metrics::calls::{Call, CallMetrics, MessageScanner, ReceiveCounter, grpc_code};
-use crate::budget::CallMemory;
-use crate::node::Failure;
+use crate::budget::{CallKind, CallMemory, Exhausted};
+use crate::node::{Failure, Node};
 
 /// The metadata key with which a client requires a leader.
 const REQUIRES_LEADER: &str = "hasleader";
@@ -57,6 +58,7 @@ pub struct Gate<S> {
     // In an `Arc` because services are cloned for each call, and cloning a receiver is expensive.
     state: Arc<GateState>,
     methods: Range<usize>,
+    node: Option<Arc<Node>>,
 }
 
 /// The state that the gates of all services share.
@@ -75,7 +77,29 @@ pub struct GateState {
 impl<S: NamedService> Gate<S> {
     pub fn new(service: S, state: Arc<GateState>) -> Gate<S> {
         let methods = state.calls.service(S::NAME);
-        Gate { service, state, methods }
+        Gate { service, state, methods, node: None }
+    }
+
+    /// Without a node, the first call of a connection is admitted as that of a caller without a login.
+    pub(crate) fn with_users_of(self, node: &Arc<Node>) -> Gate<S> {
+        Gate { node: Some(node.clone()), ..self }
+    }
+
+    fn admit(
+        &self,
+        memory: &CallMemory,
+        kind: CallKind,
+        headers: &HeaderMap,
+    ) -> Result<(), Exhausted> {
+        memory.admit(kind)?;
+        if !kind.is_new_work || !memory.is_crowded() {
+            return Ok(());
+        }
+        if let Some(node) = &self.node {
+            // The service reports a wrong token. This only counts the connection for its user.
+            _ = callers::caller_now(node, &MetadataMap::from_headers(headers.clone()));
+        }
+        memory.check_share()
     }
 }
 
@@ -112,7 +136,7 @@ where
         }
         let is_stream = call.as_ref().is_some_and(|call| call.rpc_kind().is_stream());
         let memory = call_memory(request.extensions());
-        if let Err(exhausted) = memory.admit(call_kind(path, is_stream)) {
+        if let Err(exhausted) = self.admit(&memory, call_kind(path, is_stream), request.headers()) {
             return refused(call, exhausted);
         }
         let request = self.wrap_body(request, call.as_ref(), memory);

@@ -55,7 +55,7 @@ pub struct RequestLimits {
 /// How the method at `path` is treated when memory is short.
 pub fn call_kind(path: &str, is_stream: bool) -> CallKind {
     if path.starts_with("/etcdserverpb.KV/") {
-        return CallKind { is_lasting: is_stream, is_never_refused: false, uses_locks: false };
+        return CallKind { is_lasting: is_stream, ..CallKind::default() };
     }
     let method = path.rsplit_once('/').map_or(path, |(_, method)| method);
     let waits = matches!(method, "Lock" | "Campaign" | "Acquire");
@@ -63,7 +63,20 @@ pub fn call_kind(path: &str, is_stream: bool) -> CallKind {
         matches!(method, "Unlock" | "Resign" | "Release" | "LeaseRevoke" | "LeaseKeepAlive");
     let uses_locks =
         waits || is_never_refused || matches!(method, "Session" | "Hold" | "LeaseGrant");
-    CallKind { is_lasting: is_stream || waits, is_never_refused, uses_locks }
+    let is_lasting = is_stream || waits;
+    // Session and Hold decide when their first message shows whether a holder returns.
+    let may_return = matches!(method, "Session" | "Hold" | "LeaseKeepAlive");
+    // A backup has its own limit, and must be possible even if an administrator's clients leak.
+    let is_exempt = may_return || method == "Snapshot";
+    CallKind {
+        is_lasting,
+        is_never_refused,
+        uses_locks,
+        // The keep-alive stream that follows a grant cannot be refused.
+        is_new_work: is_lasting && !is_exempt || method == "LeaseGrant",
+        is_lock_stream: is_stream && path.starts_with("/holdfast.v1.Locks/"),
+        is_holding: matches!(method, "Hold" | "LeaseKeepAlive"),
+    }
 }
 
 /// A request body that delivers whole messages, each after its memory is reserved.

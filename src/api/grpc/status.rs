@@ -427,6 +427,7 @@ impl From<Exhausted> for Status {
                  `holdfast usage` shows who its clients are"
                     .to_owned()
             }
+            Exhausted::OverShare(limit) => format!("holdfast: too many requests: {limit}"),
             Exhausted::TooLarge { bytes } => format!(
                 "holdfast: the message needs {bytes} bytes of memory, more than this member has free; \
                  ask for less at a time, or give the member more memory"

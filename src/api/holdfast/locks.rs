@@ -578,8 +578,13 @@ async fn read_open(
     };
     check_size(node, &open)?;
     let name = checked_name(open.name)?;
+    let caller = authorize_read(node, metadata, &name).await?;
+    // With a lease, it may be a holder that returns.
+    if open.lease == 0 {
+        connection.memory.check_share()?;
+    }
     Ok(hold::Open {
-        caller: authorize_read(node, metadata, &name).await?,
+        caller,
         name,
         lease: LeaseId(open.lease),
         ttl_seconds: checked_ttl(open.ttl_seconds)?,

@@ -352,7 +352,8 @@ impl<'a> SessionStream<'a> {
             bytes += self.orders.get(order).size_bytes();
         }
         let [releases, enters] = &ready;
-        let (urgent, others) = releases.split_at(releases.len().min(fair::MAX_OVERDRAFTS as usize));
+        let (urgent, others) =
+            releases.split_at(releases.len().min(fair::MAX_OVERDRAFTS.0 as usize));
         [urgent, others, enters].into_iter().try_for_each(|orders| self.propose_series(orders))?;
         Ok(has_started)
     }

@@ -16,6 +16,7 @@ use crate::machine::{
 };
 use crate::mutant;
 use crate::node::{Failure, Node, locked, until_true};
+use crate::payer::Standing;
 use crate::types::LeaseId;
 use crate::types::text::{MAX_SHOWN_CHARS, printable, shortened};
 
@@ -137,8 +138,9 @@ impl Node {
                 locked(&self.shared.auth.passwords).look_up(&account, login, attempt.source);
             if account.is_some() && !matches!(found, Lookup::Hit(_)) {
                 // Not the user's own share, because the password may be wrong. Holders do not queue behind guesses.
-                let step = if attempt.source.is_hold() { "renewing" } else { "logging in" };
-                fair::set_user(&format!("{} ({step})", attempt.name));
+                let standing =
+                    if attempt.source.is_hold() { Standing::Renewing } else { Standing::LoggingIn };
+                fair::set_payer(attempt.name, standing);
             }
             let matched = match found {
                 Lookup::Hit(hash) => Some(hash),

@@ -47,9 +47,10 @@ use self::tokens::{MAX_TOKENS, TokenHash, Tokens, hash_token};
 use super::{Failure, Node, locked};
 use crate::clock::Clock;
 use crate::machine::{
-    Access, Auth, AuthChange, AuthRejection, Machine, OLDEST_LOGIN, PasswordHash, Principal,
+    Access, Auth, AuthChange, AuthRejection, Machine, OLDEST_LOGIN, PasswordHash, Principal, ROOT,
     Rejection, Right, Txn,
 };
+use crate::payer::{Payer, Standing};
 use crate::types::LeaseId;
 use crate::{fair, mutant};
 
@@ -270,9 +271,26 @@ impl Caller {
     pub fn check_admin(&self) -> Result<(), Failure> {
         self.auth.as_ref().map_or(Ok(()), |auth| Ok(auth.check_admin(self.principal())?))
     }
+
+    pub(crate) fn payer(&self) -> Payer {
+        let user = self.auth.as_ref().zip(self.user());
+        user.map(|(auth, name)| Payer::new(name, standing(auth, name))).unwrap_or_default()
+    }
+}
+
+fn standing(auth: &Auth, name: &str) -> Standing {
+    let is_root = auth.user(name).is_some_and(|user| user.roles.contains(ROOT));
+    if is_root { Standing::Administrator } else { Standing::User }
 }
 
 impl Node {
+    /// Counts the current connection for the user of the session that it has attached. Returns whether that exists here.
+    pub(crate) fn charge_user_of_session(&self, lease: LeaseId) -> bool {
+        let Some(name) = self.session_user(lease) else { return false };
+        fair::set_payer(&name, standing(&self.auth(), &name));
+        true
+    }
+
     /// Whether authentication is enabled, as of the newest entry applied here.
     pub fn auth_enabled(&self) -> bool {
         self.shared.auth.is_enabled()
@@ -380,7 +398,7 @@ impl Node {
                 self.remembered_user(*lease, token).ok_or(Failure::InvalidToken)?
             }
         };
-        fair::set_user(&name);
+        fair::set_payer(&name, standing(&auth, &name));
         let principal = Principal::User { name, auth_revision: auth.revision() };
         Ok(Caller { auth: Some(auth), principal: Some(principal), proof: Some(proof) })
     }

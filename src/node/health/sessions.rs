@@ -22,7 +22,7 @@ use crate::node::Node;
 use crate::node::compaction::when_full::{PROCESS_FULL_PERCENT, StoreSize, percent};
 
 /// The maximum number of concurrent Session, Hold and Watch streams of locks on one member.
-pub(crate) const MAX_STREAMS: usize = 100_000;
+pub(crate) const MAX_STREAMS: usize = crate::budget::MAX_LOCK_STREAMS;
 /// What the leader needs for each session of the cluster. Every member keeps it free, because it may be the next leader.
 const LEADER_BYTES: u64 = 12 << 10;
 /// Sessions fill the process up to this part of its limit. With more, they could keep NOSPACE from being cleared.

@@ -350,6 +350,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
     tasks.spawn(node.clone().run_memory_check());
     tasks.spawn(node.clone().run_session_pool());
+    tasks.spawn(node.client_budget().clone().keep_descriptors_free());
     tasks.spawn(node.clone().run_space_check());
     tasks.spawn(node.clone().run_contact_check());
     tasks.spawn(node.clone().ping_retired_members());

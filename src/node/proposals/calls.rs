@@ -240,7 +240,7 @@ mod tests {
 
     use super::*;
     use crate::clock::ManualClock;
-    use crate::fair::{Resource, Scheduler};
+    use crate::fair::{Resource, Scheduler, Units};
 
     fn sent(term: u64, stream: u64) -> Option<Sent> {
         Some(Sent { term, stream })
@@ -264,7 +264,7 @@ mod tests {
         let flow = Scheduler::new(Arc::new(ManualClock::default())).flow("");
         let permits = || Arc::strong_count(&flow) - 1;
         for id in 1..=3 {
-            let permit = flow.try_take(Resource::Log, 1, false).map(Permit::from);
+            let permit = flow.try_take(Resource::Log, Units(1), false).map(Permit::from);
             let how = if id == 3 { None } else { sent(3, 1) };
             drop(calls.open(id, Bytes::from_static(b"x"), how, permit).expect("open"));
             calls.abandon(id);

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::window::Share;
-use crate::fair::{self, Flow, Resource};
+use crate::fair::{self, Flow, Resource, Units};
 use crate::machine::{
     Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Principal, Right, SessionAction,
     SessionCommand, Txn, TxnOp, View, WriteFrom,
@@ -63,6 +63,7 @@ impl Node {
             let (bytes, units) = self.cost(command);
             (sum.0 + bytes, sum.1 + units + self.checked_keys(principal, command) / KEYS_PER_UNIT)
         });
+        let units = Units(units);
         let units = match try_take(&flow, units, waits) {
             Some(units) => units,
             None if is_patient || !waits() => {
@@ -176,7 +177,7 @@ impl Node {
     }
 }
 
-fn try_take(flow: &Arc<Flow>, units: u64, waits: impl Fn() -> bool) -> Option<fair::Permit> {
+fn try_take(flow: &Arc<Flow>, units: Units, waits: impl Fn() -> bool) -> Option<fair::Permit> {
     let ordinary = flow.try_take(Resource::Log, units, false);
     ordinary.or_else(|| flow.try_take(Resource::Log, units, !waits()))
 }

@@ -69,18 +69,8 @@ impl Node {
 
     /// The open connections of clients to this member, by the user of their latest call.
     pub(crate) async fn connections_by_user(&self) -> Result<BTreeMap<String, u64>, Failure> {
-        let (budget, scheduler) = (self.client_budget().clone(), self.scheduler().clone());
-        let count = move || {
-            let mut counts = BTreeMap::new();
-            for peer in budget.peers() {
-                let address = peer.map(|it| it.to_string()).unwrap_or_default();
-                if let Some(user) = scheduler.user_at(&address) {
-                    *counts.entry(user).or_default() += 1;
-                }
-            }
-            counts
-        };
-        self.in_background(count).await
+        let budget = self.client_budget().clone();
+        self.in_background(move || budget.connections_by_user()).await
     }
 
     async fn walk_leases<V: Visitor>(&self, mut visitor: V) -> Result<V, Failure> {

@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::Incoming;
 use super::ledger::Ledger;
-use crate::budget::Charge;
+use crate::budget::{Charge, Holding};
 use crate::concurrency::session::Messages;
 use crate::node::locked;
 use crate::pb::holdfastpb::session_request::Request;
@@ -29,6 +29,7 @@ struct State {
     ledger: Ledger,
     /// For the ledger.
     memory: Charge,
+    holding: Option<Holding>,
     incoming: Peekable<BoxStream<'static, Incoming>>,
     /// Waits for the end of the next leader's report.
     reader: Option<Waker>,
@@ -51,6 +52,7 @@ impl Downstream {
         let state = Mutex::new(State {
             ledger: Ledger::default(),
             memory,
+            holding: None,
             incoming: incoming.peekable(),
             reader: None,
             turn: None,
@@ -130,10 +132,13 @@ impl Downstream {
     pub async fn deliver(&self, messages: impl Iterator<Item = SessionResponse>, charge: Charge) {
         locked(&self.state).turn = None;
         let room = self.to_client.reserve().await;
-        let State { ledger, memory, reader, .. } = &mut *locked(&self.state);
+        let State { ledger, memory, holding, reader, .. } = &mut *locked(&self.state);
         let mut list = Vec::with_capacity(messages.size_hint().0);
         messages.filter_map(|it| it.response).for_each(|it| ledger.on_response(it, &mut list));
         memory.resize(ledger.size_bytes());
+        if ledger.may_hold() != holding.is_some() {
+            *holding = memory.holding().filter(|_| ledger.may_hold());
+        }
         reader.take().into_iter().for_each(Waker::wake);
         // Without room the client is gone, which the other direction reports.
         if let (Ok(room), false) = (room, list.is_empty()) {

@@ -242,8 +242,15 @@ async fn serve_forwarded(
     let (to_client, mut lists) = mpsc::channel(1);
     // Boxed, or each enclosing future would have room for it.
     let serving = serve(node, leg, incoming.boxed(), to_client, account.charge()).boxed();
+    // Only its follower knows whether it holds a lock.
+    let _holding = account.holding();
     let respond = async {
+        let mut flow = crate::fair::current();
         while let Some((messages, _charge)) = lists.recv().await {
+            // The client is authenticated before its first answer.
+            if let Some(flow) = flow.take() {
+                account.set_payer(flow.payer());
+            }
             for message in messages {
                 link.send_message(convert::to_client(node, message)).await;
             }

@@ -20,6 +20,8 @@ use crate::pb::holdfastpb::session_response::{Asked, Left, Lost, Response};
 const ENTER_BYTES: usize = 192;
 /// `placed` shrinks when it has room for this many times its requests, unless it is small.
 const SHRINK_FACTOR: usize = 8;
+/// A client with more places counts as a holder, so that no answer causes a long search.
+const MAX_SEARCHED_PLACES: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Ledger {
@@ -55,6 +57,13 @@ impl Ledger {
     /// The memory of unanswered commands.
     pub fn size_bytes(&self) -> usize {
         self.size_bytes
+    }
+
+    /// False only if the client holds no lock.
+    pub fn may_hold(&self) -> bool {
+        matches!(self.phase, Phase::Ending)
+            || self.placed.len() > MAX_SEARCHED_PLACES
+            || self.placed.values().any(|is_granted| *is_granted)
     }
 
     pub fn is_beginning(&self) -> bool {

@@ -35,13 +35,14 @@ use super::locks::StreamPermit;
 use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status::{self, LockRefusal};
-use crate::budget::{Charge, Exhausted};
+use crate::budget::{CallMemory, Charge};
 use crate::concurrency::session::messages::{Begin, FromClient, ToClient};
 use crate::concurrency::session::{self, Client, Messages};
 use crate::machine::{LASTING_SESSIONS_SINCE, SESSIONS_SINCE};
 use crate::mutant;
 use crate::node::{Credentials, Node, Role, until_true};
 use crate::pb::holdfastpb::{self as pb, Reason};
+use crate::types::LeaseId;
 
 /// How long a new stream may take to send its first message.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,11 +113,12 @@ pub(super) async fn start(
         Ok(role) = roles.wait_for(|role| role.leader.is_some()) => *role,
         () = until_true(&mut leaderless) => return Err(LockRefusal::NoLeader.into()),
     };
-    if role.leader != Some(node.identity().member_id) {
-        // The leader decides about the login. This only counts the connection for its user here too.
-        _ = node.caller_now(client.credentials());
-    }
+    // The leader decides about the login. This only counts the connection for its user at a follower too.
+    let is_user_known = role.leader == Some(node.identity().member_id)
+        || node.caller_now(client.credentials()).is_ok();
     let (downstream, responses) = Downstream::new(incoming, connection.memory.charge());
+    let responses = responses.inspect(charge_user(node.clone(), is_user_known));
+    let memory = connection.memory.clone();
     let responses = match metadata.get(CAN_MOVE).is_some_and(|value| value == "1") {
         true => movable.add(responses).left_stream(),
         false => responses.right_stream(),
@@ -127,7 +129,7 @@ pub(super) async fn start(
         let _open = (permit, node.meters().sessions.enter());
         let result = tokio::select! {
             biased;
-            result = follow_leaders(&node, &uplink, role, client, &downstream) => result,
+            result = follow_leaders(&node, &uplink, role, client, memory, &downstream) => result,
             () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
         };
         // Fails if the client no longer reads.
@@ -143,9 +145,10 @@ async fn follow_leaders(
     uplink: &Uplink,
     mut role: Role,
     client: SessionClient,
+    memory: CallMemory,
     downstream: &Downstream,
 ) -> Result<(), Status> {
-    Box::pin(check_room(node, downstream)).await?;
+    Box::pin(check_room(node, &client, memory, downstream)).await?;
     let (mut leg, first_term) = (Leg { client, term: role.term, is_resumed: false }, role.term);
     loop {
         // A leader of an earlier release may pass commands on to its successor.
@@ -175,23 +178,39 @@ async fn follow_leaders(
     }
 }
 
-/// Refuses a new session if memory is short. One that attaches may hold locks, and gets the rest of the memory.
-async fn check_room(node: &Node, downstream: &Downstream) -> Result<(), Status> {
-    let budget = node.client_budget();
-    if !budget.has_too_many_sessions() {
+/// Refuses a new session of a user that has its share. One that attaches may hold locks, and gets all that is left.
+async fn check_room(
+    node: &Node,
+    client: &SessionClient,
+    memory: CallMemory,
+    downstream: &Downstream,
+) -> Result<(), Status> {
+    if !memory.is_crowded() {
         return Ok(());
     }
+    let mut is_returning =
+        tokio::time::timeout(BEGIN_TIMEOUT, downstream.begins_with_attach()).await == Ok(true);
     if mutant::is("full-member-refuses-attach") {
-        return Err(LockRefusal::TooManyRequests.into());
+        is_returning = false;
     }
-    if tokio::time::timeout(BEGIN_TIMEOUT, downstream.begins_with_attach()).await == Ok(true) {
+    if is_returning {
         return Ok(());
     }
-    budget.refused_calls.increment();
-    tracing::warn!(
-        "refused a new session, because the memory for sessions is used up; find their user with `holdfast usage`, or give this member more memory"
-    );
-    Err(status::with_reason(Exhausted::Busy.into(), Reason::TooManyRequests))
+    // The leader reports a wrong token. This only counts the connection for its user.
+    _ = node.caller(client.credentials()).await;
+    Ok(memory.check_share()?)
+}
+
+/// Counts the connection for the user of its session. This member may not know a token that only the session remembers.
+fn charge_user(node: Arc<Node>, mut is_known: bool) -> impl FnMut(&pb::SessionResponse) {
+    let mut lease = None;
+    move |message| {
+        if let Some(pb::session_response::Response::Attached(attached)) = &message.response {
+            lease = Some(LeaseId(attached.lease));
+        }
+        // A follower may apply a new session only after its first answer.
+        is_known = is_known || lease.is_some_and(|lease| node.charge_user_of_session(lease));
+    }
 }
 
 async fn next_leader(

@@ -18,7 +18,6 @@ use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tonic::metadata::MetadataMap;
 
@@ -30,7 +29,7 @@ use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status::LockRefusal;
 use crate::api::holdfast::convert::ResponseBuilder;
-use crate::budget::CallKind;
+use crate::budget::{CallKind, Exhausted};
 use crate::concurrency::locks::NotGranted;
 use crate::concurrency::polled::{self, Grant, Login, Polled};
 use crate::machine::{Right, SESSIONS_SINCE};
@@ -40,8 +39,6 @@ use crate::node::{Failure, Node};
 const DESCRIPTION: &str = include_str!("../../../../proto/locks.openapi.json");
 const MAX_BODY_BYTES: usize = 16 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most calls that wait on one member, with the places that it keeps between calls.
-const MAX_WAITING: usize = 10_000;
 /// The part of a lease's time that a caller may rely on. The rest covers the drift of clocks.
 const TRUSTED: f64 = 0.95;
 
@@ -54,7 +51,6 @@ enum Verb {
 
 pub struct Locks {
     node: Arc<Node>,
-    waiting: Arc<Semaphore>,
     meters: Meters,
 }
 
@@ -72,7 +68,7 @@ pub fn routes(locks: &Arc<Locks>) -> Router {
 
 impl Locks {
     pub fn new(node: Arc<Node>) -> Locks {
-        Locks { node, waiting: Arc::new(Semaphore::new(MAX_WAITING)), meters: Meters::new() }
+        Locks { node, meters: Meters::new() }
     }
 
     /// Its part of `/metrics`.
@@ -80,11 +76,7 @@ impl Locks {
         let mut page = Page::default();
         self.meters.write(&mut page);
         let help = "Requests to /v1/locks that wait on this member, and places that it keeps between polls.";
-        page.gauge(
-            "holdfast_http_lock_waiters",
-            help,
-            MAX_WAITING - self.waiting.available_permits(),
-        );
+        page.gauge("holdfast_http_lock_waiters", help, self.node.client_budget().polls());
         page.into_text()
     }
 
@@ -114,6 +106,7 @@ impl Locks {
         let headers = MetadataMap::from_headers(head.headers);
         if verb == Verb::Acquire {
             let login = login::authenticate(&self.node, &headers, connection.peer, None).await?;
+            connection.memory.check_share().map_err(overloaded)?;
             return self.acquire(fields, login, connection.peer_address(), arrived_at).await;
         }
         let Handle { secret, token } = fields.into_handle()?;
@@ -143,7 +136,12 @@ impl Locks {
             (!is_json(request.headers())).then_some(StatusCode::UNSUPPORTED_MEDIA_TYPE)
         };
         let is_lasting = verb == Verb::Acquire;
-        let kind = CallKind { is_lasting, is_never_refused: !is_lasting, uses_locks: true };
+        let kind = CallKind {
+            is_lasting,
+            is_never_refused: !is_lasting,
+            uses_locks: true,
+            ..CallKind::default()
+        };
         let has_room = connection.memory.admit(kind).is_ok();
         async move {
             if let Some(status) = wrong {
@@ -192,10 +190,7 @@ impl Locks {
             None => u128::from(self.node.new_claim()) << 64 | u128::from(self.node.new_claim()),
         };
         let permit =
-            self.waiting.clone().try_acquire_owned().map_err(|_| {
-            let text = format!("too many requests: {MAX_WAITING} wait at this member; `holdfast usage` shows whose they are");
-            Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
-        })?;
+            self.node.client_budget().begin_poll(login.caller.payer()).map_err(overloaded)?;
         Ok(match Polled::new(self.node.clone(), login, secret).acquire(wish, permit).await? {
             Ok(grant) => granted(secret, &grant, arrived_at),
             Err(queue) => self.busy(&queue),
@@ -212,6 +207,12 @@ impl Locks {
             json!({"error": "busy", "message": message, "holder": holder, "ahead": queue.ahead});
         respond(StatusCode::CONFLICT, &body)
     }
+}
+
+fn overloaded(reason: Exhausted) -> Problem {
+    let status = tonic::Status::from(reason);
+    let text = status.message().trim_start_matches("holdfast: ");
+    Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
 }
 
 fn granted(secret: u128, grant: &Grant, arrived_at: Instant) -> Response {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::super::sessions::Stream;
 use super::*;
-use crate::fair::{Permit, Resource};
+use crate::fair::{Permit, Resource, Units};
 use crate::node::LoginFailure;
 
 const PASSWORD: &str = "u's password";
@@ -16,7 +16,7 @@ const PASSWORD: &str = "u's password";
 /// No password is checked until the result is dropped.
 fn occupy_password_threads(node: &Node) -> Vec<Permit> {
     let flow = node.scheduler().flow("");
-    std::iter::from_fn(|| flow.try_take(Resource::Passwords, 1, false)).collect()
+    std::iter::from_fn(|| flow.try_take(Resource::Passwords, Units(1), false)).collect()
 }
 
 /// Begins a login of `u` as a client, and hangs up when its check has begun.

@@ -7,26 +7,26 @@
 use super::{Resource, Scheduler};
 use crate::mutant;
 
-/// After this many new connections, all other tasks run.
+/// After this many new connections, all other tasks run. So a crowd adds only a few to each step of a renewal.
 pub const ACCEPTS_PER_TURN: usize = 4;
 /// A member that reaches its limit of processor time accepts one connection in this many turns. A renewal takes
 /// many turns, and would otherwise wait for several connections in each.
-const TURNS_IF_STOPPED: usize = 4;
+const TURNS_IF_THROTTLED: usize = 4;
 
 impl Scheduler {
     /// Lets other tasks run. Returns how many connections may then be accepted.
     pub async fn turn_of_newcomers(&self) -> usize {
-        let mut was_stopped = self.was_stopped();
+        let mut is_throttled = self.is_throttled();
         if mutant::is("crowd-before-renewals") {
-            was_stopped = false;
+            is_throttled = false;
         }
-        for _ in 0..TURNS_IF_STOPPED {
+        for _ in 0..TURNS_IF_THROTTLED {
             tokio::task::yield_now().await;
             // Further turns would only go to ordinary calls.
-            if !was_stopped || self.waiting(Resource::Runtime) > 0 {
+            if !is_throttled || self.waiting(Resource::Runtime) > 0 {
                 break;
             }
         }
-        if was_stopped { 1 } else { ACCEPTS_PER_TURN }
+        if is_throttled { 1 } else { ACCEPTS_PER_TURN }
     }
 }
