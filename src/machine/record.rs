@@ -29,7 +29,8 @@ pub struct Record(ThinArc<Header, u8>);
 struct Header {
     main: i64,
     sub: u32,
-    /// The length of the key, and in the lowest bits the flags for stored numbers.
+    /// The length of the key, and in the lowest bits the flags for stored numbers. It selects the field of `link`, so it
+    /// must never change.
     key_bytes_and_flags: u32,
     link: Link,
 }

@@ -138,6 +138,9 @@ pub enum Failure {
     /// This member's disk has no room for the command.
     #[error("the disk is nearly full")]
     DiskFull,
+    /// This member would run out of memory while it applies the command.
+    #[error("too little memory to delete so many keys at once")]
+    DeleteTooLarge,
 }
 
 /// The header of every response.

@@ -283,6 +283,11 @@ impl From<Failure> for Status {
             Failure::TooManyRequests => (Code::ResourceExhausted, "etcdserver: too many requests"),
             Failure::InvalidToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
             Failure::DiskFull => (Code::ResourceExhausted, NO_SPACE),
+            Failure::DeleteTooLarge => (
+                Code::FailedPrecondition,
+                "holdfast: this member has too little memory to delete so many keys at once: delete \
+                 them with `holdfast del --in-pages`, or raise its memory limit",
+            ),
             Failure::NotYetSupported => (
                 Code::FailedPrecondition,
                 "holdfast: this feature requires a higher cluster version: upgrade every member to a \

@@ -6,8 +6,12 @@
 
 use std::io;
 
-use crate::machine::{CommandEntry, Fault, Machine, Outcome, Position, Record, codec, schema};
+use crate::machine::{
+    Command, CommandEntry, Fault, KvWrite, Machine, Outcome, Position, Record, SessionAction,
+    SessionCommand, Txn, TxnOp, WriteFrom, codec, schema,
+};
 use crate::storage::{Batch, DeferredPuts, FlatBatch, PutVisitor};
+use crate::types::{KeyRange, LeaseId};
 
 /// An entry encodes tombstones of this size at once, which is faster while they are in the processor's cache.
 pub(super) const MAX_ENCODED_BYTES: u64 = 64 << 10;
@@ -17,6 +21,61 @@ pub(super) const MAX_ENCODED_BYTES: u64 = 64 << 10;
 const BYTES_PER_KEY: u64 = 192;
 /// For each ended place: its effects, and the removal of its row, for which the engine loads that row's page.
 const BYTES_PER_PLACE: u64 = 512;
+
+/// The memory for a delete is estimated from about this many of its keys, which takes microseconds.
+const SAMPLED_KEYS: usize = 64;
+
+/// Any number of keys that one command deletes.
+pub(crate) enum BulkDelete<'a> {
+    Range(&'a KeyRange),
+    Lease(LeaseId),
+}
+
+impl Command {
+    /// What this command may delete, other than single keys.
+    pub(crate) fn bulk_deletes(&self) -> Vec<BulkDelete<'_>> {
+        let mut found = Vec::new();
+        match self {
+            Command::DeleteRange(delete) => add_range(&delete.range, &mut found),
+            Command::Txn(txn) => add_ranges_of(txn, &mut found),
+            Command::Fenced(fenced)
+            | Command::WriteFrom(WriteFrom { write: fenced, .. })
+            | Command::FencedShared { write: WriteFrom { write: fenced, .. }, .. } => {
+                match &fenced.write {
+                    KvWrite::Put(_) => {}
+                    KvWrite::DeleteRange(delete) => add_range(&delete.range, &mut found),
+                    KvWrite::Txn(txn) => add_ranges_of(txn, &mut found),
+                }
+            }
+            Command::LeaseRevoke { id: lease }
+            | Command::Session(SessionCommand { lease, action: SessionAction::Close, .. }) => {
+                found.push(BulkDelete::Lease(*lease));
+            }
+            Command::LeaseExpire { leases, .. } => {
+                found.extend(leases.iter().map(|it| BulkDelete::Lease(it.id)));
+            }
+            _ => {}
+        }
+        found
+    }
+}
+
+fn add_range<'a>(range: &'a KeyRange, found: &mut Vec<BulkDelete<'a>>) {
+    if !matches!(range, KeyRange::One(_)) {
+        found.push(BulkDelete::Range(range));
+    }
+}
+
+fn add_ranges_of<'a>(txn: &'a Txn, found: &mut Vec<BulkDelete<'a>>) {
+    let may_fail = !txn.compares.is_empty();
+    for op in txn.success.iter().chain(txn.failure.iter().filter(|_| may_fail)) {
+        match op {
+            TxnOp::DeleteRange(delete) => add_range(&delete.range, found),
+            TxnOp::Txn(nested) => add_ranges_of(nested, found),
+            TxnOp::Range(_) | TxnOp::Put(_) => {}
+        }
+    }
+}
 
 /// The memory that deleting `pair` takes at its peak.
 pub(super) fn deletion_bytes(pair: &Record) -> u64 {
@@ -66,15 +125,47 @@ impl Machine {
     pub(crate) fn deletion_bytes(&self) -> u64 {
         self.space.deletion_bytes + self.places.by_key.len() as u64 * BYTES_PER_PLACE
     }
+
+    /// How many keys `delete` would remove now. This visits none.
+    pub(crate) fn keys_in(&self, delete: &BulkDelete<'_>) -> usize {
+        match delete {
+            BulkDelete::Range(range) => self.keys.counted().count(range),
+            BulkDelete::Lease(id) => self.leases.get(*id).map_or(0, |lease| lease.keys.len()),
+        }
+    }
+
+    /// An estimate of the part of [`Machine::deletion_bytes`] that `deletes` need.
+    pub(crate) fn deletion_bytes_of(&self, deletes: &[BulkDelete<'_>]) -> u64 {
+        let bytes_of = |key: &[u8]| {
+            let place_bytes = if self.places.is_place(key) { BYTES_PER_PLACE } else { 0 };
+            self.keys.get(key).map_or(0, |pair| deletion_bytes(&pair) + place_bytes)
+        };
+        let estimates = deletes.iter().map(|delete| {
+            let (keys, counted) = (self.keys_in(delete), self.keys.counted());
+            let step = (keys * deletes.len() / SAMPLED_KEYS).max(1);
+            let sampled_bytes: u64 = match delete {
+                BulkDelete::Range(range) => {
+                    let ranks = (counted.rank(range.start())..).take(keys).step_by(step);
+                    ranks.filter_map(|it| counted.key_at_rank(it)).map(|key| bytes_of(&key)).sum()
+                }
+                BulkDelete::Lease(id) => {
+                    self.leases.keys(*id).step_by(step).map(|key| bytes_of(key)).sum()
+                }
+            };
+            sampled_bytes / keys.div_ceil(step).max(1) as u64 * keys as u64
+        });
+        // Ranges may overlap.
+        estimates.sum::<u64>().min(self.deletion_bytes())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::Origin;
     use crate::machine::tests::{Member, delete, everything, grant, put, put_on, txn};
-    use crate::machine::{Command, Origin, TxnOp};
     use crate::storage::{Engine, Memory, Packed};
-    use crate::types::{KeyRange, LeaseId, Revision, Timestamp};
+    use crate::types::{Revision, Timestamp};
 
     fn puts(prefix: &str, lease: i64) -> impl Iterator<Item = Command> {
         (0..600)
@@ -112,6 +203,30 @@ mod tests {
             engine.write_flat(std::slice::from_ref(&flat)).unwrap();
             let loaded = Machine::load(engine).unwrap();
             assert_eq!((loaded.live_keys(), loaded.hash()), (1, machine.hash()));
+        }
+    }
+
+    #[test]
+    fn the_estimate_for_a_command_counts_only_the_keys_that_it_can_delete() {
+        let mut member = Member::new();
+        member.ok(grant(1, 60));
+        puts("a", 0).for_each(|it| _ = member.ok(it));
+        let short_bytes = member.machine.deletion_bytes();
+        puts(&"b".repeat(500), 1).for_each(|it| _ = member.ok(it));
+        let all_bytes = member.machine.deletion_bytes();
+        let twice = || vec![TxnOp::DeleteRange(delete(everything())); 2];
+        for (command, bytes) in [
+            (Command::DeleteRange(delete(KeyRange::prefix(b"a"))), short_bytes),
+            (Command::DeleteRange(delete(KeyRange::prefix(b"c"))), 0),
+            (Command::LeaseRevoke { id: LeaseId(1) }, all_bytes - short_bytes),
+            (Command::Txn(txn(Vec::new(), twice(), Vec::new())), all_bytes),
+            (Command::Txn(txn(Vec::new(), Vec::new(), twice())), 0),
+        ] {
+            assert_eq!(
+                member.machine.deletion_bytes_of(&command.bulk_deletes()),
+                bytes,
+                "{command:?}"
+            );
         }
     }
 

@@ -18,7 +18,7 @@
 //! [`sessions`](super::sessions) have a pool beside that budget. What they take of it is not unused, and counts for the alarm.
 //!
 //! Deleting keys takes memory too, and the expiry of a lease cannot be refused. So the process limit is lowered until one
-//! entry can delete all keys.
+//! entry can delete all keys. A store that was filled without that reserve may be too large, and a client's delete is then refused.
 //!
 //! Huge pages are enabled only while the member is busy and uses more than [`HUGE_PAGES_MIN_BYTES`]. In a small
 //! or idle member, their overhead would dominate memory usage.
@@ -29,9 +29,10 @@ use std::time::Duration;
 
 use crate::budget::Budget;
 use crate::clock::time_to_aligned_tick;
+use crate::machine::Command;
 use crate::metrics::{anonymous_memory_bytes, return_unused_memory, use_huge_pages};
 use crate::node::compaction::when_full::StoreSize;
-use crate::node::{Limits, Node};
+use crate::node::{Failure, Limits, Node};
 
 /// Memory reserved for everything except keys, history and leases: a tenth of the limit, but at least this,
 /// and at most half of the limit.
@@ -63,6 +64,9 @@ const FLOOD_CHECKS: u64 = 64;
 
 /// No delete needs more memory than this multiple of the store's size.
 const MAX_DELETION_MULTIPLE: u64 = 4;
+
+/// A delete that needs less than this is never refused, because small deletes are the cure for a full member.
+const SMALL_DELETION_BYTES: u64 = 4 << 20;
 
 /// The time between two checks. Members write far less than the spare memory in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -199,6 +203,22 @@ impl Node {
         let lowest_bytes = self.process_limit_beside(MAX_DELETION_MULTIPLE * self.used_bytes());
         let process_bytes = self.limits.process_bytes.filter(|_| used_bytes > lowest_bytes);
         process_bytes.map_or(0, |bytes| bytes - self.process_limit_bytes().unwrap_or(bytes))
+    }
+
+    /// Refuses a delete or a revoke that this member would not survive. Expiries and the commands of sessions always pass.
+    pub(in crate::node) fn check_deletion_memory(&self, command: &Command) -> Result<(), Failure> {
+        let Some(limit_bytes) = self.limits.total_bytes else { return Ok(()) };
+        if matches!(command, Command::LeaseExpire { .. } | Command::Session(_)) {
+            return Ok(());
+        }
+        let deletes = command.bulk_deletes();
+        if deletes.is_empty() {
+            return Ok(());
+        }
+        let needed_bytes = self.machine().deletion_bytes_of(&deletes);
+        let is_fatal = needed_bytes > SMALL_DELETION_BYTES
+            && is_full(anonymous_memory_bytes(), limit_bytes.saturating_sub(needed_bytes));
+        if is_fatal { Err(Failure::DeleteTooLarge) } else { Ok(()) }
     }
 
     /// Adapts the client budget to the store, and to the `used_bytes` of the process. Returns how much of these

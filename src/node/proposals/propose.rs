@@ -163,6 +163,8 @@ impl Node {
         self.check_version(&command)?;
         self.check_space(principal.as_ref(), &command).await?;
         let permit = self.admit(principal.as_ref(), from_ref(&command), false).await?;
+        // After the wait, during which other deletes may have taken memory.
+        self.check_deletion_memory(&command)?;
         let role = self.shared.role.get();
         let Some(leading) = role.leading else {
             let (mut call, _) = self.open(principal, command, Timestamp(0), None, permit)?;

@@ -255,6 +255,7 @@ pub fn holdfast_status(failure: Failure) -> Status {
         Failure::Stopping => LockRefusal::Stopping,
         Failure::TooManyRequests => LockRefusal::TooManyRequests,
         Failure::DiskFull => LockRefusal::DiskFull,
+        Failure::DeleteTooLarge => return with_reason(failure.into(), Reason::BadRequest),
         Failure::NotYetSupported => return with_reason(failure.into(), Reason::ClusterVersion),
     })
 }
