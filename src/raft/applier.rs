@@ -7,6 +7,9 @@
 //! While sessions are busy, a batch stays open, so that most of their places end before they are stored. If the member
 //! stops meanwhile, its next start applies those entries again. No timer is needed: while a lease exists,
 //! the leader appends an entry each second.
+//!
+//! A *long entry* deletes so many keys that its member may miss heartbeats. The leader sends the commit index before it
+//! begins. So the followers apply the entry at the same time, and wait for the leader ([`ApplyTimes::explains_silence`]).
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,6 +40,12 @@ pub(super) const RAFT_STATE_KEY: &[u8] = b"a";
 
 /// The work after which the applier yields to other tasks. A command counts as its events, and at least as one.
 const WORK_PER_YIELD: usize = 256;
+
+/// An entry that deletes this many keys is long. With a tenth of a core, it takes a third of the default election timeout.
+const LONG_ENTRY_KEYS: usize = 10_000;
+/// The pauses before a long entry. Followers do not acknowledge a commit index, so there is no event to wait for. It passes
+/// several tasks on its way to the socket, and each pause lets at least one of them run, even in a throttled process.
+const COMMIT_PAUSES: [Duration; 10] = [Duration::from_millis(1); 10];
 
 /// A batch stays open until it has this size. That is several thousand locks.
 const MAX_OPEN_BYTES: usize = 768 << 10;
@@ -164,8 +173,34 @@ impl Applier {
     }
 
     /// Applies one log entry, and adds the changes to `batch`. Returns its work.
-    fn apply_one(&mut self, entry: &LogEntry, batch: &mut Batch) -> Result<usize, Fault> {
-        let (commands, position, mut work) = (decode(entry)?, position(entry.log_id), 0);
+    async fn apply_one(&mut self, entry: &LogEntry, batch: &mut Batch) -> Result<usize, Fault> {
+        let commands = decode(entry)?;
+        if !self.is_long(&commands) {
+            return self.apply_commands(entry, &commands, batch);
+        }
+        for pause in COMMIT_PAUSES {
+            tokio::time::sleep(pause).await;
+        }
+        let began_at = self.timing.clock.monotonic();
+        self.timing.times.record_long_entry(began_at, None);
+        let work = self.apply_commands(entry, &commands, batch);
+        self.timing.times.record_long_entry(began_at, Some(self.timing.clock.monotonic()));
+        work
+    }
+
+    fn is_long(&self, commands: &[CommandEntry]) -> bool {
+        let machine = || self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let deletes = commands.iter().flat_map(|it| it.command.bulk_deletes());
+        deletes.map(|it| machine().keys_in(&it)).sum::<usize>() >= LONG_ENTRY_KEYS
+    }
+
+    fn apply_commands(
+        &mut self,
+        entry: &LogEntry,
+        commands: &[CommandEntry],
+        batch: &mut Batch,
+    ) -> Result<usize, Fault> {
+        let (position, mut work) = (position(entry.log_id), 0);
         if self.unsent.keys() == 0 {
             self.unsent = FlatBatch::with_capacity((1 + commands.len()) * USUAL_CHANGE_BYTES);
         }
@@ -375,7 +410,7 @@ impl RaftStateMachine<Raft> for Applier {
         let mut since_yield = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            since_yield += self.apply_one(&entry, &mut batch).map_err(io::Error::other)?;
+            since_yield += self.apply_one(&entry, &mut batch).await.map_err(io::Error::other)?;
             if let Some(responder) = responder {
                 responder.send(());
             }

@@ -1,4 +1,7 @@
-//! Metrics: how long entries took to apply, by operation.
+//! How long entries took to apply: by operation for the metrics, and the last long one for the election timer.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use crate::machine::Operation;
 use crate::metrics::{APPLY_BOUNDS_US, Attempts};
@@ -8,21 +11,42 @@ const OPERATIONS: [&str; 8] =
     ["Put", "DeleteRange", "Txn", "Compaction", "LeaseGrant", "LeaseRevoke", "Alarm", "Auth"];
 
 #[derive(Debug)]
-pub struct ApplyTimes([Attempts; OPERATIONS.len()]);
+pub struct ApplyTimes {
+    operations: [Attempts; OPERATIONS.len()],
+    /// When the last long entry began and ended, by the monotonic clock.
+    long_entry: Mutex<Option<(Duration, Option<Duration>)>>,
+}
 
 impl Default for ApplyTimes {
     fn default() -> ApplyTimes {
-        ApplyTimes(OPERATIONS.map(|_| Attempts::new(APPLY_BOUNDS_US)))
+        ApplyTimes {
+            operations: OPERATIONS.map(|_| Attempts::new(APPLY_BOUNDS_US)),
+            long_entry: Mutex::default(),
+        }
     }
 }
 
 impl ApplyTimes {
     pub(super) fn for_operation(&self, operation: Operation) -> &Attempts {
-        &self.0[operation as usize]
+        &self.operations[operation as usize]
     }
 
     pub fn all(&self) -> impl Iterator<Item = (&'static str, &Attempts)> {
-        OPERATIONS.into_iter().zip(&self.0)
+        OPERATIONS.into_iter().zip(&self.operations)
+    }
+
+    pub(super) fn record_long_entry(&self, began_at: Duration, ended_at: Option<Duration>) {
+        *self.long_entry.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some((began_at, ended_at));
+    }
+
+    /// Whether the leader may be silent only because of a long entry. It may take twice as long as this member, and
+    /// openraft then withholds its heartbeats for a little more than one `election_timeout`, because its lease has expired.
+    pub(crate) fn explains_silence(&self, now: Duration, election_timeout: Duration) -> bool {
+        let long_entry = *self.long_entry.lock().unwrap_or_else(PoisonError::into_inner);
+        long_entry.is_some_and(|(began_at, ended_at)| {
+            ended_at.is_none_or(|at| now < at + at.saturating_sub(began_at) + 2 * election_timeout)
+        })
     }
 }
 
@@ -30,6 +54,17 @@ impl ApplyTimes {
 mod tests {
     use super::*;
     use crate::machine::Command;
+
+    #[test]
+    fn a_long_entry_delays_an_election_only_for_a_time() {
+        let (times, seconds) = (ApplyTimes::default(), Duration::from_secs);
+        let explains = |now| times.explains_silence(seconds(now), seconds(1));
+        assert!(!explains(0));
+        times.record_long_entry(seconds(10), None);
+        assert!(explains(13));
+        times.record_long_entry(seconds(10), Some(seconds(13)));
+        assert!(explains(17) && !explains(18));
+    }
 
     #[test]
     fn a_command_is_counted_under_the_name_of_its_operation() {

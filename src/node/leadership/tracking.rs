@@ -38,7 +38,8 @@ impl Node {
     ///
     /// openraft's election timer ticks 18 times per election timeout, which would cause most wake-ups of an
     /// idle member. So it is enabled only after [`TIMER_OFF_FRACTION`] of the timeout has passed without
-    /// contact: with the leader on a follower, with a quorum on the leader.
+    /// contact: with the leader on a follower, with a quorum on the leader. It also stays off on a follower whose
+    /// leader may still be applying a long entry.
     pub(in crate::node) async fn track_leader(
         self: Arc<Self>,
         has_leader: watch::Sender<bool>,
@@ -90,7 +91,11 @@ impl Node {
             let connected = silence.is_some_and(|silence| silence <= timeout);
             let is_stable = silence.is_some_and(|silence| silence < timer_off_period)
                 && !contact.is_transferring();
-            self.raft.runtime_config().tick(!is_stable);
+            let awaits_leader = silence.is_some()
+                && leader != Some(self.identity.member_id)
+                && !contact.is_transferring()
+                && self.meters().apply_times.explains_silence(self.clock.monotonic(), timeout);
+            self.raft.runtime_config().tick(!is_stable && !awaits_leader);
             if leader.is_none_or(|leader| followed != Some((term, leader))) {
                 followed = leader.map(|leader| (term, leader));
                 self.meters().leader_changes.add(u64::from(leader.is_some()));
