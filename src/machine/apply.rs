@@ -284,6 +284,7 @@ impl<'m> Edit<'m> {
             found.push(record.clone());
             true
         });
+        self.writer.reserve(found.len());
         for record in &found {
             self.delete(record.clone());
         }
@@ -370,6 +371,7 @@ impl<'m> Edit<'m> {
         }
         // A key has one lease, so there are no duplicates.
         keys.sort_unstable();
+        self.writer.reserve(keys.len());
         for key in &keys {
             let record = self.writer.get(key).expect("an attached key exists");
             self.delete(record);

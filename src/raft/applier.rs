@@ -30,7 +30,7 @@ use crate::clock::Clock;
 use crate::machine::{
     Command, CommandEntry, Fault, Machine, Outcome, Position, SessionAction, SessionCommand,
 };
-use crate::metrics::{Counter, Gauge};
+use crate::metrics::{Counter, Gauge, return_unused_memory};
 use crate::mutant;
 use crate::storage::{Batch, Engine, FlatBatch, StateDir, StateWriter};
 use crate::types::MemberId;
@@ -183,6 +183,8 @@ impl Applier {
         }
         let began_at = self.timing.clock.monotonic();
         self.timing.times.record_long_entry(began_at, None);
+        // After a start, the allocator still has the memory that loading the state has freed.
+        return_unused_memory();
         let work = self.apply_commands(entry, &commands, batch);
         self.timing.times.record_long_entry(began_at, Some(self.timing.clock.monotonic()));
         work

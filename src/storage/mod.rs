@@ -123,6 +123,12 @@ pub trait Engine: Send {
     /// Makes every batch applied before the call durable.
     fn flush(&mut self) -> io::Result<()>;
 
+    /// Whether the process would come close to its memory limit if the engine took `bytes` more.
+    #[doc(hidden)]
+    fn lacks_memory_for(&self, _bytes: usize) -> bool {
+        false
+    }
+
     /// Empties the engine's cache if the process is short of memory. This may flush it.
     #[doc(hidden)]
     fn relieve_memory(&mut self) -> io::Result<()> {

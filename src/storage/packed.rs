@@ -14,12 +14,15 @@
 //!             5 9 removed: 7 8 are written again, under the key of 5
 //! ```
 
+mod staging;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 
 use foldhash::quality::RandomState;
 
+use self::staging::{MARKER_KEY, Staging};
 use super::blocks::{
     self, BLOCK_PREFIX, Block, REMOVED_PREFIX, block_key, decode_removed, encode_removed,
     first_revision, removed_key,
@@ -62,6 +65,8 @@ struct Directory {
     /// The blocks that removals have probably left in the engine's cache, and their size.
     loaded: BTreeSet<Revision>,
     loaded_bytes: usize,
+    /// `Some` if a crash has left the marker of [`staging`], with the blocks that it hides.
+    hidden: Option<Vec<Revision>>,
 }
 
 struct BlockInfo {
@@ -79,7 +84,12 @@ impl Packed {
     /// whole directory even if `visit` stops early.
     fn read(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
         let mut removed_by_block = BTreeMap::new();
+        let mut marker = None;
         self.scan_decoding(REMOVED_PREFIX, |key, bytes| {
+            if key == MARKER_KEY {
+                marker = Some((first_revision(bytes)?, Vec::new()));
+                return Ok(());
+            }
             let first = first_revision(key)?;
             removed_by_block.insert(first, decode_removed(first, bytes)?);
             Ok(())
@@ -88,6 +98,12 @@ impl Packed {
         let mut keep_visiting = true;
         self.scan_decoding(BLOCK_PREFIX, |key, bytes| {
             let first = first_revision(key)?;
+            if let Some((boundary, hidden)) = &mut marker
+                && first > *boundary
+            {
+                hidden.push(first);
+                return Ok(());
+            }
             let removed_list = removed_by_block.remove(&first).unwrap_or_default();
             let (mut records, mut removed) = (0, BTreeSet::new());
             blocks::read(first, bytes, |revision, value| {
@@ -103,6 +119,7 @@ impl Packed {
             directory.blocks.insert(first, BlockInfo { records, bytes: bytes.len(), removed });
             Ok(())
         })?;
+        directory.hidden = marker.map(|(_, hidden)| hidden);
         directory.open = self.open_block(&directory)?;
         self.directory.replace(Some(directory));
         Ok(())
@@ -184,10 +201,25 @@ impl Directory {
         Ok(())
     }
 
-    fn append_all(&mut self, puts: &dyn DeferredPuts, batch: &mut Batch) -> io::Result<()> {
-        puts.encode(&mut |key, value| match classify_key(key)? {
-            KeyKind::Record(revision) => self.append(revision, value, batch),
-            KeyKind::Other => unreachable!("only records are deferred"),
+    fn append_all(
+        &mut self,
+        puts: &dyn DeferredPuts,
+        batch: &mut Batch,
+        staging: &mut Staging,
+        engine: &mut dyn Engine,
+    ) -> io::Result<()> {
+        let (step_bytes, mut unwritten_bytes) = (staging::step_bytes(puts, engine), 0);
+        puts.encode(&mut |key, value| {
+            let KeyKind::Record(revision) = classify_key(key)? else {
+                unreachable!("only records are deferred")
+            };
+            self.append(revision, value, batch)?;
+            unwritten_bytes += value.len();
+            if step_bytes.is_some_and(|bytes| unwritten_bytes >= bytes) {
+                unwritten_bytes = 0;
+                staging.write_step(batch, engine)?;
+            }
+            Ok(())
         })
     }
 
@@ -276,6 +308,10 @@ impl Packed {
         self.ensure_loaded()?;
         let Packed { engine, directory, inner_batch } = self;
         let directory = directory.get_mut().as_mut().expect("it was just read");
+        if let Some(hidden) = directory.hidden.take() {
+            staging::discard(&hidden, engine.as_mut())?;
+        }
+        let mut staging = Staging::after(directory.newest);
         let mut blocks = Batch::default();
         let mut removed = Vec::new();
         let mut appended = false;
@@ -284,7 +320,7 @@ impl Packed {
             let item @ (kind, key, value) = match part {
                 Part::Item(item) => item,
                 Part::Deferred(puts) => {
-                    directory.append_all(puts, &mut blocks)?;
+                    directory.append_all(puts, &mut blocks, &mut staging, engine.as_mut())?;
                     appended = true;
                     continue;
                 }
@@ -305,6 +341,7 @@ impl Packed {
         if let Some(open) = directory.open.as_ref().filter(|_| appended) {
             inner_batch.put(block_key(open.first()), open.bytes());
         }
+        staging.finish(inner_batch);
         let sparse = directory.mark_removed(removed, inner_batch);
         engine.write_batch(inner_batch)?;
         if sparse.is_empty() {

@@ -31,7 +31,7 @@ use std::time::Duration;
 use ::sled::Db;
 
 use super::{Batch, Change, Engine, flushed};
-use crate::metrics::{anonymous_memory_bytes, memory_limit_bytes};
+use crate::metrics::{anonymous_memory_bytes, memory_limit_bytes, return_unused_memory};
 use crate::vfs::{OsVfs, REPLACE_MEMBER, remedy};
 
 /// The engine of this release. A leaf is written and cached as a whole, so it must not hold many pairs when
@@ -283,12 +283,21 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
         Ok(())
     }
 
+    fn lacks_memory_for(&self, bytes: usize) -> bool {
+        // The last quarter is for clients, and for the entries that are applied meanwhile.
+        let memory = anonymous_memory_bytes().zip(memory_limit_bytes());
+        memory.is_some_and(|(used_bytes, limit_bytes)| {
+            used_bytes + bytes as u64 > limit_bytes / 4 * 3
+        })
+    }
+
     fn relieve_memory(&mut self) -> io::Result<()> {
         // Reopening takes time. Below half of the limit, even a copy of the whole state would fit.
         let memory = anonymous_memory_bytes().zip(memory_limit_bytes());
         if memory.is_some_and(|(used_bytes, limit_bytes)| used_bytes > limit_bytes / 2) {
             self.flush_and_record()?;
             self.reopen()?;
+            return_unused_memory();
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The memory for an entry that deletes very many keys.
 //!
-//! Such an entry is stored in one atomic batch like any other, so the engine needs one encoded copy of its tombstones. No
-//! further copy is made: they travel to the engine as handles, and are encoded there. A member keeps the memory for the rest
+//! Such an entry is stored in one atomic batch like any other. Its tombstones travel to the engine as handles, and are
+//! encoded there, in steps if memory is short (`storage/packed/staging.rs`). A member keeps the memory for the rest
 //! free (`node/health/memory.rs`), because it cannot refuse the expiry of a lease.
 
 use std::io;
@@ -16,8 +16,7 @@ use crate::types::{KeyRange, LeaseId};
 /// An entry encodes tombstones of this size at once, which is faster while they are in the processor's cache.
 pub(super) const MAX_ENCODED_BYTES: u64 = 64 << 10;
 
-/// For each deleted key: 112 bytes for its tombstone with a node and a slot, and the lists of keys and events, which double
-/// as they grow.
+/// For each deleted key: 112 bytes for its tombstone with a node and a slot, and the lists of keys and events.
 const BYTES_PER_KEY: u64 = 192;
 /// For each ended place: its effects, and the removal of its row, for which the engine loads that row's page.
 const BYTES_PER_PLACE: u64 = 512;
@@ -81,9 +80,8 @@ fn add_ranges_of<'a>(txn: &'a Txn, found: &mut Vec<BulkDelete<'a>>) {
 pub(super) fn deletion_bytes(pair: &Record) -> u64 {
     let key_bytes = pair.key().len() as u64;
     let tombstone_bytes = if pair.lends_key() { 0 } else { key_bytes };
-    // The engine has the key in a page, and compressed while it writes that. Keys that compress badly also have short
-    // common prefixes, so they free more of the counted keys.
-    let engine_bytes = key_bytes * 3 / 2;
+    // The engine has a few copies of one step.
+    let engine_bytes = key_bytes / 4;
     BYTES_PER_KEY + tombstone_bytes + engine_bytes
 }
 

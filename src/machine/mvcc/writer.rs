@@ -125,6 +125,11 @@ impl<'a> Writer<'a> {
         self.add(Record::new(parts), prev)
     }
 
+    /// Makes room for the events of `keys` deletes. A list that doubles would take up to four times that memory.
+    pub fn reserve(&mut self, keys: usize) {
+        self.events.reserve(keys);
+    }
+
     /// Deletes `prev`, the current pair of its key.
     pub(in crate::machine) fn delete(&mut self, prev: Record, role: Option<FormerRole>) {
         let tombstone = prev.deletion(self.next_revision(), role);

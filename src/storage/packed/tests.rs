@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::storage::Memory;
+use crate::storage::{Memory, PutVisitor};
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -138,6 +138,10 @@ struct Stops {
 }
 
 impl Engine for Stops {
+    fn lacks_memory_for(&self, _: usize) -> bool {
+        true
+    }
+
     fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
         if self.batches == 0 {
             return Err(io::Error::other("the power is gone"));
@@ -210,6 +214,53 @@ fn large_blocks_are_removed_one_at_a_time_and_a_crash_between_them_restores_no_r
     assert_eq!(pairs(&Memory::open(&disk), &[BLOCK_PREFIX]).len(), 4);
     let left = pairs(&Packed::new(Box::new(Memory::open(&disk))), b"r");
     assert_eq!(Vec::from_iter(left.into_iter().map(|(key, _)| key)), [key(6)]);
+}
+
+/// The records 3 to 8, which take three steps.
+#[derive(Debug)]
+struct LargePuts;
+
+impl DeferredPuts for LargePuts {
+    fn size(&self) -> (usize, usize) {
+        (6, 3 * staging::MIN_STEP_BYTES)
+    }
+
+    fn encode(&self, visit: &mut PutVisitor<'_>) -> io::Result<()> {
+        (3..=8).try_for_each(|main| visit(&key(main), &vec![0; staging::MIN_STEP_BYTES / 2]))
+    }
+}
+
+#[test]
+fn a_batch_in_steps_is_atomic_wherever_it_or_its_repair_is_interrupted() {
+    let small = |main| {
+        let mut batch = Batch::default();
+        batch.put(key(main), "small");
+        batch
+    };
+    let mut large = [FlatBatch::default()];
+    large[0].append(&mut small(2));
+    large[0].defer(Box::new(LargePuts));
+    let mut outcomes = BTreeSet::new();
+    for (batches, repairs) in (2..8).flat_map(|it| (1..4).map(move |repairs| (it, repairs))) {
+        let disk = Memory::new().disk();
+        let open = |batches| Packed::new(Box::new(Stops { memory: Memory::open(&disk), batches }));
+        let keys = || Vec::from_iter(pairs(&open(99), b"").into_iter().map(|(key, _)| key));
+        let has_marker = || Memory::open(&disk).get(&MARKER_KEY).unwrap().is_some();
+        let mut packed = open(batches);
+        packed.apply(small(1)).unwrap();
+        let is_written = packed.write_flat(&large).is_ok();
+        let mut found = keys();
+        assert!(found == Vec::from_iter((1..=8).map(key)) || !is_written && found == [key(1)]);
+        outcomes.insert((found.len(), has_marker()));
+
+        _ = open(repairs).apply(Batch::default());
+        assert_eq!(keys(), found, "{batches}, {repairs}");
+        let (mut packed, next) = (open(99), found.len() as i64 + 1);
+        packed.apply(small(next)).and_then(|()| packed.flush()).unwrap();
+        found.push(key(next));
+        assert_eq!((keys(), has_marker()), (found, false), "{batches}, {repairs}");
+    }
+    assert_eq!(Vec::from_iter(outcomes), [(1, true), (8, false)]);
 }
 
 #[test]

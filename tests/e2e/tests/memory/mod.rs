@@ -9,6 +9,7 @@ use std::io::Write;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use holdfast_e2e::Cluster;
 use holdfast_e2e::check::{Code, eventually, within};
 use holdfast_e2e::memory::MIB;
 use holdfast_e2e::pb::holdfast::v1::{SessionRequest, session_request};
@@ -384,4 +385,24 @@ async fn large_writes_that_fill_the_store_raise_the_alarm_in_time() {
     within(LONG_TIMEOUT, "the alarm", join_all(writers)).await;
     member
         .check_peak(&format!("full after {} puts", member.wire.revision().await.expect("a read")));
+}
+
+#[tokio::test]
+#[ignore = "slow: writes a million keys"]
+async fn one_delete_of_a_million_keys_causes_no_election() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.extend_deadline(3 * LONG_TIMEOUT);
+    let leader = cluster.leader().await;
+    let wire = WireClient::connect(&cluster.endpoint(leader)).await;
+    for round in 0..8_000 {
+        let keys = (0..125).map(|number| format!("v{round}/{number}").into());
+        let puts = keys.map(|key| Op::RequestPut(PutRequest { key, ..put(8) }));
+        wire.txn(txn(puts)).await.expect("the keys fit");
+    }
+    let term = cluster.term(leader).await;
+    // On a slow machine, the call times out while its entry is applied.
+    let deleted = wire.delete("v", "w").await;
+    let is_empty = || async { (wire.range(values(1)).await.ok()?.count == 0).then_some(()) };
+    eventually(LONG_TIMEOUT, &format!("the keys are gone after {deleted:?}"), is_empty).await;
+    assert_eq!(cluster.term(leader).await, term);
 }
