@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::ExpiredLease;
+use super::alarm::ROW_BYTES;
 use super::table::Table;
 use crate::mutant;
 use crate::types::{LeaseId, Timestamp};
@@ -79,6 +80,12 @@ impl LeaseTable {
 
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
+    }
+
+    /// The user with the most leases, and what those count against the quota.
+    pub(crate) fn largest_user(&self) -> Option<(&str, u64)> {
+        let (user, count) = self.users.iter().max_by_key(|(_, count)| **count)?;
+        Some((user.as_str(), *count as u64 * ROW_BYTES))
     }
 
     /// All leases in order of id.

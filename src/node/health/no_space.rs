@@ -16,6 +16,7 @@ use crate::machine::{
 use crate::metrics::anonymous_memory_bytes;
 use crate::node::compaction::when_full::{NEARLY_FULL_PERCENT, PROCESS_FULL_PERCENT, percent};
 use crate::node::{Failure, Node};
+use crate::types::text::{byte_size, printable};
 use crate::types::{CHANGE, MemberId};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -26,6 +27,8 @@ const WARN_AGAIN_BELOW_PERCENT: u64 = 70;
 /// The alarm ends when the refused write fits, but needs at least the first and at most the second share of the
 /// limit to be free. So it neither returns with the next write, nor lasts because of a write that can never fit.
 const ROOM_PERCENT: (u64, u64) = (5, 50);
+/// The log names a user whose leases take this share of the store. Leases that have keys or sessions take less.
+const LEAKED_LEASES_PERCENT: u64 = 50;
 
 /// What this member remembers about a store that fills up. Locked while it compacts or changes the alarm.
 #[derive(Debug, Default)]
@@ -127,7 +130,19 @@ impl Node {
             true => "and the alarm clears itself",
             false => "then disarm the alarm",
         };
-        format!("{free} or raise the limit, {end}; `holdfast usage` shows what fills the store")
+        let leases = self.leaked_leases().unwrap_or_default();
+        format!(
+            "{free} or raise the limit, {end}; `holdfast usage` shows what fills the store{leases}"
+        )
+    }
+
+    /// A remark on a user whose leases take much of the store, because deleting keys does not free those.
+    fn leaked_leases(&self) -> Option<String> {
+        let machine = self.machine();
+        let (user, size_bytes) = machine.leases().largest_user()?;
+        (size_bytes >= percent(machine.used_bytes(), LEAKED_LEASES_PERCENT)).then(|| {
+            format!("; the leases of the user {} take {}", printable(user), byte_size(size_bytes))
+        })
     }
 
     fn warn_if_nearly_full(&self, pressure: &mut Pressure) {
