@@ -60,7 +60,7 @@ nextest() {
 # would be, so a command with that option names none of its targets.
 e2e() { nextest "$1" --workspace --test e2e "${@:2}"; }
 e2e_of_deployments='test(/^(compose|operations)::/)'
-e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|memory|power)::/) or test(unattended::a_small_quota)
+e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|power)::/) or test(unattended::a_small_quota)
     or test(/^upgrade::/) and not test(the_latest_release)'
 # This test takes minutes without the optimized program.
 differential='test(differential::random_operations)'
