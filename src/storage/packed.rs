@@ -380,6 +380,10 @@ impl Engine for Packed {
         self.engine.flush()
     }
 
+    fn relieve_memory(&mut self) -> io::Result<()> {
+        self.engine.relieve_memory()
+    }
+
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match classify_key(key)? {
             KeyKind::Record(revision) => self.get_record(revision),

@@ -62,9 +62,13 @@ impl Stores {
         };
         let opening = home.clone();
         let load = move || {
-            let engine = opening.open()?;
+            let mut engine = opening.open()?;
             prepare_for_load(engine.size_bytes());
             let loaded = Applier::load(engine.as_ref());
+            if loaded.is_ok() {
+                // The entries to replay may need the memory that the scan has left in the cache.
+                engine.relieve_memory()?;
+            }
             Ok((engine, loaded))
         };
         // Both take long. If a state exists, they can run in parallel. A simulation has only one thread, and
