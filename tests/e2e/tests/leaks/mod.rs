@@ -205,7 +205,8 @@ async fn watch_streams() {
         if created.canceled { Err(created.cancel_reason.into()) } else { Ok(stream) }
     };
     let (min_steps, cause) = (2_000 * scale(), Cause::Column("connections"));
-    scenario.run(Leak { callers: 8, refusal: NO_MEMORY, min_steps, cause }, watch).await;
+    // These connections are large, so the limit of each may come before the user's share.
+    scenario.run(Leak { callers: 8, refusal: "memory for clients", min_steps, cause }, watch).await;
 }
 
 /// A poll with a new `request_id`. The first one gets the lock, and the others stay in its queue.
