@@ -12,9 +12,7 @@ use super::lease::LeaseTerms;
 use super::locks::{PackedPlace, SessionRow};
 use super::state::Meta;
 use super::table::{Row, Table};
-use super::{
-    ACCOUNTS_SINCE, Claim, ClusterVersion, Fault, Machine, Pair, PlaceInfo, codec, schema,
-};
+use super::{Claim, ClusterVersion, Fault, Machine, Pair, PlaceInfo, codec, schema};
 use crate::mutant;
 use crate::types::LeaseId;
 
@@ -128,12 +126,9 @@ impl Tables {
         let shared: Vec<_> = shared.cloned().collect();
         let mut pairs = Pairs::default();
         if !shared.is_empty() {
-            let version = match self.meta.version.number {
-                ..ACCOUNTS_SINCE => self.meta.version,
-                _ => ClusterVersion::WITH_PLAIN_USERS,
-            };
             pairs.add(shared, place_pair);
-            pairs.add([self.meta_pair(version)], Pair::clone);
+            // Release 0.3.0 reads these pairs, and would refuse the file for a later version.
+            pairs.add([self.meta_pair(ClusterVersion::WITH_SESSIONS)], Pair::clone);
         }
         pairs
     }

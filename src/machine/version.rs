@@ -70,9 +70,9 @@ impl ClusterVersion {
     pub const SUPPORTED: ClusterVersion =
         ClusterVersion { number: 4, release: Release { major: 0, minor: 5, patch: 0 } };
 
-    /// The last version whose users have only a password and roles.
-    pub(super) const WITH_PLAIN_USERS: ClusterVersion =
-        ClusterVersion { number: 3, release: Release { major: 0, minor: 4, patch: 0 } };
+    /// The first version that has places of sessions. Later ones store them in the same form.
+    pub(super) const WITH_SESSIONS: ClusterVersion =
+        ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } };
 
     /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
     /// notes, users and those of leases, the reserve, the roles in tombstones and the history of locks.

@@ -91,5 +91,5 @@ fn a_restore_keeps_old_passwords_and_backup_rights_and_earlier_releases_see_neit
     let mut image = member.machine.image();
     image.convert_for_backup().unwrap();
     let with_places = StatePart::decode(&image.newer()[0].after(0).last().unwrap()).unwrap();
-    assert!(matches!(with_places, StatePart::Meta(meta) if meta.version.number == 3));
+    assert!(matches!(with_places, StatePart::Meta(meta) if meta.version.number == 2));
 }
