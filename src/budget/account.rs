@@ -101,6 +101,15 @@ impl Account {
                 || self.budget.is_at(Level::Overdrawn) && self.open_calls.load(Relaxed) > FEW_CALLS)
     }
 
+    /// Counts a refusal by [`Account::is_refused_at`]. One of lasting work may be a leak, so the log names its user.
+    pub(super) fn note_refusal(&self, is_lasting: bool) {
+        self.budget.refused_calls.increment();
+        if is_lasting {
+            let reason = "the memory for clients is short, and its connection is among the largest";
+            tracing::warn!(user = %self.payer(), reason, "refused new work of a user");
+        }
+    }
+
     /// Whether the connection must read in small steps, so that its calls are refused before they add up.
     pub fn is_throttled(&self) -> bool {
         self.budget.is_at(Level::Critical) && (self.is_heavy() || self.budget.is_at(Level::Full))
@@ -209,7 +218,7 @@ impl Charge {
     pub fn grow_lasting(&mut self, bytes: usize) -> bool {
         if let Some(account) = &self.account {
             if account.is_refused_at(Level::Tight) {
-                account.budget.refused_calls.increment();
+                account.note_refusal(true);
                 return false;
             }
             if account.budget.check_share(&account.payer(), Limit::LastingBytes).is_err() {

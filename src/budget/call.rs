@@ -167,7 +167,8 @@ impl CallMemory {
         let Some(call) = &self.0 else { return Ok(()) };
         let level = if kind.is_lasting { Level::Tight } else { Level::Critical };
         if !kind.is_never_refused && call.account.is_refused_at(level) {
-            return Err(call.refuse(Exhausted::Busy));
+            call.account.note_refusal(kind.is_lasting);
+            return Err(Exhausted::Busy);
         }
         if kind.uses_locks {
             call.account.uses_locks.store(true, Relaxed);
