@@ -7,6 +7,7 @@ import shutil
 import signal
 import ssl
 import subprocess
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -32,7 +33,7 @@ class Site(ExitStack):
     def run(self, *words: str, code: int | None = 0, **variables: str) -> str:
         env = environment(self.variables | variables)
         done = subprocess.run(
-            [PROGRAM, *words], cwd=self.folder, env=env, capture_output=True, text=True
+            [PROGRAM, *words], cwd=self.folder, env=env, capture_output=True, text=True, timeout=120
         )
         assert code in (None, done.returncode), done
         return done.stdout + done.stderr
@@ -178,6 +179,17 @@ def test_of_members_that_once_ran_alone_only_one_starts(site: Site) -> None:
     for name in "ba":
         site.stop(name)
         assert "once ran alone" in site.run("--config-file=b/holdfast.yaml", code=2)
+
+
+def test_a_member_that_once_ran_alone_waits_for_a_slow_peer(site: Site) -> None:
+    for name in "ab":
+        site.start(name, f"--initial-cluster={name}=https://{site.hosts[name]}:2480")
+        site.logs(name, "ready to serve")
+    site.stop("b")
+    site.members["a"].send_signal(signal.SIGSTOP)
+    # Longer than the deadline of one question.
+    threading.Timer(3, site.members["a"].send_signal, [signal.SIGCONT]).start()
+    assert "once ran alone" in site.run("--config-file=b/holdfast.yaml", code=2)
 
 
 def test_a_member_that_was_forced_anew_starts_beside_its_former_peers(site: Site) -> None:

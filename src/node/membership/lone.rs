@@ -11,6 +11,9 @@ use super::joining::fetch_introduction;
 use crate::dial::Dial;
 use crate::node::{Node, Settings};
 
+/// A busy peer can miss the deadline of one question, and would then count as absent. One that is down refuses at once.
+const MAX_QUESTIONS: usize = 4;
+
 impl Node {
     /// The names of the listed peers that are in other clusters. `None` unless it lists some, and has always been alone.
     pub(crate) async fn estranged_peers(
@@ -29,7 +32,14 @@ impl Node {
         // Ids say nothing here: members that ran alone with the default flags all have the same.
         let answers =
             settings.initial_members.values().filter(|peer| *peer != own).map(async |peer| {
-                let answer = fetch_introduction(&peer.peer_urls, dial).await.ok()?;
+                let mut answer = None;
+                for _ in 0..MAX_QUESTIONS {
+                    answer = fetch_introduction(&peer.peer_urls, dial).await.ok();
+                    if answer.is_some() {
+                        break;
+                    }
+                }
+                let answer = answer?;
                 // The remains of the cluster from which this member was forced anew.
                 let is_former =
                     is_restored && answer.members.iter().any(|it| it.peer_urls == own.peer_urls);
