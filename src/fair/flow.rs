@@ -36,7 +36,7 @@ pub(super) struct Billing {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FlowKey {
     address: Box<str>,
-    /// Tells connections with equal addresses apart. `None` for the flow that is found by its address.
+    /// Distinguishes connections with equal addresses. `None` for the flow that is found by its address.
     connection: Option<ClassId>,
 }
 

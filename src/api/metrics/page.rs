@@ -67,7 +67,7 @@ fn client_budget(page: &mut Page, budget: &Budget) {
     page.gauge("holdfast_client_memory_waiting_calls", help, budget.waiting_calls());
     let help = "Calls and watches that were refused for lack of memory.";
     page.counter("holdfast_client_memory_refusals_total", help, budget.refused_calls.get());
-    let help = "Connections that were closed to free memory.";
+    let help = "Connections that were closed to free memory or file descriptors.";
     let closed = budget.closed_connections.get();
     page.counter("holdfast_client_memory_closed_connections_total", help, closed);
 }

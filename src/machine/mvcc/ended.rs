@@ -48,8 +48,8 @@ pub(super) struct Ended {
     newest: AtomicI64,
     /// Every key begins with one of these. They are sorted, and none begins with another.
     prefixes: ArcSwap<Vec<Prefix>>,
-    /// A Bloom filter with revisions for bits: the newest delete of any key that has the slot. It tells quiet folders from
-    /// busy ones below one prefix. Many thousands of busy names fill it, and then only the prefixes help.
+    /// A Bloom filter with revisions for bits: the newest delete of any key that has the slot. It distinguishes quiet
+    /// folders from busy ones below one prefix. Many thousands of busy names fill it, and then only the prefixes help.
     filter: OnceLock<Box<[AtomicI64]>>,
 }
 
