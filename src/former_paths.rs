@@ -28,6 +28,11 @@ pub mod machine {
     pub use crate::machine::{CommandEntry as Entry, KvWrite as FencedWrite};
 }
 
+pub mod peer_service {
+    #[derive(Clone, Default)]
+    pub struct SnapshotBarrier(());
+}
+
 pub mod applier {
     pub use crate::raft::applier::Observed as Applied;
 }

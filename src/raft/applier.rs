@@ -22,6 +22,7 @@ use tokio::sync::watch;
 
 use super::apply_times::ApplyTimes;
 use super::log_retention::LogRetention;
+use super::log_store::LogStore;
 use super::snapshot::{RaftState, SnapshotData, stage};
 use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
 use super::wire;
@@ -122,6 +123,8 @@ pub struct Applier {
     log_retention: Arc<LogRetention>,
     /// `None` where memory is not limited.
     memory_limit: Option<MemoryLimit>,
+    /// Needed if large entries arrive as stubs.
+    log: Option<LogStore>,
 }
 
 impl Applier {
@@ -159,12 +162,18 @@ impl Applier {
             timing,
             log_retention,
             memory_limit,
+            log: None,
         }
     }
 
     /// Adds a memory limit for received states.
     pub fn with_memory_limit(self, memory_limit: MemoryLimit) -> Applier {
         Applier { memory_limit: Some(memory_limit), ..self }
+    }
+
+    /// Reads the entries that arrive as stubs from `log`.
+    pub(crate) fn with_log(self, log: LogStore) -> Applier {
+        Applier { log: Some(log), ..self }
     }
 
     /// Tracks the log entries that must be retained for outgoing snapshots.
@@ -411,7 +420,10 @@ impl RaftStateMachine<Raft> for Applier {
         let mut batch = Batch::default();
         let mut since_yield = 0;
         while let Some(next) = entries.next().await {
-            let (entry, responder) = next?;
+            let (mut entry, responder) = next?;
+            if let Some(log) = &self.log {
+                entry = log.whole(entry).await?;
+            }
             since_yield += self.apply_one(&entry, &mut batch).await.map_err(io::Error::other)?;
             if let Some(responder) = responder {
                 responder.send(());

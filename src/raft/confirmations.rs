@@ -1,8 +1,8 @@
 //! Proof that this member was still the leader after a linearizable read began.
 //!
-//! openraft records when each peer last acknowledged this leader, but that time can be too recent: it also
-//! credits the response to an append to a later commit-only message that the peer has not received yet. In
-//! between, the peer may have voted for a new leader, which may have committed writes.
+//! openraft records when each peer last acknowledged this leader, but that time can be too recent: the late answer to one
+//! heartbeat is reported for the next (`network/heartbeats.rs`). In between, the peer may have voted for a new leader,
+//! which may have committed writes.
 //!
 //! This module therefore numbers each request before it is sent. A response to request n proves that the peer
 //! had not voted in a later term when n was assigned. Once a majority has acknowledged requests numbered after

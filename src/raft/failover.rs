@@ -238,9 +238,9 @@ impl FastFailover {
     async fn collect_pre_votes(&self, view: &RaftView) -> PreVotes {
         let vote = Vote::new(view.vote.leader_id.term + 1, self.me);
         let mut request = VoteRequest::<Raft>::new(vote, view.last);
-        // The flag marks this as a failover pre-vote. Only those may bypass the lease: openraft's own pre-votes
+        // This marks it as a failover pre-vote. Only those may bypass the lease: openraft's own pre-votes
         // are followed by ordinary vote requests, which the dead leader's lease would still block.
-        request.leadership_transfer = true;
+        request.leadership_transfer_from = Some(view.vote);
         let mut granted = BTreeSet::from([self.me]);
         let others = view.nodes.iter();
         let others = others.filter(|(id, _)| *id != self.me && view.is_voter(*id));
@@ -283,11 +283,10 @@ impl FastFailover {
     /// lease of a dead leader prevents it.
     pub async fn on_pre_vote(
         &self,
-        mut request: VoteRequest<Raft>,
+        request: VoteRequest<Raft>,
     ) -> Result<VoteResponse<Raft>, Status> {
         let candidate = request.vote.leader_id.voted_for;
-        // openraft would ignore the lease altogether if it saw this flag.
-        let for_failover = std::mem::take(&mut request.leadership_transfer);
+        let for_failover = request.leadership_transfer_from.is_some();
         let answer = self.raft.pre_vote(request.clone()).await;
         let answer = answer.map_err(|error| Status::unavailable(error.to_string()))?;
         if answer.vote_granted || !for_failover {

@@ -117,7 +117,7 @@ mod tests {
         ]);
         let asked = VoteRequest::<Raft>::new(vote, last);
         // The same request as a pre-vote.
-        let before = VoteRequest { leadership_transfer: true, ..asked.clone() };
+        let before = VoteRequest { leadership_transfer_from: Some(vote), ..asked.clone() };
         fuzz_decode(&[&asked, &before].map(wire::VoteRequest::from));
         let answer = VoteResponse::<Raft>::new(vote, last, true);
         fuzz_decode(&[wire::VoteResponse::from(answer)]);

@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -161,10 +161,10 @@ impl Remote {
         &self,
         frame: &Frame,
         sent: Option<SentRequest>,
-    ) -> Result<StreamAppendResult<Raft>, RPCError<Raft>> {
+    ) -> Result<AppendResult<Raft>, RPCError<Raft>> {
         let response: wire::AppendResponse = frame::decode(frame).map_err(rpc_error)?;
-        let response = StreamAppendResult::<Raft>::from(response);
-        if let Err(StreamAppendError::HigherVote(vote)) = &response {
+        let response = StreamAppendResult::<Raft>::from(response).map_err(AppendError::from);
+        if let Err(AppendError::HigherVote(vote)) = &response {
             self.consistency.check_vote(vote).map_err(rpc_error)?;
         }
         let Some(sent) = sent else { return Ok(response) };
@@ -231,7 +231,7 @@ where
     frame::decode(response.get_ref()).map_err(rpc_error)
 }
 
-type Responses<'s> = BoxStream<'s, Result<StreamAppendResult<Raft>, RPCError<Raft>>>;
+type Responses<'s> = BoxStream<'s, Result<AppendResult<Raft>, RPCError<Raft>>>;
 
 /// One session on an append stream. Sends openraft's requests, and receives the answers in the same order.
 struct Session<'s, S> {
@@ -279,7 +279,7 @@ where
     S: Stream<Item = AppendEntriesRequest<Raft>> + Send + Unpin + 'static,
 {
     /// The next answer, or `None` when the input has ended and all requests are answered.
-    async fn next(&mut self) -> Result<Option<StreamAppendResult<Raft>>, RPCError<Raft>> {
+    async fn next(&mut self) -> Result<Option<AppendResult<Raft>>, RPCError<Raft>> {
         loop {
             if self.input.is_none() && self.in_flight.is_empty() {
                 return Ok(None);
@@ -415,11 +415,11 @@ impl RaftNetworkV2<Raft> for Network {
         &mut self,
         request: AppendEntriesRequest<Raft>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Raft>, RPCError<Raft>> {
+    ) -> Result<AppendResult<Raft>, RPCError<Raft>> {
         let once = Box::pin(futures::stream::once(async { request }));
         let mut responses = self.stream_append(once, option).await?;
         match responses.next().await {
-            Some(result) => result.map(AppendEntriesResponse::from),
+            Some(result) => result,
             None => Err(rpc_error(Status::unavailable("the peer closed the stream"))),
         }
     }
@@ -434,13 +434,13 @@ impl RaftNetworkV2<Raft> for Network {
     {
         Box::pin(async move {
             let deadline = option.hard_ttl().max(APPEND_DEADLINE);
-            // openraft implements its retry backoff by delaying `input`. So wait for the first request before
-            // connecting, or a dead peer would be redialled in a busy loop.
+            // A leader without a quorum withholds `input` for a while. No stream is needed until then.
             let Some(first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
             if let Some(heartbeats) = &mut self.heartbeats {
-                let answer = heartbeats.send(&self.remote, &first, deadline).await;
+                let answer = heartbeats.send(&self.remote, &first, deadline);
+                let answer = with_deadline(option.hard_ttl(), answer.map(Ok)).await?;
                 return Ok(futures::stream::iter([answer]).boxed());
             }
             let input = futures::stream::iter([first]).chain(input);

@@ -6,13 +6,10 @@
 //! grows. If openraft finds that a confirmed entry does not match, the entry was lost here. This member then
 //! refuses all Raft calls, and stops.
 //!
-//! **Early heartbeat responses.** openraft responds to a heartbeat only once all earlier entries are durable.
+//! **Early heartbeat responses.** openraft handles no heartbeat while it waits for room in the log's queue.
 //! On a slow disk that can exceed the election timeout, and the leader would consider this member dead. So a
 //! heartbeat is acknowledged on arrival if it contains nothing new ([`AppendChecks::can_respond_early`]) and
 //! refers only to entries already confirmed to that leader. openraft's own response is then dropped.
-//!
-//! **Snapshots** are installed only once all entries that openraft received before are durable. No entries
-//! are accepted in the meantime ([`SnapshotBarrier`]).
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,9 +20,9 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, StreamAppendError, TransferLeaderRequest, VoteRequest,
 };
-use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -36,12 +33,15 @@ use super::frame;
 use super::incarnation::IncarnationCheck;
 use super::receipts::{self, SlowTransfers};
 use super::transfer::{self, ResponseSender, SnapshotReceiver};
-use super::types::{Raft, Vote};
+use super::types::Raft;
 use super::wire;
 use crate::clock::Clock;
 use crate::mutant;
 use crate::pb::peer::Frame;
 use crate::pb::peer::raft_server;
+
+#[doc(hidden)]
+pub use crate::former_paths::peer_service::*;
 
 pub type RaftHandle = openraft::Raft<Raft, Applier>;
 
@@ -69,6 +69,8 @@ pub struct PeerService {
     /// Set once this member is found to lack entries that it has confirmed.
     pub lost_acked_entries: watch::Sender<bool>,
     pub consistency: Arc<ConsistencyCheck>,
+    /// Unused. Programs that were written for earlier releases may name it.
+    #[doc(hidden)]
     pub snapshot_barrier: SnapshotBarrier,
     pub(crate) slow_transfers: Arc<SlowTransfers>,
 }
@@ -117,41 +119,6 @@ impl AppendAdmission {
     }
 }
 
-/// Prevents openraft from handling entries and a snapshot at the same time.
-///
-/// openraft applies committed entries while older commands wait for the disk. A snapshot that arrives in that
-/// state removes entries that openraft is about to apply, and openraft panics (openraft issue 2116).
-#[derive(Clone, Default)]
-pub struct SnapshotBarrier(Arc<RwLock<()>>);
-
-impl SnapshotBarrier {
-    /// Returns a guard to hold until openraft has received the append. Do not hold it until the response, which
-    /// never comes if the stream ends.
-    async fn begin_append(&self) -> OwnedRwLockReadGuard<()> {
-        self.0.clone().read_owned().await
-    }
-
-    /// Returns once all entries that openraft has received are durable. It receives no more until the guard
-    /// is dropped.
-    async fn wait_for_appends(
-        &self,
-        raft: &RaftHandle,
-        leader: Vote,
-    ) -> Result<OwnedRwLockWriteGuard<()>, Status> {
-        let exclusive = self.0.clone().write_owned().await;
-        // Streams may have ended before their entries were durable. openraft answers an append without
-        // entries, sent in the name of the snapshot's leader, once all earlier entries are durable.
-        let empty = AppendEntriesRequest {
-            vote: leader,
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        raft.append_entries(empty).await.map_err(unavailable)?;
-        Ok(exclusive)
-    }
-}
-
 /// Tracks when the last leader message arrived. openraft cannot be used for this, because it keeps reporting
 /// the last leader after contact is lost.
 pub struct LeaderContact {
@@ -163,12 +130,21 @@ pub struct LeaderContact {
     is_transferring: AtomicBool,
     /// The last term whose leader has named a successor.
     handed_over_term: AtomicU64,
+    pub(crate) transfer_begun: Notify,
 }
 
 impl LeaderContact {
     pub fn new(clock: Arc<dyn Clock>) -> LeaderContact {
-        let (last_message_ms, messages, is_transferring, handed_over_term) = Default::default();
-        LeaderContact { clock, last_message_ms, messages, is_transferring, handed_over_term }
+        let (last_message_ms, messages, is_transferring, handed_over_term, transfer_begun) =
+            Default::default();
+        LeaderContact {
+            clock,
+            last_message_ms,
+            messages,
+            is_transferring,
+            handed_over_term,
+            transfer_begun,
+        }
     }
 
     fn record_message(&self) {
@@ -226,16 +202,12 @@ struct PendingAppend {
 /// Oldest first. Bounded, because openraft limits the number of unanswered requests.
 type PendingAppends = Arc<Mutex<VecDeque<PendingAppend>>>;
 
-/// Held for an append with entries, see [`SnapshotBarrier::begin_append`].
-type AppendGuard = Option<OwnedRwLockReadGuard<()>>;
-
 /// The checks that each append must pass.
 #[derive(Clone)]
 struct AppendChecks {
     admission: AppendAdmission,
     incarnation: Arc<IncarnationCheck>,
     consistency: Arc<ConsistencyCheck>,
-    snapshot_barrier: SnapshotBarrier,
     slow_transfers: Arc<SlowTransfers>,
 }
 
@@ -259,17 +231,15 @@ async fn next_append(
     pending_appends: &PendingAppends,
     checks: &AppendChecks,
     responses: &mpsc::UnboundedSender<Result<Frame, Status>>,
-) -> Result<Option<(AppendEntriesRequest<Raft>, AppendGuard)>, Status> {
+) -> Result<Option<AppendEntriesRequest<Raft>>, Status> {
     let Some(frame) = frames.message().await? else { return Ok(None) };
     let request: AppendEntriesRequest<Raft> =
         frame::decode::<wire::AppendRequest<'_>>(&frame)?.into();
     check_request(&request)?;
     checks.consistency.check_append(&request)?;
     checks.slow_transfers.observe(&frame);
-    let mut append = None;
     if !request.entries.is_empty() {
         checks.admission.accept(frame.body.len())?;
-        append = Some(checks.snapshot_barrier.begin_append().await);
         checks.incarnation.record_entries(&request.entries);
     }
     let is_confirmed = request.prev_log_id.is_some_and(|prev| prev.index < frame.confirmed);
@@ -294,7 +264,7 @@ async fn next_append(
         let _ = responses.send(frame::encode(&response));
     }
     pending_appends.push_back(PendingAppend { quiet: frame.quiet, is_confirmed, responded_early });
-    Ok(Some((request, append)))
+    Ok(Some(request))
 }
 
 #[tonic::async_trait]
@@ -320,39 +290,36 @@ impl raft_server::Raft for PeerService {
             admission: self.admission.clone(),
             incarnation: self.incarnation.clone(),
             consistency: self.consistency.clone(),
-            snapshot_barrier: self.snapshot_barrier.clone(),
             slow_transfers: self.slow_transfers.clone(),
         };
-        let requests =
-            futures::stream::unfold((request.into_inner(), AppendGuard::None), move |state| {
-                let (contact, pending_appends) = (contact.clone(), pending_appends.clone());
-                let (checks, failover) = (checks.clone(), failover.clone());
-                let early_sender = early_sender.clone();
-                async move {
-                    let (mut frames, previous_guard) = state;
-                    drop(previous_guard);
-                    match next_append(&mut frames, &pending_appends, &checks, &early_sender).await {
-                        Ok(Some((request, append))) => {
-                            contact.record_message();
-                            Some((request, (frames, append)))
-                        }
-                        Ok(None) => {
-                            failover.report_broken_stream(None);
-                            None
-                        }
-                        Err(status) => {
-                            tracing::debug!(%status, "append stream ended");
-                            failover.report_broken_stream(Some(&status));
-                            None
-                        }
+        let requests = futures::stream::unfold(request.into_inner(), move |mut frames| {
+            let (contact, pending_appends) = (contact.clone(), pending_appends.clone());
+            let (checks, failover) = (checks.clone(), failover.clone());
+            let early_sender = early_sender.clone();
+            async move {
+                match next_append(&mut frames, &pending_appends, &checks, &early_sender).await {
+                    Ok(Some(request)) => {
+                        contact.record_message();
+                        Some((request, frames))
+                    }
+                    Ok(None) => {
+                        failover.report_broken_stream(None);
+                        None
+                    }
+                    Err(status) => {
+                        tracing::debug!(%status, "append stream ended");
+                        failover.report_broken_stream(Some(&status));
+                        None
                     }
                 }
-            });
+            }
+        });
         let lost_acked_entries = self.lost_acked_entries.clone();
         let responses = self.raft.stream_append(requests).filter_map(move |response| {
             let pending =
                 pending_responses.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
             let pending = pending.expect("openraft answers every request, in order");
+            let response = response.map(|it| it.map_err(StreamAppendError::from));
             std::future::ready(match response {
                 Ok(Ok(_)) if pending.quiet || pending.responded_early => None,
                 Ok(Err(StreamAppendError::Conflict(_))) if pending.is_confirmed => {
@@ -376,7 +343,13 @@ impl raft_server::Raft for PeerService {
     async fn vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
         let request: wire::VoteRequest = frame::decode(request.get_ref())?;
-        let response = self.raft.vote(request.into()).await.map_err(unavailable)?;
+        let mut request = VoteRequest::<Raft>::from(request);
+        if request.leadership_transfer_from.is_some() {
+            // openraft ignores only the lease of the leader that is named here. No read relies on a lease.
+            let followed = read_raft_state(&self.raft, |state| *state.vote_ref());
+            request.leadership_transfer_from = followed.await;
+        }
+        let response = self.raft.vote(request).await.map_err(unavailable)?;
         frame::encode(&wire::VoteResponse::from(response)).map(Response::new)
     }
 
@@ -399,8 +372,7 @@ impl raft_server::Raft for PeerService {
         let term = request.from_leader().leader_id.term;
         self.contact.handed_over_term.fetch_max(term, Ordering::Relaxed);
         self.contact.is_transferring.store(true, Ordering::Relaxed);
-        // Enable openraft's election timer, which `track_leader` disables while the leader is healthy.
-        self.raft.runtime_config().tick(true);
+        self.contact.transfer_begun.notify_one();
         let response = self.raft.handle_transfer_leader(request).await;
         let response = wire::TransferResponse::from(response.map_err(unavailable)?);
         frame::encode(&response).map(Response::new)
@@ -415,8 +387,7 @@ impl raft_server::Raft for PeerService {
         let receipts = receipts::for_request(&request);
         let consistency = self.consistency.clone();
         let (raft, snapshot_receiver) = (self.raft.clone(), self.snapshot_receiver.clone());
-        let (has_disk_space, snapshot_barrier) =
-            (self.admission.has_disk_space.clone(), self.snapshot_barrier.clone());
+        let has_disk_space = self.admission.has_disk_space.clone();
         // Runs in its own task, so that the received data outlives the connection.
         tokio::spawn(async move {
             // Both sides see the receipts, so neither gives up while a chunk is on its way.
@@ -428,7 +399,6 @@ impl raft_server::Raft for PeerService {
             let response = install(
                 &raft,
                 &snapshot_receiver,
-                &snapshot_barrier,
                 &consistency,
                 parts,
                 &responses,
@@ -446,7 +416,6 @@ impl raft_server::Raft for PeerService {
 async fn install(
     raft: &RaftHandle,
     snapshot_receiver: &SnapshotReceiver,
-    snapshot_barrier: &SnapshotBarrier,
     consistency: &ConsistencyCheck,
     mut parts: impl Stream<Item = Result<Frame, Status>> + Unpin,
     responses: &ResponseSender,
@@ -464,16 +433,14 @@ async fn install(
         return transfer::installed(vote);
     }
     let snapshot = incoming.receive(&mut parts, responses, has_disk_space).await?;
-    let _no_appends = snapshot_barrier.wait_for_appends(raft, incoming.vote).await?;
     let last = incoming.meta.last_log_id;
     if consistency.has(last) {
-        // If the log reaches beyond the snapshot, openraft would apply none of those entries until it receives a new
-        // one. The log leads to the same state, so commit it instead.
+        // The log leads to the same state, and gives open calls their outcomes. So commit it instead.
         let (vote, entries) = (incoming.vote, Vec::new());
         let commit = AppendEntriesRequest { vote, prev_log_id: last, entries, leader_commit: last };
         return match raft.append_entries(commit).await.map_err(unavailable)? {
-            AppendEntriesResponse::Success => transfer::installed(vote),
-            AppendEntriesResponse::HigherVote(higher) => transfer::installed(higher),
+            Ok(_) => transfer::installed(vote),
+            Err(AppendError::HigherVote(higher)) => transfer::installed(higher),
             _ => Err(Status::aborted("the log has changed during the snapshot's transfer")),
         };
     }
@@ -494,7 +461,7 @@ mod tests {
     use super::*;
     use crate::codec::LeanCodec;
     use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
-    use crate::raft::types::{LogEntry, LogId};
+    use crate::raft::types::{LogEntry, LogId, Vote};
     use crate::types::MemberId;
     use crate::vfs::MemVfs;
 
@@ -533,7 +500,6 @@ mod tests {
             },
             incarnation: Arc::default(),
             consistency: Arc::new(ConsistencyCheck::new(MemberId(1), log)),
-            snapshot_barrier: SnapshotBarrier::default(),
             slow_transfers: Arc::default(),
         };
         // `prev`: the entry that an append without entries refers to. `confirmed`: the number of confirmed

@@ -296,7 +296,7 @@ impl From<&RaftVoteRequest<Raft>> for VoteRequest {
         VoteRequest {
             vote: request.vote.into(),
             last_log_id: request.last_log_id.map(LogId::from),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
@@ -306,7 +306,8 @@ impl From<VoteRequest> for RaftVoteRequest<Raft> {
         RaftVoteRequest {
             vote: request.vote.into(),
             last_log_id: request.last_log_id.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
+            // The format does not name the former leader. The voter puts in the one that it follows.
+            leadership_transfer_from: request.leadership_transfer.then(|| request.vote.into()),
         }
     }
 }

@@ -677,7 +677,7 @@ fn messages_between_members() {
     };
     let stored = StoredMembershipOf::<Raft>::new(Some(log_id(1, 0)), membership());
     let vote = VoteRequest::<Raft>::new(candidate, last);
-    let for_failover = VoteRequest { leadership_transfer: true, ..vote.clone() };
+    let for_failover = VoteRequest { leadership_transfer_from: Some(candidate), ..vote.clone() };
     let appended: [(&str, StreamAppendResult<Raft>); 4] = [
         ("appended", Ok(last)),
         ("appended-nothing", Ok(None)),

@@ -137,7 +137,6 @@ impl Node {
             let leads = self.role().leader == Some(self.identity.member_id);
             if !leads || self.raft.voter_ids().count() == 1 {
                 if stalled.is_none() {
-                    self.raft.runtime_config().heartbeat(true);
                     heartbeats_stopped = false;
                 }
                 continue;
@@ -147,13 +146,12 @@ impl Node {
                 () = until_true(&mut stopping) => return,
             }
             if self.role().leader == Some(self.identity.member_id) && !heartbeats_stopped {
-                // openraft cannot cancel a leadership transfer, so this member may accept no more proposals.
+                // After the start of a transfer, openraft accepts no proposals and sends no heartbeats in this term.
                 // The other members have to elect a leader.
                 tracing::warn!(target: CHANGE,
                     "disk is stalled and no other member took over leadership; stopping heartbeats to \
                      force an election"
                 );
-                self.raft.runtime_config().heartbeat(false);
                 heartbeats_stopped = true;
             }
         }
@@ -164,7 +162,6 @@ impl Node {
         {
             return;
         }
-        self.raft.runtime_config().elect(stalled.is_none());
         self.health.stall.changed.notify_one();
         match stalled {
             Some(stalled) => {

@@ -28,17 +28,18 @@ impl Node {
     /// As in etcd, a heartbeat counts as late two intervals after the previous one. The cause is an
     /// overloaded process or machine.
     pub(in crate::node) async fn send_heartbeats(self: Arc<Self>, interval: Duration) {
-        let mut metrics = self.raft.server_metrics();
+        let metrics = self.raft.server_metrics();
+        let mut role = self.watch_role();
         let mut stopping = self.stopping.subscribe();
         let idle_interval = self.limits.election_timeout / IDLE_HEARTBEATS;
         let idle_interval = interval.max(idle_interval.min(MAX_IDLE_INTERVAL));
         let (mut last_sent, mut last_index): (Option<Duration>, u64) = (None, 0);
         let mut pause = interval;
         loop {
-            if !metrics.borrow_and_update().state.is_leader() {
+            if !metrics.borrow_watched().state.is_leader() {
                 last_sent = None;
                 tokio::select! {
-                    changed = metrics.changed() => if changed.is_err() { return },
+                    changed = role.changed() => if changed.is_err() { return },
                     () = until_true(&mut stopping) => return,
                 }
                 continue;

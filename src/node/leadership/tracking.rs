@@ -4,14 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Instant;
+use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
 use super::clock::CommitStall;
 use super::role::{CHECKS_PER_ELECTION_TIMEOUT, LeaderAbsence, Role};
 use crate::clock::time_to_aligned_tick;
+use crate::mutant;
 use crate::node::Node;
+use crate::node::membership::data_loss_check::Participation;
 use crate::raft::peer_service::LeaderContact;
+use crate::raft::types::Raft;
 use crate::types::MemberId;
 
 /// openraft's timer stays off for this fraction of the election timeout after the last contact. Elections start
@@ -36,13 +41,13 @@ impl Node {
     /// Tracks the leader, and reports in `has_leader` whether a quorum follows it. On the leader it keeps
     /// cluster time running. Runs as long as the member.
     ///
-    /// openraft's election timer ticks 18 times per election timeout, which would cause most wake-ups of an
-    /// idle member. So it is enabled only after [`TIMER_OFF_FRACTION`] of the timeout has passed without
-    /// contact: with the leader on a follower, with a quorum on the leader. It also stays off on a follower whose
-    /// leader may still be applying a long entry.
+    /// It alone switches openraft's election timer, because openraft does not see that a large entry is arriving, or that
+    /// the leader may still be applying a long one. The timer runs only after [`TIMER_OFF_FRACTION`] of the timeout has
+    /// passed without contact: with the leader on a follower, with a quorum on the leader.
     pub(in crate::node) async fn track_leader(
         self: Arc<Self>,
         has_leader: watch::Sender<bool>,
+        mut participation: watch::Receiver<Participation>,
         contact: Arc<LeaderContact>,
     ) {
         let mut followed = None;
@@ -57,8 +62,9 @@ impl Node {
         let mut was_connected = false;
         let mut commits = CommitStall::default();
         loop {
+            let now = server.borrow_and_update().clone();
+            let is_only_voter = now.membership_config.voter_ids().count() == 1;
             let (term, leader, silence) = {
-                let now = server.borrow_and_update();
                 if membership_log_id != Some(*now.membership_config.log_id()) {
                     membership_log_id = Some(*now.membership_config.log_id());
                     let members = now.membership_config.nodes();
@@ -67,7 +73,6 @@ impl Node {
                 // The metrics show the last durable vote, but possibly the leader of a later one.
                 let voted = now.vote.leader_id.voted_for;
                 let leader = now.current_leader.filter(|leader| *leader == voted).map(MemberId);
-                let is_only_voter = now.membership_config.voter_ids().count() == 1;
                 let term = now.vote.leader_id.term;
                 let silence = match leader {
                     None => None,
@@ -95,7 +100,12 @@ impl Node {
                 && leader != Some(self.identity.member_id)
                 && !contact.is_transferring()
                 && self.meters().apply_times.explains_silence(self.clock.monotonic(), timeout);
-            self.raft.runtime_config().tick(!is_stable && !awaits_leader);
+            // The only voter never loses contact, but needs an election after a transfer that has failed.
+            let needs_timer = (!is_stable && !awaits_leader)
+                || (is_only_voter && !mutant::is("transfer-endless"));
+            let may_stand = *participation.borrow_and_update() == Participation::Allowed
+                && !self.disk_stalled();
+            self.set_election_timer(needs_timer && may_stand);
             if leader.is_none_or(|leader| followed != Some((term, leader))) {
                 followed = leader.map(|leader| (term, leader));
                 self.meters().leader_changes.add(u64::from(leader.is_some()));
@@ -131,12 +141,40 @@ impl Node {
             }
             (is_due, was_connected) = (false, connected);
             tokio::select! {
-                changed = server.changed() => if changed.is_err() { return },
+                changed = leadership_change(&mut server, &now, is_stable) => if changed.is_none() { return },
+                Ok(()) = participation.changed() => {}
+                () = contact.transfer_begun.notified() => {}
                 // If a leader or a quorum returns, only these metrics change.
                 changed = metrics.changed(), if !connected => if changed.is_err() { return },
                 () = self.health.stall.changed() => {}
                 () = tokio::time::sleep_until(next_check) => is_due = true,
             }
+        }
+    }
+
+    fn set_election_timer(&self, runs: bool) {
+        let config = self.raft.runtime_config();
+        // Setting it wakes openraft, whose metrics may wake the caller again.
+        if config.is_elect_enabled() != runs {
+            config.elect(runs);
+        }
+    }
+}
+
+/// Waits until `server` differs from `known`. The time of the leader's last message changes with each entry, and counts
+/// only if the contact is not stable. Returns `None` if openraft has stopped.
+async fn leadership_change(
+    server: &mut WatchReceiverOf<Raft, RaftServerMetrics<Raft>>,
+    known: &RaftServerMetrics<Raft>,
+    is_stable: bool,
+) -> Option<()> {
+    let essentials = |it: &RaftServerMetrics<Raft>| {
+        (it.vote, it.state, it.current_leader, *it.membership_config.log_id())
+    };
+    loop {
+        server.changed().await.ok()?;
+        if !is_stable || essentials(&server.borrow_watched()) != essentials(known) {
+            return Some(());
         }
     }
 }

@@ -5,12 +5,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::VoteRequest;
 
-use crate::mutant;
 use crate::node::{Failure, Node};
-use crate::raft::peer_service::{RaftHandle, read_raft_state};
-use crate::raft::types::Vote;
 use crate::types::MemberId;
 
 /// How long to wait for the target to take over before retrying the transfer.
@@ -23,9 +19,6 @@ const MAX_LAG_ENTRIES: u64 = 1_000;
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The pause before another attempt to hand over.
 const HAND_OVER_RETRY: Duration = Duration::from_millis(500);
-
-/// If no member has taken over after this many election timeouts, the leader ends its term.
-const STEP_DOWN_AFTER_TIMEOUTS: u32 = 3;
 
 /// Why leadership was not moved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -141,17 +134,9 @@ impl Node {
         }
     }
 
-    /// From now on this member accepts no writes in its term. openraft never gives up a transfer, so the term is ended
-    /// here if no other member does that.
+    /// From now on this member accepts no writes in its term. If no other member takes over, it stands for election itself.
     pub(crate) async fn begin_transfer(&self, target: u64) -> Result<(), Failure> {
-        self.raft.trigger().transfer_leader(target).await.map_err(|_| Failure::Stopping)?;
-        let (raft, me) = (self.raft.clone(), self.identity.member_id.0);
-        let timeout = STEP_DOWN_AFTER_TIMEOUTS * self.limits.election_timeout;
-        if mutant::is("transfer-endless") {
-            return Ok(());
-        }
-        tokio::spawn(async move { step_down_after(timeout, &raft, me, target).await });
-        Ok(())
+        self.raft.trigger().transfer_leader(target).await.map_err(|_| Failure::Stopping)
     }
 
     /// Returns when `target` lacks few entries, or this member no longer leads.
@@ -175,20 +160,4 @@ impl Node {
             metrics.changed().await.map_err(|_| Failure::Stopping)?;
         }
     }
-}
-
-/// Ends the term that member `me` leads now, if it still lasts after `timeout`. Returns `None` if openraft has stopped.
-async fn step_down_after(timeout: Duration, raft: &RaftHandle, me: u64, target: u64) -> Option<()> {
-    let read = || read_raft_state(raft, |state| (*state.vote_ref(), state.log_ids.last().copied()));
-    let term = read().await?.0.leader_id.term;
-    tokio::time::sleep(timeout).await;
-    let (vote, last) = read().await?;
-    if vote == Vote::new_committed(term, me) {
-        tracing::warn!("no other member took over leadership; stepping down to force an election");
-        // openraft has no call to step down, but a leader does so when it votes in a later term. This vote elects no
-        // member: it is not sent, and if the target asks for it, its log is checked as usual.
-        let request = VoteRequest::new(Vote::new(term + 1, target), last);
-        raft.vote(VoteRequest { leadership_transfer: true, ..request }).await.ok()?;
-    }
-    Some(())
 }

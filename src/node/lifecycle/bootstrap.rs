@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::error::RaftError;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::TaskTracker;
 
@@ -57,11 +58,6 @@ pub const ENGINE_CACHE_BYTES: usize = 8 << 20;
 
 /// The limit for one check of the leader, as a fraction of the election timeout.
 const LEADER_CHECKS_PER_ELECTION_TIMEOUT: u32 = 10;
-
-/// openraft's core also sends to this queue of its own, and deadlocks if it is full. While a disk hangs, the timer adds
-/// 18 notifications per election timeout, so the default is reached in an hour and this limit in weeks. Memory is
-/// allocated as needed.
-const MAX_RAFT_NOTIFICATIONS: u64 = 1 << 26;
 
 /// A running member: the node, the service for its peers, and their background tasks.
 pub struct Member {
@@ -227,7 +223,12 @@ async fn assemble(
     // Without Raft state, another id than that of the flags comes from the cluster, which has replaced this founder.
     let has_raft_state = log.has_raft_state().map_err(StartError::Log)?;
     let joins = settings.joins || (!has_raft_state && me != settings.identity.member_id);
-    let raft = RaftHandle::new(me.0, config, network, log, applier).await?;
+    let applier = applier.with_log(log.clone());
+    let raft = RaftHandle::new(me.0, config, network, log.with_stubs(), applier).await;
+    let raft = raft.map_err(|error| match error {
+        RaftError::Fatal(fatal) => StartError::from(fatal),
+        RaftError::APIError(invalid) => StartError::Raft(invalid.to_string()),
+    })?;
     let founding = Founding::new(settings, &identity, joins, &raft, platform.clock.monotonic());
     let founding = Arc::new(founding.await?);
     let data_loss_check =
@@ -296,6 +297,7 @@ async fn assemble(
     }
     let inputs = TaskInputs {
         has_leader: has_leader_sender,
+        participation: participation.clone(),
         contact: contact.clone(),
         compacted,
         log: task_log,
@@ -326,6 +328,7 @@ async fn assemble(
 /// Parts of the member that only its background tasks use.
 struct TaskInputs {
     has_leader: watch::Sender<bool>,
+    participation: watch::Receiver<Participation>,
     contact: Arc<LeaderContact>,
     /// Notified when there is compacted history to remove.
     compacted: Arc<Notify>,
@@ -334,7 +337,7 @@ struct TaskInputs {
 }
 
 fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs: TaskInputs) {
-    let TaskInputs { has_leader, contact, compacted, log, log_retention } = inputs;
+    let TaskInputs { has_leader, participation, contact, compacted, log, log_retention } = inputs;
     tasks.spawn(node.clone().run_append());
     tasks.spawn(node.clone().run_router());
     tasks.spawn(node.clone().run_forwarding());
@@ -345,7 +348,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().run_lease_renewal());
     tasks.spawn(node.clone().run_lease_expiry());
     tasks.spawn(node.clone().report_leaders(contact.clone()));
-    tasks.spawn(node.clone().track_leader(has_leader, contact));
+    tasks.spawn(node.clone().track_leader(has_leader, participation, contact));
     tasks.spawn(node.clone().remove_compacted_history(compacted));
     tasks.spawn(node.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
     tasks.spawn(node.clone().run_memory_check());
@@ -439,7 +442,7 @@ fn raft_config(settings: &Settings, identity: &Identity) -> Result<openraft::Con
         cluster_name: identity.cluster_id.to_string(),
         // Serves only as the heartbeat response timeout. `send_heartbeats` sets the actual interval.
         heartbeat_interval: election_timeout_min * 9 / 10,
-        // A leader that has lost its quorum pauses heartbeats periodically, so that followers that still
+        // A leader that has lost its quorum pauses its messages periodically, so that followers that still
         // receive them can elect a new leader. This is the shortest interval that openraft accepts.
         quorum_loss_probe_interval: Some(2 * election_timeout_max),
         election_timeout_min,
@@ -448,15 +451,15 @@ fn raft_config(settings: &Settings, identity: &Identity) -> Result<openraft::Con
         // openraft purges nothing by itself: `run_log_purge` decides.
         max_in_snapshot_log_to_keep: u64::MAX,
         max_payload_entries: settings.sizes.entries_per_message,
-        notification_channel_size: Some(MAX_RAFT_NOTIFICATIONS),
         install_snapshot_timeout: 600_000,
         broadcast_submitted_on_append: Some(true),
         enable_pre_vote: Some(true),
-        // Enabled when this member may participate.
+        enable_tick: false,
+        // `track_leader` decides.
         enable_elect: false,
         enable_leader_restore: Some(false),
         allow_log_reversion: Some(false),
-        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         ..openraft::Config::default()
     };
     raft.validate().map_err(|error| StartError::Raft(error.to_string()))

@@ -26,11 +26,11 @@ impl Faults {
     /// Waits for a fault, and returns the reason why the member must stop.
     pub async fn wait(&mut self) -> String {
         let metrics = self.raft.metrics();
-        let mut server = self.raft.server_metrics();
-        // Wait on the server metrics, which change rarely and close when openraft's task ends. The full metrics
+        let mut vote = self.raft.watch_vote_progress();
+        // Wait on the vote, which changes rarely and whose channel closes when openraft's task ends. The metrics
         // have the error, but change with every entry.
         let raft = async {
-            while server.changed().await.is_ok() {}
+            while vote.changed().await.is_ok() {}
             match &metrics.borrow_watched().running_state {
                 Err(fatal) => format!("raft: {}", fatal_text(fatal)),
                 Ok(()) => "raft has stopped".to_owned(),

@@ -204,12 +204,11 @@ pub(in crate::node) async fn refused(participation: &mut watch::Receiver<Partici
     }
 }
 
-/// Allows this member to start elections.
-pub(in crate::node) async fn allow_elections(
+/// Starts an election if this member is the only voter.
+pub(in crate::node) async fn elect_if_alone(
     me: MemberId,
     raft: &RaftHandle,
 ) -> Result<(), StartError> {
-    raft.runtime_config().elect(true);
     if raft.voter_ids().eq([me.0]) {
         // No other member could be elected, so there is nothing to wait for.
         raft.trigger().elect(false).await?;
@@ -245,7 +244,7 @@ impl DataLossCheck {
             if decided == Participation::Replaced {
                 return Ok(());
             }
-            allow_elections(self.me, &self.raft).await
+            elect_if_alone(self.me, &self.raft).await
         };
         if let Err(refusal) = check.await {
             participation.send_replace(Participation::Refused(refusal.to_string()));

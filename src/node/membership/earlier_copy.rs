@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::data_loss_check::{Participation, allow_elections};
+use super::data_loss_check::{Participation, elect_if_alone};
 use crate::mutant;
 use crate::node::Node;
 use crate::raft::failover::FastFailover;
@@ -85,7 +85,7 @@ impl EarlierCopyCheck {
             return;
         }
         participation.send_replace(Participation::Allowed);
-        match allow_elections(self.me, &self.raft).await {
+        match elect_if_alone(self.me, &self.raft).await {
             // The leader may have failed together with this member.
             Ok(()) => self.failover.report_broken_stream(None),
             Err(error) => {

@@ -25,6 +25,7 @@ mod record;
 mod recover;
 mod search;
 mod segment;
+mod stubs;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -107,6 +108,8 @@ impl Default for LogOptions {
 #[derive(Clone)]
 pub struct LogStore {
     inner: Arc<Inner>,
+    /// See [`stubs`].
+    streams_stubs: bool,
 }
 
 struct Inner {
@@ -174,7 +177,7 @@ impl LogStore {
                 WriterHandle::Thread(Mutex::new(Some(spawn_writer(writer, shared.clone())?)))
             }
         };
-        Ok(LogStore { inner: Arc::new(Inner { shared, handle, work }) })
+        Ok(LogStore { inner: Arc::new(Inner { shared, handle, work }), streams_stubs: false })
     }
 
     /// Becomes `Some` when the log has stopped. The member must stop then.
@@ -471,7 +474,10 @@ impl RaftLogReader<Raft> for LogStore {
             if begin >= end {
                 return Ok(None);
             }
-            let entries = store.read(begin, end, READ_LIMIT_BYTES).await?;
+            let mut entries = store.read(begin, end, READ_LIMIT_BYTES).await?;
+            if store.streams_stubs {
+                entries.iter_mut().for_each(stubs::stub_if_large);
+            }
             match (entries.first(), entries.last()) {
                 (Some(first), Some(last)) if first.log_id.index == begin => {
                     let rest = Ok((last.log_id.index + 1, end));

@@ -1,8 +1,8 @@
-//! Sends heartbeats on a stream that outlives openraft's wait for each of them.
+//! Sends heartbeats on a stream that outlives the wait for each of them.
 //!
-//! openraft waits for about a quarter of the election timeout, and then abandons the heartbeat. If the stream ended
-//! with that, a longer round trip would leave the leader without any answer. So the next heartbeat follows on the same
-//! stream, and succeeds with the first answer that arrives *after it was sent*, which may be that to an earlier one.
+//! openraft sends no heartbeat while one is unanswered, so a long round trip would let its lease expire. The wait therefore
+//! ends after about a quarter of the election timeout. The next heartbeat follows on the same stream, and succeeds with the
+//! first answer that arrives *after it was sent*, which may be that to an earlier one.
 //!
 //! That is enough to know that the follower is in contact. It is not enough for a linearizable read, so
 //! [`Confirmations`](crate::raft::confirmations::Confirmations) records each answer for the request that it belongs to.
@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt};
 use openraft::error::RPCError;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,7 +26,7 @@ use crate::mutant;
 use crate::pb::peer::Frame;
 use crate::raft::types::Raft;
 
-type Answer = Result<StreamAppendResult<Raft>, RPCError<Raft>>;
+type Answer = Result<AppendResult<Raft>, RPCError<Raft>>;
 
 /// The heartbeats for one peer.
 #[derive(Default)]

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use futures::FutureExt;
 use openraft::EntryPayload;
 use openraft::alias::CommittedLeaderIdOf;
+use openraft::raft::StreamAppendError;
 use tonic::{Request, Response};
 
 use super::*;
@@ -208,7 +209,7 @@ async fn a_later_vote_without_a_record_here_does_not_reach_openraft() {
         responses.next().await.expect("an answer")
     };
     *follower.vote.lock().unwrap() = Some(Vote::new_committed(5, 2));
-    assert!(matches!(unary_call(&mut network).await, Ok(Err(StreamAppendError::HigherVote(_)))));
+    assert!(matches!(unary_call(&mut network).await, Ok(Err(AppendError::HigherVote(_)))));
     assert!(fault.borrow().is_none(), "another member leads");
     *follower.vote.lock().unwrap() = Some(Vote::new_committed(5, 1));
     unary_call(&mut network).await.expect_err("this member has led in term 5");
@@ -257,6 +258,15 @@ async fn a_late_answer_to_a_heartbeat_counts_as_contact_but_confirms_no_later_re
     tokio::time::timeout(Duration::from_secs(30), second).await.expect("an answer").unwrap();
     assert_eq!(*follower.streams.lock().unwrap(), 1);
     assert!(confirmations.wait_for_majority(1, 1, before, &voters).now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn an_unanswered_heartbeat_does_not_hold_back_the_next() {
+    let mut network = network(&Follower { is_silent: true, ..Follower::default() }).await;
+    network.heartbeats = Some(Heartbeats::default());
+    let sent = network.append_entries(request(1, &[]), RPCOption::new(Duration::from_millis(10)));
+    let ended = tokio::time::timeout(Duration::from_secs(30), sent).await.expect("the wait ends");
+    ended.expect_err("there is no answer");
 }
 
 #[tokio::test]

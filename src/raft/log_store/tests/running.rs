@@ -334,3 +334,15 @@ async fn durable_entries_per_second() {
         );
     }
 }
+
+#[tokio::test]
+async fn large_entries_are_streamed_as_stubs_and_read_when_they_are_needed() {
+    let mut log = open(&MemVfs::default()).unwrap().with_stubs();
+    let (small, large) = (entry(1, 0), entry_of(1, 1, 100_000));
+    log.blocking_append([small.clone(), large.clone()]).await.unwrap();
+    let streamed: Vec<_> = log.entries_stream(..).await.try_collect().await.unwrap();
+    assert_eq!(streamed, [small, entry_of(1, 1, 0)]);
+    assert_eq!(log.whole(entry_of(1, 1, 0)).await.unwrap(), large);
+    assert_eq!(log.limited_get_log_entries(1, 2).await.unwrap(), [large], "peers get no stubs");
+    log.whole(entry_of(2, 1, 0)).await.expect_err("the log has another entry there");
+}
