@@ -249,7 +249,7 @@ impl Machine {
     /// An answer is late. The stream stays while the caller searches for another.
     fn note_overdue(&mut self, error: Error) {
         self.connection.timeouts += 1;
-        if !self.needs.are_served {
+        if !self.needs.are_served || self.is_closing() && self.status.lease.is_none() {
             return self.fail(error);
         }
         self.needs.stream.is_overdue = true;
@@ -289,7 +289,7 @@ impl Machine {
         let has_ended = error.reason() == Reason::SessionEnded;
         let is_final = is_final(&error, &self.status);
         if let Some(closing) = &self.connection.closing {
-            if has_ended {
+            if has_ended || self.status.lease.is_none() {
                 let was_sent = closing.sent_on.is_some_and(|on| on < self.connection.attempt);
                 return self.finish(Ok(if was_sent { Closed::Revoked } else { Closed::NoSession }));
             } else if is_final && !self.requests.has_places() {
@@ -338,7 +338,9 @@ impl Machine {
         }
         self.connection.closing = Some(Closing { give_up_at: None, sent_on: None });
         self.close_requests();
-        if self.status.lease.is_none() {
+        // An Open that is under way creates a lease, which would otherwise stay for its TTL.
+        let awaits_answer = self.asked_at().is_some();
+        if self.status.lease.is_none() && !awaits_answer {
             self.finish(Ok(Closed::NoSession));
         } else if matches!(self.connection.phase, Phase::Idle) {
             self.connect();

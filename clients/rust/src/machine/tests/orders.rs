@@ -389,6 +389,28 @@ fn close_moves_to_another_member_and_reports_its_outcome() {
 }
 
 #[test]
+fn close_ends_a_session_that_is_being_opened_and_opens_no_other() {
+    let closing = || {
+        let mut scene = Scene::open(settings());
+        assert_eq!(scene.fail(Reason::SessionEnded), "disconnect, connect 0, open");
+        assert_eq!(scene.step(Event::Close), "");
+        scene
+    };
+    let mut scene = closing();
+    assert_eq!(scene.receive(attached(8, 1)), "close");
+    scene.receive(Response::Closed(answer::Closed {}));
+    assert_eq!(scene.machine.status().closed, Some(Ok(Closed::Revoked)));
+
+    let mut scene = closing();
+    assert_eq!(scene.fail(Reason::Unauthenticated), "disconnect");
+    assert_eq!(scene.machine.status().closed, Some(Ok(Closed::NoSession)));
+
+    let mut scene = closing();
+    assert_eq!(scene.at(2.0).tick(), "disconnect");
+    assert_eq!(scene.machine.status().closed, Some(Ok(Closed::NoSession)));
+}
+
+#[test]
 fn wrong_requests_fail_without_a_connection() {
     let changed = |change: fn(&mut Wish)| {
         let mut wish = lock("x");
