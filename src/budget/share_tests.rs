@@ -96,8 +96,10 @@ fn a_lone_user_gets_nearly_all_and_leaves_room_for_others_and_for_root() {
 #[test]
 fn polls_and_streams_have_shares_too() {
     let budget = Budget::fixed(1 << 40);
-    let polls =
-        |user| Vec::from_iter((0..20_000).map_while(|_| budget.begin_poll(payer(user)).ok()));
+    let polls = |user| {
+        let all = (0..20_000).map(|_| budget.begin_poll(payer(user)));
+        Vec::from_iter(all.take_while(|it| it.check_share().is_ok()))
+    };
     assert_eq!(["red", "blue"].map(polls).map(|it| it.len()), [9_264, 544]);
     assert_eq!(budget.polls(), 0);
 

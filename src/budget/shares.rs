@@ -50,15 +50,9 @@ impl Budget {
     }
 
     /// Counts such a request for `payer`.
-    ///
-    /// # Errors
-    ///
-    /// If that has its share of them.
-    pub fn begin_poll(self: &Arc<Budget>, payer: Payer) -> Result<PollPermit, Exhausted> {
+    pub fn begin_poll(self: &Arc<Budget>, payer: Payer) -> PollPermit {
         lock(&self.ledger).replace(&payer, Amounts::ZERO, Amounts::one(Limit::Polls));
-        let permit = PollPermit { budget: self.clone(), payer };
-        self.check_share(&permit.payer, Limit::Polls)?;
-        Ok(permit)
+        PollPermit { budget: self.clone(), payer }
     }
 
     /// Whether it can matter for any limit of a call who the caller is.
@@ -133,6 +127,17 @@ impl Account {
 pub struct PollPermit {
     budget: Arc<Budget>,
     payer: Payer,
+}
+
+impl PollPermit {
+    /// Decides whether the request may create a place.
+    ///
+    /// # Errors
+    ///
+    /// If its user has its share of such requests.
+    pub fn check_share(&self) -> Result<(), Exhausted> {
+        self.budget.check_share(&self.payer, Limit::Polls)
+    }
 }
 
 impl Drop for PollPermit {

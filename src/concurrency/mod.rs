@@ -15,6 +15,7 @@
 //! - [`hold`]: a lease, a lock and its notifications in one stream;
 //! - [`session`]: all locks of a client in one stream, which the leader serves;
 //! - [`polled`]: a session with one request and no stream, for callers over plain HTTP;
+//! - [`returning`]: which calls are exempt from their user's share;
 //! - [`rules`]: the operator's settings for etcd's services, and the leases that the server creates for them;
 //! - [`election`]: reads and observes the leader of an election.
 
@@ -26,6 +27,7 @@ pub mod locks;
 pub mod peer_service;
 pub(crate) mod polled;
 pub mod request;
+pub(crate) mod returning;
 pub mod rules;
 pub(crate) mod session;
 mod shared_claims;

@@ -116,6 +116,11 @@ impl Polled {
         Polled { node, caller: login.caller, login_token: login.token, lease, id }
     }
 
+    /// Whether an earlier attempt has opened the session, in the state of this member.
+    pub fn exists(&self) -> bool {
+        self.node.session_epoch(self.lease).is_some()
+    }
+
     /// Takes the lock or waits for it. Its task keeps `permit`, and removes the place even if this future is dropped.
     pub async fn acquire(
         self,

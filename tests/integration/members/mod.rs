@@ -36,6 +36,7 @@ mod restarts;
 mod retries;
 mod scripted;
 mod sessions;
+mod shares;
 mod slow_links;
 mod space;
 mod watches;

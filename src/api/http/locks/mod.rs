@@ -32,6 +32,7 @@ use crate::api::holdfast::convert::ResponseBuilder;
 use crate::budget::{CallKind, Exhausted};
 use crate::concurrency::locks::NotGranted;
 use crate::concurrency::polled::{self, Grant, Login, Polled};
+use crate::concurrency::returning;
 use crate::machine::{Right, SESSIONS_SINCE};
 use crate::metrics::Page;
 use crate::node::{Failure, Node};
@@ -106,8 +107,7 @@ impl Locks {
         let headers = MetadataMap::from_headers(head.headers);
         if verb == Verb::Acquire {
             let login = login::authenticate(&self.node, &headers, connection.peer, None).await?;
-            connection.memory.check_share().map_err(overloaded)?;
-            return self.acquire(fields, login, connection.peer_address(), arrived_at).await;
+            return self.acquire(fields, login, &connection, arrived_at).await;
         }
         let Handle { secret, token } = fields.into_handle()?;
         let (lease, _) = polled::ids(secret);
@@ -165,10 +165,10 @@ impl Locks {
         &self,
         fields: Fields,
         login: Login,
-        client: String,
+        connection: &Connection,
         arrived_at: Instant,
     ) -> Result<Response, Problem> {
-        let (wish, request_id) = fields.into_wish(client)?;
+        let (wish, request_id) = fields.into_wish(connection.peer_address())?;
         let want = &wish.want;
         login.caller.access()?.queue(Right::Read, &want.name).map_err(Failure::from)?;
         let secret = match request_id {
@@ -189,9 +189,12 @@ impl Locks {
             }
             None => u128::from(self.node.new_claim()) << 64 | u128::from(self.node.new_claim()),
         };
-        let permit =
-            self.node.client_budget().begin_poll(login.caller.payer()).map_err(overloaded)?;
-        Ok(match Polled::new(self.node.clone(), login, secret).acquire(wish, permit).await? {
+        let permit = self.node.client_budget().begin_poll(login.caller.payer());
+        let session = Polled::new(self.node.clone(), login, secret);
+        // A repeated request ends the attempt before it, so repetitions do not accumulate.
+        let check_share = || connection.memory.check_share().and_then(|()| permit.check_share());
+        returning::admit(&self.node, || session.exists(), check_share).await.map_err(overloaded)?;
+        Ok(match session.acquire(wish, permit).await? {
             Ok(grant) => granted(secret, &grant, arrived_at),
             Err(queue) => self.busy(&queue),
         })
