@@ -22,7 +22,8 @@ use crate::concurrency::locks::{
     self, LockState, LockWatch, NotGranted, ReleaseHoldResult, ReleaseResult, Scope, Wait,
 };
 use crate::concurrency::request::{self, IfTaken, Kind, SESSION_TTL_SECONDS, Terms};
-use crate::machine::{Force, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right};
+use crate::concurrency::returning;
+use crate::machine::{Force, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right, queue_key};
 use crate::node::{Caller, MAX_STREAMS, Node, until_true};
 use crate::pb::holdfastpb as pb;
 use crate::pb::holdfastpb::hold_request::Request as HoldMessage;
@@ -579,14 +580,17 @@ async fn read_open(
     check_size(node, &open)?;
     let name = checked_name(open.name)?;
     let caller = authorize_read(node, metadata, &name).await?;
-    // With a lease, it may be a holder that returns.
-    if open.lease == 0 {
+    let lease = LeaseId(open.lease);
+    if lease.is_none() {
         connection.memory.check_share()?;
+    } else {
+        let has_place = || node.view().get(&queue_key(&name, lease)).is_some();
+        returning::admit(node, has_place, || connection.memory.check_share()).await?;
     }
     Ok(hold::Open {
         caller,
         name,
-        lease: LeaseId(open.lease),
+        lease,
         ttl_seconds: checked_ttl(open.ttl_seconds)?,
         owner: checked_text("owner", open.owner)?,
         client: connection.peer_address(),
