@@ -345,6 +345,11 @@ impl Machine {
         self.scrubber.run(&self.history, budget, batch)
     }
 
+    /// The size of the compacted records that [`Machine::scrub`] can remove now. They still take memory.
+    pub(crate) fn pending_removal_bytes(&self) -> u64 {
+        self.scrubber.pending_bytes(&self.history, &self.space)
+    }
+
     pub(crate) fn turnover(&self) -> Turnover {
         self.scrubber.turnover(&self.space)
     }

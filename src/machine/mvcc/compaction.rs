@@ -25,6 +25,8 @@ pub struct Scrubber {
     scrubbed_to: i64,
     pass: Option<Pass>,
     scanned_bytes: u64,
+    /// The size of the records that were removed since the state was loaded.
+    removed_bytes: u64,
 }
 
 /// Sizes of records, summed since the state was loaded. They show whether the removal keeps up.
@@ -44,7 +46,7 @@ struct Pass {
 impl Scrubber {
     /// Starts from the beginning of the history, because progress is not persisted.
     pub fn new() -> Scrubber {
-        Scrubber { scrubbed_to: NEVER_COMPACTED, pass: None, scanned_bytes: 0 }
+        Scrubber { scrubbed_to: NEVER_COMPACTED, pass: None, scanned_bytes: 0, removed_bytes: 0 }
     }
 
     pub(crate) fn turnover(&self, space: &Space) -> Turnover {
@@ -53,6 +55,14 @@ impl Scrubber {
             compacted_bytes: space.compacted_bytes,
             scanned_bytes: self.scanned_bytes,
         }
+    }
+
+    /// The size of the compacted records that are being removed. Zero while a pin prevents that.
+    pub(crate) fn pending_bytes(&self, history: &History, space: &Space) -> u64 {
+        if history.is_pinned() || self.scrubbed_to >= history.compacted() {
+            return 0;
+        }
+        space.compacted_bytes.saturating_sub(self.removed_bytes)
     }
 
     /// Scans up to `budget` records (at least one) and removes what they make garbage. The keys to remove
@@ -78,12 +88,20 @@ impl Scrubber {
                     Logged::End(put) => {
                         self.scanned_bytes += record_bytes(&put);
                         removed.push(put.mod_revision());
-                        removed.extend((at.main < pass.target).then_some(at));
+                        // The previous pass has counted the puts that ended at its target.
+                        if at.main > self.scrubbed_to {
+                            self.removed_bytes += record_bytes(&put);
+                        }
+                        if at.main < pass.target {
+                            self.removed_bytes += record_bytes(&put) - put.value().len() as u64;
+                            removed.push(at);
+                        }
                         continue;
                     }
                 };
                 let garbage = take_garbage(history, &record, pass.target);
                 let garbage_bytes: u64 = garbage.iter().map(record_bytes).sum();
+                self.removed_bytes += garbage_bytes;
                 self.scanned_bytes += garbage_bytes.max(record_bytes(&record));
                 removed.extend(garbage.iter().rev().map(Record::mod_revision));
             }
@@ -116,4 +134,32 @@ fn take_garbage(history: &History, record: &Record, target: i64) -> Vec<Record> 
         at.before()
     };
     last.map_or_else(Vec::new, |last| history.index.remove_through(record.key(), last))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::Command;
+    use crate::machine::tests::{Member, put};
+
+    #[test]
+    fn compacted_records_are_pending_until_they_are_removed() {
+        let mut member = Member::new();
+        member.ok(Command::Put(put("k", "v")));
+        for _ in 0..2 {
+            (0..10).for_each(|_| _ = member.ok(Command::Put(put("k", "v"))));
+            let used_bytes = member.machine.used_bytes();
+            member.ok(Command::Compact { revision: member.machine.history.published() });
+            let machine = &mut member.machine;
+            let freed_bytes = used_bytes - machine.used_bytes();
+            assert_eq!(machine.pending_removal_bytes(), freed_bytes);
+            let pin = machine.history.pin();
+            assert_eq!(machine.pending_removal_bytes(), 0);
+            drop(pin);
+            assert!(machine.scrub(6, &mut Batch::default()));
+            assert_eq!(machine.pending_removal_bytes(), freed_bytes / 2);
+            assert!(!machine.scrub(100, &mut Batch::default()));
+            assert_eq!(machine.pending_removal_bytes(), 0);
+        }
+    }
 }

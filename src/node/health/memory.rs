@@ -100,6 +100,14 @@ fn deletion_reserve_bytes(limit_bytes: u64, deletion_bytes: u64) -> u64 {
     deletion_bytes.saturating_sub((limit_bytes - process_memory_limit(limit_bytes)) / 3)
 }
 
+/// How far a process with `limit_bytes` of memory may exceed its process limit without the alarm. `transient_bytes` belong
+/// to clients and history, and `pending_bytes` to compacted records that are being removed. Writes can outpace that removal,
+/// so those count only within half of the spare memory.
+fn tolerated_excess_bytes(limit_bytes: u64, transient_bytes: u64, pending_bytes: u64) -> u64 {
+    let spare_bytes = limit_bytes - process_memory_limit(limit_bytes);
+    (transient_bytes + pending_bytes).min(spare_bytes / 2).max(transient_bytes)
+}
+
 /// The client budget of a process with `limit_bytes` of memory, a store of `store_bytes`, and sessions that take
 /// `pooled_bytes`. Only a third of the unused memory is added, because the allocator needs more than it hands out,
 /// and the store may grow.
@@ -302,6 +310,10 @@ impl Node {
     async fn relieve_memory(&self, limit_bytes: u64, growth_bytes: u64, client_bytes: u64) {
         let size = self.store_size();
         let history_bytes = size.used_bytes - size.needed_bytes();
+        let pending_bytes = self.machine().pending_removal_bytes();
+        let total_bytes = self.limits.total_bytes.unwrap_or(0);
+        let excess_bytes =
+            tolerated_excess_bytes(total_bytes, client_bytes + history_bytes, pending_bytes);
         let step_bytes = limit_bytes / HISTORY_STEP_DIVISOR;
         if history_bytes > step_bytes {
             let removed_bytes = history_bytes.min(growth_bytes + step_bytes);
@@ -309,7 +321,7 @@ impl Node {
             // After a failure, the next check repeats it.
             _ = self.with_timeout(compacted).await;
         }
-        if is_full(anonymous_memory_bytes(), limit_bytes + client_bytes + history_bytes) {
+        if is_full(anonymous_memory_bytes(), limit_bytes + excess_bytes) {
             self.on_memory_full(limit_bytes).await;
         }
     }
@@ -360,6 +372,16 @@ mod tests {
     fn a_delete_is_reserved_for_once_it_exceeds_a_third_of_the_spare_memory() {
         assert_eq!(deletion_reserve_bytes(512 << 20, 32 << 20), 0);
         assert_eq!(deletion_reserve_bytes(512 << 20, 132 << 20), 100 << 20);
+    }
+
+    #[test]
+    fn records_that_are_being_removed_raise_no_alarm_within_half_of_the_spare_memory() {
+        for (transient, pending, excess) in [(5, 0, 5), (5, 20, 25), (5, 400, 48), (60, 400, 60)] {
+            assert_eq!(
+                tolerated_excess_bytes(384 << 20, transient << 20, pending << 20),
+                excess << 20
+            );
+        }
     }
 
     #[test]
