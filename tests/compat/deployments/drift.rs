@@ -80,7 +80,8 @@ fn wrong_urls_and_a_stale_list_are_named_while_the_cluster_works() {
     let update = "holdfast member update m1 --peer-urls https://127.0.0.1";
     site.must(&format!("{update}:{}", client.number()));
     members[0].eventually("a note", || site.notes("m0, m2: new connections to m1 fail"));
-    assert!(site.notes("m1: initial-advertise-peer-urls differs"));
+    // The other two commit the change, so m1 may apply it later.
+    members[1].eventually("its note", || site.notes("m1: initial-advertise-peer-urls differs"));
     assert!(!site.must("holdfast status").contains("127.0.0.1"), "it needs no login");
     assert!(site.check(0).contains("warning: new connections to m1 fail"));
     assert!(site.check(1).contains(&format!("(stored: https://127.0.0.1:{})", client.number())));
