@@ -26,7 +26,10 @@ use super::{
 };
 use crate::mutant;
 use crate::storage::Batch;
-use crate::types::{LeaseId, MemberId, Timestamp};
+use crate::types::{KeyRange, LeaseId, MemberId, Timestamp};
+
+/// A delete finds this many keys at a time. It needs no list of all, and deletes each while it is in the processor's cache.
+const DELETE_PAGE_KEYS: usize = 256;
 
 impl Machine {
     /// Applies the entry at `position`. Entries must be applied in the order of the log, each once. The
@@ -279,17 +282,29 @@ impl<'m> Edit<'m> {
     }
 
     fn delete_range(&mut self, delete: &DeleteRange) -> DeleteReply {
-        let mut found = Vec::new();
-        self.writer.snapshot().scan(&delete.range, |record| {
-            found.push(record.clone());
-            true
-        });
-        self.writer.reserve(found.len());
-        for record in &found {
-            self.delete(record.clone());
+        let mut reply = DeleteReply { deleted: 0, prev: Vec::new() };
+        let (mut page, mut rest) = (Vec::new(), None);
+        loop {
+            let range = rest.as_ref().unwrap_or(&delete.range);
+            self.writer.snapshot().scan(range, |record| {
+                page.push(record.clone());
+                page.len() <= DELETE_PAGE_KEYS
+            });
+            let next = if page.len() > DELETE_PAGE_KEYS { page.pop() } else { None };
+            self.writer.reserve(if next.is_some() { self.writer.count(range) } else { page.len() });
+            reply.deleted += page.len() as i64;
+            if delete.prev_kv {
+                reply.prev.extend_from_slice(&page);
+            }
+            page.drain(..).for_each(|record| self.delete(record));
+            let Some(next) = next else { return reply };
+            let (start, _) = next.shared();
+            rest = Some(match &delete.range {
+                KeyRange::Span { end, .. } => KeyRange::Span { start, end: end.clone() },
+                KeyRange::From(_) => KeyRange::From(start),
+                KeyRange::One(_) => unreachable!("one key fills no page"),
+            });
         }
-        let deleted = found.len() as i64;
-        DeleteReply { deleted, prev: if delete.prev_kv { found } else { Vec::new() } }
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnReply, Rejection> {

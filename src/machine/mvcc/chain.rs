@@ -250,6 +250,11 @@ pub struct ChainTable {
 }
 
 const TABLE_COUNT: usize = 256;
+/// A table shrinks when it has room for this multiple of its keys. A large delete then reuses the memory for its last
+/// tombstones, and rehashes few keys.
+const SPARSE_MULTIPLE: usize = 8;
+/// Smaller tables never shrink. Together they take about a megabyte.
+const MAX_KEPT_CAPACITY: usize = 512;
 
 impl Default for ChainTable {
     fn default() -> ChainTable {
@@ -288,6 +293,9 @@ impl ChainTable {
         if let Ok(entry) = table.find_entry(hash, |chain| chain.key() == key) {
             entry.remove();
             self.len -= 1;
+            if table.capacity() > MAX_KEPT_CAPACITY.max(SPARSE_MULTIPLE * table.len()) {
+                table.shrink_to_fit(|chain| self.hash_builder.hash_one(chain.key()));
+            }
         }
     }
 
@@ -305,6 +313,17 @@ mod tests {
 
     fn record(main: i64) -> Record {
         Record::tombstone(b"k", Revision::first_of(main))
+    }
+
+    #[test]
+    fn a_table_returns_the_memory_of_removed_keys() {
+        let mut table = ChainTable::default();
+        let all = (0_u32..).map(u32::to_be_bytes);
+        let keys = Vec::from_iter(all.filter(|key| table_index(table.hash(key)) == 0).take(1_000));
+        keys.iter().for_each(|key| table.add(Chain::new(key)));
+        keys[10..].iter().for_each(|key| table.remove(key));
+        assert!(table.tables[0].capacity() <= MAX_KEPT_CAPACITY);
+        assert!(keys[..10].iter().all(|key| table.get(key).is_some()));
     }
 
     /// Records at 2, 4, 6, ...

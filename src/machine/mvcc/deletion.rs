@@ -160,8 +160,8 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::Origin;
     use crate::machine::tests::{Member, delete, everything, grant, put, put_on, txn};
+    use crate::machine::{DeleteRange, Origin, Reply};
     use crate::storage::{Engine, Memory, Packed};
     use crate::types::{Revision, Timestamp};
 
@@ -201,6 +201,26 @@ mod tests {
             engine.write_flat(std::slice::from_ref(&flat)).unwrap();
             let loaded = Machine::load(engine).unwrap();
             assert_eq!((loaded.live_keys(), loaded.hash()), (1, machine.hash()));
+        }
+    }
+
+    #[test]
+    fn a_delete_of_several_pages_has_each_key_once_and_in_order() {
+        for count in [255, 256, 257, 512, 600] {
+            let mut member = Member::new();
+            puts("a", 0)
+                .take(count)
+                .chain(puts("b", 0).take(count))
+                .for_each(|it| _ = member.ok(it));
+            for range in [KeyRange::prefix(b"a"), everything()] {
+                let outcome =
+                    member.apply(Command::DeleteRange(DeleteRange { range, prev_kv: true }));
+                let Ok(Reply::DeleteRange(reply)) = outcome.reply else { panic!("another reply") };
+                assert_eq!((reply.deleted, reply.prev.len()), (count as i64, count));
+                assert!(reply.prev.is_sorted_by(|a, b| a.key() < b.key()));
+                assert!(outcome.events.into_iter().filter_map(|it| it.prev).eq(reply.prev));
+            }
+            assert_eq!(member.machine.live_keys(), 0);
         }
     }
 

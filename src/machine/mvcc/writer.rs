@@ -6,7 +6,7 @@ use super::{CurrentKeys, History, RECORDS_PER_PUBLISHED_KEYS, SharedKey, Snapsho
 use crate::machine::record::FormerRole;
 use crate::machine::{Event, Record, RecordParts, Rejection, codec, schema};
 use crate::storage::Batch;
-use crate::types::{LeaseId, Revision};
+use crate::types::{KeyRange, LeaseId, Revision};
 
 /// Collects changes under one main revision. Readers see them when [`Writer::publish`] is called; the entry
 /// itself sees them at once, through [`Writer::snapshot`].
@@ -65,6 +65,11 @@ impl<'a> Writer<'a> {
     /// If `key` does not exist.
     pub fn shared(&self, key: &[u8]) -> SharedKey {
         self.keys.shared(key).expect("the key exists")
+    }
+
+    /// The number of keys in `range`, including the changes made so far. This visits none.
+    pub(in crate::machine) fn count(&self, range: &KeyRange) -> usize {
+        self.keys.counted().count(range)
     }
 
     /// The state, including the changes made so far.
