@@ -25,6 +25,15 @@ const BATCHES_PER_ELECTION_TIMEOUT: u32 = 5;
 /// The queue of the state writer takes at most this fraction of the member's memory.
 const WRITER_MEMORY_DIVISOR: u64 = 32;
 
+/// The cache of the log takes at most this fraction of it. A start fills that cache, and a small member needs the memory to
+/// replay a large delete.
+const LOG_CACHE_MEMORY_DIVISOR: u64 = 64;
+
+fn log_cache_bytes(total_bytes: Option<u64>) -> usize {
+    let share_bytes = total_bytes.unwrap_or(u64::MAX) / LOG_CACHE_MEMORY_DIVISOR;
+    LogOptions::default().cache_bytes.min(share_bytes.try_into().unwrap_or(usize::MAX))
+}
+
 /// The member's data on disk, opened and loaded.
 pub(super) struct Stores {
     pub home: Arc<StateDir>,
@@ -50,6 +59,7 @@ impl Stores {
             sync_observer: Some(Arc::new(move |took| syncs.observe(took))),
             written_bytes: meters.log_bytes.clone(),
             segment_bytes: settings.sizes.log_segment_bytes,
+            cache_bytes: log_cache_bytes(settings.limits.total_bytes),
             batch_time: settings.limits.election_timeout / BATCHES_PER_ELECTION_TIMEOUT,
             batch_bytes: settings.sizes.log_batch_bytes,
             writer_mode: if simulated { WriterMode::Task } else { WriterMode::Thread },
@@ -125,5 +135,16 @@ impl Stores {
             }
         }
         Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_small_member_has_a_smaller_log_cache() {
+        let sizes = [Some(384 << 20), Some(1 << 30), None].map(log_cache_bytes);
+        assert_eq!(sizes, [6 << 20, 16 << 20, 16 << 20]);
     }
 }
