@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use super::apply_times::ApplyTimes;
 use super::log_retention::LogRetention;
 use super::log_store::LogStore;
+use super::notices;
 use super::snapshot::{RaftState, SnapshotData, stage};
 use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
 use super::wire;
@@ -187,7 +188,8 @@ impl Applier {
         if !self.is_long(&commands) {
             return self.apply_commands(entry, &commands, batch);
         }
-        for pause in COMMIT_PAUSES {
+        // The commit index may be kept back on its way, and then passes the remaining tasks.
+        for pause in [&COMMIT_PAUSES[..], &[notices::MAX_DELAY], &COMMIT_PAUSES].concat() {
             tokio::time::sleep(pause).await;
         }
         let began_at = self.timing.clock.monotonic();

@@ -11,6 +11,7 @@
 //! | [`network`], [`peer_service`] | openraft's calls to other members, and the calls it receives |
 //! | [`links`], [`frame`], [`wire`], [`traffic`] | connections, message format, metrics |
 //! | [`receipts`], [`silence`] | signs of progress while a large message arrives, and their absence |
+//! | [`notices`] | when a commit index may wait for the next entry |
 //! | [`confirmations`] | proof of leadership for linearizable reads |
 //! | [`failover`] | detection of a dead leader before any election timeout |
 //! | [`consistency`] | checks messages against this member's own log |
@@ -28,6 +29,7 @@ pub mod links;
 pub mod log_retention;
 pub mod log_store;
 pub mod network;
+pub(crate) mod notices;
 pub mod peer_service;
 pub(crate) mod receipts;
 pub mod restored_log;

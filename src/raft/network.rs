@@ -7,12 +7,14 @@
 //!
 //! A commit-only message (a new commit index without entries) is delayed until this member has no other work.
 //! The client's response then goes out first, and the next append often carries the commit index anyway. The
-//! follower does not acknowledge a commit-only message, because it has nothing new to report.
+//! follower does not acknowledge a commit-only message, because it has nothing new to report. It
+//! [waits longer](super::notices) if no client of the follower needs it.
 
 mod heartbeats;
 
 use std::collections::VecDeque;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
@@ -36,6 +38,7 @@ use super::consistency::{ConsistencyCheck, check_request};
 use super::frame;
 use super::links::{Links, Peer};
 use super::log_retention::LogRetention;
+use super::notices::Notices;
 use super::receipts;
 use super::snapshot::SnapshotData;
 use super::traffic::PeerTraffic;
@@ -253,7 +256,8 @@ struct Session<'s, S> {
     deadline: Duration,
     /// When the last answer or receipt arrived, or when the oldest unanswered request was sent if that was later.
     last_progress_at: Instant,
-    next_check: Instant,
+    next_check: Pin<Box<Sleep>>,
+    notices: Notices,
 }
 
 struct SentRequest {
@@ -272,6 +276,7 @@ enum Step {
     Closed,
     /// No answer since the last check.
     DeadlineCheck,
+    NoticeDue,
 }
 
 impl<'s, S> Session<'s, S>
@@ -289,12 +294,22 @@ where
             }) {
                 return Err(rpc_error(Status::aborted("the log is no longer kept for this peer")));
             }
-            match self.step().await {
-                Step::Request(None) => self.input = None,
-                Step::Request(Some(request)) => {
-                    let request = self.delay_commit_index(request).await;
-                    self.send(request).await?;
+            let step = self.step().await;
+            if let Step::Response(Ok(Some(frame))) = &step {
+                self.notices.on_answer(frame);
+            }
+            match step {
+                Step::Request(None) => {
+                    self.input = None;
+                    self.send_kept_notice().await?;
                 }
+                Step::Request(Some(request)) => {
+                    if let Some(request) = self.notices.pass(request) {
+                        let request = self.delay_commit_index(request).await;
+                        self.send(request).await?;
+                    }
+                }
+                Step::NoticeDue => self.send_kept_notice().await?,
                 Step::Response(Ok(Some(frame))) if frame.receipt => {
                     self.last_progress_at = Instant::now();
                     self.network.remote.links.traffic().slow_transfers.observe(&frame);
@@ -321,7 +336,9 @@ where
                 Step::DeadlineCheck if self.is_overdue() => {
                     return Err(rpc_error(Status::unavailable("no answer within the deadline")));
                 }
-                Step::DeadlineCheck => self.next_check = Instant::now() + DEADLINE_CHECK_INTERVAL,
+                Step::DeadlineCheck => {
+                    self.next_check.as_mut().reset(Instant::now() + DEADLINE_CHECK_INTERVAL);
+                }
             }
         }
     }
@@ -353,6 +370,13 @@ where
             }
         }
         request
+    }
+
+    async fn send_kept_notice(&mut self) -> Result<(), RPCError<Raft>> {
+        match self.notices.take() {
+            Some(notice) => self.send(notice).await,
+            None => Ok(()),
+        }
     }
 
     async fn send(&mut self, request: AppendEntriesRequest<Raft>) -> Result<(), RPCError<Raft>> {
@@ -391,19 +415,13 @@ where
                 _ => std::future::pending().await,
             }
         };
-        let check = async {
-            if is_waiting {
-                tokio::time::sleep_until(self.next_check).await;
-            } else {
-                std::future::pending::<()>().await;
-            }
-        };
         tokio::select! {
             biased;
             response = self.link.responses.message() => Step::Response(response),
             request = next_request => Step::Request(request),
             () = self.link.closed.cancelled() => Step::Closed,
-            () = check => Step::DeadlineCheck,
+            () = self.notices.due() => Step::NoticeDue,
+            () = &mut self.next_check, if is_waiting => Step::DeadlineCheck,
         }
     }
 }
@@ -458,7 +476,8 @@ impl RaftNetworkV2<Raft> for Network {
                 peer_last: None,
                 deadline,
                 last_progress_at: Instant::now(),
-                next_check: Instant::now() + DEADLINE_CHECK_INTERVAL,
+                next_check: Box::pin(tokio::time::sleep(DEADLINE_CHECK_INTERVAL)),
+                notices: Notices::new(),
             };
             let responses = futures::stream::unfold(Some(session), |session| async move {
                 let mut session = session?;

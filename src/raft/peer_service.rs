@@ -31,6 +31,7 @@ use super::consistency::{ConsistencyCheck, check_request};
 use super::failover::FastFailover;
 use super::frame;
 use super::incarnation::IncarnationCheck;
+use super::notices::Audience;
 use super::receipts::{self, SlowTransfers};
 use super::transfer::{self, ResponseSender, SnapshotReceiver};
 use super::types::Raft;
@@ -73,6 +74,7 @@ pub struct PeerService {
     #[doc(hidden)]
     pub snapshot_barrier: SnapshotBarrier,
     pub(crate) slow_transfers: Arc<SlowTransfers>,
+    pub(crate) audience: Arc<Audience>,
 }
 
 impl PeerService {
@@ -283,6 +285,7 @@ impl raft_server::Raft for PeerService {
         let slow_transfers = self.slow_transfers.clone();
         let receipts =
             receipts::for_request(&request).inspect_ok(move |it| slow_transfers.observe(it));
+        let accepts_receipts = receipts::are_accepted(&request);
         let pending_appends = PendingAppends::default();
         let pending_responses = pending_appends.clone();
         let (early_sender, early_responses) = mpsc::unbounded_channel();
@@ -337,7 +340,11 @@ impl raft_server::Raft for PeerService {
         });
         let early_responses =
             futures::stream::select(UnboundedReceiverStream::new(early_responses), receipts);
-        Ok(Response::new(futures::stream::select(responses, early_responses).boxed()))
+        let responses = Box::pin(futures::stream::select(responses, early_responses));
+        if accepts_receipts {
+            return Ok(Response::new(self.audience.clone().mark(responses).boxed()));
+        }
+        Ok(Response::new(responses))
     }
 
     async fn vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {

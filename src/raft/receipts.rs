@@ -57,6 +57,10 @@ pub(crate) fn request<T>(messages: T) -> Request<T> {
     request
 }
 
+pub(super) fn are_accepted<T>(request: &Request<T>) -> bool {
+    request.metadata().contains_key(RECEIPTS_KEY)
+}
+
 /// Reports the pieces of a request's body to [`for_request`].
 pub(super) struct Arrivals {
     /// Carries whether the piece belongs to a slow message.

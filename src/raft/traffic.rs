@@ -16,6 +16,7 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use super::links;
+use super::notices::Audience;
 use super::receipts::{Arrivals, SlowTransfers};
 use crate::metrics::{Counter, Histogram, ROUND_TRIP_BOUNDS_US};
 use crate::types::MemberId;
@@ -37,6 +38,7 @@ pub struct PeerTraffic {
 pub struct Traffic {
     peers: Mutex<BTreeMap<MemberId, Arc<PeerTraffic>>>,
     pub(crate) slow_transfers: Arc<SlowTransfers>,
+    pub(crate) audience: Arc<Audience>,
 }
 
 impl Traffic {

@@ -85,7 +85,8 @@ impl<S: Stream + 'static> Server<S> {
             grpc_ports: ports.clients,
             http_ports: ports.http,
             transport: Transport::for_clients(config, member.node.client_budget().clone())
-                .with_scheduler(member.node.scheduler().clone()),
+                .with_scheduler(member.node.scheduler().clone())
+                .with_audience(member.node.traffic().audience.clone()),
             balancing: JoinSet::new(),
             is_ready: false,
         };

@@ -18,6 +18,7 @@ use tonic::Status;
 use tonic::codegen::StdError;
 
 use crate::budget::{Account, Backlog, CallMemory, Charge, Exhausted, Unsent};
+use crate::raft::notices::Attendance;
 
 /// The task of a connection, and the buffers and tables of the HTTP library. TLS has further buffers.
 const CONNECTION_BYTES: usize = 48 << 10;
@@ -205,11 +206,24 @@ pub struct MeteredResponse<B> {
     memory: CallMemory,
     unsent: Unsent,
     is_grpc: bool,
+    _attendance: Option<Attendance>,
 }
 
 impl<B> MeteredResponse<B> {
     pub fn new(body: B, memory: CallMemory, is_grpc: bool) -> MeteredResponse<B> {
-        MeteredResponse { body: Some(body), memory, unsent: Unsent::default(), is_grpc }
+        MeteredResponse {
+            body: Some(body),
+            memory,
+            unsent: Unsent::default(),
+            is_grpc,
+            _attendance: None,
+        }
+    }
+
+    /// Keeps `attendance` until the response has ended.
+    pub(crate) fn keeping(mut self, attendance: Option<Attendance>) -> MeteredResponse<B> {
+        self._attendance = attendance;
+        self
     }
 
     /// Ends the response. A frame of gRPC has whole messages, so a status can follow the previous one.

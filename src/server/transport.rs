@@ -31,6 +31,7 @@ use crate::budget::{Account, Budget, CallMemory};
 use crate::config::Config;
 use crate::dial::Stream;
 use crate::fair::{self, ACCEPTS_PER_TURN, Purpose, Scheduler};
+use crate::raft::notices::Audience;
 use crate::server::coalesce::CoalescedWrites;
 use crate::server::metered::{ConnectionMeter, MeteredRequest, MeteredResponse, head_bytes};
 
@@ -73,6 +74,8 @@ pub struct Transport {
     budget: Option<Arc<Budget>>,
     /// `None` for other members, which never wait for clients, and for the ports of metrics and probes.
     scheduler: Option<Arc<Scheduler>>,
+    /// `None` in the same cases.
+    audience: Option<Arc<Audience>>,
 }
 
 /// Runs the calls of a connection as its work.
@@ -106,6 +109,10 @@ impl Transport {
         Transport { scheduler: Some(scheduler), ..self }
     }
 
+    pub(crate) fn with_audience(self, audience: Arc<Audience>) -> Transport {
+        Transport { audience: Some(audience), ..self }
+    }
+
     pub fn for_peers() -> Transport {
         let mut transport = Transport::new();
         transport
@@ -135,6 +142,7 @@ impl Transport {
             closing: CancellationToken::new(),
             budget: None,
             scheduler: None,
+            audience: None,
         }
     }
 
@@ -153,7 +161,7 @@ impl Transport {
         for mut incoming in listeners {
             let (builder, services) = (self.builder.clone(), services.clone());
             let (closing, budget) = (self.closing.child_token(), self.budget.clone());
-            let scheduler = self.scheduler.clone();
+            let (scheduler, audience) = (self.scheduler.clone(), self.audience.clone());
             self.listeners.spawn(async move {
                 // The guard closes the connections even if this task is aborted.
                 let close_connections = closing.clone().drop_guard();
@@ -173,9 +181,15 @@ impl Transport {
                                 scheduler.as_ref().zip(account.as_ref()).map(|(it, account)| {
                                     it.connection_flow(&stream.connection().peer_address(), account)
                                 });
-                            let serving =
-                                serve_connection(builder, stream, services, closing, account)
-                                    .boxed();
+                            let serving = serve_connection(
+                                builder,
+                                stream,
+                                services,
+                                closing,
+                                account,
+                                audience.clone(),
+                            )
+                            .boxed();
                             let serving = match flow {
                                 Some(flow) => flow.run(Purpose::Keeping, serving).boxed(),
                                 None => serving,
@@ -229,6 +243,7 @@ async fn serve_connection<S, T, B>(
     services: T,
     closing: CancellationToken,
     account: Option<Arc<Account>>,
+    audience: Option<Arc<Audience>>,
 ) where
     S: Stream + 'static,
     T: Service<Request<Body>, Response = Response<B>, Error = Infallible> + Clone,
@@ -256,6 +271,8 @@ async fn serve_connection<S, T, B>(
         request
             .extensions_mut()
             .insert(Connection { memory: memory.clone(), ..connection.clone() });
+        let reads_own_state = request_head::reads_own_state(request.uri().path());
+        let mut attendance = audience.as_ref().filter(|_| reads_own_state).map(Audience::enter);
         let timeout = grpc_timeout(request.headers());
         let mut response = services
             .clone()
@@ -278,7 +295,8 @@ async fn serve_connection<S, T, B>(
                 (polled, _) => polled,
             });
             let memory = std::mem::take(&mut memory);
-            Poll::Ready(Ok(response.map(|body| MeteredResponse::new(body, memory, is_grpc))))
+            let response = response.map(|body| MeteredResponse::new(body, memory, is_grpc));
+            Poll::Ready(Ok(response.map(|body| body.keeping(attendance.take()))))
         })
         .right_future()
     });

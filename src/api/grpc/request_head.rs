@@ -68,3 +68,8 @@ pub fn purpose(path: &str) -> Purpose {
         _ => Purpose::Other,
     }
 }
+
+/// Whether a call may depend on the entries that this member has applied. A follower only forwards a session.
+pub(crate) fn reads_own_state(path: &str) -> bool {
+    path != "/holdfast.v1.Locks/Session"
+}

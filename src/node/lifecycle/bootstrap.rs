@@ -320,6 +320,7 @@ async fn assemble(
         lost_acked_entries: watch::Sender::new(false),
         consistency,
         snapshot_barrier: SnapshotBarrier::default(),
+        audience: node.traffic().audience.clone(),
         slow_transfers: node.traffic().slow_transfers.clone(),
     });
     Ok((node, peer_service, tasks, participation))
