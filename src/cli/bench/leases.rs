@@ -103,7 +103,9 @@ pub async fn revoke(channel: Connection, id: i64) -> Result<(), Status> {
 
 /// Renews the leases. Returns only if that fails.
 async fn keep_alive(channel: Connection, ids: Vec<i64>) -> Result<(), Status> {
-    let ticks = IntervalStream::new(tokio::time::interval(KEEP_ALIVE_INTERVAL));
+    // The leases are new. Renewing them all at once would load the start of the measurement.
+    let first = tokio::time::Instant::now() + KEEP_ALIVE_INTERVAL;
+    let ticks = IntervalStream::new(tokio::time::interval_at(first, KEEP_ALIVE_INTERVAL));
     let requests =
         ticks.flat_map(move |_| stream::iter(ids.clone())).map(|id| LeaseKeepAliveRequest { id });
     let mut responses = LeaseClient::new(channel).lease_keep_alive(requests).await?.into_inner();
