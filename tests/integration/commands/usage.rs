@@ -98,9 +98,10 @@ async fn revoking_ends_one_users_leases_and_spares_its_finished_jobs() {
     other.unblock().await;
     assert_eq!(other.code().await, Some(0));
 
-    red.lease().await;
-    root.out("user delete red").await;
-    assert_has(&root.out("user revoke-leases red").await, "revoked: 1\n");
+    // Not red, whose job may have begun to open another session when it lost the first.
+    root.of("blue:pw").lease().await;
+    root.out("user delete blue").await;
+    assert_has(&root.out("user revoke-leases blue").await, "revoked: 1\n");
 }
 
 #[tokio::test]
