@@ -452,7 +452,7 @@ impl RaftNetworkV2<Raft> for Network {
     {
         Box::pin(async move {
             let deadline = option.hard_ttl().max(APPEND_DEADLINE);
-            // A leader without a quorum withholds `input` for a while. No stream is needed until then.
+            // openraft may have nothing to send for a long time. No stream is needed until then.
             let Some(first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };

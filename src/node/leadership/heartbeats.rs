@@ -5,11 +5,13 @@
 //! So that setting is as long as openraft allows, and this task sets the interval.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use super::quiet::QuietPeriods;
 use crate::clock::time_to_aligned_tick;
 use crate::node::{Node, until_true};
 
@@ -35,9 +37,12 @@ impl Node {
         let idle_interval = interval.max(idle_interval.min(MAX_IDLE_INTERVAL));
         let (mut last_sent, mut last_index): (Option<Duration>, u64) = (None, 0);
         let mut pause = interval;
+        let lease = Duration::from_millis(self.raft.config().election_timeout_max);
+        let (mut quiet, mut led_term) = (QuietPeriods::new(lease), 0);
         loop {
             if !metrics.borrow_watched().state.is_leader() {
                 last_sent = None;
+                self.leadership.is_quiet.store(false, Ordering::Relaxed);
                 tokio::select! {
                     changed = role.changed() => if changed.is_err() { return },
                     () = until_true(&mut stopping) => return,
@@ -49,12 +54,18 @@ impl Node {
                 self.meters().late_heartbeats.increment();
             }
             last_sent = Some(now);
-            if self.raft.trigger().heartbeat().await.is_err() {
+            let term = metrics.borrow_watched().vote.leader_id.term;
+            if std::mem::replace(&mut led_term, term) != term {
+                quiet = QuietPeriods::new(lease);
+            }
+            let silence = self.quorum_silence();
+            let is_quiet = quiet.advance(pause, silence);
+            self.leadership.is_quiet.store(is_quiet, Ordering::Relaxed);
+            if !is_quiet && self.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
             let index = self.applied_index();
-            let acked = self.raft.metrics().borrow_watched().last_quorum_acked;
-            let is_acked = acked.is_none_or(|acked| acked.elapsed() < idle_interval * 3 / 2);
+            let is_acked = silence.is_none_or(|silence| silence < idle_interval * 3 / 2);
             pause = if index == last_index && is_acked { idle_interval } else { interval };
             last_index = index;
             tokio::select! {
@@ -62,5 +73,13 @@ impl Node {
                 () = until_true(&mut stopping) => return,
             }
         }
+    }
+
+    /// On the leader, the age of its last message that a quorum has answered.
+    fn quorum_silence(&self) -> Option<Duration> {
+        if self.raft.voter_ids().eq([self.identity.member_id.0]) {
+            return Some(Duration::ZERO);
+        }
+        self.raft.metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
     }
 }

@@ -4,13 +4,14 @@
 //! - [`report`]: the log lines about leaders and the quorum;
 //! - [`clock`], [`wall_clock`]: cluster time on the leader, and the time of day;
 //! - [`reluctance`]: which members would rather not lead;
-//! - [`heartbeats`]: sent by the leader;
+//! - [`heartbeats`], [`quiet`]: when the leader sends heartbeats;
 //! - [`failover`]: an election as soon as the leader's process has died;
 //! - [`transfer`]: moves leadership on request, or when this member cannot lead any more.
 
 mod clock;
 pub(super) mod failover;
 mod heartbeats;
+mod quiet;
 pub(super) mod reluctance;
 mod report;
 pub(super) mod role;
@@ -19,6 +20,7 @@ pub(super) mod transfer;
 mod wall_clock;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
 
@@ -29,4 +31,6 @@ pub(super) struct LeadershipState {
     pub failover: Arc<FastFailover>,
     /// Whether this member has a leader that a quorum follows.
     pub has_leader: watch::Receiver<bool>,
+    /// Whether this member leads, but must send no heartbeats now.
+    pub is_quiet: AtomicBool,
 }

@@ -267,6 +267,7 @@ async fn assemble(
             reluctance: Reluctance::new(settings),
             failover: failover.clone(),
             has_leader,
+            is_quiet: Default::default(),
         },
         health: HealthState {
             locks,
@@ -443,9 +444,8 @@ fn raft_config(settings: &Settings, identity: &Identity) -> Result<openraft::Con
         cluster_name: identity.cluster_id.to_string(),
         // Serves only as the heartbeat response timeout. `send_heartbeats` sets the actual interval.
         heartbeat_interval: election_timeout_min * 9 / 10,
-        // A leader that has lost its quorum pauses its messages periodically, so that followers that still
-        // receive them can elect a new leader. This is the shortest interval that openraft accepts.
-        quorum_loss_probe_interval: Some(2 * election_timeout_max),
+        // See `leadership/quiet.rs`.
+        quorum_loss_probe_interval: None,
         election_timeout_min,
         election_timeout_max,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_count),
