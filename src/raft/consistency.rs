@@ -35,8 +35,8 @@ const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(10);
 const DATA_LOST: &str = "this member has lost data that it had stored";
 const CONTRADICTION: &str = "the leader's log contradicts entries that this member has committed";
 
-/// Refuses the appends that openraft makes by mistake, when one of its tasks is overtaken by another. The sender checks
-/// this, and so does the receiver, because a leader of an earlier release does not.
+/// Refuses the appends that the openraft of earlier releases makes by mistake, when one of its tasks is overtaken by
+/// another. The sender checks this too, because a follower of such a release may not.
 ///
 /// # Errors
 ///

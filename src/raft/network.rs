@@ -199,7 +199,7 @@ impl Remote {
     }
 }
 
-/// openraft waits before it tries again only if the peer is `Unreachable`, not after other errors.
+/// openraft waits before it tries again if the peer is `Unreachable`. After other errors it does so only if they repeat.
 fn rpc_error(status: Status) -> RPCError<Raft> {
     match status.code() {
         Code::Unavailable

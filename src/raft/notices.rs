@@ -22,7 +22,7 @@ use tonic::Status;
 use super::types::Raft;
 use crate::pb::peer::Frame;
 
-/// How much older the state can be that the first serializable read at an unhurried follower sees.
+/// It suffices for 50 entries a second. The first serializable read at an unhurried follower may see a state that much older.
 pub(super) const MAX_DELAY: Duration = Duration::from_millis(20);
 
 /// Entries are frequent once so many more have been sent than one in each [`MAX_DELAY`]. Among rare entries, a notice

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, StreamAppendError, TransferLeaderRequest, VoteRequest,
@@ -121,8 +121,7 @@ impl AppendAdmission {
     }
 }
 
-/// Tracks when the last leader message arrived. openraft cannot be used for this, because it keeps reporting
-/// the last leader after contact is lost.
+/// Tracks when the last leader message arrived. openraft's own record stands still while it waits for the disk.
 pub struct LeaderContact {
     clock: Arc<dyn Clock>,
     /// Monotonic clock. Zero: never.
@@ -203,6 +202,29 @@ struct PendingAppend {
 
 /// Oldest first. Bounded, because openraft limits the number of unanswered requests.
 type PendingAppends = Arc<Mutex<VecDeque<PendingAppend>>>;
+
+/// The appends of one stream. Dropping it reports the stream's end for a fast failover: when the connection breaks,
+/// openraft may drop its input without reading the error.
+struct AppendInput {
+    frames: Streaming<Frame>,
+    failover: Arc<FastFailover>,
+    error: Option<Status>,
+}
+
+impl AppendInput {
+    fn fail(mut self, status: Status) {
+        tracing::debug!(%status, "append stream ended");
+        self.error = Some(status);
+    }
+}
+
+impl Drop for AppendInput {
+    fn drop(&mut self) {
+        let mut unread = std::iter::from_fn(|| self.frames.next().now_or_never().flatten());
+        let error = self.error.take().or_else(|| unread.find_map(Result::err));
+        self.failover.report_broken_stream(error.as_ref());
+    }
+}
 
 /// The checks that each append must pass.
 #[derive(Clone)]
@@ -295,23 +317,20 @@ impl raft_server::Raft for PeerService {
             consistency: self.consistency.clone(),
             slow_transfers: self.slow_transfers.clone(),
         };
-        let requests = futures::stream::unfold(request.into_inner(), move |mut frames| {
+        let input = AppendInput { frames: request.into_inner(), failover, error: None };
+        let requests = futures::stream::unfold(input, move |mut input| {
             let (contact, pending_appends) = (contact.clone(), pending_appends.clone());
-            let (checks, failover) = (checks.clone(), failover.clone());
-            let early_sender = early_sender.clone();
+            let (checks, early_sender) = (checks.clone(), early_sender.clone());
             async move {
-                match next_append(&mut frames, &pending_appends, &checks, &early_sender).await {
+                let next = next_append(&mut input.frames, &pending_appends, &checks, &early_sender);
+                match next.await {
                     Ok(Some(request)) => {
                         contact.record_message();
-                        Some((request, frames))
+                        Some((request, input))
                     }
-                    Ok(None) => {
-                        failover.report_broken_stream(None);
-                        None
-                    }
+                    Ok(None) => None,
                     Err(status) => {
-                        tracing::debug!(%status, "append stream ended");
-                        failover.report_broken_stream(Some(&status));
+                        input.fail(status);
                         None
                     }
                 }
@@ -458,7 +477,6 @@ async fn install(
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt;
     use openraft::EntryPayload;
     use openraft::alias::CommittedLeaderIdOf;
     use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt};

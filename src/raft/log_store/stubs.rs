@@ -12,7 +12,7 @@ use openraft::EntryPayload;
 use super::LogStore;
 use crate::raft::types::{LogEntry, Payload};
 
-/// With this size, the entries that openraft reads ahead take 8 MiB.
+/// With this size, the entries that openraft reads ahead take 8 MiB, and so do those that are being applied.
 const MAX_WHOLE_BYTES: usize = 8 << 10;
 
 impl LogStore {
