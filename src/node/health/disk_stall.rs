@@ -131,14 +131,12 @@ impl Node {
             let waited = waits.time(wait, self.clock.monotonic());
             let stalled = find_stall(&self.health.stall.log, self.writer.work(), waited, limit);
             self.report_stall(stalled);
-            if stalled.is_none() && !heartbeats_stopped {
+            if stalled.is_none() {
+                heartbeats_stopped = false;
                 continue;
             }
             let leads = self.role().leader == Some(self.identity.member_id);
             if !leads || self.raft.voter_ids().count() == 1 {
-                if stalled.is_none() {
-                    heartbeats_stopped = false;
-                }
                 continue;
             }
             tokio::select! {
