@@ -255,7 +255,8 @@ async fn a_late_answer_to_a_heartbeat_counts_as_contact_but_confirms_no_later_re
     let (before, voters) = (confirmations.newest(), [[1, 2].into()]);
     answers.add_permits(1);
     let second = network.append_entries(request(2, &[]), option());
-    tokio::time::timeout(Duration::from_secs(30), second).await.expect("an answer").unwrap();
+    let answer = tokio::time::timeout(Duration::from_secs(30), second).await.expect("an answer");
+    assert_eq!(answer.unwrap(), Ok(Some(log_id(1))));
     assert_eq!(*follower.streams.lock().unwrap(), 1);
     assert!(confirmations.wait_for_majority(1, 1, before, &voters).now_or_never().is_none());
 }

@@ -48,6 +48,9 @@ const LONG_TTL_SECONDS: i64 = 600;
 /// The timeout of a command that does not wait for a lock.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// An election timeout that a test does not wait for.
+const NO_TIMEOUT: Duration = Duration::from_secs(40);
+
 /// Which member is replaced next.
 #[derive(Debug, Clone, Copy)]
 enum Order {
@@ -563,4 +566,53 @@ async fn open_in_the_other(mut cluster: Cluster, writer: &Path, reader: &Path) {
         cluster.restart(0).await;
         assert_eq!(contents(&cluster), expected, "{} restores {file}", reader.display());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
+async fn leadership_passes_between_each_release_and_this_one_before_any_timeout() {
+    for release in Release::all() {
+        pass_leadership(release).await;
+    }
+}
+
+async fn pass_leadership(release: Release) {
+    let released = &release.program();
+    let mut cluster = released_cluster(release, 3).await;
+    cluster.extend_deadline(2 * AFTER_ELECTION);
+    // It applies from each member's next start, because founders could wait that long for their first election.
+    let timeout = format!("--election-timeout={}", NO_TIMEOUT.as_millis());
+    (0..3).for_each(|member| cluster.add_flags(member, &[&timeout]));
+    // Of two survivors with equal logs, the one with the lower id stands. So each runs both programs.
+    for programs in [[program(), released, released], [released, program(), program()]] {
+        for (member, program) in programs.into_iter().enumerate() {
+            // A leader with the long timeout sends too few heartbeats for a member that still has the short one.
+            move_leader_to(&mut cluster, if member == 2 { 0 } else { 2 }).await;
+            cluster.kill(member);
+            cluster.set_program(member, program);
+            cluster.spawn(member);
+            cluster.wait_until_serving(member).await;
+        }
+        // These transfers go in both directions.
+        for target in [0, 1, 0, 2] {
+            move_leader_to(&mut cluster, target).await;
+        }
+        cluster.kill(2);
+        let failover = tokio::time::timeout(NO_TIMEOUT / 2, cluster.leader()).await;
+        let leader = failover.unwrap_or_else(|_| panic!("no fast failover beside {release:?}"));
+        cluster.client(leader).await.put("after", "failover", None).await.expect("a write");
+        cluster.spawn(2);
+        cluster.wait_until_serving(2).await;
+    }
+}
+
+async fn move_leader_to(cluster: &mut Cluster, target: usize) {
+    let leader = cluster.leader().await;
+    let status = cluster.client(target).await.status().await.expect("a status");
+    let id = status.header().expect("a header").member_id();
+    let mut client = cluster.client(leader).await;
+    // After a transfer that has failed, an election begins at 0.3 of the timeout at the earliest.
+    let moved = tokio::time::timeout(NO_TIMEOUT / 4, client.move_leader(id)).await;
+    moved.expect("a transfer before any timeout").expect("a transfer");
+    assert_eq!(cluster.leader().await, target);
 }
