@@ -75,6 +75,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process that uses less than this does not use huge pages. The caches of a busy member without data take half of it.
 const HUGE_PAGES_MIN_BYTES: u64 = 128 << 20;
+/// Neither does a member with a lower limit than this. They waste more than 10 MiB, which it needs for a large delete.
+const HUGE_PAGES_MIN_LIMIT_BYTES: u64 = 512 << 20;
 /// A member is idle, and disables huge pages, after [`CHECKS_UNTIL_IDLE`] consecutive checks with at most this
 /// many new entries and revisions each.
 const FEW_ENTRIES: u64 = 10;
@@ -164,11 +166,15 @@ pub fn second_state_fits(data_bytes: u64, max_process_bytes: Option<u64>) -> boo
     anonymous_memory_bytes().is_none_or(fits)
 }
 
-/// Prepares for loading a state that takes `bytes` on the disk.
-pub fn prepare_for_load(bytes: u64) {
-    if bytes >= HUGE_PAGES_MIN_BYTES / 4 {
+/// Prepares for loading a state that takes `bytes` on the disk, in a member with `limit_bytes` of memory.
+pub fn prepare_for_load(bytes: u64, limit_bytes: Option<u64>) {
+    if bytes >= HUGE_PAGES_MIN_BYTES / 4 && affords_huge_pages(limit_bytes) {
         use_huge_pages(true);
     }
+}
+
+fn affords_huge_pages(limit_bytes: Option<u64>) -> bool {
+    limit_bytes.is_none_or(|bytes| bytes >= HUGE_PAGES_MIN_LIMIT_BYTES)
 }
 
 /// Whether memory usage exceeds `max_process_bytes` even after unused memory is returned to the operating system.
@@ -264,7 +270,9 @@ impl Node {
             stable_checks = if entries <= FEW_ENTRIES { stable_checks + 1 } else { 0 };
             let used_bytes = anonymous_memory_bytes();
             let is_busy = stable_checks < CHECKS_UNTIL_IDLE;
-            let wanted = is_busy && used_bytes.is_some_and(|bytes| bytes > HUGE_PAGES_MIN_BYTES);
+            let wanted = is_busy
+                && affords_huge_pages(self.limits.total_bytes)
+                && used_bytes.is_some_and(|bytes| bytes > HUGE_PAGES_MIN_BYTES);
             if has_huge_pages.replace(wanted) != Some(wanted) {
                 use_huge_pages(wanted);
             }

@@ -70,10 +70,10 @@ impl Stores {
             let has_raft_state = log.has_raft_state().map_err(StartError::Log)?;
             Ok::<_, StartError>((log, has_raft_state))
         };
-        let opening = home.clone();
+        let (opening, limit_bytes) = (home.clone(), settings.limits.total_bytes);
         let load = move || {
             let mut engine = opening.open()?;
-            prepare_for_load(engine.size_bytes());
+            prepare_for_load(engine.size_bytes(), limit_bytes);
             let loaded = Applier::load(engine.as_ref());
             if loaded.is_ok() {
                 // The entries to replay may need the memory that the scan has left in the cache.
