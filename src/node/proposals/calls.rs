@@ -224,8 +224,10 @@ impl Calls {
     /// cover their entries, whose outcomes are then never seen here.
     pub fn fail_sent(&self) {
         let mut inner = self.lock();
-        let ids: Vec<u64> =
+        let mut ids: Vec<u64> =
             inner.calls.iter().filter(|(_, call)| call.sent.is_some()).map(|(id, _)| *id).collect();
+        // The order of the table differs between processes, and a simulation must repeat.
+        ids.sort_unstable();
         for id in ids {
             if let Some(call) = inner.remove(id) {
                 let _ = call.answer.send(Err(Failure::Unknown));
