@@ -101,8 +101,10 @@ impl Node {
                 && !contact.is_transferring()
                 && self.meters().apply_times.explains_silence(self.clock.monotonic(), timeout);
             // The only voter never loses contact, but needs an election after a transfer that has failed.
-            let needs_timer = (!is_stable && !awaits_leader)
-                || (is_only_voter && !mutant::is("transfer-endless"));
+            let mut needs_timer = (!is_stable && !awaits_leader) || is_only_voter;
+            if mutant::is("transfer-endless") && is_stable {
+                needs_timer = false;
+            }
             let may_stand = *participation.borrow_and_update() == Participation::Allowed
                 && !self.disk_stalled();
             self.set_election_timer(needs_timer && may_stand);
