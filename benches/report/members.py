@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 import urllib.request
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
@@ -19,6 +20,8 @@ from pathlib import Path
 from typing import IO, Any
 
 Result = dict[str, Any]
+# Syncs of the log, by process and by the upper bound of their duration in ms.
+Syncs = Counter[tuple[int, float]]
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE_SECONDS = 300
 QUOTA = f"--quota-backend-bytes={8 << 30}"
@@ -28,6 +31,13 @@ PORTS = itertools.cycle(random.sample(range(25_000, 32_000), 7_000))
 SHOWN_LINES = 30
 # The allocator returns unused memory within this time.
 SETTLING_SECONDS = 40
+# More than the members take in any table.
+TOUCHED_BYTES = 6 << 30
+
+
+def touch_memory() -> None:
+    """A virtual machine is slow at the first use of memory, which would count for one side only."""
+    bytearray(b".") * TOUCHED_BYTES
 
 
 def is_free(port: int) -> bool:
@@ -82,6 +92,16 @@ def built(selection: str) -> str:
 def harness() -> str:
     """The program of tests/support/harness. It is built unless HARNESS_BIN names it."""
     return os.environ.get("HARNESS_BIN") or built("-p holdfast-harness")
+
+
+def sync_counts(metrics: str) -> dict[float, float]:
+    """The syncs in each bucket of a member's histogram, by its upper bound in ms."""
+    bucket = r'^etcd_disk_wal_fsync_duration_seconds_bucket\{le="(.+)"\} (\S+)$'
+    counts, shorter = {}, 0.0
+    for bound, total in re.findall(bucket, metrics, re.MULTILINE):
+        counts[float(bound) * 1000] = float(total) - shorter
+        shorter = float(total)
+    return counts
 
 
 class Cluster(ExitStack):
@@ -174,6 +194,17 @@ class Cluster(ExitStack):
         pages = max(int(file.read_text().split()[1]) for file in files)
         return pages * os.sysconf("SC_PAGE_SIZE") >> 20
 
+    def syncs(self) -> Syncs:
+        counts: Syncs = Counter()
+        for member, pid in self.pids.items():
+            for bound, count in sync_counts(self.get(member, "/metrics")).items():
+                counts[pid, bound] = round(count)
+        return counts
+
+    def longest_sync_ms(self, since: Syncs) -> float:
+        """Covers the members that run now, and is rounded up to a power of two."""
+        return max((bound for _, bound in self.syncs() - since), default=0)
+
     def revision(self, member: int = 0) -> int:
         read = {"key": "AA==", "serializable": True}
         return int(self.call(member, "/v3/kv/range", read)["header"]["revision"])
@@ -187,8 +218,18 @@ class Cluster(ExitStack):
         return [self.generator, "bench", *arguments.split(), *target, *measured]
 
     def bench(self, arguments: str) -> Result:
+        before = self.syncs()
         with running(self.bench_command(arguments)) as process:
-            return result_of(process)
+            return self.with_evidence(result_of(process), before)
+
+    def with_evidence(self, result: Result, since: Syncs) -> Result:
+        """Adds the fields which show whether the disk or the generator has shaped a result."""
+        thousands = result["ops_per_second"] / 1000
+        return result | {
+            "longest_sync_ms": self.longest_sync_ms(since),
+            "generator_cores": result["client_cpu_seconds_per_1000"] * thousands,
+            "server_cores": result["cpu_seconds_per_1000"] * thousands,
+        }
 
 
 def result_of(generator: subprocess.Popen[str], *, may_have_errors: bool = False) -> Result:
