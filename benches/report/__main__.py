@@ -13,6 +13,8 @@ import os
 import re
 import signal
 import sys
+import tempfile
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -24,12 +26,11 @@ import million
 import network
 import rates
 import rivals
+import secure
 import steady
-from members import ROOT
+from members import ROOT, touch_memory
 
 PAGE = ROOT / "docs/reference/performance.md"
-# More than the members take in any table.
-TOUCHED_BYTES = 6 << 30
 
 
 def parser_for(tables: Iterable[str]) -> argparse.ArgumentParser:
@@ -52,21 +53,39 @@ def parser_for(tables: Iterable[str]) -> argparse.ArgumentParser:
         help="also compare with this build of Holdfast",
     )
     option("--spread", action="store_true", help="put clients on all members, not on the leader")
-    option("--seconds", type=float, default=5, help="of each measurement")
-    option("--rounds", type=int, default=3, help="of which the median counts")
-    option("--minutes", type=int, default=10, help="of the table steady")
+    option("--skip-etcd", action="store_true", help="compare rates only with other builds")
+    option("--seconds", type=float, default=2, help="of a round (2); some cases take a multiple")
+    option("--rounds", type=fleet.positive, default=5, help="of which the median counts (5)")
+    option("--minutes", type=fleet.positive, default=10, help="of the table steady")
     option("--sessions", type=int, default=10_000, help="with 100 locks each")
     option("--ttl", type=int, default=10, help="of those sessions, in seconds")
-    option("--case", help="arguments of `holdfast bench`, for the tables case and threads")
+    option("--backups", type=Path, default="/dev/shm", help="a folder off the members' disk")
+    option(
+        "--case",
+        action="append",
+        help="arguments of `holdfast bench`, for the tables case and threads; repeatable",
+    )
+    option("--secure", action="store_true", help="run --case with TLS and logins")
     option("--only", nargs="+", choices=tables, help="these tables, instead of those of the page")
+    option("--write", action="store_true", help="also write the tables of --only to the page")
     option("--page", type=Path, default=PAGE, help="the page whose tables are rewritten")
     return parser
 
 
+def rewrite(page: Path, name: str, lines: list[str]) -> None:
+    start, mark, rest = page.read_text().partition(f"<!-- {name} -->\n")
+    page.write_text(start + mark + "\n".join([*lines, rest[rest.index("<!-- end -->") :]]))
+
+
+def is_off_members_disk(folder: Path) -> bool:
+    return folder.is_dir() and folder.stat().st_dev != os.stat(tempfile.gettempdir()).st_dev
+
+
 def main() -> None:
     tables: dict[str, Callable[[], Iterable[str]]] = {
-        "sessions": lambda: rates.compare(setup, rates.SESSIONS),
-        "latency": lambda: rates.latency_by_rate(setup, options.page.with_name("latency.svg")),
+        "secure-fleet": lambda: secure.fleet(setup),
+        "sessions": lambda: rates.compare(setup, rates.LOCKS),
+        "latency": lambda: rates.latency_by_rate(setup, plot),
         "steady": lambda: steady.minutes(setup, options.minutes),
         "ended": lambda: steady.ended(setup),
         "etcd-api": lambda: rates.compare(setup, rates.ETCD_API),
@@ -74,18 +93,20 @@ def main() -> None:
         "zookeeper": lambda: rivals.zookeeper(setup),
         "million": lambda: million.capacity(setup, options.sessions, options.ttl),
         "secure": lambda: million.secure_failovers(setup, options.sessions, options.ttl),
-        "outliers": lambda: million.outliers(setup, options.sessions * million.LOCKS_EACH),
+        "outliers": lambda: million.outliers(setup, locks, options.backups),
         "network": lambda: network.distances(setup),
         "failover": lambda: failover.pauses(setup),
         "idle": lambda: costs.idle(setup),
-        "restart": lambda: costs.restart(setup, options.sessions * million.LOCKS_EACH),
+        "restart": lambda: costs.restart(setup, locks),
         "go": lambda: go.cycles(setup),
-        "case": lambda: rates.compare(setup, [rates.by_hand(case)]),
-        "threads": lambda: costs.threads(setup, f"{case} --leader"),
+        "case": lambda: rates.compare(setup, [rates.single(it, it) for it in cases], start),
+        "threads": lambda: (line for it in cases for line in costs.threads(setup, it, start)),
     }
     parser = parser_for(tables)
     options = parser.parse_args()
-    case = options.case or "session-lock --clients 1024"
+    cases = options.case or ["session-lock --clients 1024"]
+    start: rates.Start = secure.started if options.secure else rates.started
+    locks = options.sessions * million.LOCKS_EACH
     others = {title: Path(program) for title, program in options.against}
     others |= {"the package": options.package} if options.package else {}
     generator = options.generator or options.holdfast
@@ -93,20 +114,29 @@ def main() -> None:
     for program in (*programs, *others.values()):
         if not os.access(program, os.X_OK):
             parser.error(f"{program} is not a program")
-    setup = rates.Setup(*programs, others, options.spread, options.seconds, options.rounds)
+    setup = rates.Setup(
+        *programs, others, options.spread, options.seconds, options.rounds, options.skip_etcd
+    )
     on_page = [it for it in re.findall("<!-- (.*) -->", options.page.read_text()) if it in tables]
-    for name in options.only or (["case", "threads"] if options.case else on_page):
-        # A virtual machine is slow at the first use of memory, which would count for one side only.
-        bytearray(b".") * TOUCHED_BYTES
-        lines = []
+    names = options.only or (["case", "threads"] if options.case else on_page)
+    writes = options.write or not (options.only or options.case)
+    plot = (options.page.parent if writes else Path()) / "latency.svg"
+    if writes and (missing := set(names) - set(on_page)):
+        parser.error(f"{options.page} has no place for {', '.join(missing)}")
+    if options.skip_etcd and (writes or not others):
+        parser.error("--skip-etcd needs --against, and cannot write the page")
+    if "outliers" in names and not is_off_members_disk(options.backups):
+        parser.error("--backups must be a folder on another file system than the members' TMPDIR")
+    for name in names:
+        began, lines = time.monotonic(), []
+        touch_memory()
         for line in tables[name]():
             print(line, flush=True)
             lines.append(line)
-        print()
-        if name in on_page:
-            start, mark, rest = options.page.read_text().partition(f"<!-- {name} -->\n")
-            lines.append(rest[rest.index("<!-- end -->") :])
-            options.page.write_text(start + mark + "\n".join(lines))
+        print(flush=True)
+        print(f"{name} took {time.monotonic() - began:.0f} s", file=sys.stderr)
+        if writes:
+            rewrite(options.page, name, lines)
 
 
 # Ends the members too.

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from members import SETTLING_SECONDS, Cluster
-from rates import Setup, started
+from rates import Setup, Start, placed, started
 
 
 def thread_nanos(cluster: Cluster) -> Counter[str]:
@@ -24,10 +24,11 @@ def thread_nanos(cluster: Cluster) -> Counter[str]:
     return nanos
 
 
-def threads(setup: Setup, arguments: str) -> Iterator[str]:
+def threads(setup: Setup, case: str, start: Start) -> Iterator[str]:
+    arguments = placed(setup, case)
     yield "| members | thread | CPU µs for one operation |"
     yield "| --- | --- | --: |"
-    with started(setup.holdfast, setup) as cluster:
+    with start(setup.holdfast, setup) as cluster:
         cluster.bench(f"{arguments} {setup.timing}")
         before = thread_nanos(cluster)
         count = cluster.bench(f"{arguments} --duration {setup.seconds} --warmup 0")["operations"]

@@ -3,9 +3,11 @@
 import statistics
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 
 from members import PATIENCE_SECONDS, Cluster
+from paired import head, in_turn, row
 from rates import Setup, started
 
 KILLS = 7
@@ -13,9 +15,10 @@ KILLS = 7
 ATTEMPT_SECONDS = 0.05
 
 
-def pause_ms(cluster: Cluster) -> float:
+def pause_and_sync_ms(cluster: Cluster) -> tuple[float, float]:
     # Lets the member that has started last connect to the others.
     time.sleep(1)
+    before = cluster.syncs()
     leader, began = cluster.leader(), time.monotonic()
     cluster.do("kill", member=leader)
     while time.monotonic() < began + PATIENCE_SECONDS:
@@ -25,14 +28,23 @@ def pause_ms(cluster: Cluster) -> float:
     else:
         raise TimeoutError("no member has taken over")
     took = time.monotonic() - began
+    sync_ms = cluster.longest_sync_ms(before)
     cluster.do("restart", member=leader)
-    return took * 1000
+    return took * 1000, sync_ms
 
 
 def pauses(setup: Setup) -> Iterator[str]:
-    yield f"| after {KILLS} kills | median ms | longest ms |"
-    yield "| --- | --: | --: |"
-    for name, program in [("etcd", setup.etcd), ("Holdfast", setup.holdfast)]:
-        with started(program, setup) as cluster:
-            times = [pause_ms(cluster) for _ in range(KILLS)]
-        yield f"| {name} | {statistics.median(times):,.0f} | {max(times):,.0f} |"
+    """The rows of other builds are only printed."""
+    programs = {"etcd": setup.etcd, "Holdfast": setup.holdfast, **setup.others}
+    with ExitStack() as stack:
+        clusters = [stack.enter_context(started(it, setup)) for it in programs.values()]
+        results = in_turn(KILLS, [partial(pause_and_sync_ms, it) for it in clusters])
+    yield head(f"after {KILLS} kills", "median ms", "shortest", "longest", "longest sync, ms")
+    for name, rounds in zip(programs, results, strict=True):
+        times, syncs = zip(*rounds, strict=True)
+        figures = statistics.median(times), min(times), max(times), max(syncs)
+        line = row(name, *(f"{it:,.0f}" for it in figures))
+        if name in setup.others:
+            print(line)
+        else:
+            yield line

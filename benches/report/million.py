@@ -10,9 +10,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from members import QUOTA, SETTLING_SECONDS, Cluster, result_of, running, until
+from paired import CORES, EVIDENCE_TITLES, SATURATED, evidence, head, row
 from rates import Setup, started
+from usage import cpu_seconds
 
 LOCKS_EACH = 100
 # A session holds at most 10,000 locks.
@@ -67,49 +71,59 @@ def holding(
         yield generator, lines
 
 
-def failover_seconds(cluster: Cluster, member: int, lines: Lines) -> float:
-    """Kills a member. The result is infinite if the sessions do not all attach again."""
-    killed_at, attached_at = time.monotonic(), math.inf
+def failover(cluster: Cluster, member: int, generator_pid: int, lines: Lines) -> list[str]:
+    """Kills a member. Returns cells for the time until all sessions are attached, and its evidence.
+
+    The time is infinite if they do not all attach again.
+    """
+    syncs, used = cluster.syncs(), cpu_seconds(generator_pid)
+    killed_at, seconds, cores = time.monotonic(), math.inf, math.nan
     cluster.do("kill", member=member)
     with suppress(queue.Empty):
         while True:
             at, line = lines.get(timeout=QUIET_SECONDS)
             if at > killed_at and "attached again" in line:
-                attached_at = at
-    return attached_at - killed_at
+                seconds = at - killed_at
+                cores = (cpu_seconds(generator_pid) - used) / (time.monotonic() - killed_at)
+    mark = " †" if cores >= SATURATED else ""
+    return [f"{seconds:.2f} s", f"{cores:.2f}{mark}", f"{cluster.longest_sync_ms(syncs):,.0f}"]
 
 
 def capacity(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
     locks = sessions * LOCKS_EACH
-    yield f"| {sessions:,} sessions hold {locks:,} locks, with a TTL of {ttl_seconds} s | |"
-    yield "| --- | --: |"
+    title = f"{sessions:,} sessions hold {locks:,} locks, with a TTL of {ttl_seconds} s"
+    yield head(title, "result", *EVIDENCE_TITLES)
 
     with (
         started(setup.holdfast, setup) as cluster,
         holding(cluster, sessions, locks, ttl_seconds) as (generator, lines),
     ):
         time.sleep(SETTLING_SECONDS)
-        yield f"| memory of the largest member | {cluster.memory_mib():,} MiB |"
+        yield f"| memory of the largest member | {cluster.memory_mib():,} MiB | | |"
         for role in ("a follower", "the leader"):
             member = (cluster.leader() + (role == "a follower")) % 3
-            seconds = failover_seconds(cluster, member, lines)
-            yield f"| from killing {role} until all sessions are attached | {seconds:.2f} s |"
+            cells = failover(cluster, member, generator.pid, lines)
+            yield row(f"from killing {role} until all sessions are attached", *cells)
             cluster.do("spawn", member=member)
             cluster.wait_until_healthy()
+        syncs = cluster.syncs()
         generator.send_signal(signal.SIGINT)
         result = result_of(generator, may_have_errors=True)
-    yield f"| locks lost, or waiters without a grant | {result['errors']} |"
-    yield (
-        f"| {sessions // 10:,} sessions expire together, with a waiter each: "
-        f"median grant; last | {result['p50_ms'] / 1000:.1f} s; {result['max_ms'] / 1000:.1f} s |"
+        sync_ms = cluster.longest_sync_ms(syncs)
+    yield f"| locks lost, or waiters without a grant | {result['errors']} | | |"
+    yield row(
+        f"{sessions // 10:,} sessions expire together, with a waiter each: median grant; last",
+        f"{result['p50_ms'] / 1000:.1f} s; {result['max_ms'] / 1000:.1f} s",
+        "",
+        f"{sync_ms:,.0f}",
     )
 
 
 def secure_failovers(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[str]:
     flags = [QUOTA, f"--auth-token-ttl={LOGIN_SECONDS}"]
     program, locks = str(setup.holdfast), sessions * LOCKS_EACH
-    yield "| run | all are attached after | locks lost, or waiters without a grant |"
-    yield "| --: | --: | --: |"
+    lost = "locks lost, or waiters without a grant"
+    yield head("run", "all are attached after", *EVIDENCE_TITLES, lost)
     for run in range(1, SECURE_RUNS + 1):
         with Cluster(setup.generator) as cluster:
             cluster.do("start", members=3, program=program, flags=flags, tls=True, auth=True)
@@ -117,12 +131,12 @@ def secure_failovers(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[
             with holding(cluster, sessions, locks, ttl_seconds) as (generator, lines):
                 time.sleep(LOGIN_SECONDS + 1)
                 leader = cluster.leader()
-                seconds = failover_seconds(cluster, leader, lines)
+                cells = failover(cluster, leader, generator.pid, lines)
                 cluster.do("spawn", member=leader)
                 cluster.wait_until_healthy()
                 generator.send_signal(signal.SIGINT)
                 errors = result_of(generator, may_have_errors=True)["errors"]
-        yield f"| {run} | {seconds:.2f} s | {errors:,} |"
+        yield row(str(run), *cells, f"{errors:,}")
 
 
 def half_load(setup: Setup, cluster: Cluster) -> tuple[int, float]:
@@ -130,20 +144,20 @@ def half_load(setup: Setup, cluster: Cluster) -> tuple[int, float]:
     rate, factor, shares = FIRST_RATE, 4.0, {}
     for _ in range(SEARCH_STEPS):
         result = cluster.bench(f"{LOAD} --rate {rate} {setup.timing}")
-        seconds = result["cpu_seconds_per_1000"] + result["client_cpu_seconds_per_1000"]
-        shares[rate] = seconds * result["ops_per_second"] / 1000 / len(os.sched_getaffinity(0))
+        shares[rate] = (result["server_cores"] + result["generator_cores"]) / CORES
         rate, factor = round(rate * factor if shares[rate] < 0.5 else rate / factor), factor**0.5
     return min(shares.items(), key=lambda it: abs(it[1] - 0.5))
 
 
-def outliers(setup: Setup, locks: int) -> Iterator[str]:
+def outliers(setup: Setup, locks: int, backups: Path) -> Iterator[str]:
+    """Each task runs once, and the tail of one run does not repeat, so there are no ratios."""
+
     def run(*command: object) -> None:
         subprocess.run([str(word) for word in command], check=True, stdout=subprocess.DEVNULL)
 
     def snapshot() -> None:
-        file = cluster.folder / "snapshot"
-        run(setup.etcdctl, "--endpoints", at_leader, "snapshot", "save", file)
-        file.unlink()
+        with TemporaryDirectory(dir=backups) as folder:
+            run(setup.etcdctl, "--endpoints", at_leader, "snapshot", "save", f"{folder}/snapshot")
 
     def listing() -> None:
         run(setup.holdfast, "locks", "ls", "--endpoints", at_leader, "--command-timeout=60s")
@@ -182,20 +196,16 @@ def outliers(setup: Setup, locks: int) -> Iterator[str]:
         # This leaves history for the compaction.
         cluster.bench(f"{LOAD} --total {locks} --warmup 0 --timeout 120")
         title = f"{rate:,} locks a second beside {locks:,} held ones, and"
-        yield f"| {title} | p50 ms | p99.9 | ratio | measured for |"
-        yield "| --- | --: | --: | --: | --: |"
-        tails = []
+        yield head(title, "p50 ms", "p99.9", "measured for", *EVIDENCE_TITLES)
         for name, work in works.items():
             load = cluster.bench_command(f"{LOAD} --rate {rate} --duration 86400 --timeout 120")
+            syncs = cluster.syncs()
             with running(load) as generator:
                 time.sleep(1.5)
                 began = time.monotonic()
                 work()
                 took = time.monotonic() - began
                 generator.send_signal(signal.SIGINT)
-                result = result_of(generator)
-            tails.append(result["p999_ms"])
-            yield (
-                f"| {name} | {result['p50_ms']:.1f} | {tails[-1]:.0f} "
-                f"| {tails[-1] / tails[0]:.1f} x | {took:.0f} s |"
-            )
+                result = cluster.with_evidence(result_of(generator), syncs)
+            times = f"{result['p50_ms']:.1f}", f"{result['p999_ms']:.0f}", f"{took:.0f} s"
+            yield row(name, *times, *evidence([result]))

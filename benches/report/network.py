@@ -7,12 +7,14 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
-from members import free_ports, running, url
-from rates import Setup, in_turn, median, started
+from members import Result, free_ports, running, url
+from paired import EVIDENCE_TITLES, evidence, head, in_turn, median, row, with_range
+from rates import Setup, started
 
-SAMPLES = 100
+SAMPLES = 25
 
 
 def median_ms(step: Callable[[], object]) -> float:
@@ -38,7 +40,7 @@ def round_trip_ms(listener: socket.socket, port: int, work: Callable[[], object]
         return median_ms(lambda: (near.send(b"."), near.recv(1)))
 
 
-def floor_ms(listener: socket.socket, delayed_port: int, folder: Path) -> float:
+def floor(listener: socket.socket, delayed_port: int, folder: Path) -> Result:
     """A round trip to the leader, and one to a follower that overwrites and syncs a block."""
     with (folder / "synced").open("wb", buffering=0) as file:
 
@@ -47,12 +49,11 @@ def floor_ms(listener: socket.socket, delayed_port: int, folder: Path) -> float:
             os.fdatasync(file.fileno())
 
         to_leader = round_trip_ms(listener, listener.getsockname()[1], lambda: None)
-        return to_leader + round_trip_ms(listener, delayed_port, sync)
+        return {"ms": to_leader + round_trip_ms(listener, delayed_port, sync)}
 
 
 def distances(setup: Setup) -> Iterator[str]:
-    yield "| round trip | floor ms | lock | ratio | hand-over | ratio |"
-    yield "| --- | --: | --: | --: | --: | --: |"
+    yield head("round trip", "floor ms", "lock", "ratio", "hand-over", "ratio", *EVIDENCE_TITLES)
     for ms in (2, 30):
         with started(setup.holdfast, setup) as cluster:
             proxy = cluster.folder / "delay"
@@ -74,13 +75,15 @@ def distances(setup: Setup) -> Iterator[str]:
                 for member in range(3):
                     cluster.do(request, member=member)
             cluster.wait_until_healthy()
-            floor = floor_ms(listener, ports[3], cluster.folder)
-            cases = ["--clients 1", "--clients 10 --connections 10 --names 1"]
-            alone, queued = in_turn(
-                setup, [(cluster, f"session-lock --leader {it}") for it in cases]
-            )
-        lock, hand_over = median(alone, "p50_ms"), median(queued, "hand_over_p50_ms")
-        yield (
-            f"| {ms} ms | {floor:.1f} | {lock:.1f} | {lock / floor:.2f} x "
-            f"| {hand_over:.1f} | {hand_over / floor:.2f} x |"
-        )
+            lock = f"session-lock --leader {setup.timing}"
+            sides = [
+                partial(cluster.bench, f"{lock} --clients 1"),
+                partial(floor, listener, ports[3], cluster.folder),
+                partial(cluster.bench, f"{lock} --clients 10 --connections 10 --names 1"),
+            ]
+            alone, floors, queued = in_turn(setup.rounds, sides)
+        cells = [f"{ms} ms", f"{median(floors, 'ms'):.1f}"]
+        for rounds, field in [(alone, "p50_ms"), (queued, "hand_over_p50_ms")]:
+            ratios = [it[field] / least["ms"] for it, least in zip(rounds, floors, strict=True)]
+            cells += [f"{median(rounds, field):.1f}", with_range(ratios)]
+        yield row(*cells, *evidence(alone + queued))
