@@ -199,6 +199,27 @@ def test_close_waits_for_running_work() -> None:
     assert bench.machine.phase is m.Phase.FINISHED
 
 
+def closing_during_open():
+    bench = Bench()
+    bench.step(m.Acquire(1, (WANT,)))
+    bench.step(m.Shutdown())
+    return bench
+
+
+def test_close_ends_a_session_that_is_being_opened():
+    bench = closing_during_open()
+    bench.attached()
+    assert bench.sent() == [pb.Close()]
+
+
+@pytest.mark.parametrize("ending", [Bench.fail, lambda bench: bench.step(after=2)])
+def test_close_does_not_repeat_an_open(ending):
+    bench = closing_during_open()
+    ending(bench)
+    assert bench.machine.phase is m.Phase.FINISHED
+    assert not bench.did(m.Connect)
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_any_order_of_events_keeps_the_invariants(seed: int) -> None:
     chance = random.Random(seed)

@@ -439,6 +439,8 @@ func (m *Machine) wake() {
 func (m *Machine) finishClosing() {
 	switch {
 	case !m.closing || len(m.requests) > 0 || m.link == stopped:
+	case m.lease == 0 && m.link == attaching && !m.overdue && m.now < m.silentAt():
+		// The Open creates a lease, which would otherwise stay for its TTL.
 	case m.lease == 0:
 		m.stop(nil)
 	case m.link == up && !m.closeSent:

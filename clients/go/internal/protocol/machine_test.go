@@ -237,3 +237,15 @@ func TestAnAttachIsKeptIfAnotherWouldHaveNoTime(t *testing.T) {
 	s.at(6*second, Found{}, Hangup{Silent: true}, attach(2))
 	s.at(9399*time.Millisecond, Tick{})
 }
+
+func TestCloseEndsASessionThatIsBeingOpenedAndOpensNoOther(t *testing.T) {
+	closing := func() script {
+		s := script{t, New(Settings{TTL: 12 * second})}
+		s.at(0, Tick{}, open)
+		s.at(0, Close{})
+		return s
+	}
+	closing().at(0, attached, Ready{}, Send{wire.Close{}})
+	closing().at(0, doubt, Hangup{}, Stop{})
+	closing().at(2*second, Tick{}, Hangup{}, Stop{})
+}

@@ -484,7 +484,10 @@ class Machine:
     def _close(self) -> None:
         if not self._requests:
             self._close_by = min(self._close_by, self._now + CLOSE_SECONDS)
-        if not self._lease or self.phase is Phase.IDLE or self._now >= self._close_by:
+        # An Open that is under way creates a lease, which would otherwise stay for its TTL.
+        awaits_answer = self.phase is Phase.ATTACHING and not self._stream.is_overdue
+        may_have_lease = bool(self._lease) or awaits_answer
+        if not may_have_lease or self.phase is Phase.IDLE or self._now >= self._close_by:
             self._disconnect(errors.Closed("the client is closed"))
             self.phase = Phase.FINISHED
         elif not self._requests and self.phase is Phase.ATTACHED and not self._stream.close_sent:
