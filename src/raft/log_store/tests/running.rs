@@ -125,8 +125,11 @@ async fn the_first_error_stops_the_log_for_good() {
 
         vfs.fail(operation, 0, io::ErrorKind::Other);
         // Enough for a new segment, whose creation needs every kind of operation.
-        let doomed = append_later(&log, entries(1, 1..=40)).await.unwrap();
-        let message = doomed.await.unwrap().unwrap_err().to_string();
+        let message = match append_later(&log, entries(1, 1..=40)).await {
+            Ok(doomed) => doomed.await.unwrap().unwrap_err().to_string(),
+            // The first entry is acknowledged before its seal is written, which can meet the fault.
+            Err(error) => error.to_string(),
+        };
         assert!(message.contains("simulated fault"), "{operation:?}: {message}");
         let seen = fault.wait_for(Option::is_some).await.unwrap().clone().unwrap();
         assert!(seen.to_string().contains("simulated fault"));
