@@ -149,6 +149,9 @@ func (s *session) run(ctx context.Context, own *stream, plan rpc.Attempt) {
 		defer s.mu.Unlock()
 		if err == nil && s.stream == own {
 			s.step(protocol.Received{Response: response})
+			if _, asks := response.(wire.KeepSpare); asks {
+				s.cluster.KeepSpare(own.line)
+			}
 		}
 		return err
 	}

@@ -80,6 +80,7 @@ pub struct Scheduler {
     flows: Mutex<Registry<FlowKey, Flow>>,
     payers: Mutex<Registry<Payer, Class>>,
     pace: Mutex<upkeep::Pace>,
+    takeover: Mutex<pool::Takeover>,
     overload: Mutex<overload::Detector>,
 }
 
@@ -109,6 +110,7 @@ impl Scheduler {
             flows: Mutex::new(Registry::new()),
             payers: Mutex::new(Registry::new()),
             pace: Mutex::default(),
+            takeover: Mutex::default(),
             overload: Mutex::default(),
         })
     }

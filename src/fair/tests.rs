@@ -111,6 +111,23 @@ fn a_member_that_is_stopped_keeps_fewer_writes_in_flight_for_a_while() {
 }
 
 #[test]
+fn a_throttled_member_has_full_turns_for_keeping_locks_once_after_each_lost_leader() {
+    let (scheduler, clock) = scheduler();
+    let is_full = |resource| {
+        scheduler.note_throttling();
+        let pool = scheduler.pool(resource);
+        pool.limit() == pool.capacity
+    };
+    assert!(!is_full(Resource::Keeping));
+    for (term, expected) in [(1, true), (1, false), (2, true)] {
+        scheduler.note_takeover(term);
+        assert_eq!(is_full(Resource::Keeping), expected);
+        assert!(!is_full(Resource::Runtime));
+        clock.advance(Duration::from_secs(11));
+    }
+}
+
+#[test]
 fn connections_that_come_for_one_call_do_not_starve_a_lasting_one() {
     let (scheduler, _) = scheduler();
     let lasting = scheduler.flow("lasting");

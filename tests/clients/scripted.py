@@ -59,6 +59,8 @@ class Stream:
         self.first = getattr(first, self.kind)
         self.ttl = ttl
         self.is_attached = False
+        # The address of its connection at the client.
+        self.peer = ""
         self.requests: Inbox[Any] = Inbox()
         self.responses: queue.SimpleQueue[bytes | Status] = queue.SimpleQueue()
 
@@ -148,7 +150,7 @@ class Server:
         self.logins: list[Any] = []
         self.login_calls: list[grpc.ServicerContext] = []
         self.violations: list[str] = []
-        self.endpoints: list[str] = []
+        self.endpoints = ["http://127.0.0.1:0"] * ENDPOINTS
         self._leases = itertools.count(0x7000_0000_0000_0001)
         self._ttl_of: dict[int, int] = {}
         self._servers = [self._listen(endpoint) for endpoint in range(ENDPOINTS)]
@@ -174,7 +176,8 @@ class Server:
             # The real server does not limit HTTP/2 pings, and shares no port.
             options=[("grpc.http2.max_ping_strikes", 0), ("grpc.so_reuseport", 0)],
         )
-        self.endpoints.append(f"http://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
+        port = server.add_insecure_port(self.endpoints[endpoint].removeprefix("http://"))
+        self.endpoints[endpoint] = f"http://127.0.0.1:{port}"
         server.start()
         return server
 
@@ -187,6 +190,11 @@ class Server:
         self._answer_all()
         for server in self._servers:
             server.stop(None).wait()
+
+    def restart(self, endpoint: int) -> None:
+        """Closes all its connections."""
+        self._servers[endpoint].stop(None).wait()
+        self._servers[endpoint] = self._listen(endpoint)
 
     def accept(self, kind: str) -> Stream:
         """The next stream, which must begin with `open` or `attach`."""
@@ -252,6 +260,7 @@ class Server:
             stream.send("attached", lease=lease, epoch=1, ttl_seconds=ttl)
         else:
             stream = Stream(endpoint, metadata, first, self._ttl_of[first.attach.lease])
+        stream.peer = context.peer()
         threading.Thread(target=self._read, args=(stream, requests), daemon=True).start()
         self.streams.put(stream)
         while isinstance(response := stream.responses.get(), bytes):

@@ -1,6 +1,7 @@
 """The state machine, in virtual time. tests/clients has the scenarios of all clients."""
 
 import random
+from collections.abc import Callable
 from math import inf
 from typing import Any, TypeVar, Unpack
 
@@ -199,21 +200,21 @@ def test_close_waits_for_running_work() -> None:
     assert bench.machine.phase is m.Phase.FINISHED
 
 
-def closing_during_open():
+def closing_during_open() -> Bench:
     bench = Bench()
     bench.step(m.Acquire(1, (WANT,)))
     bench.step(m.Shutdown())
     return bench
 
 
-def test_close_ends_a_session_that_is_being_opened():
+def test_close_ends_a_session_that_is_being_opened() -> None:
     bench = closing_during_open()
     bench.attached()
     assert bench.sent() == [pb.Close()]
 
 
 @pytest.mark.parametrize("ending", [Bench.fail, lambda bench: bench.step(after=2)])
-def test_close_does_not_repeat_an_open(ending):
+def test_close_does_not_repeat_an_open(ending: Callable[[Bench], None]) -> None:
     bench = closing_during_open()
     ending(bench)
     assert bench.machine.phase is m.Phase.FINISHED

@@ -12,7 +12,7 @@ use crate::api::grpc::status::reason_of;
 use crate::pb::holdfastpb::locks_client::LocksClient;
 use crate::pb::holdfastpb::monitor_client::MonitorClient;
 use crate::pb::holdfastpb::session_request::{Attach, Open, Ping, Request};
-use crate::pb::holdfastpb::session_response::{Move, Response};
+use crate::pb::holdfastpb::session_response::{KeepSpare, Move, Response};
 use crate::pb::holdfastpb::{OverviewRequest, Reason, SessionRequest, SessionResponse};
 
 struct Session {
@@ -137,6 +137,18 @@ async fn an_overfull_member_asks_sessions_to_move_and_refuses_none() {
     assert_eq!(request.unwrap(), Response::Move(Move { stopping: false }));
     sessions[asked].renew().await;
     fleet.open(1, true, 1).await;
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_member_with_a_crowd_asks_for_spare_connections() {
+    let fleet = Fleet::start().await;
+    // These keep the members in balance, so that none asks for a move.
+    let _others = (fleet.open(0, false, 64).await, fleet.open(2, false, 64).await);
+    let mut sessions = fleet.open(1, true, 64).await;
+    let (request, asked, _) = select_all(sessions.iter_mut().map(|it| Box::pin(it.next()))).await;
+    assert_eq!(request.unwrap(), Response::KeepSpare(KeepSpare { spread_ms: 640 }));
+    sessions[asked].renew().await;
 }
 
 #[tokio::test]

@@ -46,6 +46,8 @@ type (
 	Broken struct {
 		Fault Fault
 		Err   error
+		// Stays means that the next stream uses the same connection.
+		Stays bool
 	}
 	// Replaced reports that another cluster has replaced that of the session, and may grant its locks.
 	Replaced struct{}

@@ -91,6 +91,8 @@ type Machine struct {
 	hasOldPassword bool
 	// Until moveUntil, the client looks for another member. From movesRefilledAt, it has all its moves again.
 	moveUntil, movesRefilledAt time.Duration
+	// If the stream breaks, the clients of its member attach over the time spread. This one does so at restUntil.
+	spread, restUntil time.Duration
 	// silences counts the late answers since the last prompt answer.
 	silences int
 	// named has the ids that the server has reported in answer to the current Attach.
@@ -137,6 +139,10 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 	m.now, m.actions, m.touched = now, nil, nil
 	// Before the event, so that a late renewal cannot revive a hold.
 	m.expire()
+	switch event.(type) {
+	case Acquire, Release, Downgrade, Keep, Close:
+		m.restUntil = 0
+	}
 	switch event := event.(type) {
 	case Acquire:
 		m.acquire(event)
@@ -174,7 +180,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 		m.closing = true
 		m.wake()
 	}
-	waits := len(m.requests) > m.started || len(m.leaving) > 0 || m.lease == 0 || m.closing
+	waits := m.waits()
 	if waits && !m.expecting && m.settings.Patience > 0 {
 		m.expecting, m.expectingSince = true, now
 	}
@@ -184,10 +190,15 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 	return m.actions
 }
 
+// waits reports whether the application expects an answer.
+func (m *Machine) waits() bool {
+	return len(m.requests) > m.started || len(m.leaving) > 0 || m.lease == 0 || m.closing
+}
+
 // NextTick returns the time at which the machine needs a step, at the latest.
 func (m *Machine) NextTick() time.Duration {
 	next := m.now + maxSleep
-	for _, at := range [...]time.Duration{m.retryAt, m.silentAt(), m.pingAt(), m.cancelAt()} {
+	for _, at := range [...]time.Duration{m.retryAt, m.restUntil, m.silentAt(), m.pingAt(), m.cancelAt()} {
 		if at > m.now {
 			next = min(next, at)
 		}
@@ -359,6 +370,9 @@ func (m *Machine) broken(broken Broken) {
 		return
 	}
 	wasUp := m.link == up
+	if broken.Fault == Doubt && !broken.Stays {
+		m.restUntil = m.now + m.rest()
+	}
 	m.retry()
 	if broken.Fault != Rejected {
 		return
@@ -383,6 +397,7 @@ func (m *Machine) hangUp() {
 	}
 	m.unanswered, m.overdue, m.moveUntil = false, false, 0
 	m.hasOldPassword = false
+	m.spread = 0
 	m.window = window{}
 }
 

@@ -199,7 +199,7 @@ func TestARejectedAttachFailsWaitersAndIsRepeatedForAHolder(t *testing.T) {
 	denied := errors.New("denied")
 	s.at(0, Acquire{Handle: 2, Wants: wants}, enter(2))
 	s.at(0, doubt, Hangup{}, attach(2))
-	s.at(0, Broken{Rejected, denied}, Hangup{}, Fail{2, denied})
+	s.at(0, Broken{Fault: Rejected, Err: denied}, Hangup{}, Fail{2, denied})
 	s.at(10*second, Tick{}, lost1(wire.CauseUnconfirmed), attach(3))
 }
 
@@ -248,4 +248,22 @@ func TestCloseEndsASessionThatIsBeingOpenedAndOpensNoOther(t *testing.T) {
 	closing().at(0, attached, Ready{}, Send{wire.Close{}})
 	closing().at(0, doubt, Hangup{}, Stop{})
 	closing().at(2*second, Tick{}, Hangup{}, Stop{})
+}
+
+func TestARestFollowsTheRenewalAndLeavesAThirdOfTheTTL(t *testing.T) {
+	for _, c := range []struct {
+		spreadMillis      uint32
+		grace, attachesAt time.Duration
+	}{
+		{4000, 2 * second, 4 * second},
+		{2000, 2 * second, 2500 * time.Millisecond},
+		{4000, 6 * second, 1400 * time.Millisecond},
+	} {
+		s := holder(t, 0)
+		s.settings.Grace = c.grace
+		s.at(0, wire.KeepSpare{SpreadMillis: c.spreadMillis})
+		s.at(second, doubt, Hangup{})
+		s.at(c.attachesAt-1, Tick{})
+		s.at(c.attachesAt, Tick{}, attach(2))
+	}
 }

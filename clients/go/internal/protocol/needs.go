@@ -42,6 +42,8 @@ const (
 	// to the same member.
 	maxMoves   = 3
 	moveRefill = 5 * time.Minute
+	// A client receives no news of its locks while it rests.
+	maxRest = 4 * time.Second
 )
 
 // Need returns why the session wants a new stream after the latest step.
@@ -54,7 +56,7 @@ func (m *Machine) Need() Need {
 }
 
 func (m *Machine) needUnlessStuck() Need {
-	lacksStream := m.overdue || m.link == down && m.now >= m.retryAt
+	lacksStream := m.overdue || m.link == down && m.now >= max(m.retryAt, m.restUntil)
 	switch {
 	case lacksStream && m.lease == 0:
 		return NeedOpen
@@ -126,6 +128,22 @@ func (m *Machine) askedToMove(move wire.Move) {
 	}
 	m.movesRefilledAt = refilledAt
 	m.moveUntil = m.now + moveTime
+}
+
+func (m *Machine) askedForSpare(request wire.KeepSpare) {
+	m.spread = min(time.Duration(request.SpreadMillis)*time.Millisecond, maxRest)
+}
+
+// rest returns how long to wait before attaching if the stream breaks now. The clients of a lost member then arrive in
+// the order of their renewals, and none later than its renewal was due.
+func (m *Machine) rest() time.Duration {
+	if m.unanswered || m.waits() || m.isDowngrading() {
+		return 0
+	}
+	period := m.ttl / 3
+	latest := min(m.renewalAt+period, m.cancelAt()-period)
+	part := float64(min(m.spread, period)) / float64(period)
+	return time.Duration(float64(max(latest-m.now, 0)) * part)
 }
 
 // loginFailed fails only the requests that have waited for the login, and only after a refusal.

@@ -159,6 +159,15 @@ func (m *Machine) downgrade(handle Handle) {
 	m.relax(r)
 }
 
+func (m *Machine) isDowngrading() bool {
+	for _, r := range m.requests {
+		if len(r.relaxing) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
 func (m *Machine) relax(r *request) {
 	if m.link != up {
 		return
@@ -255,6 +264,8 @@ func (m *Machine) receive(response wire.Response) {
 		}
 	case wire.Move:
 		m.askedToMove(response)
+	case wire.KeepSpare:
+		m.askedForSpare(response)
 	case wire.Closed:
 		m.endSession()
 	}

@@ -61,6 +61,7 @@ type Cluster struct {
 	kept *conn
 	// unused has the connections of the first census, until one of them is taken.
 	unused []*conn
+	spare  spare
 
 	// resolved has the latest addresses of each host, and failed those that have failed, the latest last.
 	resolved map[string][]netip.AddrPort

@@ -143,7 +143,7 @@ func (c *Cluster) connectSession(ctx context.Context, attempt Attempt) (_ *conn,
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, limit, ErrSilent)
 	defer cancel()
-	fresh, failure := c.connect(ctx, member, except)
+	fresh, failure := c.spareOrNew(ctx, member, except)
 	if failure == nil {
 		fresh.claim()
 	}

@@ -123,6 +123,8 @@ type (
 	Left   struct{ ID uint64 }
 	Closed struct{}
 	Move   struct{ Stopping bool }
+
+	KeepSpare struct{ SpreadMillis uint32 }
 )
 
 // A Command is the kind of request that was refused.
@@ -200,4 +202,5 @@ var responseVariants = map[uint64]func(decoder) Response{
 	10: func(d decoder) Response { return Left{ID: d.uint(1)} },
 	11: func(decoder) Response { return Closed{} },
 	12: func(d decoder) Response { return Move{Stopping: d.uint(1) != 0} },
+	13: func(d decoder) Response { return KeepSpare{SpreadMillis: uint32(d.uint(1))} },
 }

@@ -13,6 +13,7 @@ from ._http2 import Connection, Metadata, Stream
 from ._login import Login
 from ._needs import FEWEST_MEMBERS, Need
 from ._settings import Endpoint
+from ._spare import Spare
 
 #: The least time for connecting, and for a member to accept the call. Other attempts run meanwhile.
 _ATTEMPT_SECONDS = 5.0
@@ -67,6 +68,7 @@ class Lines:
         self._refused_at = -inf
         #: The connection that the next stream uses again.
         self.kept: Connection | None = None
+        self._spare = Spare(self._route)
 
     async def run(self, line: Line, present: Connection | None) -> HoldfastError:
         """Returns why the line has ended. `present` has the stream that it would replace."""
@@ -111,7 +113,7 @@ class Lines:
 
         async def connect() -> Connection:
             # The line owns it at once, because it may be cancelled before it runs again.
-            line.connection = await self._route.connect(line.endpoint, other_than)
+            line.connection = await self._spare.take_or_connect(line.endpoint, other_than)
             return line.connection.claim()
 
         limit = max(self._limit(), _PATIENT_ATTEMPT_SECONDS if line.is_patient else 0)
@@ -158,6 +160,9 @@ class Lines:
                 match pb.decode_response(await stream.next()):
                     case pb.Refused(reason=pb.Reason.UNAUTHENTICATED, message=text):
                         raise errors.TokenRefused(text)
+                    case pb.KeepSpare() as request:
+                        self._spare.keep(connection, self._limit())
+                        self._receive(request)
                     case response if response:
                         self._receive(response)
 

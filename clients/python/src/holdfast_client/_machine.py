@@ -23,7 +23,7 @@ from . import _errors as errors
 from . import _messages as pb
 from . import _refusals as refusals
 from ._errors import Cause, HoldfastError
-from ._needs import FEWEST_MEMBERS, Moves, Need, head_start, head_start_of_holder
+from ._needs import FEWEST_MEMBERS, Moves, Need, head_start, head_start_of_holder, rest
 from ._settings import Settings, to_text
 
 #: The part of the TTL that the client relies on. The rest covers the drift of clocks.
@@ -132,6 +132,8 @@ class Received:
 class Failed:
     stream: int
     error: HoldfastError
+    #: Whether the next stream uses the same connection.
+    stays: bool = False
 
 
 @dataclass(frozen=True)
@@ -259,6 +261,8 @@ class _Stream:
     has_old_password: bool = False
     is_overdue: bool = False
     move_until: float = -inf
+    #: If it breaks, the clients of its member attach over so many seconds.
+    spread: float = 0
     attached_at: float = inf
     close_sent: bool = False
     #: The ids that were reported before Attached.
@@ -294,6 +298,8 @@ class Machine:
         self._failures = self._silences = 0
         self._moves = Moves(settings.listed_order)
         self._retry_at = -inf
+        #: Whether the pause until then is only for the sake of other clients.
+        self._is_resting = False
         self._reenter_at = inf
         #: Since when the application has been waiting without any message from the member.
         self._expecting_since = inf
@@ -311,6 +317,8 @@ class Machine:
         self._now, self._actions = now, []
         self._stream.starved += starved
         self._expire()
+        if self._is_resting and isinstance(event, Acquire | Use | Release | Relax | Shutdown):
+            self._retry_at = now
         match event:
             case Acquire() | Use():
                 self._begin(event)
@@ -330,8 +338,8 @@ class Machine:
             case Received(stream, message) if self._is_current(stream):
                 self._expecting_since = inf
                 self._receive(message)
-            case Failed(stream, error) if self._is_current(stream):
-                self._fail(error)
+            case Failed(stream, error, stays) if self._is_current(stream):
+                self._fail(error, 0 if stays else self._rest(error))
             case Reconfigure(settings):
                 self._settings = settings
                 self.phase = Phase.PAUSED if self.phase is Phase.IDLE else self.phase
@@ -529,7 +537,7 @@ class Machine:
             self._actions.append(Disconnect(error))
             self._stream = _Stream(self._stream.number, None)
 
-    def _fail(self, error: HoldfastError) -> None:
+    def _fail(self, error: HoldfastError, rest_seconds: float = 0) -> None:
         if self._now - self._stream.attached_at >= _LONGEST_PAUSE_SECONDS:
             self._failures = 0
         self._disconnect(error)
@@ -541,6 +549,9 @@ class Machine:
             pause = _FIRST_PAUSE_SECONDS * (1 << min(self._failures - endpoints - 1, 10))
             pause = min(pause, _LONGEST_PAUSE_SECONDS, self._ttl / 12)
             self._retry_at += pause * (1 - self._jitter / 2)
+        rest_until = self._now + rest_seconds
+        self._is_resting = rest_until > self._retry_at
+        self._retry_at = max(self._retry_at, rest_until)
         if isinstance(error, errors.SessionEnded):
             self._end_session()
         elif isinstance(error, errors.PermissionDenied | errors.Unauthenticated):
@@ -551,6 +562,16 @@ class Machine:
                 self.phase = Phase.IDLE
         elif not isinstance(error, errors.Unavailable) and not self._lease:
             self._fail_waiters(error)
+
+    def _rest(self, error: HoldfastError) -> float:
+        if not isinstance(error, errors.Unavailable) or isinstance(error, errors.SessionEnded):
+            return 0
+        expects_answer = len(self._requests) > len(self._holding) or self._leaving or self._closing
+        if expects_answer or any(it.relaxing for it in self._requests.values()):
+            return 0
+        until_renewal = self._ping_at() - self._now
+        until_loss = self._usable_until() - self._now
+        return rest(self._stream.spread, self._ttl / _RENEWALS_PER_TTL, until_renewal, until_loss)
 
     def _give_up(self) -> None:
         why = pb.Lost(reason="another cluster has replaced its own")
@@ -693,6 +714,8 @@ class Machine:
             case pb.Move(stopping):
                 until = self._moves.obey_until(self._now, stopping)
                 self._stream.move_until = max(self._stream.move_until, until)
+            case pb.KeepSpare(spread_ms):
+                self._stream.spread = spread_ms / 1000
             case pb.Closed():
                 self._fail(errors.SessionEnded("the session is closed"))
             case pb.Refused() if doubt := refusals.doubt(message):

@@ -19,6 +19,8 @@ _MOVE_SECONDS = 5.0
 #: may all lead to the same member.
 _MOST_MOVES = 3
 _REFILL_SECONDS = 300.0
+#: A client receives no news of its locks while it rests.
+_LONGEST_REST_SECONDS = 4.0
 
 
 class Need(Enum):
@@ -48,6 +50,16 @@ def head_start_of_holder(ttl: int, left: float, suspects_proxy: bool, has_waiter
     wanted = ttl / 50 if suspects_proxy else max(left / 2, ttl / 16)
     longest = _WAITING_HEAD_START_SECONDS if has_waiters else _LONGEST_HEAD_START_SECONDS
     return min(max(wanted, _SHORTEST_HEAD_START_SECONDS), longest)
+
+
+def rest(spread: float, period: float, until_renewal: float, until_loss: float) -> float:
+    """Returns how long an idle client waits before it replaces a broken stream.
+
+    The clients of a lost member then arrive over `spread` in the order of their renewals, and none
+    later than its renewal was due. `period` is the time between two renewals.
+    """
+    longest = max(min(until_renewal, until_loss - period), 0)
+    return longest * min(spread, period, _LONGEST_REST_SECONDS) / period
 
 
 class Moves:

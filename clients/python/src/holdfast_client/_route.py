@@ -117,6 +117,18 @@ class Route:
             self._inquiry = Task(self.loop, self._inquire(name))
         raise errors.NotApplied(f"it belongs to the cluster {name}, not to {self.home}")
 
+    async def reaches_home(self, idle: Connection) -> bool:
+        """Asks an idle connection for its cluster again. Use it further only if this is true."""
+        self.dialer.avoid(idle.address)
+        idle.cluster = "?"
+        try:
+            await _question(idle, 1)
+        except errors.OtherCluster as answer:
+            idle.cluster = answer.cluster
+        except HoldfastError:
+            return False
+        return self.is_home(idle)
+
     async def _unused_or_new(self, endpoint: Endpoint, other_than: Address | None) -> Connection:
         addresses = [it for it in await self.dialer.addresses(endpoint) if it != other_than]
         if not addresses:

@@ -141,7 +141,7 @@ class Session:
         if self._lines.kept or isinstance(error, errors.SessionEnded):
             self._search.turn_to(line.endpoint)
         if line is self._line:
-            self.step(machine.Failed(self._number, error))
+            self.step(machine.Failed(self._number, error, stays=self._lines.kept is not None))
         elif self._search.miss(line):
             if self.trouble:
                 self._note_trouble(line.endpoint, str(error))

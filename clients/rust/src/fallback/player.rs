@@ -83,7 +83,7 @@ impl Player {
             Err(status) => stream::iter([Err(status)]).right_stream(),
         });
         all.map(|answer| {
-            answer.map(|it| SessionResponseOrMove { response: Some(it), r#move: None })
+            answer.map(|it| SessionResponseOrMove { response: Some(it), ..Default::default() })
         })
         .boxed()
     }

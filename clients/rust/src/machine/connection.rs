@@ -302,6 +302,7 @@ impl Machine {
             connection.failures = 0;
         }
         connection.failures += 1;
+        let rest = if has_ended || is_final { Duration::ZERO } else { self.rest() };
         self.disconnect();
         self.note_detached();
         if !has_ended {
@@ -309,7 +310,8 @@ impl Machine {
             self.connection.endpoint = (endpoint + 1) % self.settings.endpoints.len();
         }
         let pause = if is_final { MAX_PAUSE } else { self.pause_after(self.connection.failures) };
-        self.connection.phase = Phase::Pausing { until: self.now + pause };
+        self.needs.is_resting = rest > pause;
+        self.connection.phase = Phase::Pausing { until: self.now + pause.max(rest) };
         if has_ended {
             self.status.lease = None;
             self.end_places();
@@ -319,6 +321,13 @@ impl Machine {
             if self.requests.is_empty() {
                 self.connection.phase = Phase::Idle;
             }
+        }
+    }
+
+    /// The application needs the stream.
+    pub(super) fn end_rest(&mut self) {
+        if self.needs.is_resting && matches!(self.connection.phase, Phase::Pausing { .. }) {
+            self.connect();
         }
     }
 
@@ -409,7 +418,7 @@ impl Machine {
         [pause, closing, self.answer_deadline(), self.ping_deadline()].into_iter().flatten().min()
     }
 
-    fn ping_deadline(&self) -> Option<Duration> {
+    pub(super) fn ping_deadline(&self) -> Option<Duration> {
         let Phase::Attached { asked_at: None, .. } = self.connection.phase else { return None };
         let lease = self.status.lease?;
         let waiting = self.settings.waiting_ping_interval.filter(|_| self.requests.has_waiters());

@@ -248,6 +248,12 @@ impl Machine {
     /// Takes one step at `now`, which comes from a clock that counts suspension. Perform the actions in order.
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         self.begin_step(now);
+        if matches!(
+            event,
+            Event::Start | Event::Enter(..) | Event::Leave(_) | Event::Relax(..) | Event::Close
+        ) {
+            self.end_rest();
+        }
         match event {
             Event::Tick => {}
             Event::Start => self.start(),

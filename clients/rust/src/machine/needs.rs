@@ -27,6 +27,8 @@ const MOVE_TIME: Duration = Duration::from_secs(5);
 /// same member.
 const MAX_MOVES: u32 = 3;
 const MOVE_REFILL: Duration = Duration::from_secs(300);
+/// A client receives no news of its locks while it rests.
+const MAX_REST: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
@@ -50,6 +52,8 @@ pub(crate) enum Routing {
     Missed { endpoint: usize, error: Error },
     /// The member of this attempt asks the client to leave.
     Move { attempt: u64, is_stopping: bool },
+    /// If the stream of this attempt breaks, the clients of its member should attach over this time.
+    Spread { attempt: u64, spread: Duration },
     /// Asks for one attempt to replace the token of an attached stream.
     NewPassword,
 }
@@ -61,6 +65,8 @@ pub(super) struct Needs {
     has_listed_order: bool,
     /// From then on, the client has all its moves again.
     pub moves_refilled_at: Duration,
+    /// Whether the pause before the next stream is only for the sake of other clients.
+    pub is_resting: bool,
     pub stream: StreamState,
 }
 
@@ -71,6 +77,7 @@ pub(super) struct StreamState {
     pub only_keeps: bool,
     has_old_password: bool,
     move_until: Duration,
+    spread: Duration,
 }
 
 impl Machine {
@@ -132,10 +139,30 @@ impl Machine {
             Routing::Move { attempt, is_stopping } if self.is_current(attempt) => {
                 self.asked_to_move(is_stopping)
             }
+            Routing::Spread { attempt, spread } if self.is_current(attempt) => {
+                self.needs.stream.spread = spread.min(MAX_REST)
+            }
             Routing::NewPassword => self.needs.stream.has_old_password = self.is_attached(),
-            Routing::Found { .. } | Routing::Move { .. } => {}
+            Routing::Found { .. } | Routing::Move { .. } | Routing::Spread { .. } => {}
         }
         self.end_step()
+    }
+
+    /// How long to *rest* before attaching if the stream breaks now. The clients of a lost member then arrive in the order
+    /// of their renewals, and none later than its renewal was due.
+    pub(super) fn rest(&self) -> Duration {
+        if self.requests.expects_answer() || self.requests.is_relaxing() || self.is_closing() {
+            return Duration::ZERO;
+        }
+        let (Some(lease), Some(ping_at), Some(cancel_at)) =
+            (self.status.lease, self.ping_deadline(), self.cancel_at())
+        else {
+            return Duration::ZERO;
+        };
+        let period = lease.ttl / 3;
+        let latest = ping_at.min(cancel_at.saturating_sub(period));
+        let part = self.needs.stream.spread.min(period).div_duration_f64(period);
+        latest.saturating_sub(self.now).mul_f64(part)
     }
 
     /// The refusal of an attempt never ends a stream that has holds.

@@ -105,6 +105,10 @@ impl Requests {
         !self.tickets.is_empty()
     }
 
+    pub(super) fn is_relaxing(&self) -> bool {
+        self.entries.values().any(|entry| !entry.relaxes.is_empty())
+    }
+
     pub(super) fn expects_answer(&self) -> bool {
         self.has_waiters() || !self.leaving.is_empty()
     }

@@ -18,7 +18,7 @@ use crate::login::{Login, Token};
 use crate::machine::{Event, FEWEST_MEMBERS, Need, Routing};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_response::Response;
-use crate::route::{Purpose, silent};
+use crate::route::silent;
 
 /// The trailer by which a member asks for the next Attach on the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
@@ -61,6 +61,8 @@ pub(super) struct Lines {
     pub present: Option<Arc<Connection>>,
     /// The connection that the next stream uses again.
     pub kept: Option<Arc<Connection>>,
+    /// An idle connection to the endpoint that has the next turn.
+    pub spare: Option<Arc<Connection>>,
 }
 
 impl Session {
@@ -91,7 +93,7 @@ impl Session {
         }
     }
 
-    fn attempt_time(&self) -> Duration {
+    pub(super) fn attempt_time(&self) -> Duration {
         let settings = &self.setup.settings;
         settings.patience().max((settings.ttl / 2).clamp(MIN_ATTEMPT_TIME, MAX_ATTEMPT_TIME))
     }
@@ -116,7 +118,7 @@ impl Session {
         if self.core().machine.is_patient() {
             limit = limit.max(PATIENT_ATTEMPT_TIME);
         }
-        let connected = timeout(limit, self.connect(url, Purpose::Session { except }));
+        let connected = timeout(limit, self.spare_or_new(url, except));
         Ok((connected.await.map_err(|_| silent())??, false))
     }
 
@@ -164,6 +166,13 @@ impl Session {
             Err(status) => self.end_line(&line, &status),
             Ok(()) => Error::Unavailable("the member has ended the stream".to_owned()),
         };
+        if self.core().lines.kept.is_some() {
+            // Its member still serves, so this client is in no crowd.
+            self.step_routing(
+                &mut self.core(),
+                Routing::Spread { attempt, spread: Duration::ZERO },
+            );
+        }
         self.handle(Event::Failed(attempt, error));
     }
 
@@ -191,6 +200,11 @@ impl Session {
                     &mut core,
                     Routing::Move { attempt, is_stopping: asked.stopping },
                 );
+            }
+            if let Some(asked) = message.keep_spare {
+                let spread = Duration::from_millis(asked.spread_ms.into());
+                self.step_routing(&mut core, Routing::Spread { attempt, spread });
+                self.wants_spare.notify_one();
             }
             // A message of a later release is empty here.
             let Some(response) = message.response else { continue };

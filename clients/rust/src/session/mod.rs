@@ -7,6 +7,7 @@ mod copies;
 mod line;
 mod rotation;
 mod search;
+mod spare;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -81,6 +82,7 @@ pub(crate) struct Session {
     forks: forkguard::Guard,
     core: Mutex<Core>,
     wake: Notify,
+    wants_spare: Notify,
 }
 
 struct Core {
@@ -140,6 +142,7 @@ impl Session {
             forks: forkguard::Guard::default(),
             core: Mutex::new(core),
             wake: Notify::new(),
+            wants_spare: Notify::new(),
         })
     }
 
@@ -337,6 +340,7 @@ impl Session {
         let mut stream = FuturesUnordered::new();
         let mut search = FuturesUnordered::new();
         let mut rotation = FuturesUnordered::from_iter([self.follow_password_file()]);
+        let mut spare = FuturesUnordered::from_iter([self.keep_spare()]);
         loop {
             let (change, new_need, sleep) = {
                 let mut core = self.core();
@@ -375,6 +379,7 @@ impl Session {
                 Some(()) = stream.next() => {}
                 Some(()) = search.next() => {}
                 Some(()) = rotation.next() => {}
+                Some(()) = spare.next() => {}
             }
         }
     }

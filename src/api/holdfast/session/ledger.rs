@@ -172,7 +172,10 @@ impl Ledger {
                     return;
                 }
             }
-            Response::Asked(_) | Response::Closed(_) | Response::Move(_) => {}
+            Response::Asked(_)
+            | Response::Closed(_)
+            | Response::Move(_)
+            | Response::KeepSpare(_) => {}
         }
         out.push(response);
     }

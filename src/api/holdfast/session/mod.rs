@@ -3,7 +3,7 @@
 //! - [`convert`]: the messages;
 //! - [`downstream`], [`ledger`]: the client's end, which outlasts leaders;
 //! - [`forward`], [`link`], [`trunk`]: the way from a follower to the leader;
-//! - [`moves`], [`balance`], [`movable`]: asking clients to move to other members.
+//! - [`moves`], [`balance`], [`spares`], [`movable`]: asking clients to move to other members, or to prepare for that.
 
 mod balance;
 mod convert;
@@ -13,6 +13,7 @@ mod ledger;
 mod link;
 mod movable;
 pub(crate) mod moves;
+mod spares;
 mod trunk;
 
 use std::sync::Arc;
@@ -50,7 +51,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Marks the end of a stream at a member that follows the next leader. The client can attach over the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
-/// Marks the call of a client that understands Move, and has another address to move to.
+/// Marks the call of a client that understands Move and KeepSpare, and has another address to move to.
 const CAN_MOVE: &str = "holdfast-can-move";
 
 /// The part of a stream that one leader serves.
@@ -224,6 +225,9 @@ async fn next_leader(
     let mut roles = node.watch_role();
     let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
     let next = *tokio::time::timeout_at(deadline, next).await.ok()?.ok()?;
+    if node.meters().sessions.get() >= spares::CROWD {
+        node.scheduler().note_takeover(term);
+    }
     Some(next).filter(|_| !*node.stopping().borrow())
 }
 

@@ -1,6 +1,7 @@
 //! The streams on this member whose clients can be asked to move.
 //!
-//! Move is added where the responses leave, so neither the leader nor the ledger sees it. At most one waits for each client.
+//! Move and KeepSpare are added where the responses leave, so neither the leader nor the ledger sees them. At most one
+//! of each waits for a client.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -13,11 +14,11 @@ use futures::{Stream, StreamExt, stream};
 use crate::metrics::Counter;
 use crate::node::locked;
 use crate::pb::holdfastpb::SessionResponse;
-use crate::pb::holdfastpb::session_response::{Move, Response};
+use crate::pb::holdfastpb::session_response::{KeepSpare, Move, Response};
 
 /// The distance between the keys of consecutive streams: 2^64 divided by the golden ratio. It mixes the clients of all
 /// applications, so that one which ignores Move does not get all requests of a trial. It is odd, so no key repeats.
-const KEY_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+pub(super) const KEY_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Default)]
 pub(crate) struct MovableStreams {
@@ -37,6 +38,7 @@ struct State {
 #[derive(Default)]
 struct Slot {
     request: Mutex<Option<Move>>,
+    spare: Mutex<Option<KeepSpare>>,
     task: AtomicWaker,
 }
 
@@ -57,7 +59,7 @@ impl MovableStreams {
         locked(&self.state).slots.len() as u64
     }
 
-    /// `responses` and, between Attached and Closed, the requests to move.
+    /// `responses` and, between Attached and Closed, this member's requests.
     pub(super) fn add(
         self: Arc<Self>,
         mut responses: impl Stream<Item = SessionResponse> + Unpin,
@@ -65,9 +67,7 @@ impl MovableStreams {
         let mut registration: Option<Registration> = None;
         stream::poll_fn(move |context| {
             if let Some(request) = registration.as_ref().and_then(|it| it.take(context)) {
-                return Poll::Ready(Some(SessionResponse {
-                    response: Some(Response::Move(request)),
-                }));
+                return Poll::Ready(Some(SessionResponse { response: Some(request) }));
             }
             let next = std::task::ready!(responses.poll_next_unpin(context));
             match next.as_ref().map(|it| &it.response) {
@@ -105,6 +105,20 @@ impl MovableStreams {
         }
     }
 
+    /// The keys of up to `count` streams, which stay the same while no stream begins or ends.
+    pub(super) fn first(&self, count: usize) -> Vec<u64> {
+        locked(&self.state).slots.keys().take(count).copied().collect()
+    }
+
+    /// Like [`MovableStreams::ask`], for a spare connection.
+    pub(super) fn ask_for_spare(&self, keys: &[u64], request: KeepSpare) {
+        let state = locked(&self.state);
+        for slot in keys.iter().filter_map(|key| state.slots.get(key)) {
+            *locked(&slot.spare) = Some(request);
+            slot.task.wake();
+        }
+    }
+
     fn register(self: &Arc<Self>) -> Registration {
         let mut state = locked(&self.state);
         let key = state.newest_key.wrapping_add(KEY_STEP);
@@ -117,9 +131,13 @@ impl MovableStreams {
 }
 
 impl Registration {
-    fn take(&self, context: &Context<'_>) -> Option<Move> {
+    fn take(&self, context: &Context<'_>) -> Option<Response> {
         self.slot.task.register(context.waker());
-        locked(&self.slot.request).take().inspect(|_| self.all.requests.increment())
+        if let Some(request) = locked(&self.slot.request).take() {
+            self.all.requests.increment();
+            return Some(Response::Move(request));
+        }
+        locked(&self.slot.spare).take().map(Response::KeepSpare)
     }
 }
 

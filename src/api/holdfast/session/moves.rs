@@ -1,5 +1,5 @@
 //! Asks sessions to move to other members, a few at a time: all of them before this member stops, and some while it has
-//! more than its share. No stream is ended or refused for that.
+//! more than its share. No stream is ended or refused for that. The same rounds ask for [`spares`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::MovableStreams;
 use super::balance::{Balance, Counts, FEW_SESSIONS, ROUND};
+use super::{MovableStreams, spares};
 use crate::api::holdfast::monitor::report;
 use crate::clock::time_to_aligned_tick;
 use crate::node::Node;
@@ -28,25 +28,40 @@ const LAST_MOVES: Duration = Duration::from_secs(2);
 /// How often a stopping member checks that another one still takes sessions. All may be stopping.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps this member near its share of the sessions. Never returns.
+/// Keeps this member near its share of the sessions, and those ready for its failure. Never returns.
 pub(crate) async fn keep_balance(node: Arc<Node>, streams: Arc<MovableStreams>) {
     let mut balance = Balance::default();
-    loop {
+    for round in 0_u64.. {
         sleep(time_to_aligned_tick(node.clock().as_ref(), ROUND)).await;
         let sessions = &node.meters().sessions;
         if streams.count() == 0 || sessions.get() <= FEW_SESSIONS || node.leader().is_none() {
             continue;
         }
-        let members: Vec<_> = other_voters(&node).collect().await;
-        let others = members
-            .into_iter()
-            .filter(has_room)
-            .filter_map(|it| Some((it.id, it.report?.sessions?)));
+        let mut members: Vec<_> = other_voters(&node).collect().await;
+        members.retain(|it| it.answers);
+        let receivers = members.iter().filter(|it| has_room(it));
+        let others = receivers.filter_map(|it| Some((it.id, it.report.as_ref()?.sessions?)));
         let counts =
             Counts { own: sessions.get(), movable: streams.count(), others: others.collect() };
         let requests = balance.round(&counts, node.clock().monotonic());
-        ask_gradually(&streams, &streams.choose(requests), ASKING_IN_ROUND).await;
+        let movers = streams.choose(requests);
+        let moves = ask_gradually(&movers, ASKING_IN_ROUND, |group| streams.ask(group));
+        tokio::join!(biased; moves, ask_for_spares(&node, &streams, &members, round));
     }
+}
+
+async fn ask_for_spares(
+    node: &Node,
+    streams: &MovableStreams,
+    others: &[MemberOverview],
+    round: u64,
+) {
+    let rooms = Vec::from_iter(others.iter().filter_map(room));
+    let own_limit = node.client_budget().max_spares() as u64;
+    let mut keys = streams.first(spares::count(streams.count(), own_limit, &rooms) as usize);
+    keys.retain(|key| spares::is_due(*key, round));
+    let request = spares::request(asking_time(streams.count() as usize));
+    ask_gradually(&keys, ASKING_IN_ROUND, |group| streams.ask_for_spare(group, request)).await;
 }
 
 /// Asks all sessions to leave, and waits a limited time for that. Returns false, without asking, if none can move or
@@ -59,7 +74,7 @@ pub(crate) async fn dismiss(node: &Node, streams: &MovableStreams) -> bool {
     tracing::info!(sessions = keys.len(), "asking sessions to move to other members");
     let span = asking_time(keys.len());
     let moved = async {
-        ask_gradually(streams, &keys, span).await;
+        ask_gradually(&keys, span, |group| streams.ask(group)).await;
         while streams.count() > 0 {
             sleep(STEP).await;
         }
@@ -89,11 +104,11 @@ fn asking_time(sessions: usize) -> Duration {
     MAX_ASKING.min(TIME_PER_SESSION * sessions as u32)
 }
 
-async fn ask_gradually(streams: &MovableStreams, keys: &[u64], span: Duration) {
+async fn ask_gradually(keys: &[u64], span: Duration, ask: impl Fn(&[u64])) {
     let began = Instant::now();
     for (offset, group) in schedule(keys, span) {
         sleep_until(began + offset).await;
-        streams.ask(group);
+        ask(group);
     }
 }
 
@@ -117,8 +132,13 @@ fn other_voters(node: &Node) -> FuturesUnordered<impl Future<Output = MemberOver
 
 /// A member of a release that does not report its capacity is assumed to have room.
 fn has_room(member: &MemberOverview) -> bool {
-    let figures = member.report.as_ref().and_then(|it| it.sessions.zip(it.session_capacity));
-    member.answers && figures.is_none_or(|(sessions, capacity)| sessions < capacity)
+    member.answers && room(member) != Some(0)
+}
+
+/// How many further sessions the member can take, if it reports that.
+fn room(member: &MemberOverview) -> Option<u64> {
+    let report = member.report.as_ref()?;
+    Some(report.session_capacity?.saturating_sub(report.sessions?))
 }
 
 #[cfg(test)]
