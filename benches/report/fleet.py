@@ -169,8 +169,8 @@ def print_head(*titles: str) -> None:
 def main(arguments: Sequence[str]) -> int:
     options = parse(arguments)
     sizes = sorted(it * len(options.clients) for it in options.sessions)
-    # Two survivors share the sessions. At its start, each client asks every member.
-    allow_connections(sizes[-1] if options.together else sizes[-1] // 2)
+    # A member has up to half of the sessions, and spares. At its start, each client asks all.
+    allow_connections(sizes[-1] if options.together else sizes[-1] * 2 // 3)
     lines = []
     for proxy in options.proxies:
         print(

@@ -25,6 +25,7 @@ USAGE_COLUMNS = (
 )
 COLUMNS = (
     "lost",
+    "open files before",
     "sessions before",
     "at the end",
     "largest share",
@@ -40,6 +41,8 @@ EVEN_SHARE = 1.3
 LEAST_SHARE = 0.5
 # Where sessions spread out at all, an empty member has that much within this time.
 REFILL_SECONDS = 60
+# Members ask all their sessions for a spare connection within this time.
+SPARES_SECONDS = 66
 # A holder has about 40 % of its TTL to move. A generator that is later than this part uses it up.
 LATE_PART_OF_TTL = 0.1
 # The members' metrics are read only so often, because that costs them time too.
@@ -78,6 +81,8 @@ class Trial:
 
     def run(self, fault: str, seconds: float, settling_seconds: float) -> Line:
         """The cells are COLUMNS."""
+        self.limit.impose()
+        self._settle(settling_seconds)
         before = self._complete_metrics()
         self.limit.impose()
         doubts = []
@@ -93,17 +98,20 @@ class Trial:
                     break
                 self.crowd.wait(SCRAPE_SECONDS)
                 before = self._complete_metrics()
+            self.crowd.wait(min(settling_seconds, SPARES_SECONDS))
+            before = self._complete_metrics()
             member = with_role(before, role)
             if not self._has_enough(before[member]):
                 doubts.append("the member had too few sessions")
             first, last, evidence = self._take_out(member, action, seconds)
-        self._recover(settling_seconds)
+        self._recover()
         tally = self.crowd.take_tally()
         further = tally.further_seconds
         if self.crowd.interval_seconds and not further:
             doubts.append("no further lock was granted")
         cells = [
             ", ".join(f"{count:,} {kind}" for kind, count in tally.lost_by_kind.items()) or "0",
+            f"{sum(it.open_files for it in before.values()):,}",
             sessions_cell(before, MEMBERS),
             sessions_cell(last.metrics, last.member_seconds),
             f"{largest_share(last.metrics):.2f} x",
@@ -162,13 +170,15 @@ class Trial:
         if not self.crowd.all_hold():
             self.limit.lift()
 
-    def _recover(self, settling_seconds: float) -> None:
-        for member in MEMBERS:
-            self._await_health(member)
-        for _ in range(math.ceil(settling_seconds / SCRAPE_SECONDS)):
+    def _settle(self, seconds: float) -> None:
+        for _ in range(math.ceil(seconds / SCRAPE_SECONDS)):
             if largest_share(self._complete_metrics()) <= EVEN_SHARE:
                 break
             self.crowd.wait(SCRAPE_SECONDS)
+
+    def _recover(self) -> None:
+        for member in MEMBERS:
+            self._await_health(member)
 
         def is_whole() -> bool:
             locks = max(it.locks for it in self._complete_metrics().values())

@@ -89,6 +89,7 @@ class Metrics:
     locks: int
     syncs: int
     is_leader: bool
+    open_files: int
 
 
 def metrics(cluster: Cluster, members: Iterable[int]) -> dict[int, Metrics]:
@@ -114,6 +115,7 @@ def parse_metrics(page: str) -> Metrics:
         locks=total("etcd_debugging_mvcc_keys_total" if is_etcd else "holdfast_locks_held.*"),
         syncs=total("etcd_disk_wal_fsync_duration_seconds_count"),
         is_leader=bool(total("etcd_server_is_leader")),
+        open_files=total("process_open_fds"),
     )
 
 
