@@ -15,6 +15,7 @@
 //! | [`priority`] | the token buckets of tasks that keep locks |
 //! | [`gather`] | the writes of several turns share an entry |
 //! | [`accept`] | when the next connection is accepted |
+//! | [`takeover`] | whether the sessions of a lost member are arriving |
 //! | [`upkeep`] | long work pauses beside writes |
 //! | [`overload`] | who the largest consumer is |
 
@@ -26,6 +27,7 @@ mod permit;
 mod pool;
 mod priority;
 mod queue;
+mod takeover;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -80,7 +82,7 @@ pub struct Scheduler {
     flows: Mutex<Registry<FlowKey, Flow>>,
     payers: Mutex<Registry<Payer, Class>>,
     pace: Mutex<upkeep::Pace>,
-    takeover: Mutex<pool::Takeover>,
+    takeover: Mutex<takeover::Takeover>,
     overload: Mutex<overload::Detector>,
 }
 

@@ -17,15 +17,6 @@ use super::{Resource, Scheduler, lock};
 /// Pools stay small for this long after a thread was stopped. It spans many periods of a container's limit, which are
 /// 100 ms by default, so they do not grow between two stops.
 const THROTTLED_FOR: Nanos = Nanos::from_secs(2);
-/// Within this time, the sessions of a lost leader have resumed or attached, or have lost their locks at the default TTL.
-const TAKEOVER_TIME: Nanos = Nanos::from_secs(10);
-
-/// The time after the loss of a leader, in which all sessions have work at once.
-#[derive(Default)]
-pub(super) struct Takeover {
-    lost_term: u64,
-    until: Moment,
-}
 
 /// The state of one resource. Invariant: nothing waits while something is free.
 pub(super) struct Pool {
@@ -124,18 +115,17 @@ impl Scheduler {
         let now = self.now();
         let takeover = lock(&self.takeover);
         for resource in [Resource::Keeping, Resource::Runtime, Resource::Log] {
-            if resource != Resource::Keeping || now >= takeover.until {
+            if resource != Resource::Keeping || !takeover.is_running(now) {
                 self.pool(resource).throttled_until = Some(now + THROTTLED_FOR);
             }
         }
     }
 
-    /// Many sessions have lost the leader of `term`. For a while, the turns for keeping locks have their full length even
-    /// on a throttled member. Short ones make each step dearer, and the member would never catch up.
-    pub fn note_takeover(&self, term: u64) {
+    /// A session has come from another member, or continues with a new leader. During a [takeover](super::takeover), the
+    /// turns for keeping locks have their full length even on a throttled member.
+    pub fn note_displaced_session(&self) {
         let mut takeover = lock(&self.takeover);
-        if term > takeover.lost_term {
-            *takeover = Takeover { lost_term: term, until: self.now() + TAKEOVER_TIME };
+        if takeover.begins_with_session(self.now()) {
             let mut pool = self.pool(Resource::Keeping);
             pool.throttled_until = None;
             pool.dispatch();

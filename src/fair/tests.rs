@@ -111,7 +111,7 @@ fn a_member_that_is_stopped_keeps_fewer_writes_in_flight_for_a_while() {
 }
 
 #[test]
-fn a_throttled_member_has_full_turns_for_keeping_locks_once_after_each_lost_leader() {
+fn a_throttled_member_has_full_turns_for_keeping_locks_while_it_takes_a_crowd_over() {
     let (scheduler, clock) = scheduler();
     let is_full = |resource| {
         scheduler.note_throttling();
@@ -119,8 +119,8 @@ fn a_throttled_member_has_full_turns_for_keeping_locks_once_after_each_lost_lead
         pool.limit() == pool.capacity
     };
     assert!(!is_full(Resource::Keeping));
-    for (term, expected) in [(1, true), (1, false), (2, true)] {
-        scheduler.note_takeover(term);
+    for (sessions, expected) in [(20, false), (20, false), (30, true), (30, false), (30, true)] {
+        (0..sessions).for_each(|_| scheduler.note_displaced_session());
         assert_eq!(is_full(Resource::Keeping), expected);
         assert!(!is_full(Resource::Runtime));
         clock.advance(Duration::from_secs(11));

@@ -138,6 +138,7 @@ pub(super) async fn to_leader(
             if let Some(session_request::Request::Attach(attach)) = &message.request {
                 // The same, for a token that only the session still knows.
                 _ = node.session_caller(leg.client.credentials(), LeaseId(attach.lease));
+                node.scheduler().note_displaced_session();
             }
             if let Some(tick) = uplink.tick_for(&message, &mut cadence) {
                 // The next message ends the wait, so that no command is delayed.

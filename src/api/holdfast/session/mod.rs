@@ -221,13 +221,11 @@ async fn next_leader(
     term: u64,
 ) -> Option<Role> {
     let deadline = tokio::time::Instant::now() + NEXT_LEADER_TIMEOUT;
+    node.scheduler().note_displaced_session();
     downstream.await_turn(uplink.idle_moves.clone()).await;
     let mut roles = node.watch_role();
     let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
     let next = *tokio::time::timeout_at(deadline, next).await.ok()?.ok()?;
-    if node.meters().sessions.get() >= spares::CROWD {
-        node.scheduler().note_takeover(term);
-    }
     Some(next).filter(|_| !*node.stopping().borrow())
 }
 
@@ -277,10 +275,11 @@ async fn serve(
         _ => None,
     };
     let begin = convert::begin(first, leg.is_resumed)?;
-    if matches!(begin, Begin::Attach { .. })
-        && let Some(tick) = node.attach_tick()
-    {
-        tokio::time::sleep_until(tick).await;
+    if matches!(begin, Begin::Attach { .. }) {
+        node.scheduler().note_displaced_session();
+        if let Some(tick) = node.attach_tick() {
+            tokio::time::sleep_until(tick).await;
+        }
     }
     let mut refusal = None;
     let from_client = incoming.map(|incoming| match incoming {
