@@ -200,6 +200,17 @@ def test_close_waits_for_running_work() -> None:
     assert bench.machine.phase is m.Phase.FINISHED
 
 
+def test_a_client_does_not_rest_while_an_early_renewal_is_unanswered() -> None:
+    bench = Bench().hold()
+    bench.receive(pb.KeepSpare(4000))
+    bench.step(m.Acquire(2, (pb.Want(b"b", 1, 1),)))
+    bench.step(after=3.5)
+    assert bench.sent() == [pb.Ping(1)]
+    bench.receive(pb.Granted(2, 51))
+    bench.fail()
+    assert bench.did(m.Connect)
+
+
 def closing_during_open() -> Bench:
     bench = Bench()
     bench.step(m.Acquire(1, (WANT,)))

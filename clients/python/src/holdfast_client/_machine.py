@@ -566,6 +566,8 @@ class Machine:
     def _rest(self, error: HoldfastError) -> float:
         if not isinstance(error, errors.Unavailable) or isinstance(error, errors.SessionEnded):
             return 0
+        if self._stream.sent_at is not None:
+            return 0
         expects_answer = len(self._requests) > len(self._holding) or self._leaving or self._closing
         if expects_answer or any(it.relaxing for it in self._requests.values()):
             return 0
