@@ -200,15 +200,28 @@ def test_close_waits_for_running_work() -> None:
     assert bench.machine.phase is m.Phase.FINISHED
 
 
-def test_a_client_does_not_rest_while_an_early_renewal_is_unanswered() -> None:
-    bench = Bench().hold()
+def granted_in_a_crowd(ttl: int, after: float) -> Bench:
+    bench = Bench()
+    bench.step(m.Acquire(1, (WANT,)))
+    bench.receive(pb.Attached(7, 1, ttl))
     bench.receive(pb.KeepSpare(4000))
-    bench.step(m.Acquire(2, (pb.Want(b"b", 1, 1),)))
-    bench.step(after=3.5)
-    assert bench.sent() == [pb.Ping(1)]
-    bench.receive(pb.Granted(2, 51))
+    bench.step(after=after)
+    assert bench.sent() == ([pb.Ping(1)] if after else [])
+    bench.receive(pb.Granted(1, 50))
+    return bench
+
+
+def test_a_client_does_not_rest_while_an_early_renewal_is_unanswered() -> None:
+    bench = granted_in_a_crowd(ttl=60, after=4)
     bench.fail()
     assert bench.did(m.Connect)
+
+
+def test_a_rest_leaves_the_holds_a_third_of_the_ttl() -> None:
+    bench = granted_in_a_crowd(ttl=4, after=0)
+    bench.fail()
+    holds_end_at = bench.now + 0.95 * 4 - 2
+    assert bench.machine.deadline() == pytest.approx(holds_end_at - 4 / 3)
 
 
 def closing_during_open() -> Bench:

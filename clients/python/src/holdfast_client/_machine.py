@@ -571,9 +571,8 @@ class Machine:
         expects_answer = len(self._requests) > len(self._holding) or self._leaving or self._closing
         if expects_answer or any(it.relaxing for it in self._requests.values()):
             return 0
-        until_renewal = self._ping_at() - self._now
-        until_loss = self._usable_until() - self._now
-        return rest(self._stream.spread, self._ttl / _RENEWALS_PER_TTL, until_renewal, until_loss)
+        latest = min(self._ping_at(), self._usable_until() - self._ttl / 3)
+        return rest(self._stream.spread, self._ttl / _RENEWALS_PER_TTL, latest - self._now)
 
     def _give_up(self) -> None:
         why = pb.Lost(reason="another cluster has replaced its own")

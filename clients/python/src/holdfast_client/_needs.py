@@ -52,14 +52,14 @@ def head_start_of_holder(ttl: int, left: float, suspects_proxy: bool, has_waiter
     return min(max(wanted, _SHORTEST_HEAD_START_SECONDS), longest)
 
 
-def rest(spread: float, period: float, until_renewal: float, until_loss: float) -> float:
+def rest(spread: float, period: float, longest: float) -> float:
     """Returns how long an idle client waits before it replaces a broken stream.
 
     The clients of a lost member then arrive over `spread` in the order of their renewals, and none
-    later than its renewal was due. `period` is the time between two renewals.
+    later than its renewal was due. `period` is the time between two renewals, and `longest` the
+    time that this client can afford.
     """
-    longest = max(min(until_renewal, until_loss - period), 0)
-    return longest * min(spread, period, _LONGEST_REST_SECONDS) / period
+    return max(longest, 0) * min(spread, period, _LONGEST_REST_SECONDS) / period
 
 
 class Moves:
