@@ -26,6 +26,13 @@ async fn count(cluster: &Cluster, member: usize, prefix: &str) -> i64 {
     found.expect("a range").count()
 }
 
+/// Makes m3 record that all writes so far are committed, so that it shows them even after a crash and without a quorum.
+/// It records that with its next entry. m2 must be down, so that a put waits for the disk of m3.
+async fn settle_third(cluster: &mut Cluster) {
+    cluster.wait_until_serving(2).await;
+    put(cluster, 2, "settled", 1).await;
+}
+
 fn lose_data(cluster: &Cluster, member: usize) {
     std::fs::remove_dir_all(cluster.data_dir(member)).expect("it had data");
 }
@@ -41,6 +48,7 @@ async fn founders_without_data_wait_for_the_one_that_has_it() {
         cluster.wait_until_serving(member).await;
     }
     put(&cluster, 0, "old", 30).await;
+    settle_third(&mut cluster).await;
     cluster.kill_all();
     lose_data(&cluster, 0);
     for member in 0..3 {
@@ -65,8 +73,7 @@ async fn founders_without_data_wait_for_the_one_that_has_it() {
     assert!(cluster.log(0).contains("it has lost its data"));
     eventually(AFTER_ELECTION, "m3 shows what it has", || async {
         let counted = tokio::time::timeout(Duration::from_secs(1), count(&cluster, 2, "old"));
-        // It cannot know alone that the last one is committed.
-        (counted.await.ok()? >= 29).then_some(())
+        (counted.await.ok()? == 30).then_some(())
     })
     .await;
 }
@@ -76,7 +83,8 @@ async fn founders_without_data_wait_for_the_one_that_has_it() {
 async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
     let mut cluster = Cluster::start_with(3, &BEGIN_AT_ONCE).await;
     put(&cluster, 0, "old", 30).await;
-    cluster.wait_until_serving(2).await;
+    cluster.kill(1);
+    settle_third(&mut cluster).await;
     cluster.kill_all();
     for member in [0, 1] {
         lose_data(&cluster, member);
@@ -111,7 +119,7 @@ async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
         assert_eq!(count(&cluster, member, "new").await, 10);
         assert_eq!(count(&cluster, member, "more").await, 60);
     }
-    assert!(count(&cluster, 2, "old").await >= 29);
+    assert_eq!(count(&cluster, 2, "old").await, 30);
     assert_eq!(count(&cluster, 2, "new").await + count(&cluster, 2, "more").await, 0);
     for member in 0..3 {
         assert!(cluster.is_running(member), "none stops");
