@@ -41,6 +41,9 @@ SESSION_RESPONSES: dict[str, pb.Response] = {
     "lost": pb.Lost(ID, 3, "stuck", "root"),
     "left": pb.Left(ID),
     "closed": pb.Closed(),
+    "move": pb.Move(True),
+    "keep_spare": pb.KeepSpare(4000),
+    "stay": pb.Stay(True),
 }
 REQUESTS: dict[str, object] = {
     "watch_request": pb.WatchRequest(b"a"),

@@ -66,7 +66,8 @@ fn place(value: &str) -> pb::Place {
 
 fn session_responses() -> Lines {
     use response::Response::{
-        Asked, Attached, Busy, Closed, Granted, Left, Lost, Queued, Refused, Relaxed, Renewed,
+        Asked, Attached, Busy, Closed, Granted, KeepSpare, Left, Lost, Move, Queued, Refused,
+        Relaxed, Renewed, Stay,
     };
     let held = |name, key, weight, limit, slot, floor| response::Held {
         name: bytes(name),
@@ -116,6 +117,9 @@ fn session_responses() -> Lines {
         ("lost", Lost(lost)),
         ("left", Left(response::Left { id: ID })),
         ("closed", Closed(response::Closed {})),
+        ("move", Move(response::Move { stopping: true })),
+        ("keep_spare", KeepSpare(response::KeepSpare { spread_ms: 4_000 })),
+        ("stay", Stay(response::Stay { needed: true })),
     ]
     .map(|(name, response)| line(name, pb::SessionResponse { response: Some(response) }))
     .into()

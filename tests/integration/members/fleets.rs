@@ -9,10 +9,12 @@ use super::auth::{FLAGS, by, guard};
 use super::failover::leader_of;
 use super::*;
 use crate::api::grpc::status::reason_of;
+use crate::pb::etcdserverpb::MemberRemoveRequest;
+use crate::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::pb::holdfastpb::locks_client::LocksClient;
 use crate::pb::holdfastpb::monitor_client::MonitorClient;
 use crate::pb::holdfastpb::session_request::{Attach, Open, Ping, Request};
-use crate::pb::holdfastpb::session_response::{KeepSpare, Move, Response};
+use crate::pb::holdfastpb::session_response::{KeepSpare, Move, Response, Stay};
 use crate::pb::holdfastpb::{OverviewRequest, Reason, SessionRequest, SessionResponse};
 
 struct Session {
@@ -24,6 +26,14 @@ struct Session {
 impl Session {
     async fn next(&mut self) -> Result<Response, Status> {
         Ok(within("a message", self.responses.message()).await?.unwrap().response.unwrap())
+    }
+
+    async fn next_stay(&mut self) -> Stay {
+        loop {
+            if let Response::Stay(stay) = self.next().await.unwrap() {
+                return stay;
+            }
+        }
     }
 
     fn send(&self, request: Request) {
@@ -43,6 +53,7 @@ impl Session {
 /// A cluster with authentication. The leader is first.
 struct Fleet {
     members: Vec<Running>,
+    root: String,
     token: String,
 }
 
@@ -50,10 +61,10 @@ impl Fleet {
     async fn start() -> Fleet {
         let mut members = cluster(3, &FLAGS[..]).await;
         join_all(members.iter().map(latest)).await;
-        let (_, token) = guard(&members[0].connect().await).await;
+        let (root, token) = guard(&members[0].connect().await).await;
         let leader = leader_of(&members).await;
         members.swap(0, leader);
-        Fleet { members, token }
+        Fleet { members, root, token }
     }
 
     async fn begin(&self, at: usize, can_move: bool, first: Request) -> Result<Session, Status> {
@@ -149,6 +160,30 @@ async fn a_member_with_a_crowd_asks_for_spare_connections() {
     let (request, asked, _) = select_all(sessions.iter_mut().map(|it| Box::pin(it.next()))).await;
     assert_eq!(request.unwrap(), Response::KeepSpare(KeepSpare { spread_ms: 640 }));
     sessions[asked].renew().await;
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_crowd_is_asked_to_stay_while_a_voter_is_missing() {
+    let mut fleet = Fleet::start().await;
+    let mut sessions = fleet.open(1, true, 64).await;
+    let mut fixed = fleet.open(1, false, 1).await;
+    let lost = fleet.members.remove(2);
+    let id = lost.node().identity().member_id.0;
+    lost.kill().await;
+    sessions.extend(fleet.open(1, true, 32).await);
+    for session in &mut sessions {
+        assert!(session.next_stay().await.needed);
+    }
+    let mut late = fleet.open(1, true, 1).await;
+    assert!(late[0].next_stay().await.needed);
+    fixed[0].renew().await;
+
+    let mut cluster = ClusterClient::new(fleet.members[0].connect().await);
+    cluster.member_remove(by(&fleet.root, MemberRemoveRequest { id })).await.unwrap();
+    for session in &mut sessions {
+        assert!(!session.next_stay().await.needed);
+    }
 }
 
 #[tokio::test]

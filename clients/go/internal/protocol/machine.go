@@ -93,6 +93,8 @@ type Machine struct {
 	moveUntil, movesRefilledAt time.Duration
 	// If the stream breaks, the clients of its member attach over the time spread. This one does so at restUntil.
 	spread, restUntil time.Duration
+	// stays means that the cluster has no quorum without the stream's member.
+	stays bool
 	// silences counts the late answers since the last prompt answer.
 	silences int
 	// named has the ids that the server has reported in answer to the current Attach.
@@ -243,10 +245,10 @@ func (m *Machine) pingAt() time.Duration {
 // silentAt returns when the search for another member begins. A long TTL must not keep a caller at a silent one.
 func (m *Machine) silentAt() time.Duration {
 	if !m.expecting || m.ttl/6 <= m.settings.Patience {
-		return m.overdueAt()
+		return m.stayUntil(m.overdueAt())
 	}
 	rounds := min(m.silences/max(m.settings.Endpoints, 1), 8)
-	return min(m.overdueAt(), max(m.renewalAt, m.expectingSince)+m.settings.Patience<<rounds)
+	return m.stayUntil(min(m.overdueAt(), max(m.renewalAt, m.expectingSince)+m.settings.Patience<<rounds))
 }
 
 // overdueAt returns when the latest renewal is overdue. After an error, all clients of a lost member attach at once, and
@@ -397,7 +399,7 @@ func (m *Machine) hangUp() {
 	}
 	m.unanswered, m.overdue, m.moveUntil = false, false, 0
 	m.hasOldPassword = false
-	m.spread = 0
+	m.spread, m.stays = 0, false
 	m.window = window{}
 }
 

@@ -267,3 +267,17 @@ func TestARestFollowsTheRenewalAndLeavesAThirdOfTheTTL(t *testing.T) {
 		s.at(c.attachesAt, Tick{}, attach(2))
 	}
 }
+
+func TestAStayLeavesATenthOfTheTTLAndNeverShortensTheWait(t *testing.T) {
+	for _, c := range []struct{ grace, overdueAt time.Duration }{
+		{2 * second, 8200 * time.Millisecond},
+		{5 * second, 6 * second},
+	} {
+		s := holder(t, 0)
+		s.settings.Grace = c.grace
+		s.at(0, wire.Stay{Needed: true})
+		s.at(4*second, Tick{}, Send{wire.Ping{ID: 1}})
+		s.at(c.overdueAt-1, Tick{})
+		s.at(c.overdueAt, Tick{}, Overdue{})
+	}
+}

@@ -44,6 +44,8 @@ const (
 	moveRefill = 5 * time.Minute
 	// A client receives no news of its locks while it rests.
 	maxRest = 4 * time.Second
+	// A client that is asked to stay waits at most so much longer, because its own connection may be the cause.
+	maxStay = 10 * time.Second
 )
 
 // Need returns why the session wants a new stream after the latest step.
@@ -144,6 +146,15 @@ func (m *Machine) rest() time.Duration {
 	latest := min(m.renewalAt+period, m.cancelAt()-period)
 	part := float64(min(m.spread, period)) / float64(period)
 	return time.Duration(float64(max(latest-m.now, 0)) * part)
+}
+
+// stayUntil postpones the usual deadline for an answer if no other member could answer sooner. A tenth of the TTL
+// remains for another connection.
+func (m *Machine) stayUntil(usual time.Duration) time.Duration {
+	if !m.stays || m.closing {
+		return usual
+	}
+	return max(usual, min(usual+maxStay, m.cancelAt()-m.ttl/10))
 }
 
 // loginFailed fails only the requests that have waited for the login, and only after a refusal.

@@ -266,6 +266,8 @@ func (m *Machine) receive(response wire.Response) {
 		m.askedToMove(response)
 	case wire.KeepSpare:
 		m.askedForSpare(response)
+	case wire.Stay:
+		m.stays = response.Needed
 	case wire.Closed:
 		m.endSession()
 	}

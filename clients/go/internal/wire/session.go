@@ -125,6 +125,7 @@ type (
 	Move   struct{ Stopping bool }
 
 	KeepSpare struct{ SpreadMillis uint32 }
+	Stay      struct{ Needed bool }
 )
 
 // A Command is the kind of request that was refused.
@@ -203,4 +204,5 @@ var responseVariants = map[uint64]func(decoder) Response{
 	11: func(decoder) Response { return Closed{} },
 	12: func(d decoder) Response { return Move{Stopping: d.uint(1) != 0} },
 	13: func(d decoder) Response { return KeepSpare{SpreadMillis: uint32(d.uint(1))} },
+	14: func(d decoder) Response { return Stay{Needed: d.uint(1) != 0} },
 }

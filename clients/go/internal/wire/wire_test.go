@@ -72,6 +72,10 @@ func TestSessionResponsesOfTheServersCodeAreDecoded(t *testing.T) {
 		"lost":     Lost{id, 3, "stuck", "root"},
 		"left":     Left{id},
 		"closed":   Closed{},
+
+		"move":       Move{Stopping: true},
+		"keep_spare": KeepSpare{SpreadMillis: 4000},
+		"stay":       Stay{Needed: true},
 	} {
 		message := messages[name]
 		if got, err := DecodeResponse(message); err != nil || !reflect.DeepEqual(got, want) {

@@ -23,7 +23,7 @@ from . import _errors as errors
 from . import _messages as pb
 from . import _refusals as refusals
 from ._errors import Cause, HoldfastError
-from ._needs import FEWEST_MEMBERS, Moves, Need, head_start, head_start_of_holder, rest
+from ._needs import FEWEST_MEMBERS, Moves, Need, head_start, head_start_of_holder, rest, stay_until
 from ._settings import Settings, to_text
 
 #: The part of the TTL that the client relies on. The rest covers the drift of clocks.
@@ -263,6 +263,8 @@ class _Stream:
     move_until: float = -inf
     #: If it breaks, the clients of its member attach over so many seconds.
     spread: float = 0
+    #: The cluster has no quorum without its member.
+    stays: bool = False
     attached_at: float = inf
     close_sent: bool = False
     #: The ids that were reported before Attached.
@@ -422,7 +424,10 @@ class Machine:
         if self._ttl / 6 > (patience := self._settings.patience):
             # A long TTL must not keep a caller at a silent member.
             due = min(due, max(sent_at, self._expecting_since) + patience * (1 << min(rounds, 8)))
-        return due + self._stream.starved
+        due += self._stream.starved
+        if self._stream.stays and not self._closing:
+            due = stay_until(due, self._usable_until(), self._ttl)
+        return due
 
     def _overdue_at(self, sent_at: float, rounds: int) -> float:
         patience = max(self._ttl / 6, 0 if self._lease else _OPEN_SECONDS)
@@ -717,6 +722,8 @@ class Machine:
                 self._stream.move_until = max(self._stream.move_until, until)
             case pb.KeepSpare(spread_ms):
                 self._stream.spread = spread_ms / 1000
+            case pb.Stay(needed):
+                self._stream.stays = needed
             case pb.Closed():
                 self._fail(errors.SessionEnded("the session is closed"))
             case pb.Refused() if doubt := refusals.doubt(message):

@@ -199,6 +199,11 @@ class KeepSpare:
     spread_ms: Annotated[int, 1] = 0
 
 
+@dataclass(frozen=True)
+class Stay:
+    needed: Annotated[bool, 1] = False
+
+
 # Locks/Watch, and proto/holdfast/v1/elections.proto.
 
 
@@ -417,7 +422,7 @@ class KeyWatchResponse:
 # The members of the two oneofs, in the order of their field numbers.
 Request = Open | Attach | Ping | Enter | Leave | Relax | Close
 Answer = Queued | Granted | Busy | Refused | Relaxed | Asked | Lost | Left
-Response = Attached | Renewed | Answer | Closed | Move | KeepSpare
+Response = Attached | Renewed | Answer | Closed | Move | KeepSpare | Stay
 
 _REQUESTS = {kind: number for number, kind in enumerate(get_args(Request), 1)}
 _RESPONSES: dict[int, type[Response]] = dict(enumerate(get_args(Response), 1))

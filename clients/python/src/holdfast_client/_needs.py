@@ -21,6 +21,8 @@ _MOST_MOVES = 3
 _REFILL_SECONDS = 300.0
 #: A client receives no news of its locks while it rests.
 _LONGEST_REST_SECONDS = 4.0
+#: A client that is asked to stay waits at most so much longer: its own connection may be the cause.
+_LONGEST_STAY_SECONDS = 10.0
 
 
 class Need(Enum):
@@ -60,6 +62,14 @@ def rest(spread: float, period: float, longest: float) -> float:
     time that this client can afford.
     """
     return max(longest, 0) * min(spread, period, _LONGEST_REST_SECONDS) / period
+
+
+def stay_until(usual: float, holds_end: float, ttl: int) -> float:
+    """Postpones the `usual` deadline for an answer, because no other member could answer sooner.
+
+    A tenth of the TTL remains for another connection.
+    """
+    return max(usual, min(usual + _LONGEST_STAY_SECONDS, holds_end - ttl / 10))
 
 
 class Moves:

@@ -445,6 +445,10 @@ impl Machine {
     }
 
     fn answer_deadline(&self) -> Option<Duration> {
+        self.usual_answer_deadline().map(|usual| self.stay_until(usual))
+    }
+
+    fn usual_answer_deadline(&self) -> Option<Duration> {
         let (asked_at, patience) = (self.asked_at()?, self.settings.patience());
         let usual = asked_at.saturating_add(self.answer_timeout(asked_at));
         // A long TTL must not keep a caller at a silent member.

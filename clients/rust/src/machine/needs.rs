@@ -29,6 +29,8 @@ const MAX_MOVES: u32 = 3;
 const MOVE_REFILL: Duration = Duration::from_secs(300);
 /// A client receives no news of its locks while it rests.
 const MAX_REST: Duration = Duration::from_secs(4);
+/// A client that is asked to stay waits at most so much longer, because its own connection may be the cause.
+const MAX_STAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
@@ -54,6 +56,8 @@ pub(crate) enum Routing {
     Move { attempt: u64, is_stopping: bool },
     /// If the stream of this attempt breaks, the clients of its member should attach over this time.
     Spread { attempt: u64, spread: Duration },
+    /// Whether the cluster has no quorum without the member of this attempt.
+    Stay { attempt: u64, is_needed: bool },
     /// Asks for one attempt to replace the token of an attached stream.
     NewPassword,
 }
@@ -78,6 +82,7 @@ pub(super) struct StreamState {
     has_old_password: bool,
     move_until: Duration,
     spread: Duration,
+    stays: bool,
 }
 
 impl Machine {
@@ -142,8 +147,14 @@ impl Machine {
             Routing::Spread { attempt, spread } if self.is_current(attempt) => {
                 self.needs.stream.spread = spread.min(MAX_REST)
             }
+            Routing::Stay { attempt, is_needed } if self.is_current(attempt) => {
+                self.needs.stream.stays = is_needed
+            }
             Routing::NewPassword => self.needs.stream.has_old_password = self.is_attached(),
-            Routing::Found { .. } | Routing::Move { .. } | Routing::Spread { .. } => {}
+            Routing::Found { .. }
+            | Routing::Move { .. }
+            | Routing::Spread { .. }
+            | Routing::Stay { .. } => {}
         }
         self.end_step()
     }
@@ -163,6 +174,19 @@ impl Machine {
         let latest = ping_at.min(cancel_at.saturating_sub(period));
         let part = self.needs.stream.spread.min(period).div_duration_f64(period);
         latest.saturating_sub(self.now).mul_f64(part)
+    }
+
+    /// Postpones the `usual` deadline for an answer if no other member could answer sooner. A tenth of the TTL remains
+    /// for another connection.
+    pub(super) fn stay_until(&self, usual: Duration) -> Duration {
+        let is_automatic = self.settings.answer_timeout.is_none();
+        let stays = self.needs.stream.stays && is_automatic && !self.is_closing();
+        let (true, Some(lease), Some(cancel_at)) = (stays, self.status.lease, self.cancel_at())
+        else {
+            return usual;
+        };
+        let latest = cancel_at.saturating_sub(lease.ttl / 10);
+        latest.clamp(usual, usual.saturating_add(MAX_STAY))
     }
 
     /// The refusal of an attempt never ends a stream that has holds.

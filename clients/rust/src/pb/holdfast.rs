@@ -235,8 +235,8 @@ pub struct SessionResponse {
     pub response: Option<session_response::Response>,
 }
 
-/// A [`SessionResponse`] that can also be a Move or KeepSpare. Programs match [`session_response::Response`] exhaustively,
-/// so it cannot get another variant. At most one of the fields is set.
+/// A [`SessionResponse`] that can also be a Move, KeepSpare or Stay. Programs match [`session_response::Response`]
+/// exhaustively, so it cannot get another variant. At most one of the fields is set.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SessionResponseOrMove {
     #[prost(oneof = "session_response::Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
@@ -245,6 +245,8 @@ pub struct SessionResponseOrMove {
     pub r#move: Option<session_response::Move>,
     #[prost(message, optional, tag = "13")]
     pub keep_spare: Option<session_response::KeepSpare>,
+    #[prost(message, optional, tag = "14")]
+    pub stay: Option<session_response::Stay>,
 }
 
 pub mod session_response {
@@ -416,6 +418,12 @@ pub mod session_response {
     pub struct KeepSpare {
         #[prost(uint32, tag = "1")]
         pub spread_ms: u32,
+    }
+
+    #[derive(Clone, PartialEq, Eq, prost::Message)]
+    pub struct Stay {
+        #[prost(bool, tag = "1")]
+        pub needed: bool,
     }
 }
 

@@ -206,6 +206,9 @@ impl Session {
                 self.step_routing(&mut core, Routing::Spread { attempt, spread });
                 self.wants_spare.notify_one();
             }
+            if let Some(asked) = message.stay {
+                self.step_routing(&mut core, Routing::Stay { attempt, is_needed: asked.needed });
+            }
             // A message of a later release is empty here.
             let Some(response) = message.response else { continue };
             let confirms = matches!(response, Response::Attached(_) | Response::Renewed(_));

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::link::{Forwarded, Link};
 use super::trunk::Trunk;
-use super::{Downstream, Incoming, Leg, convert, serve};
+use super::{Downstream, Incoming, Leg, convert, note_attach, serve};
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::budget::{Account, Charge};
 use crate::fair::Purpose;
@@ -137,8 +137,7 @@ pub(super) async fn to_leader(
         while let Some(Incoming::Message(message)) = incoming.next().await {
             if let Some(session_request::Request::Attach(attach)) = &message.request {
                 // The same, for a token that only the session still knows.
-                _ = node.session_caller(leg.client.credentials(), LeaseId(attach.lease));
-                node.scheduler().note_displaced_session();
+                note_attach(node, leg, LeaseId(attach.lease));
             }
             if let Some(tick) = uplink.tick_for(&message, &mut cadence) {
                 // The next message ends the wait, so that no command is delayed.

@@ -175,7 +175,8 @@ impl Ledger {
             Response::Asked(_)
             | Response::Closed(_)
             | Response::Move(_)
-            | Response::KeepSpare(_) => {}
+            | Response::KeepSpare(_)
+            | Response::Stay(_) => {}
         }
         out.push(response);
     }

@@ -3,7 +3,7 @@
 //! - [`convert`]: the messages;
 //! - [`downstream`], [`ledger`]: the client's end, which outlasts leaders;
 //! - [`forward`], [`link`], [`trunk`]: the way from a follower to the leader;
-//! - [`moves`], [`balance`], [`spares`], [`movable`]: asking clients to move to other members, or to prepare for that.
+//! - [`moves`], [`balance`], [`spares`], [`stay`], [`movable`]: asking clients to move, to prepare for that, or to stay.
 
 mod balance;
 mod convert;
@@ -14,6 +14,7 @@ mod link;
 mod movable;
 pub(crate) mod moves;
 mod spares;
+mod stay;
 mod trunk;
 
 use std::sync::Arc;
@@ -51,7 +52,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Marks the end of a stream at a member that follows the next leader. The client can attach over the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
-/// Marks the call of a client that understands Move and KeepSpare, and has another address to move to.
+/// Marks the call of a client that understands Move, KeepSpare and Stay, and has another address to move to.
 const CAN_MOVE: &str = "holdfast-can-move";
 
 /// The part of a stream that one leader serves.
@@ -275,8 +276,8 @@ async fn serve(
         _ => None,
     };
     let begin = convert::begin(first, leg.is_resumed)?;
-    if matches!(begin, Begin::Attach { .. }) {
-        node.scheduler().note_displaced_session();
+    if let Begin::Attach { lease, .. } = &begin {
+        note_attach(node, leg, *lease);
         if let Some(tick) = node.attach_tick() {
             tokio::time::sleep_until(tick).await;
         }
@@ -294,6 +295,14 @@ async fn serve(
     let served = session::serve(node, client, begin, from_client, to_client).await;
     served.map_err(status::session_status)?;
     refusal.map_or(Ok(()), Err)
+}
+
+/// Tells the scheduler of an Attach and its user. A caller without a login cannot begin a takeover.
+fn note_attach(node: &Node, leg: &Leg, lease: LeaseId) {
+    let caller = node.session_caller(leg.client.credentials(), lease);
+    if caller.is_ok_and(|it| it.check_user().is_ok()) {
+        node.scheduler().note_displaced_session();
+    }
 }
 
 /// `messages`, and then the error with which their task has ended, if any.

@@ -1,7 +1,7 @@
 //! The streams on this member whose clients can be asked to move.
 //!
-//! Move and KeepSpare are added where the responses leave, so neither the leader nor the ledger sees them. At most one
-//! of each waits for a client.
+//! Move, KeepSpare and Stay are added where the responses leave, so neither the leader nor the ledger sees them. At most
+//! one of each waits for a client.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -10,11 +10,14 @@ use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt, stream};
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
+use super::stay::Arrivals;
 use crate::metrics::Counter;
 use crate::node::locked;
 use crate::pb::holdfastpb::SessionResponse;
-use crate::pb::holdfastpb::session_response::{KeepSpare, Move, Response};
+use crate::pb::holdfastpb::session_response::{KeepSpare, Move, Response, Stay};
 
 /// The distance between the keys of consecutive streams: 2^64 divided by the golden ratio. It mixes the clients of all
 /// applications, so that one which ignores Move does not get all requests of a trial. It is odd, so no key repeats.
@@ -24,6 +27,7 @@ pub(super) const KEY_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 pub(crate) struct MovableStreams {
     state: Mutex<State>,
     requests: Arc<Counter>,
+    rush: Notify,
 }
 
 #[derive(Default)]
@@ -33,12 +37,16 @@ struct State {
     asked_key: u64,
     /// The member stops, so each further stream is asked at once.
     is_leaving: bool,
+    /// See [`stay`](super::stay).
+    is_needed: bool,
+    arrivals: Arrivals,
 }
 
 #[derive(Default)]
 struct Slot {
     request: Mutex<Option<Move>>,
     spare: Mutex<Option<KeepSpare>>,
+    stay: Mutex<Option<Stay>>,
     task: AtomicWaker,
 }
 
@@ -52,7 +60,7 @@ struct Registration {
 impl MovableStreams {
     /// `requests` counts each Move that is sent.
     pub fn new(requests: Arc<Counter>) -> MovableStreams {
-        MovableStreams { state: Mutex::default(), requests }
+        MovableStreams { requests, ..MovableStreams::default() }
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -64,6 +72,9 @@ impl MovableStreams {
         self: Arc<Self>,
         mut responses: impl Stream<Item = SessionResponse> + Unpin,
     ) -> impl Stream<Item = SessionResponse> {
+        if locked(&self.state).arrivals.add(Instant::now()) {
+            self.rush.notify_one();
+        }
         let mut registration: Option<Registration> = None;
         stream::poll_fn(move |context| {
             if let Some(request) = registration.as_ref().and_then(|it| it.take(context)) {
@@ -119,11 +130,38 @@ impl MovableStreams {
         }
     }
 
+    /// Returns when there has been a rush of new streams since the last call.
+    pub(super) async fn rush(&self) {
+        self.rush.notified().await;
+    }
+
+    pub(super) fn is_needed(&self) -> bool {
+        locked(&self.state).is_needed
+    }
+
+    /// Returns the keys of all streams. Each tells its client with its next message, or when it is woken.
+    pub(super) fn set_needed(&self, needed: bool) -> Vec<u64> {
+        let mut state = locked(&self.state);
+        state.is_needed = needed;
+        for slot in state.slots.values() {
+            *locked(&slot.stay) = Some(Stay { needed });
+        }
+        state.slots.keys().copied().collect()
+    }
+
+    pub(super) fn wake(&self, keys: &[u64]) {
+        let state = locked(&self.state);
+        for slot in keys.iter().filter_map(|key| state.slots.get(key)) {
+            slot.task.wake();
+        }
+    }
+
     fn register(self: &Arc<Self>) -> Registration {
         let mut state = locked(&self.state);
         let key = state.newest_key.wrapping_add(KEY_STEP);
         let request = Mutex::new(state.is_leaving.then_some(Move { stopping: true }));
-        let slot = Arc::new(Slot { request, ..Slot::default() });
+        let stay = Mutex::new(state.is_needed.then_some(Stay { needed: true }));
+        let slot = Arc::new(Slot { request, stay, ..Slot::default() });
         state.newest_key = key;
         state.slots.insert(key, slot.clone());
         Registration { all: self.clone(), key, slot }
@@ -136,6 +174,9 @@ impl Registration {
         if let Some(request) = locked(&self.slot.request).take() {
             self.all.requests.increment();
             return Some(Response::Move(request));
+        }
+        if let Some(stay) = locked(&self.slot.stay).take() {
+            return Some(Response::Stay(stay));
         }
         locked(&self.slot.spare).take().map(Response::KeepSpare)
     }

@@ -9,7 +9,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::balance::{Balance, Counts, FEW_SESSIONS, ROUND};
-use super::{MovableStreams, spares};
+use super::{MovableStreams, spares, stay};
 use crate::api::holdfast::monitor::report;
 use crate::clock::time_to_aligned_tick;
 use crate::node::Node;
@@ -28,8 +28,12 @@ const LAST_MOVES: Duration = Duration::from_secs(2);
 /// How often a stopping member checks that another one still takes sessions. All may be stopping.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps this member near its share of the sessions, and those ready for its failure. Never returns.
+/// Keeps this member near its share of the sessions, and those ready for a failure. Never returns.
 pub(crate) async fn keep_balance(node: Arc<Node>, streams: Arc<MovableStreams>) {
+    tokio::join!(biased; run_rounds(&node, &streams), stay::keep_crowd(&node, &streams));
+}
+
+async fn run_rounds(node: &Node, streams: &MovableStreams) {
     let mut balance = Balance::default();
     for round in 0_u64.. {
         sleep(time_to_aligned_tick(node.clock().as_ref(), ROUND)).await;
@@ -37,7 +41,7 @@ pub(crate) async fn keep_balance(node: Arc<Node>, streams: Arc<MovableStreams>) 
         if streams.count() == 0 || sessions.get() <= FEW_SESSIONS || node.leader().is_none() {
             continue;
         }
-        let mut members: Vec<_> = other_voters(&node).collect().await;
+        let mut members: Vec<_> = other_voters(node).collect().await;
         members.retain(|it| it.answers);
         let receivers = members.iter().filter(|it| has_room(it));
         let others = receivers.filter_map(|it| Some((it.id, it.report.as_ref()?.sessions?)));
@@ -46,7 +50,7 @@ pub(crate) async fn keep_balance(node: Arc<Node>, streams: Arc<MovableStreams>) 
         let requests = balance.round(&counts, node.clock().monotonic());
         let movers = streams.choose(requests);
         let moves = ask_gradually(&movers, ASKING_IN_ROUND, |group| streams.ask(group));
-        tokio::join!(biased; moves, ask_for_spares(&node, &streams, &members, round));
+        tokio::join!(biased; moves, ask_for_spares(node, streams, &members, round));
     }
 }
 
@@ -104,7 +108,7 @@ fn asking_time(sessions: usize) -> Duration {
     MAX_ASKING.min(TIME_PER_SESSION * sessions as u32)
 }
 
-async fn ask_gradually(keys: &[u64], span: Duration, ask: impl Fn(&[u64])) {
+pub(super) async fn ask_gradually(keys: &[u64], span: Duration, ask: impl Fn(&[u64])) {
     let began = Instant::now();
     for (offset, group) in schedule(keys, span) {
         sleep_until(began + offset).await;
@@ -125,7 +129,7 @@ async fn has_successor(node: &Node) -> bool {
     !is_leaderless && other_voters(node).any(|it| std::future::ready(has_room(&it))).await
 }
 
-fn other_voters(node: &Node) -> FuturesUnordered<impl Future<Output = MemberOverview>> {
+pub(super) fn other_voters(node: &Node) -> FuturesUnordered<impl Future<Output = MemberOverview>> {
     let others = node.voters_in_log().into_iter().filter(|id| *id != node.identity().member_id);
     others.map(|id| report::ask(node, id)).collect()
 }

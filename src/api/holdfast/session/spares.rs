@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::pb::holdfastpb::session_response::KeepSpare;
 
 /// Even members with a tenth of a core take fewer sessions than this over in time.
-const CROWD: u64 = 64;
+pub(super) const CROWD: u64 = 64;
 /// Each session is asked once in so many rounds, which is a minute. A client drops its spare after 150 s without that.
 const ROUNDS: u64 = 12;
 /// A client receives no news of its locks while it waits to attach.
