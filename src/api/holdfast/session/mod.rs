@@ -297,7 +297,7 @@ async fn serve(
     refusal.map_or(Ok(()), Err)
 }
 
-/// Tells the scheduler of an Attach and its user. A caller without a login cannot begin a takeover.
+/// Reports an Attach and its user to the scheduler. A caller without a login cannot begin a takeover.
 fn note_attach(node: &Node, leg: &Leg, lease: LeaseId) {
     let caller = node.session_caller(leg.client.credentials(), lease);
     if caller.is_ok_and(|it| it.check_user().is_ok()) {

@@ -139,7 +139,7 @@ impl MovableStreams {
         locked(&self.state).is_needed
     }
 
-    /// Returns the keys of all streams. Each tells its client with its next message, or when it is woken.
+    /// Returns the keys of all streams. Each sends Stay with its next message, or when it is woken.
     pub(super) fn set_needed(&self, needed: bool) -> Vec<u64> {
         let mut state = locked(&self.state);
         state.is_needed = needed;

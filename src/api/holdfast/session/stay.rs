@@ -42,7 +42,7 @@ impl Arrivals {
     }
 }
 
-/// Never returns.
+/// Checks the voters after each rush, and sends Stay when the result changes. Never returns.
 pub(super) async fn keep_crowd(node: &Node, streams: &MovableStreams) {
     loop {
         streams.rush().await;
