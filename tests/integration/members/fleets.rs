@@ -181,9 +181,10 @@ async fn a_crowd_is_asked_to_stay_while_a_voter_is_missing() {
 
     let mut cluster = ClusterClient::new(fleet.members[0].connect().await);
     cluster.member_remove(by(&fleet.root, MemberRemoveRequest { id })).await.unwrap();
-    for session in &mut sessions {
-        assert!(!session.next_stay().await.needed);
-    }
+    // After 30 s the request would end even without the removal.
+    let ends = join_all(sessions.iter_mut().map(Session::next_stay));
+    let ends = tokio::time::timeout(Duration::from_secs(15), ends).await.unwrap();
+    assert!(ends.iter().all(|it| !it.needed));
 }
 
 #[tokio::test]
