@@ -17,8 +17,9 @@ from ._errors import Closed, StillHeld
 from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
 from ._keys import Fences, Keys
 from ._loop import Routine
-from ._machine import CLOSE_SECONDS, Role, describe
+from ._machine import CLOSE_SECONDS, describe
 from ._settings import Options, resolve, to_bytes, to_name
+from ._steps import Role
 from ._waiting import block
 
 T = TypeVar("T")

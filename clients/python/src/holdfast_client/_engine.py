@@ -24,6 +24,7 @@ from . import _clock
 from . import _errors as errors
 from . import _machine as machine
 from . import _messages as pb
+from . import _steps as steps
 from ._calls import Calls
 from ._errors import HoldfastError
 from ._events import Events
@@ -131,7 +132,7 @@ class Engine:
         """Whether this is a copy in a forked child, where the engine does not run."""
         return self.pid != os.getpid()
 
-    def submit(self, pending: Pending, event: machine.Event) -> None:
+    def submit(self, pending: Pending, event: steps.Event) -> None:
         """Applies `event`, and reports to `pending` until `withdraw`."""
         if self.is_inherited():
             pending.resolve(errors.Closed("this call belongs to the parent process"))
@@ -170,11 +171,11 @@ class Engine:
             self.calls.login = Login(settings)
         elif not login.passwords.are_from(settings):
             login.passwords = Passwords(settings)
-        self.post(partial(self.session.step, machine.Reconfigure(settings)))
+        self.post(partial(self.session.step, steps.Reconfigure(settings)))
 
     def shut_down(self) -> None:
         """Begins to close. `finished` is resolved at the end."""
-        self.post(partial(self.session.step, machine.Shutdown()))
+        self.post(partial(self.session.step, steps.Shutdown()))
         self.post_call(self._end_streams)
         if self._running.acquire(blocking=False):
             self._finish()
@@ -236,23 +237,23 @@ class Engine:
                 pending.sweep()
 
     def _give_up(self) -> None:
-        self.session.step(machine.Replaced())
+        self.session.step(steps.Replaced())
         self.post_call(partial(setattr, self.calls, "generation", self.calls.route.generation))
 
-    def _report(self, action: machine.Notify | machine.Resolve) -> None:
+    def _report(self, action: steps.Notify | steps.Resolve) -> None:
         if pending := self.pending.get(action.handle):
-            if isinstance(action, machine.Notify):
+            if isinstance(action, steps.Notify):
                 pending.notice(action.message)
             else:
                 pending.resolve(action.error)
 
-    def _begin(self, pending: Pending, event: machine.Event) -> None:
+    def _begin(self, pending: Pending, event: steps.Event) -> None:
         if not pending.error:
             self.session.step(event)
 
     def _withdraw(self, pending: Pending) -> None:
         self.pending.pop(pending.handle, None)
-        self.session.step(machine.Release(pending.handle))
+        self.session.step(steps.Release(pending.handle))
 
     # For the thread of the calls.
 

@@ -17,8 +17,8 @@ from . import _clock, _jobs
 from ._engine import Engine
 from ._errors import Cause, InvalidArgument, LockLost, Unavailable
 from ._holds import SHARED, Spec, Ticket, want
-from ._machine import Role
 from ._settings import to_bytes, to_name, to_text
+from ._steps import Role
 from ._waiting import Changes
 
 _LONGEST_MEMBER_BYTES = 1024

@@ -13,14 +13,15 @@ from . import _clock
 from . import _errors as errors
 from . import _machine as machine
 from . import _messages as pb
+from . import _steps as steps
 from ._engine import Engine, Job, Pending
 from ._errors import Cause, HoldfastError, InvalidArgument
 from ._events import log
 from ._http2 import Metadata
 from ._keys import Fences, Keys, Values, transaction
 from ._loop import Routine
-from ._machine import Role
 from ._settings import seconds, to_bytes, to_name, to_text, whole
+from ._steps import Role
 from ._waiting import Changes, block
 
 T = TypeVar("T")
@@ -111,7 +112,7 @@ class Ticket(Pending):
             yield lambda: self._was_queued or self.is_answered(), left
 
     def enter(self) -> None:
-        event = machine.Acquire(self.handle, self.spec.wants, self.spec.wait == 0, self.spec.role)
+        event = steps.Acquire(self.handle, self.spec.wants, self.spec.wait == 0, self.spec.role)
         self.engine.submit(self, event)
 
     def notice(self, message: pb.Queued | pb.Granted | pb.Asked) -> None:
@@ -225,7 +226,7 @@ class Ticket(Pending):
 
     def _report_progress(self) -> None:
         self._is_progress_posted = False
-        self.engine.session.step(machine.Progress(self.handle))
+        self.engine.session.step(steps.Progress(self.handle))
 
     def only_reports_end(self, error: BaseException | None) -> bool:
         """Whether `error` is no more than the work's reaction to the end of this hold."""
@@ -408,7 +409,7 @@ class Guard(KeyJobs):
         if not self._ticket.has_left():
             raise RuntimeError("the lock is not released yet: leave its block first")
         receipt = Pending(self._ticket.engine)
-        receipt.engine.submit(receipt, machine.Receipt(self._ticket.handle, receipt.handle))
+        receipt.engine.submit(receipt, steps.Receipt(self._ticket.handle, receipt.handle))
         return receipt
 
     def _check_released(self, receipt: Pending) -> None:
@@ -429,7 +430,7 @@ class Guard(KeyJobs):
             )
         # Others may be granted before the answer arrives, so the guard changes first.
         self._ticket.places = {**self.places, name: replace(place, weight=weight, limit=limit)}
-        receipt.engine.submit(receipt, machine.Relax(self._ticket.handle, relaxed, receipt.handle))
+        receipt.engine.submit(receipt, steps.Relax(self._ticket.handle, relaxed, receipt.handle))
 
     def _check_relaxed(self, receipt: Pending) -> None:
         if not receipt.is_done:

@@ -12,6 +12,7 @@ from . import _clock
 from . import _errors as errors
 from . import _machine as machine
 from . import _messages as pb
+from . import _steps as steps
 from ._calls import Calls
 from ._errors import HoldfastError
 from ._events import Events
@@ -34,7 +35,7 @@ class Session:
         self,
         calls: Calls,
         events: Events,
-        report: Callable[[machine.Notify | machine.Resolve], None],
+        report: Callable[[steps.Notify | steps.Resolve], None],
     ) -> None:
         self._calls, self._events, self._report = calls, events, report
         self._route, self._loop, settings = calls.route, calls.route.loop, calls.route.settings
@@ -63,12 +64,12 @@ class Session:
         #: The greatest token of all sessions, and of the earlier ones.
         self._highest = self._highest_before = 0
 
-    def step(self, event: machine.Event) -> None:
+    def step(self, event: steps.Event) -> None:
         self._loop.time()
         starved, self._excused = self._loop.excused - self._excused, self._loop.excused
         for action in self.machine.step(_clock.now(), event, starved):
             self._perform(action)
-        if isinstance(event, machine.Replaced):
+        if isinstance(event, steps.Replaced):
             self._search.end()
         self._search.steer(self.endpoint)
         self.expiry_cause = self.machine.expiry_cause()
@@ -76,7 +77,7 @@ class Session:
     def keep(self) -> None:
         """Opens a session, and another whenever it ends, until the cluster refuses that."""
         self._refusal, self._is_kept = None, True
-        self.step(machine.Use(_KEEPER))
+        self.step(steps.Use(_KEEPER))
 
     async def attached(self) -> int:
         """For the thread of the calls. Returns the lease, within the client's timeout."""
@@ -96,7 +97,7 @@ class Session:
                 self._events.emit(logging.WARNING, "password_file", trouble)
             reported = trouble
             if self._lines.has_new_password():
-                self.step(machine.NewPassword())
+                self.step(steps.NewPassword())
 
     async def _await_lease(self) -> int:
         self.keep()
@@ -108,32 +109,32 @@ class Session:
             raise errors.Unavailable(f"no answer within {timeout} s: {self.trouble}")
         return self.lease
 
-    def _perform(self, action: machine.Action) -> None:
+    def _perform(self, action: steps.Action) -> None:
         match action:
-            case machine.Send(message) if self._line and self._line.stream:
+            case steps.Send(message) if self._line and self._line.stream:
                 self._line.stream.send(pb.encode_request(message))
-            case machine.Confirm(usable_until):
+            case steps.Confirm(usable_until):
                 self.usable_until = usable_until
-            case machine.Resolve(handle, error) if handle == _KEEPER:
+            case steps.Resolve(handle, error) if handle == _KEEPER:
                 self._refusal, self._is_kept = error, False
                 self.changes.notify()
-            case machine.Notify(_, pb.Granted(token=token)):
+            case steps.Notify(_, pb.Granted(token=token)):
                 self._note_token(token)
                 self._report(action)
-            case machine.Notify() | machine.Resolve():
+            case steps.Notify() | steps.Resolve():
                 self._report(action)
-            case machine.Connect(number, first) if self._found:
+            case steps.Connect(number, first) if self._found:
                 self._line, self._number = self._found, number
                 self._task = self._search.take(self._line)
                 self.endpoint = self._line.endpoint
                 self._line.first = pb.encode_request(first)
-            case machine.Ready(lease) if self._line:
+            case steps.Ready(lease) if self._line:
                 self._lines.adopt(self._line)
                 self._search.turn_to(self.endpoint, 1)
                 self._ready(lease)
-            case machine.Overdue():
+            case steps.Overdue():
                 self._note_trouble(self.endpoint, "no answer in time")
-            case machine.Disconnect(error):
+            case steps.Disconnect(error):
                 self._disconnect(error)
 
     async def _run(self, line: Line) -> None:
@@ -141,19 +142,19 @@ class Session:
         if self._lines.kept or isinstance(error, errors.SessionEnded):
             self._search.turn_to(line.endpoint)
         if line is self._line:
-            self.step(machine.Failed(self._number, error, stays=self._lines.kept is not None))
+            self.step(steps.Failed(self._number, error, stays=self._lines.kept is not None))
         elif self._search.miss(line):
             if self.trouble:
                 self._note_trouble(line.endpoint, str(error))
-            self.step(machine.Missed(error))
+            self.step(steps.Missed(error))
 
     def _offer(self, line: Line) -> bool:
         self._found = line
-        self.step(machine.Found(line.only_keeps))
+        self.step(steps.Found(line.only_keeps))
         return line is self._line
 
     def _receive(self, response: pb.Response) -> None:
-        self.step(machine.Received(self._number, response))
+        self.step(steps.Received(self._number, response))
 
     def _note_late(self, line: Line) -> None:
         if self.trouble:
