@@ -2,6 +2,7 @@
 
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,12 +19,19 @@ from cluster import (
 )
 from drivers import CLIENTS, COMMANDS, PROGRAM, Driver, lock
 from inbox import eventually
+from test_command_safety import await_output, grant_lease
 
 # Above the 1,000 requests after which nginx sends GOAWAY.
 WRITES, AT_ONCE = 1100, 50
 # Above the 128 calls that nginx allows on a connection.
 WATCHES = 150
 DEFAULT_TTL = 10
+# So many calls show that a command repeats them.
+ATTEMPTS = 8
+# nginx's directives for each HTTP status. The last is UNIMPLEMENTED, from a proxy that speaks gRPC.
+PROXY_ANSWERS = {it: f"return {it};" for it in (401, 403, 404, 429, 503)} | {
+    204: "add_header content-type application/grpc; add_header grpc-status 12; return 204;"
+}
 
 
 def balancer(cluster: Cluster, kind: str, folder: Path, *members: str, rules: str = "") -> str:
@@ -135,15 +143,50 @@ def test_more_watches_than_a_proxy_has_streams(single: Cluster, tmp_path: Path) 
         driver.kill()
 
 
+def answering_balancer(cluster: Cluster, folder: Path, member: str) -> str:
+    """While a file with its number exists, nginx answers with that status."""
+    rules = "".join(f"if (-f {folder}/{it}) {{ {how} }}" for it, how in PROXY_ANSWERS.items())
+    return balancer(cluster, "nginx", folder, member, rules=f"access_log {folder}/log; {rules}")
+
+
+@pytest.mark.parametrize("command", ["watch", "locks", "lease"])
+def test_no_answer_of_a_proxy_ends_a_command_that_keeps_running(
+    single: Cluster, tmp_path: Path, command: str
+) -> None:
+    (member,) = single.proxies()
+    url = answering_balancer(single, tmp_path, member.url)
+    single.etcdctl("put", "k", "old")
+    arguments, news = {
+        "watch": (["k", "--rev=1"], "newcomer"),
+        "locks": (["watch", "job", "--command-timeout=60s"], "newcomer"),
+        "lease": (["keep-alive", grant_lease(single, 15)], "keepalived"),
+    }[command]
+    process = single.spawn(PROGRAM, command, *arguments, ETCDCTL_ENDPOINTS=url)
+    await_output(process, "\n")
+
+    def has_tried(status: int) -> bool:
+        assert process.poll() is None, status
+        return (tmp_path / "log").read_text().count(f'" {status} ') > ATTEMPTS
+
+    for status in PROXY_ANSWERS:
+        (tmp_path / str(status)).touch()
+        member.lead_to(single.endpoints[0])
+        eventually("it has tried", partial(has_tried, status))
+        (tmp_path / str(status)).unlink()
+        if command == "lease":
+            # The next answer must meet a renewal, and not only the question of a new connection.
+            await_output(process, news)
+    single.etcdctl("put", "k", "newcomer")
+    single.spawn(PROGRAM, "lock", "job", "--owner=newcomer")
+    await_output(process, news)
+
+
 def test_no_answer_of_a_proxy_ends_a_loop_a_watch_or_a_shard(
     single: Cluster, tmp_path: Path
 ) -> None:
-    """While a file with its number exists, nginx answers with that status."""
-    statuses = (401, 403, 404, 429, 503)
-    rules = "".join(f"if (-f {tmp_path}/{it}) {{ return {it}; }}" for it in statuses)
     log = tmp_path / "log"
     (member,) = single.proxies()
-    url = balancer(single, "nginx", tmp_path, member.url, rules=f"access_log {log}; {rules}")
+    url = answering_balancer(single, tmp_path, member.url)
     drivers = single.connect_all(ETCDCTL_ENDPOINTS=url)
     watches = [driver.start("watch", key="k") for driver in drivers]
     loops = [driver.start("lead", name="e", value="v") for driver in drivers]
@@ -151,7 +194,7 @@ def test_no_answer_of_a_proxy_ends_a_loop_a_watch_or_a_shard(
     single.await_places("e", len(drivers))
     for watch in watches:
         watch.next("update")
-    for status in statuses:
+    for status in PROXY_ANSWERS:
         (tmp_path / str(status)).touch()
         member.lead_to(single.endpoints[0])
         answer = f'" {status} '

@@ -183,11 +183,7 @@ impl Connection {
     /// reloaded. A member with heartbeats serves all calls of this library, or names a reason.
     fn excuse_proxy(&self) -> impl Fn(Status) -> Status + Copy + use<> {
         let has_member = self.has_heartbeats();
-        move |status| {
-            let has_no_route = status.code() == Code::Unimplemented
-                && !status.metadata().contains_key("holdfast-reason");
-            if has_member && has_no_route { from_proxy() } else { status }
-        }
+        move |status| if has_member && has_no_route(&status) { from_proxy() } else { status }
     }
 
     /// The same for an answer that is not gRPC.
@@ -277,6 +273,11 @@ fn endpoint(url: &Uri) -> Endpoint {
 
 pub(crate) fn is_grpc(headers: &http::HeaderMap) -> bool {
     headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Whether this is how a proxy that speaks gRPC answers a call for which it has no route.
+pub(crate) fn has_no_route(status: &Status) -> bool {
+    status.code() == Code::Unimplemented && !status.metadata().contains_key("holdfast-reason")
 }
 
 pub(crate) fn from_proxy() -> Status {

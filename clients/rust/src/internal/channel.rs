@@ -15,8 +15,17 @@ use tower::{BoxError, Service, ServiceExt};
 
 use super::home::{cluster_of, refuse_stray};
 use crate::error::CLUSTER;
-use crate::link::{Link, from_proxy, is_grpc};
+use crate::link::{Link, from_proxy, has_no_route, is_grpc};
 use crate::login::{Login, TOKEN, Token};
+
+/// The calls of commands that keep running. Every member serves them, so UNIMPLEMENTED can only come from a proxy. For
+/// other calls, that answer shows a command what an earlier release lacks.
+const ALWAYS_SERVED: [&str; 4] = [
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.Lease/LeaseKeepAlive",
+    "/etcdserverpb.Watch/Watch",
+    "/holdfast.v1.Locks/Watch",
+];
 
 /// Sends each call once, with the name of its cluster and the token of the login. A refused token ends the call with
 /// UNAVAILABLE, and the next call logs in.
@@ -70,8 +79,11 @@ impl Service<Request<Body>> for Channel {
                 request.headers_mut().insert(CLUSTER, link.connection.cluster.parse()?);
             }
             let expects_member = link.connection.has_heartbeats() && is_grpc(request.headers());
+            let is_always_served = ALWAYS_SERVED.contains(&request.uri().path());
             let mut response = link.connection.channel.clone().oneshot(request).await?;
-            if expects_member && !is_grpc(response.headers()) {
+            let is_unrouted = is_always_served
+                && Status::from_header_map(response.headers()).is_some_and(|it| has_no_route(&it));
+            if expects_member && (is_unrouted || !is_grpc(response.headers())) {
                 return Err(from_proxy().into());
             }
             check_token(&link, &token, response.headers_mut());
