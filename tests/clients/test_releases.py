@@ -1,11 +1,14 @@
 """The libraries and the server of each release with libraries work with today's."""
 
 import os
+import re
 import subprocess
 import sys
+import time
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 
@@ -19,6 +22,7 @@ PROGRAMS = Path(os.environ.get("HOLDFAST_RELEASES", ""))
 LISTED = [line.split() for line in (ROOT / "tests/formats/releases").read_text().splitlines()]
 # The libraries came with cluster version 2.
 COMMITS = {words[0]: words[2] for words in LISTED if words[0] != "#" and int(words[1]) >= 2}
+TOKEN_SECONDS = 3
 
 pytestmark = [
     pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs"),
@@ -36,22 +40,49 @@ def test_its_examples_are_unchanged(release: str) -> None:
     )
 
 
+def connect_its_libraries(release: str, cluster: Cluster, folder: Path) -> list[Driver]:
+    archive = subprocess.check_output(["git", "archive", COMMITS[release], "clients"], cwd=ROOT)
+    subprocess.run(["tar", "--extract"], input=archive, cwd=folder, check=True)
+    build = ["go", "build", "-o", folder / "driver", "-tags=conformance", "./internal/driver"]
+    subprocess.run(build, cwd=folder / "clients/go", check=True)
+    python = [sys.executable, folder / "clients/python/tests/driver.py", "threads"]
+    old = [
+        Driver(name, cluster.variables, command)
+        for name, command in (("old-go", [folder / "driver"]), ("old-python", python))
+    ]
+    for driver in old:
+        cluster.callback(driver.kill)
+        driver.run("connect", ttl=60, grace=2, owner=driver.client)
+    return old
+
+
+def test_its_holders_take_further_locks_after_their_token_has_expired(
+    release: str, tmp_path: Path
+) -> None:
+    flags = ("--bcrypt-cost=4", f"--auth-token-ttl={TOKEN_SECONDS}")
+    with Cluster(*flags, members=1, auth=True) as cluster:
+        drivers = connect_its_libraries(release, cluster, tmp_path)
+        holders = [driver.hold(lock(driver.client)) for driver in drivers]
+        # Nothing announces the end of a login.
+        time.sleep(2 * TOKEN_SECONDS)
+        logins = count_logins(cluster)
+        assert logins >= len(drivers)
+        for held in holders:
+            held.driver.hold(lock(f"after-{held.driver.client}"))
+            assert held.valid()
+        assert count_logins(cluster) == logins
+
+
+def count_logins(cluster: Cluster) -> int:
+    with urlopen(f"{cluster.endpoints[0]}/metrics") as answer:
+        metrics = answer.read().decode()
+    return sum(map(int, re.findall(r'grpc_server_started_total.*"Authenticate".* (\d+)', metrics)))
+
+
 def test_its_libraries_share_locks_and_shards_with_todays(
     release: str, single: Cluster, tmp_path: Path
 ) -> None:
-    archive = subprocess.check_output(["git", "archive", COMMITS[release], "clients"], cwd=ROOT)
-    subprocess.run(["tar", "--extract"], input=archive, cwd=tmp_path, check=True)
-    build = ["go", "build", "-o", tmp_path / "driver", "-tags=conformance", "./internal/driver"]
-    subprocess.run(build, cwd=tmp_path / "clients/go", check=True)
-    python = [sys.executable, tmp_path / "clients/python/tests/driver.py", "threads"]
-    old = [
-        Driver(name, single.variables, command)
-        for name, command in (("old-go", [tmp_path / "driver"]), ("old-python", python))
-    ]
-    for driver in old:
-        single.callback(driver.kill)
-        driver.run("connect", ttl=60, grace=2, owner=driver.client)
-    drivers = old + single.connect_all()
+    drivers = connect_its_libraries(release, single, tmp_path) + single.connect_all()
     with contention({it.client: partial(work_once, it) for it in drivers}) as await_grants:
         await_grants(5)
         # This command is built on its library for Rust.

@@ -43,6 +43,19 @@ def test_a_client_stays_for_a_bounded_time_while_it_is_asked_to(scene: Scene, en
     leaves_at_once(scene)
 
 
+def test_a_waiter_stays_and_takes_its_grant_from_the_slow_stream(scene: Scene) -> None:
+    hold_and_stay(scene)
+    waiting, enter = scene.wait("b", token=6)
+    scene.server.renews = False
+    scene.ping()
+    # Longer than the usual time that a waiter gives a silent member, and shorter than the stay.
+    scene.jump(LONGEST_STAY * 0.7)
+    time.sleep(QUIET)
+    assert len(scene.server.streams.history()) == 1
+    scene.stream.grant(enter, 6)
+    assert waiting.granted()["token"] == 6
+
+
 def test_a_holder_with_little_time_does_not_stay(scene: Scene) -> None:
     hold_and_stay(scene, grace=TTL * 0.4)
     miss_renewal(scene)

@@ -403,6 +403,26 @@ async fn the_last_token_of_a_session_serves_only_it_until_the_password_changes()
 
 #[tokio::test]
 #[ignore = "real clock"]
+async fn a_signed_token_serves_its_session_only_until_it_expires() {
+    let key = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&key, [7; 32]).unwrap();
+    let (path, life) = (key.path().display(), Duration::from_secs(10));
+    let signed = format!("--auth-token=jwt,sign-method=HS256,priv-key={path},ttl={life:?}");
+    let members = cluster(1, &[FLAGS[0], &signed]).await;
+    let member = &members[0];
+    let (_, user) = guard(&member.connect().await).await;
+    let mut stream = Stream::open_as(member, &user).await;
+    stream.take(1, &[("rw", WRITE)]).await;
+    // Nothing announces the end of a login, whose time has whole seconds.
+    tokio::time::sleep(life + Duration::from_secs(1)).await;
+    let refused = (Code::Unauthenticated, Reason::Unauthenticated);
+    stream.send(Request::Ping(Ping { id: 1 }));
+    assert_eq!(stream.end().await, refused);
+    assert_eq!(code_and_reason(Stream::attach(member, &user, stream.lease, 2).await), refused);
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
 async fn a_user_without_rights_is_neither_granted_nor_renewed_but_holds_until_its_lease_ends() {
     let members = cluster(1, &FLAGS).await;
     let member = &members[0];
