@@ -119,7 +119,7 @@ fn a_throttled_member_has_full_turns_for_keeping_locks_while_it_takes_a_crowd_ov
         pool.limit() == pool.capacity
     };
     assert!(!is_full(Resource::Keeping));
-    for (sessions, expected) in [(20, false), (20, false), (30, true), (30, false), (30, true)] {
+    for (sessions, expected) in [(20, false), (20, false), (30, true), (30, true), (0, false)] {
         (0..sessions).for_each(|_| scheduler.note_displaced_session());
         assert_eq!(is_full(Resource::Keeping), expected);
         assert!(!is_full(Resource::Runtime));

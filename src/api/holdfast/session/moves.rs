@@ -19,11 +19,12 @@ use crate::pb::holdfastpb::MemberOverview;
 const STEP: Duration = Duration::from_millis(50);
 /// The part of a round in which sessions are asked. They move in the rest, before they are counted again.
 const ASKING_IN_ROUND: Duration = Duration::from_secs(4);
-/// A stopping member asks one session in this time. Two members with a tenth of a core each can follow that.
-const TIME_PER_SESSION: Duration = Duration::from_millis(10);
+/// A stopping member asks one session in this time. Two members with a tenth of a core each can follow that, even though
+/// most sessions of a rolling restart have no spare and need a handshake.
+const TIME_PER_SESSION: Duration = Duration::from_millis(20);
 /// But it asks all within this time, and then waits [`LAST_MOVES`] for them. With the other steps of a shutdown, that stays
 /// below the 30 s that the files in `deploy/` allow.
-const MAX_ASKING: Duration = Duration::from_secs(10);
+const MAX_ASKING: Duration = Duration::from_secs(15);
 const LAST_MOVES: Duration = Duration::from_secs(2);
 /// How often a stopping member checks that another one still takes sessions. All may be stopping.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,7 +65,7 @@ async fn ask_for_spares(
     let own_limit = node.client_budget().max_spares() as u64;
     let mut keys = streams.first(spares::count(streams.count(), own_limit, &rooms) as usize);
     keys.retain(|key| spares::is_due(*key, round));
-    let request = spares::request(asking_time(streams.count() as usize));
+    let request = spares::request(streams.count());
     ask_gradually(&keys, ASKING_IN_ROUND, |group| streams.ask_for_spare(group, request)).await;
 }
 
@@ -152,7 +153,7 @@ mod tests {
     #[test]
     fn a_stopping_member_asks_each_session_once_in_small_groups_and_a_bounded_time() {
         for (sessions, group, last_ms) in
-            [(0, 0, 0), (3, 3, 0), (500, 5, 4_950), (50_000, 250, 9_950)]
+            [(0, 0, 0), (3, 3, 0), (600, 3, 11_940), (60_000, 200, 14_950)]
         {
             let keys = Vec::from_iter(0..sessions);
             let (times, groups): (Vec<_>, Vec<_>) =

@@ -11,6 +11,8 @@ use crate::pb::holdfastpb::session_response::KeepSpare;
 pub(super) const CROWD: u64 = 64;
 /// Each session is asked once in so many rounds, which is a minute. A client drops its spare after 150 s without that.
 const ROUNDS: u64 = 12;
+/// Two members with a tenth of a core each take one session with a spare over in this time.
+const SPREAD_PER_SESSION: Duration = Duration::from_millis(10);
 /// A client receives no news of its locks while it waits to attach.
 const MAX_SPREAD: Duration = Duration::from_secs(4);
 
@@ -32,9 +34,10 @@ pub(super) fn is_due(key: u64, round: u64) -> bool {
     key % ROUNDS == round % ROUNDS
 }
 
-/// The request to sessions that the other members need `moving_time` to take over.
-pub(super) fn request(moving_time: Duration) -> KeepSpare {
-    KeepSpare { spread_ms: moving_time.min(MAX_SPREAD).as_millis() as u32 }
+/// The request to each of this member's `movable` sessions.
+pub(super) fn request(movable: u64) -> KeepSpare {
+    let spread = MAX_SPREAD.min(SPREAD_PER_SESSION * movable as u32);
+    KeepSpare { spread_ms: spread.as_millis() as u32 }
 }
 
 #[cfg(test)]
