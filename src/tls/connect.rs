@@ -123,21 +123,30 @@ fn config(client_tls: &ClientTls) -> Result<Loaded<ClientConfig>, TlsError> {
 pub async fn speaks_tls(url: &Uri, limit: Duration) -> Option<bool> {
     /// The first bytes of an alert and of a handshake message.
     const RECORD_TYPES: [u8; 2] = [0x15, 0x16];
+    const PLAIN_REQUEST: &[u8] = b"GET /version HTTP/1.1\r\nHost: member\r\n\r\n";
     let (config, _) = config(&ClientTls { skip_verify: true, ..ClientTls::default() }).ok()?;
     let name = ServerName::try_from(host(url).ok()?.to_owned()).ok()?;
     let mut hello = Vec::new();
     ClientConnection::new(Arc::new(config), name).ok()?.write_tls(&mut hello).ok()?;
     // The limit begins only now: on a busy machine, the first use of the random generator can take all of it.
     let answer = async {
-        let mut stream = Tcp::connect(url).await.ok()?;
-        stream.write_all(&hello).await.ok()?;
-        match stream.read_u8().await {
+        match first_byte_of_answer(url, &hello).await {
             Ok(first) => Some(RECORD_TYPES.contains(&first)),
-            // An etcd without TLS closes the connection.
-            Err(error) => (error.kind() == io::ErrorKind::UnexpectedEof).then_some(false),
+            // An etcd without TLS closes the connection. But so does a proxy that has no healthy member.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                let first = first_byte_of_answer(url, PLAIN_REQUEST).await.ok()?;
+                Some(RECORD_TYPES.contains(&first))
+            }
+            Err(_) => None,
         }
     };
     tokio::time::timeout(limit, answer).await.ok().flatten()
+}
+
+async fn first_byte_of_answer(url: &Uri, request: &[u8]) -> io::Result<u8> {
+    let mut stream = Tcp::connect(url).await?;
+    stream.write_all(request).await?;
+    stream.read_u8().await
 }
 
 /// Connects with TLS if the URL requires it, otherwise without.

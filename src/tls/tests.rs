@@ -317,3 +317,21 @@ async fn a_member_makes_a_certificate_once() {
     wanted.ensure().unwrap();
     assert_ne!(std::fs::read(&files.cert).unwrap(), made);
 }
+
+#[tokio::test]
+async fn a_server_that_hangs_up_on_a_handshake_is_plain_only_if_it_answers_http() {
+    for (answer, expected) in [("HTTP/1.1 200 OK\r\n", Some(false)), ("", None)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url: Uri = format!("https://{}", listener.local_addr().unwrap()).parse().unwrap();
+        tokio::spawn(async move {
+            for answer in ["", answer] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.shutdown().await.unwrap();
+                // Unread bytes would turn the end into a reset. The client may reset it in turn.
+                _ = stream.read_to_end(&mut Vec::new()).await;
+            }
+        });
+        assert_eq!(speaks_tls(&url, Duration::from_secs(30)).await, expected);
+    }
+}
