@@ -60,5 +60,5 @@ class PrintedProxy:
         lines = []
         for number, url in enumerate(self.members):
             line = first[0].replace("10.0.0.1:2379", url.partition("://")[2])
-            lines.append(line.replace("server a ", f"server m{number} "))
+            lines.append(line.replace("server a", f"server m{number}"))
         return "".join(lines)

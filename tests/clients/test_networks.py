@@ -4,6 +4,7 @@ import subprocess
 import time
 from functools import partial
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -129,6 +130,18 @@ def test_no_holder_behind_a_balancer_loses_its_lock_to_a_hung_member(tmp_path: P
                 return
             cluster.do("resume", member=(leader + step) % MEMBERS)
         pytest.fail("no holder has moved")
+
+
+def test_haproxy_passes_calls_on_while_no_member_is_ready(cluster: Cluster, tmp_path: Path) -> None:
+    ports = [free_port(), free_port()]
+    proxy = PrintedProxy("haproxy", cluster.endpoints[:1], ports)
+    process = cluster.spawn("sh", "-c", 'exec "$@" 2>&1', "sh", *proxy.prepare(tmp_path))
+    await_listener(ports[0])
+    for member in range(1, MEMBERS):
+        cluster.do("kill", member=member)
+    await_output(process, "is DOWN")
+    with urlopen(f"{proxy.url}/version") as answer:
+        assert b"etcdserver" in answer.read()
 
 
 def test_more_watches_than_a_proxy_has_streams(single: Cluster, tmp_path: Path) -> None:
