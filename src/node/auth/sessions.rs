@@ -57,9 +57,10 @@ impl Node {
     /// `None` also for a signed token that has expired.
     fn token_hash(&self, credentials: Credentials<'_>) -> Option<TokenHash> {
         let token = credentials.token.filter(|_| self.auth_enabled())?;
-        if let Some(jwt) = &self.shared.auth.settings.jwt
-            && !mutant::is("session-outlasts-exp")
-        {
+        if mutant::is("session-outlasts-exp") {
+            return Some(hash_token(token.rsplit_once('.')?.0));
+        }
+        if let Some(jwt) = &self.shared.auth.settings.jwt {
             jwt.bearer(token, self.clock.wall_ms())?;
         }
         Some(hash_token(token.rsplit_once('.')?.0))
