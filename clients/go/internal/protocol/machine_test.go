@@ -215,7 +215,7 @@ func TestCloseRenewsUntilTheWorkHasReturned(t *testing.T) {
 }
 
 func TestOnlyAHolderBehindAProxyHurriesItsAttempts(t *testing.T) {
-	for addresses, want := range map[int]int{1: 9, 3: 4} {
+	for addresses, want := range map[int]int{1: 15, 3: 4} {
 		s := holder(t, 0)
 		s.Step(4*second, Tick{})
 		s.at(6*second, Tick{}, Overdue{})

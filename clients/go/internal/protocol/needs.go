@@ -91,12 +91,10 @@ func (m *Machine) HeadStart(running, addresses int) time.Duration {
 	if !m.holds() {
 		return min(m.ttl/6, maxWaitingHeadStart) << min(max(running-2, 0), maxHeadStartDoublings)
 	}
-	left := m.cancelAt() - m.now
-	wanted := max(left/2, m.ttl/16)
+	wanted := max((m.cancelAt()-m.now)/2, m.ttl/16)
 	if addresses < FewestMembers && (m.overdue || running > 1) {
-		// A proxy gives every third attempt to the member that hangs. About eight fit into the time that remains.
-		// The first are further apart, or a crowd whose handshakes are only slow would multiply them.
-		wanted = max(left/4, m.ttl/50)
+		// A proxy gives every third attempt to the member that hangs. A dozen fit into the time that remains.
+		wanted = m.ttl / 50
 	}
 	if len(m.requests) > m.started {
 		wanted = min(wanted, maxWaitingHeadStart)

@@ -48,9 +48,8 @@ def head_start(ttl: int, running: int) -> float:
 
 def head_start_of_holder(ttl: int, left: float, suspects_proxy: bool, has_waiters: bool) -> float:
     """The same for a client whose holds have `left` seconds."""
-    # A proxy gives every third attempt to the member that hangs. About eight fit into the time
-    # left. The first are further apart, or a crowd with slow handshakes would multiply them.
-    wanted = max(left / 4, ttl / 50) if suspects_proxy else max(left / 2, ttl / 16)
+    # A proxy gives every third attempt to the member that hangs. A dozen fit into the time left.
+    wanted = ttl / 50 if suspects_proxy else max(left / 2, ttl / 16)
     longest = _WAITING_HEAD_START_SECONDS if has_waiters else _LONGEST_HEAD_START_SECONDS
     return min(max(wanted, _SHORTEST_HEAD_START_SECONDS), longest)
 

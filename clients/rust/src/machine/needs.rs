@@ -121,13 +121,11 @@ impl Machine {
             return first * (1 << running.saturating_sub(2).min(MAX_DOUBLINGS));
         };
         let has_met_silence = self.needs.stream.is_overdue || running > 1;
-        let left = cancel_at.saturating_sub(self.now);
         let wanted = if addresses < FEWEST_MEMBERS && has_met_silence {
-            // A proxy gives every third attempt to the member that hangs. About eight fit into the time that remains.
-            // The first are further apart, or a crowd whose handshakes are only slow would multiply them.
-            (left / 4).max(lease.ttl / 50)
+            // A proxy gives every third attempt to the member that hangs. A dozen fit into the time that remains.
+            lease.ttl / 50
         } else {
-            (left / 2).max(lease.ttl / 16)
+            (cancel_at.saturating_sub(self.now) / 2).max(lease.ttl / 16)
         };
         let longest =
             if self.requests.has_waiters() { MAX_WAITING_HEAD_START } else { MAX_HEAD_START };
