@@ -19,8 +19,8 @@ use crate::pb::holdfastpb::MemberOverview;
 const STEP: Duration = Duration::from_millis(50);
 /// The part of a round in which sessions are asked. They move in the rest, before they are counted again.
 const ASKING_IN_ROUND: Duration = Duration::from_secs(4);
-/// A stopping member asks one session in this time. Two members with a tenth of a core each can follow that, even though
-/// most sessions of a rolling restart have no spare and need a handshake.
+/// A stopping member asks one session in this time. Most sessions of a rolling restart have no spare and need a handshake,
+/// so a faster pace leaves members with a tenth of a core seconds behind.
 const TIME_PER_SESSION: Duration = Duration::from_millis(20);
 /// But it asks all within this time, and then waits [`LAST_MOVES`] for them. With the other steps of a shutdown, that stays
 /// below the 30 s that the files in `deploy/` allow.
