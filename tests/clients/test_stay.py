@@ -5,15 +5,15 @@ import time
 import pytest
 
 from inbox import patience
-from scene import GRACE, SILENCE, TTL, Scene
+from scene import SILENCE, TTL, Scene
 
 # Seconds. Nothing announces that a client has decided against a search.
 QUIET = 0.5
 LONGEST_STAY = 10
 
 
-def hold_and_stay(scene: Scene, grace: float = GRACE) -> None:
-    scene.connect(grace=grace)
+def hold_and_stay(scene: Scene, **options: float) -> None:
+    scene.connect(**options)
     scene.hold("a", token=5)
     scene.stream.send("stay", needed=True)
     scene.settle()
@@ -44,7 +44,7 @@ def test_a_client_stays_for_a_bounded_time_while_it_is_asked_to(scene: Scene, en
 
 
 def test_a_waiter_stays_and_takes_its_grant_from_the_slow_stream(scene: Scene) -> None:
-    hold_and_stay(scene)
+    hold_and_stay(scene, timeout=10)
     waiting, enter = scene.wait("b", token=6)
     scene.server.renews = False
     scene.ping()
