@@ -7,8 +7,6 @@ import (
 	"log/slog"
 	"time"
 
-	"holdfast.invalid/holdfast/internal/clock"
-	"holdfast.invalid/holdfast/internal/defect"
 	"holdfast.invalid/holdfast/internal/ledger"
 	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/wire"
@@ -195,11 +193,6 @@ func (r *refusals) tolerates(err error) bool {
 		r.events.warn("refused", "the cluster refuses a call; trying again", "key", r.key, "limit", maxRefusal, "error", err)
 	}
 	return libraryTime() < r.deadline
-}
-
-// libraryTime is the clock of the session, which also runs during a suspension.
-func libraryTime() time.Duration {
-	return clock.Now() + defect.Jumped()
 }
 
 // pauseFor returns the error of ctx, as soon as there is one.

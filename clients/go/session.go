@@ -12,8 +12,6 @@ import (
 	"sync"
 	"time"
 
-	"holdfast.invalid/holdfast/internal/clock"
-	"holdfast.invalid/holdfast/internal/defect"
 	"holdfast.invalid/holdfast/internal/protocol"
 	"holdfast.invalid/holdfast/internal/rpc"
 	"holdfast.invalid/holdfast/internal/wire"
@@ -48,7 +46,7 @@ type session struct {
 	// failures has each member's latest failure since a stream was last attached.
 	failures     map[string]*rpc.Error
 	failureCount int
-	timer        *time.Timer
+	alarm        alarm
 	tickAt       time.Duration
 	// closed refuses new acquisitions, and halted all steps.
 	closed, halted bool
@@ -101,7 +99,7 @@ func startSession(config Config) (*session, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.timer = time.AfterFunc(0, func() {
+	s.alarm = startAlarm(func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.tickAt = 0
@@ -180,15 +178,14 @@ func (s *session) step(event protocol.Event) {
 	if s.halted {
 		return
 	}
-	now := clock.Now() + defect.Jumped()
-	for _, action := range s.machine.Step(now, event) {
+	for _, action := range s.machine.Step(libraryTime(), event) {
 		s.perform(action)
 	}
 	s.steer()
 	s.wakeAwaiting()
 	if next := s.machine.NextTick(); !s.halted && (s.tickAt == 0 || next < s.tickAt) {
 		s.tickAt = next
-		s.timer.Reset(next - now)
+		s.alarm.set(next)
 	}
 }
 
@@ -320,11 +317,11 @@ func (s *session) release(held *Held) {
 	}
 }
 
-// halt ends the timer, the stream and the connections.
+// halt ends the alarm, the stream and the connections.
 func (s *session) halt() {
 	s.mu.Lock()
 	s.halted = true
-	s.timer.Stop()
+	s.alarm.stop()
 	s.endSearch()
 	s.wakeAwaiting()
 	if s.stream != nil {

@@ -18,3 +18,22 @@ func TestTheContextHasEndedRightAfterASuspension(t *testing.T) {
 		return nil
 	}), ErrLost)
 }
+
+func TestAlarmsRingAfterASuspension(t *testing.T) {
+	rung := make(chan bool, 1)
+	awaitRing := func() {
+		select {
+		case <-rung:
+		case <-time.After(time.Minute):
+			t.Fatal("the alarm has not rung")
+		}
+	}
+	a := startAlarm(func() { offer(rung, true) })
+	defer a.stop()
+	awaitRing()
+	for range 3 {
+		a.set(libraryTime() + time.Hour)
+		defect.Jump(time.Hour)
+		awaitRing()
+	}
+}

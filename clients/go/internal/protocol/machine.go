@@ -30,7 +30,7 @@ const (
 	maxDoublings = 2
 	// While the application waits, a long TTL is renewed as often as the default one.
 	waitingPing = 10 * time.Second / 3
-	// maxSleep bounds the time until a suspension is noticed, because timers do not count it.
+	// A machine that is not quiet takes a step this often, for the watchdog and the end of a move or a close.
 	maxSleep = 250 * time.Millisecond
 )
 
@@ -200,12 +200,20 @@ func (m *Machine) waits() bool {
 // NextTick returns the time at which the machine needs a step, at the latest.
 func (m *Machine) NextTick() time.Duration {
 	next := m.now + maxSleep
+	if m.isQuiet() {
+		next = m.now + m.ttl
+	}
 	for _, at := range [...]time.Duration{m.retryAt, m.restUntil, m.silentAt(), m.pingAt(), m.cancelAt()} {
 		if at > m.now {
 			next = min(next, at)
 		}
 	}
 	return next
+}
+
+// isQuiet reports whether the session only renews its lease.
+func (m *Machine) isQuiet() bool {
+	return m.Attached() && !m.expired && !m.waits() && m.needUnlessStuck() == NeedNothing
 }
 
 // Attached reports whether the session has a working stream.

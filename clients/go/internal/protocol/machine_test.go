@@ -84,6 +84,19 @@ func TestEachDeadlineIsExactAndHasATick(t *testing.T) {
 	}
 }
 
+func TestAHolderSleepsUntilItsRenewalUnlessItMoves(t *testing.T) {
+	s := holder(t, 0)
+	// The deadline of an answer has a tick even if the answer has come.
+	s.at(2*second, Tick{})
+	if next := s.NextTick(); next != 4*second {
+		t.Fatalf("the next tick is at %v, want that of the renewal", next)
+	}
+	s.Step(2*second, Received{Response: wire.Move{}})
+	if sleep := s.NextTick() - 2*second; sleep != maxSleep {
+		t.Fatalf("a holder that moves sleeps for %v, want %v", sleep, maxSleep)
+	}
+}
+
 func TestAnAttachAfterAnErrorWaitsLongerButLeavesTimeForOtherMembers(t *testing.T) {
 	for _, c := range []struct {
 		endpoints           int
