@@ -20,7 +20,7 @@ from pathlib import Path
 import go
 import proxies
 from crowd import KINDS, PREFIX, Crowd
-from members import ROOT, Cluster
+from members import ROOT, Cluster, touch_memory
 from trial import COLUMNS, FAULTS, USAGE_COLUMNS, Line, Trial
 from usage import CpuLimit, allow_connections
 
@@ -171,6 +171,16 @@ def main(arguments: Sequence[str]) -> int:
     sizes = sorted(it * len(options.clients) for it in options.sessions)
     # A member has up to half of the sessions, and spares. At its start, each client asks all.
     allow_connections(sizes[-1] if options.together else sizes[-1] * 2 // 3)
+    touch_memory()
+    try:
+        return report(options, sizes)
+    except TimeoutError as error:
+        print(f"the fleet has failed: {error}", file=sys.stderr)
+        return FAILED
+
+
+def report(options: argparse.Namespace, sizes: list[int]) -> int:
+    """Prints all tables, and returns the exit code."""
     lines = []
     for proxy in options.proxies:
         print(
