@@ -21,8 +21,8 @@ use crate::api::etcd::convert;
 
 pub use own::{LockRefusal, from_enter_failure, from_watch_failure, holdfast_status};
 pub(crate) use own::{
-    accounts_status, bad_revocation, bad_rotation, misread_json, reason_of, session_status,
-    with_reason,
+    accounts_status, bad_revocation, bad_rotation, late_first_message, misread_json, reason_of,
+    session_status, with_reason,
 };
 
 /// Errors that are found before a proposal or a read, and errors that only the lock and election services use.

@@ -316,7 +316,7 @@ impl Locks for LocksService {
             let read_open = read_open(&queues.node, &metadata, &mut requests, connection);
             let open = tokio::select! {
                 open = tokio::time::timeout(OPEN_TIMEOUT, read_open) => {
-                    open.unwrap_or_else(|_| Err(LockRefusal::NotOpened.into()))
+                    open.unwrap_or_else(|_| Err(status::late_first_message()))
                 }
                 () = to_client.closed() => return,
             };

@@ -208,3 +208,24 @@ async fn full_members_warn_and_refuse_new_sessions_but_not_living_ones() {
     sessions[0] = fleet.begin(1, false, sessions[0].attach()).await.unwrap();
     join_all(sessions.iter_mut().map(Session::renew)).await;
 }
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_client_whose_first_message_is_late_may_try_again() {
+    let fleet = Fleet::start().await;
+    let sessions = fleet.members.iter().map(async |member| {
+        let mut client = LocksClient::new(member.connect().await);
+        let call = client.session(by(&fleet.token, futures::stream::pending())).await?;
+        call.into_inner().message().await.map(drop)
+    });
+    let holds = fleet.members.iter().map(async |member| {
+        let mut client = LocksClient::new(member.connect().await);
+        let call = client.hold(by(&fleet.token, futures::stream::pending())).await?;
+        call.into_inner().message().await.map(drop)
+    });
+    let all = futures::future::join(join_all(sessions), join_all(holds));
+    let (sessions, holds) = within("the refusals", all).await;
+    for refusal in sessions.into_iter().chain(holds).map(Result::unwrap_err) {
+        assert_eq!(refusal.code(), tonic::Code::Unavailable, "{refusal}");
+    }
+}

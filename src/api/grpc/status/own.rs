@@ -89,6 +89,12 @@ pub enum LockRefusal {
     NotACursor,
 }
 
+/// A pause of the client or an overload can delay the first message of a stream, so this error must allow a retry.
+pub(crate) fn late_first_message() -> Status {
+    let text = "the first message has not arrived in time: send it at once on a new stream";
+    own_status(Code::Unavailable, Reason::Unknown, text)
+}
+
 impl From<LockRefusal> for Status {
     fn from(refusal: LockRefusal) -> Status {
         let bad = |text: &str| own_status(Code::InvalidArgument, Reason::BadRequest, text);

@@ -273,7 +273,8 @@ async fn serve(
 ) -> Result<(), Status> {
     let first = match tokio::time::timeout(BEGIN_TIMEOUT, incoming.next()).await {
         Ok(Some(Incoming::Message(message))) => Some(message),
-        _ => None,
+        Ok(_) => None,
+        Err(_) => return Err(status::late_first_message()),
     };
     let begin = convert::begin(first, leg.is_resumed)?;
     if let Begin::Attach { lease, .. } = &begin {
