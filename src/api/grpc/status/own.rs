@@ -92,6 +92,7 @@ pub enum LockRefusal {
 /// A pause of the client or an overload can delay the first message of a stream, so this error must allow a retry.
 pub(crate) fn late_first_message() -> Status {
     let text = "the first message has not arrived in time: send it at once on a new stream";
+    // With `OutcomeUnknown`, the member would take this for a lost leader and wait for the next.
     own_status(Code::Unavailable, Reason::Unknown, text)
 }
 
