@@ -4,6 +4,7 @@
 //! start -> all serve -> faults, one at a time -> heal: all must serve -> idle -> compare all members
 //! ```
 
+mod liveness;
 mod scenarios;
 
 use std::cell::{Cell, RefCell};
@@ -196,6 +197,8 @@ pub enum Scenario {
     Polls,
     /// Sessions with many places expire together. With odd seeds the leader dies at about that time.
     Expiry,
+    /// Members with unequal timers, under faults that last while a majority must serve.
+    Liveness,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -223,7 +226,11 @@ pub fn run(seed: u64, scenario: Scenario) -> Outcome {
             entries_per_message: rng.random_range(1..10),
             simulated_flush_bytes: rng.random_range(1..64) << 10,
         },
+        timers: Vec::new(),
     };
+    if matches!(scenario, Scenario::Liveness) {
+        liveness::vary(&mut setup, &mut rng);
+    }
     let segments = setup.sizes.log_segments_kept + rng.random_range(3..8);
     setup.sizes.max_retained_log_bytes = segments * setup.sizes.log_segment_bytes;
     record.log_at(Duration::ZERO, &format!("seed {seed}: {setup:?}"));
@@ -311,6 +318,7 @@ impl Run {
             Scenario::Sessions => self.run_sessions(sim)?,
             Scenario::Polls => self.run_polls(sim)?,
             Scenario::Expiry => self.run_expiry(sim, seed)?,
+            Scenario::Liveness => self.run_liveness(sim)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();

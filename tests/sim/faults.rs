@@ -64,6 +64,8 @@ pub enum Fault {
     Crash(Vec<usize>, CrashKind),
     /// These members are cut off from the others, and messages in flight are lost.
     Partition(Vec<usize>),
+    /// The links between these pairs of members lose all messages.
+    Cut(Vec<(usize, usize)>),
     /// A brief partition: connections break, but the leader stays.
     BriefPartition(usize),
     /// The member can send but not receive; `DropOutbound` is the reverse.
@@ -89,6 +91,8 @@ pub enum Fault {
         member: usize,
         bytes_per_second: u64,
     },
+    /// Each sync of these members takes this much longer.
+    SlowSyncs(Vec<usize>, Duration),
     /// The member's disk has only this many free bytes.
     FullDisk(usize, u64),
     /// An operation fails once `after` more of its kind have succeeded; then the power is cut.
@@ -264,6 +268,7 @@ impl TimedFault {
         matches!(
             self.fault,
             Fault::Partition(_)
+                | Fault::Cut(_)
                 | Fault::BriefPartition(_)
                 | Fault::DropInbound(_)
                 | Fault::DropOutbound(_)
@@ -282,6 +287,14 @@ impl TimedFault {
                 for (a, b) in cluster.links_across(members) {
                     sim.partition(a, b);
                 }
+            }
+            Fault::Cut(links) => {
+                for (a, b) in links {
+                    sim.partition(member::address(*a), member::address(*b));
+                }
+            }
+            Fault::SlowSyncs(members, added) => {
+                members.iter().for_each(|member| cluster.disk(*member).delay_syncs(*added));
             }
             Fault::BriefPartition(member) => {
                 for (a, b) in cluster.links_across(&[*member]) {
@@ -348,6 +361,14 @@ impl TimedFault {
                 }
             }
             Fault::Partition(members) => repair(sim, cluster, members),
+            Fault::Cut(links) => {
+                for (a, b) in links {
+                    sim.repair(member::address(*a), member::address(*b));
+                }
+            }
+            Fault::SlowSyncs(members, _) => {
+                members.iter().for_each(|member| cluster.disk(*member).delay_syncs(Duration::ZERO));
+            }
             Fault::BriefPartition(member)
             | Fault::DropInbound(member)
             | Fault::DropOutbound(member) => {

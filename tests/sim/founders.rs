@@ -69,8 +69,13 @@ pub fn run(seed: u64) -> Outcome {
     let mut rng = StdRng::seed_from_u64(seed);
     let builder = simulator(rng.random(), TICK);
     let members = if rng.random_ratio(1, 4) { 5 } else { 3 };
-    let setup =
-        ClusterSetup { members, strict: true, snapshot_count: 10_000, sizes: Sizes::default() };
+    let setup = ClusterSetup {
+        members,
+        strict: true,
+        snapshot_count: 10_000,
+        sizes: Sizes::default(),
+        timers: Vec::new(),
+    };
     let machines = (0..members).map(|number| Machine {
         start: StartConfig {
             number,

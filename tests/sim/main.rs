@@ -11,8 +11,10 @@
 //! cargo test --test sim -- --sessions N    the same for the client library in all its modes
 //! cargo test --test sim -- --polls N       the same for callers over plain HTTP
 //! cargo test --test sim -- --expiry N      the same for many sessions that expire together
+//! cargo test --test sim -- --liveness N    the same for a majority that must serve while other faults last
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //! cargo test --test sim -- --only-polls    the same for `--polls`
+//! cargo test --test sim -- --only-liveness the same for `--liveness`
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: two short runs]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
@@ -81,6 +83,8 @@ fn main() -> ExitCode {
         seeds.map(Run::Sessions).collect()
     } else if has_flag("--only-polls") {
         seeds.map(Run::Polls).collect()
+    } else if has_flag("--only-liveness") {
+        seeds.map(Run::Liveness).collect()
     } else if count.is_some() {
         all_runs(seeds)
     } else {
@@ -90,20 +94,21 @@ fn main() -> ExitCode {
     report(&runs)
 }
 
-/// The corpus and the runs of these seeds. Half of all are those of sessions or of callers over HTTP.
+/// The corpus and the runs of these seeds. Many are those of sessions or of callers over HTTP.
 fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     let every = |step: u64| seeds.clone().filter(move |seed| seed.is_multiple_of(step));
     let corpus = CORPUS.lines().filter(|line| !line.starts_with('#')).map(|line| {
         Run::parse(line.split_whitespace()).expect("a line of the corpus begins with a run")
     });
-    let mut runs: Vec<Run> = corpus.collect();
-    runs.extend(seeds.clone().map(Run::Faults));
+    let mut runs: Vec<Run> = seeds.clone().map(Run::Faults).collect();
+    runs.extend(seeds.clone().map(Run::Liveness));
     runs.extend(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
     runs.extend(every(HOLDS_EVERY).map(Run::Holds));
     runs.extend(seeds.clone().step_by(10).map(Run::Founders));
     let others = runs.len();
     let sessions = (seeds.start..).flat_map(|seed| [Run::Sessions(seed), Run::Polls(seed)]);
     runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
+    runs.extend(corpus);
     // The corpus may have some of the same seeds.
     runs.sort_unstable();
     runs.dedup();
@@ -126,6 +131,7 @@ enum Run {
     Sessions(u64),
     Polls(u64),
     Expiry(u64),
+    Liveness(u64),
 }
 
 impl Run {
@@ -139,6 +145,7 @@ impl Run {
             "--sessions" => Some(Run::Sessions as fn(u64) -> Run),
             "--polls" => Some(Run::Polls as fn(u64) -> Run),
             "--expiry" => Some(Run::Expiry as fn(u64) -> Run),
+            "--liveness" => Some(Run::Liveness as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -152,7 +159,8 @@ impl Run {
         | Run::Holds(seed)
         | Run::Sessions(seed)
         | Run::Polls(seed)
-        | Run::Expiry(seed)) = self;
+        | Run::Expiry(seed)
+        | Run::Liveness(seed)) = self;
         seed
     }
 }
@@ -167,6 +175,7 @@ impl fmt::Display for Run {
             Run::Sessions(seed) => write!(f, "--sessions {seed}"),
             Run::Polls(seed) => write!(f, "--polls {seed}"),
             Run::Expiry(seed) => write!(f, "--expiry {seed}"),
+            Run::Liveness(seed) => write!(f, "--liveness {seed}"),
         }
     }
 }
@@ -199,6 +208,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Sessions(seed) => cluster::run(seed, Scenario::Sessions),
         Run::Polls(seed) => cluster::run(seed, Scenario::Polls),
         Run::Expiry(seed) => cluster::run(seed, Scenario::Expiry),
+        Run::Liveness(seed) => cluster::run(seed, Scenario::Liveness),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

@@ -37,6 +37,8 @@ pub struct ClusterSetup {
     /// connected for a while.
     pub strict: bool,
     pub sizes: Sizes,
+    /// By member, the flag that changes its election timer. Members beyond the end have none.
+    pub timers: Vec<Option<&'static str>>,
 }
 
 /// The seeded settings of one start of one member.
@@ -89,6 +91,8 @@ pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
         // No simulated time passes during a hash, so its cost would only slow the simulator.
         "--bcrypt-cost=4".to_owned(),
     ];
+    let timer = setup.timers.get(start.number).copied().flatten();
+    let arguments = arguments.into_iter().chain(timer.map(str::to_owned));
     let config = Program::try_parse_from(arguments).expect("the flags are right");
     let config = config.server.check_with([], 1).expect("the configuration is right");
     let mut settings = server::settings(&config);

@@ -123,7 +123,7 @@ impl Environment for Timeline {
         let mut delays = self.disturbances.clone();
         delays.extend(self.terms.iter().filter(|at| **at >= renewed).map(|at| (*at, *at + limit)));
         let faults = self.faults.iter().filter(|(_, until)| *until >= renewed);
-        delays.extend(faults.map(|(from, until)| (*from, *until + limit)));
+        delays.extend(faults.map(|(from, until)| (*from, until.saturating_add(limit))));
         delays.sort_unstable();
         extend(renewed.saturating_add(limit), &delays)
     }

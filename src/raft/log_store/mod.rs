@@ -375,6 +375,10 @@ async fn run_simulated_writer(
         let Some(limit_bytes) = with_writer(&writer, |writer| writer.batch_limit()) else { return };
         let bytes = shared.next_batch_bytes(limit_bytes) as u64;
         let mut time = vfs.simulated_time().unwrap_or_default();
+        if shared.has_vote() {
+            // Its seal takes a second sync.
+            time *= 2;
+        }
         if let Some(bytes_per_second) = vfs.simulated_rate() {
             time += Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
         }

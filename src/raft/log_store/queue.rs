@@ -215,6 +215,11 @@ impl Shared {
         self.lock().take_batch(limit_bytes)
     }
 
+    /// Whether a vote is queued.
+    pub fn has_vote(&self) -> bool {
+        self.lock().operations.iter().any(|operation| matches!(operation, Operation::Vote(..)))
+    }
+
     /// The bytes of entries in the next batch.
     pub fn next_batch_bytes(&self, limit_bytes: usize) -> usize {
         let state = self.lock();

@@ -72,6 +72,7 @@ struct Disk {
 struct Latency {
     rng: StdRng,
     longest: Duration,
+    added: Duration,
 }
 
 type FileId = u64;
@@ -229,7 +230,18 @@ impl MemVfs {
     /// From now on, the disk needs no threads, and each batch of the log takes a random time that depends on
     /// `seed`. It is at most `longest` and usually a tenth of that. Also applies to the disk after a power cut.
     pub fn simulate_time(&self, seed: u64, longest: Duration) {
-        self.disk().latency = Some(Latency { rng: StdRng::seed_from_u64(seed), longest });
+        let rng = StdRng::seed_from_u64(seed);
+        self.disk().latency = Some(Latency { rng, longest, added: Duration::ZERO });
+    }
+
+    /// From now on, each sync of the log takes this much longer.
+    ///
+    /// # Panics
+    ///
+    /// Without [`MemVfs::simulate_time`].
+    #[doc(hidden)]
+    pub fn delay_syncs(&self, added: Duration) {
+        self.disk().latency.as_mut().expect("time is simulated").added = added;
     }
 
     /// From now on, the disk writes at most this many bytes per second. With simulated time the limit applies
@@ -493,9 +505,9 @@ impl Vfs for MemVfs {
 
     fn simulated_time(&self) -> Option<Duration> {
         let latency = &mut self.disk().latency;
-        let Latency { rng, longest } = latency.as_mut()?;
+        let Latency { rng, longest, added } = latency.as_mut()?;
         let usual = if rng.random_ratio(9, 10) { *longest / 10 } else { *longest };
-        Some(usual.mul_f64(rng.random()))
+        Some(*added + usual.mul_f64(rng.random()))
     }
 
     fn simulated_rate(&self) -> Option<u64> {

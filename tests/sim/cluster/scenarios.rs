@@ -193,7 +193,7 @@ impl Run {
     }
 
     /// The observer asks members at random, and recognizes the leader's id only after asking the leader itself.
-    fn find_leader(&self, sim: &mut Sim<'_>) -> Result<usize, String> {
+    pub(super) fn find_leader(&self, sim: &mut Sim<'_>) -> Result<usize, String> {
         let leader = &self.cluster.record.leader;
         self.wait(sim, "finding the leader", STARTUP_TIMEOUT, || leader.get().is_some())?;
         Ok(leader.get().expect("the wait has ended"))
