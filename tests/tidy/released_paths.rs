@@ -586,3 +586,32 @@ use holdfast::pb::holdfastpb::{
     LargestConsumer as _, NoteBackupRequest as _, NoteExitRequest as _, NoteResponse as _,
     RecentRequest as _, RecentResponse as _,
 };
+
+// Since 0.5.0.
+
+use holdfast::pb::holdfast::v1::accounts_client::AccountsClient as _;
+use holdfast::pb::holdfast::v1::accounts_server::{
+    Accounts as _, AccountsServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfast::v1::session_response::{KeepSpare as _, Move as _, Stay as _};
+use holdfast::pb::holdfast::v1::usage_client::UsageClient as _;
+use holdfast::pb::holdfast::v1::usage_server::{SERVICE_NAME as _, Usage as _, UsageServer as _};
+use holdfast::pb::holdfast::v1::{
+    Account as _, AllowBackupsRequest as _, LeasedPlace as _, ListAccountsRequest as _,
+    ListAccountsResponse as _, MeasureRequest as _, MeasureResponse as _, PrefixUsage as _,
+    RevokeLeasesRequest as _, RevokeLeasesResponse as _, RotatePasswordRequest as _,
+    UserLeasesRequest as _, UserLeasesResponse as _, UserUsage as _,
+};
+use holdfast::pb::holdfastpb::accounts_client::AccountsClient as _;
+use holdfast::pb::holdfastpb::accounts_server::{
+    Accounts as _, AccountsServer as _, SERVICE_NAME as _,
+};
+use holdfast::pb::holdfastpb::session_response::{KeepSpare as _, Move as _, Stay as _};
+use holdfast::pb::holdfastpb::usage_client::UsageClient as _;
+use holdfast::pb::holdfastpb::usage_server::{SERVICE_NAME as _, Usage as _, UsageServer as _};
+use holdfast::pb::holdfastpb::{
+    Account as _, AllowBackupsRequest as _, LeasedPlace as _, ListAccountsRequest as _,
+    ListAccountsResponse as _, MeasureRequest as _, MeasureResponse as _, PrefixUsage as _,
+    RevokeLeasesRequest as _, RevokeLeasesResponse as _, RotatePasswordRequest as _,
+    UserLeasesRequest as _, UserLeasesResponse as _, UserUsage as _,
+};
