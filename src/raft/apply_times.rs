@@ -40,7 +40,7 @@ impl ApplyTimes {
             Some((began_at, ended_at));
     }
 
-    /// Whether the leader may be silent only because of a long entry. It may take twice as long as this member, and
+    /// Whether another member may be silent only because of a long entry. It may take twice as long as this member, and
     /// a leader of an earlier release then withholds its heartbeats for a little more than one `election_timeout`.
     pub(crate) fn explains_silence(&self, now: Duration, election_timeout: Duration) -> bool {
         let long_entry = *self.long_entry.lock().unwrap_or_else(PoisonError::into_inner);

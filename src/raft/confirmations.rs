@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::sync::watch;
 
+use super::check_quorum::CheckQuorum;
 use super::types::has_majority;
 
 /// The number of a request to any other member. Numbers begin at one.
@@ -41,6 +42,7 @@ struct MemberAcks {
 #[derive(Default)]
 pub struct Confirmations {
     state: watch::Sender<State>,
+    pub(crate) quorum: CheckQuorum,
 }
 
 impl Confirmations {

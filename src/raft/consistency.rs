@@ -83,6 +83,16 @@ impl ConsistencyCheck {
         self.log.latest_vote().is_ok_and(|latest| latest.as_ref() == Some(leader))
     }
 
+    /// Whether the result of the election in which this member has just voted may be on its way. The member then neither
+    /// requests nor grants a pre-vote.
+    ///
+    /// openraft starts its election timer before it saves a vote. On a slow disk the timer has expired when the vote is
+    /// sent, and each election would end the previous one. `least_timeout` is the shortest time of that timer. Half of it
+    /// lets a message arrive, and does not delay the next attempt after a split vote on fast disks.
+    pub(super) fn awaits_election_result(&self, least_timeout: Duration) -> bool {
+        self.log.vote_age().is_some_and(|age| age < least_timeout / 2)
+    }
+
     /// Whether this member's log has the entry `id`.
     pub fn has(&self, id: Option<LogId>) -> bool {
         id.is_none_or(|id| self.log.has(id))

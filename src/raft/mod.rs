@@ -13,12 +13,14 @@
 //! | [`receipts`], [`silence`] | signs of progress while a large message arrives, and their absence |
 //! | [`notices`] | when a commit index may wait for the next entry |
 //! | [`confirmations`] | proof of leadership for linearizable reads |
+//! | [`check_quorum`] | whether a majority still answers the leader |
 //! | [`failover`] | detection of a dead leader before any election timeout |
 //! | [`consistency`] | checks messages against this member's own log |
 //! | [`incarnation`] | keeps clusters apart that were started with the same flags |
 
 pub mod applier;
 pub mod apply_times;
+mod check_quorum;
 pub mod confirmations;
 pub mod consistency;
 pub mod failover;

@@ -54,9 +54,11 @@ const APPENDS_IN_FLIGHT: usize = 64;
 /// and delay the clients.
 const APPENDS_QUEUED: usize = 8;
 
-/// The minimum time for a peer to answer an append. openraft's limit is one heartbeat interval, which a disk
-/// under load may exceed.
-const APPEND_DEADLINE: Duration = Duration::from_secs(1);
+/// The minimum time for a peer to answer, which covers one sync of a very slow disk. openraft's limits are fractions of
+/// the election timeout. A call that ended then would be repeated, and its repetition would wait for the disk again.
+const ANSWER_DEADLINE: Duration = Duration::from_secs(3);
+/// A vote waits for the sync in progress, and for two of its own.
+const SYNCS_PER_VOTE: u32 = 3;
 
 /// The deadline grows by the time that the unanswered bytes take at this rate, which is a share of 1 Mbit/s.
 const SLOWEST_BYTES_PER_SECOND: f64 = 16_000.0;
@@ -147,6 +149,9 @@ impl Remote {
     ) -> Result<(Frame, SentRequest), RPCError<Raft>> {
         check_request(request).map_err(rpc_error)?;
         let term = request.vote.leader_id.term;
+        if self.confirmations.quorum.has_resigned(term) {
+            return Err(rpc_error(Status::unavailable("this member has resigned")));
+        }
         let frame = frame::encode(&wire::AppendRequest::from(request)).map_err(rpc_error)?;
         let sent = SentRequest {
             term,
@@ -170,6 +175,7 @@ impl Remote {
         if let Err(AppendError::HigherVote(vote)) = &response {
             self.consistency.check_vote(vote).map_err(rpc_error)?;
         }
+        self.record_answer();
         let Some(sent) = sent else { return Ok(response) };
         if let Some(at) = sent.heartbeat_at {
             self.traffic.round_trip.observe(self.links.now().saturating_sub(at));
@@ -179,6 +185,10 @@ impl Remote {
             self.confirmations.record_ack(self.target, sent.term, sent.number, confirmed);
         }
         Ok(response)
+    }
+
+    fn record_answer(&self) {
+        self.confirmations.quorum.record_answer(self.target);
     }
 
     fn check_vote_response(
@@ -208,6 +218,10 @@ fn rpc_error(status: Status) -> RPCError<Raft> {
         | Code::Unimplemented => RPCError::Unreachable(Unreachable::new(&status)),
         _ => RPCError::Network(NetworkError::new(&status)),
     }
+}
+
+fn answer_deadline(option: &RPCOption) -> Duration {
+    option.hard_ttl().max(ANSWER_DEADLINE)
 }
 
 async fn with_deadline<T>(
@@ -312,6 +326,7 @@ where
                 Step::NoticeDue => self.send_kept_notice().await?,
                 Step::Response(Ok(Some(frame))) if frame.receipt => {
                     self.last_progress_at = Instant::now();
+                    self.network.remote.record_answer();
                     self.network.remote.links.traffic().slow_transfers.observe(&frame);
                 }
                 Step::Response(Ok(Some(frame))) => {
@@ -451,7 +466,7 @@ impl RaftNetworkV2<Raft> for Network {
         S: Stream<Item = AppendEntriesRequest<Raft>> + openraft::OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let deadline = option.hard_ttl().max(APPEND_DEADLINE);
+            let deadline = answer_deadline(&option);
             // openraft may have nothing to send for a long time. No stream is needed until then.
             let Some(first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
@@ -505,8 +520,9 @@ impl RaftNetworkV2<Raft> for Network {
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         let mut client = self.remote.peer()?.raft();
         let message = wire::VoteRequest::from(&request);
+        let deadline = SYNCS_PER_VOTE * answer_deadline(&option);
         let response: wire::VoteResponse =
-            unary_call(option.hard_ttl(), &message, async |frame| client.vote(frame).await).await?;
+            unary_call(deadline, &message, async |frame| client.vote(frame).await).await?;
         self.remote.check_vote_response(response.into())
     }
 
@@ -515,11 +531,15 @@ impl RaftNetworkV2<Raft> for Network {
         request: VoteRequest<Raft>,
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
+        // openraft passes its least election timeout, and tries again after a random one.
+        if self.remote.consistency.awaits_election_result(option.hard_ttl()) {
+            return Err(rpc_error(Status::unavailable("the previous election is not decided yet")));
+        }
         let mut client = self.remote.peer()?.raft();
         let message = wire::VoteRequest::from(&request);
+        let call = async |frame| client.pre_vote(frame).await;
         let response: wire::VoteResponse =
-            unary_call(option.hard_ttl(), &message, async |frame| client.pre_vote(frame).await)
-                .await?;
+            unary_call(answer_deadline(&option), &message, call).await?;
         self.remote.check_vote_response(response.into())
     }
 
@@ -532,7 +552,7 @@ impl RaftNetworkV2<Raft> for Network {
         let message = wire::TransferRequest::from(&request);
         let call = async |frame| client.transfer_leader(frame).await;
         let response: wire::TransferResponse =
-            unary_call(option.hard_ttl(), &message, call).await?;
+            unary_call(answer_deadline(&option), &message, call).await?;
         Ok(response.into())
     }
 
@@ -547,7 +567,8 @@ impl RaftNetworkV2<Raft> for Network {
         let call = async {
             let sender = SnapshotSender::new(vote, snapshot).map_err(rpc_error)?;
             let connect = || Ok(links.peer(*target, node)?.raft_bulk());
-            let vote = sender.run(connect).await.map_err(rpc_error)?;
+            let on_answer = || self.remote.record_answer();
+            let vote = sender.run_observed(connect, &on_answer).await.map_err(rpc_error)?;
             consistency.check_vote(&vote).map_err(rpc_error)?;
             Ok::<_, RPCError<Raft>>(SnapshotResponse::new(vote))
         };

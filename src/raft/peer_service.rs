@@ -382,7 +382,15 @@ impl raft_server::Raft for PeerService {
     async fn pre_vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
         let request: wire::VoteRequest = frame::decode(request.get_ref())?;
-        let response = self.failover.on_pre_vote(request.into()).await?;
+        let request = VoteRequest::<Raft>::from(request);
+        // The candidate of a fast failover has the result of the last election: its winner is dead.
+        let is_by_timer = request.leadership_transfer_from.is_none();
+        let mut response = self.failover.on_pre_vote(request).await?;
+        // Checked last, because openraft answers only after it has saved a vote.
+        let least_timeout = Duration::from_millis(self.raft.config().election_timeout_min);
+        if is_by_timer && self.consistency.awaits_election_result(least_timeout) {
+            response.vote_granted = false;
+        }
         frame::encode(&wire::VoteResponse::from(response)).map(Response::new)
     }
 

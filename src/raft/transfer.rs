@@ -23,7 +23,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
@@ -150,12 +150,21 @@ impl SnapshotSender {
     /// if no more chunks arrive within a minute after the connection broke, or if the log after the image
     /// becomes too long. The next snapshot starts from the beginning.
     pub async fn run(
+        self,
+        connect: impl Fn() -> Result<RaftClient<PeerChannel>, Status>,
+    ) -> Result<Vote, Status> {
+        self.run_observed(connect, &|| {}).await
+    }
+
+    /// Like [`SnapshotSender::run`], and calls `on_answer` for each confirmation or receipt.
+    pub(super) async fn run_observed(
         mut self,
         connect: impl Fn() -> Result<RaftClient<PeerChannel>, Status>,
+        on_answer: &(dyn Fn() + Sync),
     ) -> Result<Vote, Status> {
         loop {
             let error = match connect() {
-                Ok(client) => match self.attempt(client).await {
+                Ok(client) => match self.attempt(client, on_answer).await {
                     Ok(vote) => {
                         self.outgoing.delivered();
                         return Ok(vote);
@@ -176,7 +185,11 @@ impl SnapshotSender {
     }
 
     /// Sends as much as possible over one connection.
-    async fn attempt(&mut self, mut client: RaftClient<PeerChannel>) -> Result<Vote, Status> {
+    async fn attempt(
+        &mut self,
+        mut client: RaftClient<PeerChannel>,
+        on_answer: &(dyn Fn() + Sync),
+    ) -> Result<Vote, Status> {
         // Capacity for all unconfirmed chunks, and for the first and the last message.
         let (parts, outgoing) = mpsc::channel(CHUNKS_IN_FLIGHT + 2);
         let put = async |part: Frame| {
@@ -185,7 +198,8 @@ impl SnapshotSender {
         };
         put(self.begin.clone()).await?;
         let call = client.install_snapshot(receipts::request(ReceiverStream::new(outgoing)));
-        let mut responses = with_deadline(STALL_TIMEOUT, call).await?.into_inner();
+        let responses = with_deadline(STALL_TIMEOUT, call).await?.into_inner();
+        let mut responses = responses.inspect_ok(|_| on_answer());
         match next(STALL_TIMEOUT, &mut responses).await? {
             SnapshotAck::Has { chunks } => self.resume_from(chunks),
             SnapshotAck::Installed(vote) => return Ok(vote.into()),

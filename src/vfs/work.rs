@@ -1,8 +1,8 @@
 //! Detects whether a disk is slow or has stalled.
 //!
 //! A disk that writes 10 MB per second is slow. A disk that writes nothing has stalled, and its member must
-//! give up leadership. Both delay a writer, so only the duration of an operation *relative to its size*
-//! distinguishes them.
+//! give up leadership. Both delay a writer, so only the duration of an operation *relative to its size and to
+//! the previous ones* distinguishes them.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +13,9 @@ const MIB: u64 = 1 << 20;
 /// An operation may always take as long as it would at 5 MiB per second, however fast the disk was before,
 /// because a cloud volume may use up its burst credit at any moment.
 const ALWAYS_ALLOWED_US_PER_MIB: u64 = 200_000;
+
+/// A sync that takes longer counts as taking this long, so that one stall does not hide the next.
+const MAX_LATENCY: Duration = Duration::from_secs(2);
 
 /// The current operation of one writer. The writer reports each operation, and other threads read it without a
 /// lock.
@@ -26,6 +29,8 @@ pub struct DiskActivity {
     bytes: AtomicU64,
     /// The time per MiB of recent large operations. Zero before the first one.
     us_per_mib: AtomicU64,
+    /// The time of recent syncs.
+    latency_us: AtomicU64,
 }
 
 impl DiskActivity {
@@ -52,11 +57,12 @@ impl DiskActivity {
     ///
     /// For large operations only: small ones measure the latency of the disk, not its throughput.
     pub fn record_throughput(&self, bytes: u64, took: Duration) {
-        let sample = to_us(took).saturating_mul(MIB) / bytes.max(1);
-        let estimate = self.us_per_mib.load(Ordering::Relaxed);
-        let next =
-            if sample >= estimate { sample } else { estimate - (estimate - sample).div_ceil(4) };
-        self.us_per_mib.store(next.max(1), Ordering::Relaxed);
+        adapt(&self.us_per_mib, to_us(took).saturating_mul(MIB) / bytes.max(1));
+    }
+
+    /// Records the time of a sync of any size. Adapts like [`DiskActivity::record_throughput`].
+    pub(crate) fn record_latency(&self, took: Duration) {
+        adapt(&self.latency_us, to_us(took.min(MAX_LATENCY)));
     }
 
     /// How many bytes the disk writes in `time`. `None` before the first measurement.
@@ -84,13 +90,21 @@ impl DiskActivity {
         time.saturating_sub(self.allowed(self.bytes().saturating_add(concurrent_bytes)))
     }
 
-    /// The time allowed for `bytes`: twice what recent operations took, and at least
-    /// [`ALWAYS_ALLOWED_US_PER_MIB`].
+    /// The time allowed for `bytes`: twice what recent operations took for as many, and at least
+    /// [`ALWAYS_ALLOWED_US_PER_MIB`] or the time of recent syncs.
     fn allowed(&self, bytes: u64) -> Duration {
         let doubled_estimate = self.us_per_mib.load(Ordering::Relaxed).saturating_mul(2);
         let us_per_mib = doubled_estimate.max(ALWAYS_ALLOWED_US_PER_MIB);
-        Duration::from_micros(us_per_mib.saturating_mul(bytes) / MIB)
+        let writing_us = us_per_mib.saturating_mul(bytes) / MIB;
+        Duration::from_micros(writing_us.max(self.latency_us.load(Ordering::Relaxed)))
     }
+}
+
+/// Raises `estimate` to `sample`, or lowers it by a quarter of the difference.
+fn adapt(estimate: &AtomicU64, sample: u64) {
+    let before = estimate.load(Ordering::Relaxed);
+    let next = if sample >= before { sample } else { before - (before - sample).div_ceil(4) };
+    estimate.store(next.max(1), Ordering::Relaxed);
 }
 
 fn to_us(time: Duration) -> u64 {
@@ -121,6 +135,17 @@ mod tests {
         assert!((11 * MIB..20 * MIB).contains(&after_one), "{after_one}");
         (0..40).for_each(|_| work.record_throughput(100 * MIB, SECOND));
         assert!(work.bytes_in(SECOND) > Some(95 * MIB));
+    }
+
+    #[test]
+    fn a_sync_may_take_as_long_as_recent_ones_but_not_as_long_as_a_stall() {
+        let work = DiskActivity::default();
+        work.record_latency(SECOND);
+        assert_eq!(work.allowed(0), SECOND);
+        work.record_latency(60 * SECOND);
+        assert_eq!(work.allowed(0), MAX_LATENCY);
+        (0..20).for_each(|_| work.record_latency(Duration::ZERO));
+        assert!(work.allowed(0) < SECOND / 100);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod liveness;
 mod scenarios;
+mod transfer;
 
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
@@ -199,6 +200,8 @@ pub enum Scenario {
     Expiry,
     /// Members with unequal timers, under faults that last while a majority must serve.
     Liveness,
+    /// One member is down, and the other follower needs a minute to receive the state.
+    Transfer,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -228,8 +231,10 @@ pub fn run(seed: u64, scenario: Scenario) -> Outcome {
         },
         timers: Vec::new(),
     };
-    if matches!(scenario, Scenario::Liveness) {
-        liveness::vary(&mut setup, &mut rng);
+    match scenario {
+        Scenario::Liveness => liveness::vary(&mut setup, &mut rng),
+        Scenario::Transfer => transfer::vary(&mut setup),
+        _ => {}
     }
     let segments = setup.sizes.log_segments_kept + rng.random_range(3..8);
     setup.sizes.max_retained_log_bytes = segments * setup.sizes.log_segment_bytes;
@@ -319,6 +324,7 @@ impl Run {
             Scenario::Polls => self.run_polls(sim)?,
             Scenario::Expiry => self.run_expiry(sim, seed)?,
             Scenario::Liveness => self.run_liveness(sim)?,
+            Scenario::Transfer => self.run_transfer(sim)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();

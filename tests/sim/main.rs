@@ -12,6 +12,7 @@
 //! cargo test --test sim -- --polls N       the same for callers over plain HTTP
 //! cargo test --test sim -- --expiry N      the same for many sessions that expire together
 //! cargo test --test sim -- --liveness N    the same for a majority that must serve while other faults last
+//! cargo test --test sim -- --transfer N    the same for a leader whose only follower receives the state
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //! cargo test --test sim -- --only-polls    the same for `--polls`
 //! cargo test --test sim -- --only-liveness the same for `--liveness`
@@ -105,6 +106,7 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     runs.extend(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
     runs.extend(every(HOLDS_EVERY).map(Run::Holds));
     runs.extend(seeds.clone().step_by(10).map(Run::Founders));
+    runs.extend(seeds.clone().step_by(10).map(Run::Transfer));
     let others = runs.len();
     let sessions = (seeds.start..).flat_map(|seed| [Run::Sessions(seed), Run::Polls(seed)]);
     runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
@@ -132,6 +134,7 @@ enum Run {
     Polls(u64),
     Expiry(u64),
     Liveness(u64),
+    Transfer(u64),
 }
 
 impl Run {
@@ -146,6 +149,7 @@ impl Run {
             "--polls" => Some(Run::Polls as fn(u64) -> Run),
             "--expiry" => Some(Run::Expiry as fn(u64) -> Run),
             "--liveness" => Some(Run::Liveness as fn(u64) -> Run),
+            "--transfer" => Some(Run::Transfer as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -160,7 +164,8 @@ impl Run {
         | Run::Sessions(seed)
         | Run::Polls(seed)
         | Run::Expiry(seed)
-        | Run::Liveness(seed)) = self;
+        | Run::Liveness(seed)
+        | Run::Transfer(seed)) = self;
         seed
     }
 }
@@ -176,6 +181,7 @@ impl fmt::Display for Run {
             Run::Polls(seed) => write!(f, "--polls {seed}"),
             Run::Expiry(seed) => write!(f, "--expiry {seed}"),
             Run::Liveness(seed) => write!(f, "--liveness {seed}"),
+            Run::Transfer(seed) => write!(f, "--transfer {seed}"),
         }
     }
 }
@@ -209,6 +215,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Polls(seed) => cluster::run(seed, Scenario::Polls),
         Run::Expiry(seed) => cluster::run(seed, Scenario::Expiry),
         Run::Liveness(seed) => cluster::run(seed, Scenario::Liveness),
+        Run::Transfer(seed) => cluster::run(seed, Scenario::Transfer),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

@@ -7,8 +7,8 @@
 //! effect.
 //!
 //! A slow disk is not a stalled disk. An operation counts as stalled only once it has overrun the time expected
-//! for its size by an election timeout ([`DiskActivity::overdue`]). Otherwise leadership would move from one slow
-//! disk to the next.
+//! from its size and from recent syncs by an election timeout ([`DiskActivity::overdue`]). Otherwise leadership would
+//! move from one slow disk to the next.
 //!
 //! | stalled | leader | follower |
 //! | --- | --- | --- |

@@ -5,13 +5,12 @@
 //! So that setting is as long as openraft allows, and this task sets the interval.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::quiet::QuietPeriods;
+use super::resignation::Unanswered;
 use crate::clock::time_to_aligned_tick;
 use crate::node::{Node, until_true};
 
@@ -37,12 +36,10 @@ impl Node {
         let idle_interval = interval.max(idle_interval.min(MAX_IDLE_INTERVAL));
         let (mut last_sent, mut last_index): (Option<Duration>, u64) = (None, 0);
         let mut pause = interval;
-        let lease = Duration::from_millis(self.raft.config().election_timeout_max);
-        let (mut quiet, mut led_term) = (QuietPeriods::new(lease), 0);
+        let mut unanswered = Unanswered::default();
         loop {
             if !metrics.borrow_watched().state.is_leader() {
                 last_sent = None;
-                self.leadership.is_quiet.store(false, Ordering::Relaxed);
                 tokio::select! {
                     changed = role.changed() => if changed.is_err() { return },
                     () = until_true(&mut stopping) => return,
@@ -54,23 +51,21 @@ impl Node {
                 self.meters().late_heartbeats.increment();
             }
             last_sent = Some(now);
-            let term = metrics.borrow_watched().vote.leader_id.term;
-            if std::mem::replace(&mut led_term, term) != term {
-                quiet = QuietPeriods::new(lease);
-            }
             let silence = self.quorum_silence();
-            let is_quiet = quiet.advance(pause, silence);
-            self.leadership.is_quiet.store(is_quiet, Ordering::Relaxed);
-            if !is_quiet && self.raft.trigger().heartbeat().await.is_err() {
+            if self.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
             let index = self.applied_index();
             let is_acked = silence.is_none_or(|silence| silence < idle_interval * 3 / 2);
             pause = if index == last_index && is_acked { idle_interval } else { interval };
             last_index = index;
+            let planned = time_to_aligned_tick(self.clock.as_ref(), pause);
             tokio::select! {
-                () = tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), pause)) => {}
+                () = tokio::time::sleep(planned) => {}
                 () = until_true(&mut stopping) => return,
+            }
+            if self.check_quorum(&mut unanswered, planned).await.is_err() {
+                return;
             }
         }
     }

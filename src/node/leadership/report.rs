@@ -1,8 +1,12 @@
-//! Logs who leads, and when the quorum is lost and regained.
+//! Logs who leads, when the quorum is lost and regained, and when the leader commits nothing.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::clock::CommitStall;
 use crate::node::{Node, until_true};
 use crate::raft::peer_service::LeaderContact;
 use crate::types::{CHANGE, MemberId};
@@ -62,6 +66,40 @@ impl Node {
                 // Raft has stopped.
                 return;
             }
+        }
+    }
+
+    /// Whether this member leads a quorum, but has committed none of its waiting entries for so long that calls time out.
+    pub(crate) fn commits_nothing(&self) -> bool {
+        self.leadership.commits_nothing.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`Node::commits_nothing`], and logs its changes.
+    pub(super) fn report_commits(&self, stall: &mut CommitStall, leads_quorum: bool) {
+        let state = &self.leadership.commits_nothing;
+        if !leads_quorum {
+            *stall = CommitStall::default();
+            return state.store(false, Ordering::Relaxed);
+        }
+        let (committed, last_index) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (
+                metrics.cluster_committed.map_or(0, |it| it.index),
+                metrics.last_log_index.unwrap_or(0),
+            )
+        };
+        let waited = stall.observe(committed, last_index, self.clock.monotonic());
+        let is_stalled = waited >= self.limits.call_timeout;
+        match (state.swap(is_stalled, Ordering::Relaxed), is_stalled) {
+            (false, true) => tracing::error!(
+                target: CHANGE,
+                waited_s = waited.as_secs(),
+                "this member leads, but commits nothing: a majority answers and does not store its entries; unless a \
+                 member is catching up or has a failing disk, stop this member and check its network"
+            ),
+            (true, false) => tracing::info!(target: CHANGE, "entries are committed again"),
+            _ => {}
         }
     }
 

@@ -60,7 +60,7 @@ impl Node {
         let mut next_check = tokio::time::Instant::now();
         let (mut absence, mut is_due) = (LeaderAbsence::default(), true);
         let mut was_connected = false;
-        let mut commits = CommitStall::default();
+        let (mut applies, mut commits) = (CommitStall::default(), CommitStall::default());
         loop {
             let now = server.borrow_and_update().clone();
             let is_only_voter = now.membership_config.voter_ids().count() == 1;
@@ -121,11 +121,12 @@ impl Node {
                 Some(silence) => {
                     let last_index = metrics.borrow_watched().last_log_index.unwrap_or(0);
                     let stalled =
-                        commits.observe(self.applied_index(), last_index, self.clock.monotonic());
+                        applies.observe(self.applied_index(), last_index, self.clock.monotonic());
                     self.shared.role.on_quorum(silence.max(stalled), timeout);
                 }
-                None => commits = CommitStall::default(),
+                None => applies = CommitStall::default(),
             }
+            self.report_commits(&mut commits, connected && leader == Some(self.identity.member_id));
             has_leader.send_if_modified(|has| std::mem::replace(has, connected) != connected);
             if connected || is_due {
                 self.shared.role.set_leaderless(absence.on_check(connected));

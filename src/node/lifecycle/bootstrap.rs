@@ -267,7 +267,7 @@ async fn assemble(
             reluctance: Reluctance::new(settings),
             failover: failover.clone(),
             has_leader,
-            is_quiet: Default::default(),
+            commits_nothing: Default::default(),
         },
         health: HealthState {
             locks,
@@ -444,7 +444,7 @@ fn raft_config(settings: &Settings, identity: &Identity) -> Result<openraft::Con
         cluster_name: identity.cluster_id.to_string(),
         // Serves only as the heartbeat response timeout. `send_heartbeats` sets the actual interval.
         heartbeat_interval: election_timeout_min * 9 / 10,
-        // See `leadership/quiet.rs`.
+        // With this, a leader without a quorum would only pause its heartbeats. See `leadership/resignation.rs`.
         quorum_loss_probe_interval: None,
         election_timeout_min,
         election_timeout_max,

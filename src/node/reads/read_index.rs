@@ -7,7 +7,6 @@
 //! A confirmation proves that a majority had not voted in a later term when the reads began. A follower's read
 //! index request counts as its own acknowledgement, so with three voters, follower reads need no heartbeats.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -185,8 +184,7 @@ impl Node {
         // openraft returns the read index (the commit index, or the term's first entry if that is later) and
         // sends heartbeats. Its own quorum check may count stale responses, so the quorum is checked again
         // below.
-        let sends_heartbeats = !self.leadership.is_quiet.load(Ordering::Relaxed);
-        let fresh_quorum = LinearizerOption::new(Some(Duration::ZERO), sends_heartbeats);
+        let fresh_quorum = LinearizerOption::new(Some(Duration::ZERO), true);
         let linearizer = self.raft.get_read_linearizer(fresh_quorum).await;
         let linearizer = linearizer.map_err(|_| Failure::NoLeader)?;
         let point = linearizer.read_log_id();

@@ -43,6 +43,7 @@ use openraft::OptionalSend;
 use openraft::alias::{CommittedLeaderIdOf, LogIdOf};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::Instant;
 
 use self::contents::cost_bytes;
 use self::queue::{Operation, SegmentFile, Shared};
@@ -116,6 +117,8 @@ struct Inner {
     shared: Arc<Shared>,
     handle: WriterHandle,
     work: Arc<DiskActivity>,
+    /// When the last call of `save_vote` returned.
+    voted_at: Mutex<Option<Instant>>,
 }
 
 enum WriterHandle {
@@ -177,7 +180,8 @@ impl LogStore {
                 WriterHandle::Thread(Mutex::new(Some(spawn_writer(writer, shared.clone())?)))
             }
         };
-        Ok(LogStore { inner: Arc::new(Inner { shared, handle, work }), streams_stubs: false })
+        let inner = Inner { shared, handle, work, voted_at: Mutex::default() };
+        Ok(LogStore { inner: Arc::new(inner), streams_stubs: false })
     }
 
     /// Becomes `Some` when the log has stopped. The member must stop then.
@@ -221,6 +225,11 @@ impl LogStore {
     /// The latest vote, which may not be durable yet.
     pub(super) fn latest_vote(&self) -> io::Result<Option<Vote>> {
         self.inner.shared.read(|state| Ok(state.contents.meta().vote))
+    }
+
+    /// The time since this process last finished saving a vote.
+    pub(super) fn vote_age(&self) -> Option<Duration> {
+        self.inner.voted_at.lock().unwrap_or_else(PoisonError::into_inner).map(|at| at.elapsed())
     }
 
     /// Whether `id` is in the log, or was the last purged entry.
@@ -510,14 +519,29 @@ impl RaftLogStorage<Raft> for LogStore {
         self.clone()
     }
 
-    /// Returns when the vote is durable, and so are all earlier operations.
+    /// Returns when the term and the candidate of `vote` are durable, and so are all earlier entries.
+    ///
+    /// openraft saves a vote again when its candidate has won, and meanwhile neither sends nor handles heartbeats. On a
+    /// slow disk the voters would give up on the new leader, so that call returns at once. Raft needs only the term and
+    /// the candidate, and the record precedes all entries of the term. If a crash loses it, the member is one that has
+    /// voted and does not have the result yet. openraft restarts every former leader in that state.
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let pending = Vote { committed: false, ..*vote };
+        let is_result = vote.committed && self.latest_vote()? == Some(pending);
         let (durable, done) = oneshot::channel();
         self.submit(|contents| {
             contents.set_vote(*vote);
-            Ok(Some(Operation::Vote(*vote, durable)))
+            Ok(Some(if is_result {
+                Operation::Elected(*vote)
+            } else {
+                Operation::Vote(*vote, durable)
+            }))
         })?;
-        done.await.map_err(|_| io::Error::other("the raft log's writer ended"))?
+        if !is_result {
+            done.await.map_err(|_| io::Error::other("the raft log's writer ended"))??;
+        }
+        *self.inner.voted_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        Ok(())
     }
 
     /// Returns at once. The record is written with the next operation, in order. If a crash loses it, the

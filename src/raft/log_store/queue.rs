@@ -47,8 +47,15 @@ impl std::error::Error for LogFault {}
 
 /// An operation for the writer.
 pub enum Operation {
-    Append { entries: Vec<LogEntry>, first_ticket: Ticket, permits: u32, flushed: IOFlushed<Raft> },
+    Append {
+        entries: Vec<LogEntry>,
+        first_ticket: Ticket,
+        permits: u32,
+        flushed: IOFlushed<Raft>,
+    },
     Vote(Vote, oneshot::Sender<io::Result<()>>),
+    /// The candidate of the last vote has won.
+    Elected(Vote),
     Committed(Option<LogId>),
     Truncate(Option<LogId>),
     Purge(LogId),
@@ -63,7 +70,10 @@ impl Operation {
                 // Fails if the caller no longer waits.
                 let _ = waiter.send(result);
             }
-            Operation::Committed(_) | Operation::Truncate(_) | Operation::Purge(_) => {}
+            Operation::Elected(_)
+            | Operation::Committed(_)
+            | Operation::Truncate(_)
+            | Operation::Purge(_) => {}
         }
     }
 
@@ -74,9 +84,9 @@ impl Operation {
         }
     }
 
-    /// The committed index only speeds up a restart, so it is written with the next operation.
+    /// These records only speed up a restart, so they are written with the next operation.
     fn can_wait(&self) -> bool {
-        matches!(self, Operation::Committed(_))
+        matches!(self, Operation::Elected(_) | Operation::Committed(_))
     }
 }
 
@@ -169,7 +179,11 @@ impl Shared {
         let can_wait = operation.can_wait();
         match state.operations.last_mut() {
             // Only the newest commit index matters. Replacing the previous one also keeps the queue bounded.
-            Some(last) if can_wait && last.can_wait() => *last = operation,
+            Some(last @ Operation::Committed(_))
+                if matches!(operation, Operation::Committed(_)) =>
+            {
+                *last = operation
+            }
             _ => state.operations.push(operation),
         }
         drop(state);

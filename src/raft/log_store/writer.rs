@@ -128,6 +128,7 @@ impl Writer {
         if bytes >= self.batches.bytes as u64 / 16 {
             self.work.record_throughput(bytes, took);
         }
+        self.work.record_latency(took);
     }
 
     /// How many bytes of entries the next batch may have. A single larger operation is a batch by itself.
@@ -230,7 +231,7 @@ impl Writer {
                         self.meta.append(entry.log_id)?;
                     }
                 }
-                Operation::Vote(vote, _) => {
+                Operation::Vote(vote, _) | Operation::Elected(vote) => {
                     self.append(&EncodedRecord::vote(vote)?, shared)?;
                     self.meta.vote = Some(*vote);
                 }

@@ -128,6 +128,8 @@ pub(super) struct Stalling {
     /// The rate of syncs. Zero: unlimited.
     bytes_per_second: AtomicU64,
     unsynced: AtomicU64,
+    /// The time that each sync takes in addition.
+    latency_ms: AtomicU64,
 }
 
 impl Stalling {
@@ -138,6 +140,7 @@ impl Stalling {
 
     /// Waits as long as a disk with this rate needs for the unsynced bytes.
     fn sync(&self) {
+        std::thread::sleep(Duration::from_millis(self.latency_ms.load(Ordering::Relaxed)));
         let bytes = self.unsynced.swap(0, Ordering::Relaxed);
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         if rate > 0 {
@@ -246,9 +249,8 @@ impl Drop for UnblockOnDrop {
     }
 }
 
-#[tokio::test]
-#[ignore = "real clock"]
-async fn a_leader_with_a_stalled_disk_is_replaced_and_later_follows() {
+/// Three members with default flags, and their disks.
+async fn with_disks() -> (Vec<Running>, Vec<Arc<Stalling>>) {
     let mut disks = Vec::new();
     let members = cluster_of(3, &[], async |setup| {
         let disk = Arc::new(Stalling::default());
@@ -256,6 +258,13 @@ async fn a_leader_with_a_stalled_disk_is_replaced_and_later_follows() {
         disks.push(disk);
     })
     .await;
+    (members, disks)
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_leader_with_a_stalled_disk_is_replaced_and_later_follows() {
+    let (members, disks) = with_disks().await;
     let disks = UnblockOnDrop(disks);
     let leader = leader_of(&members).await;
     let follower = (leader + 1) % 3;
@@ -292,13 +301,7 @@ async fn slow_disks_do_not_change_the_leader() {
     const CLIENTS: usize = 64;
     const PUTS: usize = 4;
     const VALUE_BYTES: usize = 64 << 10;
-    let mut disks = Vec::new();
-    let members = cluster_of(3, &[], async |setup| {
-        let disk = Arc::new(Stalling::default());
-        setup.vfs = Arc::new(StallingVfs(disk.clone()));
-        disks.push(disk);
-    })
-    .await;
+    let (members, disks) = with_disks().await;
     let leader = leader_of(&members).await;
     let role = members[leader].node().role();
     for disk in &disks {
@@ -331,13 +334,7 @@ async fn slow_disks_do_not_change_the_leader() {
 #[tokio::test]
 #[ignore = "real clock"]
 async fn a_follower_with_a_stalled_disk_serves_reads_and_writes() {
-    let mut disks = Vec::new();
-    let members = cluster_of(3, &[], async |setup| {
-        let disk = Arc::new(Stalling::default());
-        setup.vfs = Arc::new(StallingVfs(disk.clone()));
-        disks.push(disk);
-    })
-    .await;
+    let (members, disks) = with_disks().await;
     let disks = UnblockOnDrop(disks);
     let leader = leader_of(&members).await;
     let follower = (leader + 1) % 3;
@@ -366,4 +363,40 @@ async fn a_leader_writes_again_after_a_transfer_that_cannot_succeed() {
     let write = node.propose_untimed(None, crate::machine::Command::Tick);
     within("the write", write).await.unwrap();
     assert!(node.role().term > term);
+}
+
+/// The first such sync cannot be told from a stall, so the leader may change at the beginning.
+#[tokio::test]
+#[ignore = "real clock"]
+async fn leadership_does_not_go_round_when_all_syncs_exceed_the_election_timeout() {
+    const WRITES_IN_ONE_TERM: usize = 5;
+    let (members, disks) = with_disks().await;
+    disks.iter().for_each(|disk| disk.latency_ms.store(1_500, Ordering::Relaxed));
+    let node = members[0].node();
+    let (first_term, mut terms) = (node.role().term, Vec::new());
+    while terms.iter().filter(|term| Some(*term) == terms.last()).count() < WRITES_IN_ONE_TERM {
+        within("a write", async {
+            while node.propose(None, crate::machine::Command::Tick).await.is_err() {}
+        })
+        .await;
+        terms.push(node.role().term);
+        assert!(node.role().term <= first_term + 5, "the writes had the terms {terms:?}");
+    }
+    disks.iter().for_each(|disk| disk.latency_ms.store(0, Ordering::Relaxed));
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_leader_reports_that_it_commits_nothing_although_its_heartbeats_are_answered() {
+    let (members, disks) = with_disks().await;
+    let disks = UnblockOnDrop(disks);
+    let leader = leader_of(&members).await;
+    let node = members[leader].node();
+    assert!(!node.commits_nothing());
+    (1..3).for_each(|n| disks.0[(leader + n) % 3].stall(true));
+    node.propose(None, crate::machine::Command::Tick).await.expect_err("no follower stores it");
+    seen("the report", || node.commits_nothing().then_some(())).await;
+    drop(disks);
+    put(&members[leader].connect().await, "a").await;
+    seen("the end of the report", || (!node.commits_nothing()).then_some(())).await;
 }

@@ -56,6 +56,15 @@ pub async fn bulk(mut client: Client, until: Duration) {
     }
 }
 
+/// Writes at least `bytes` through `member`, to different keys.
+pub async fn fill(mut client: Client, member: usize, bytes: u64) {
+    client.switch_to(member);
+    for number in 0..bytes.div_ceil(BULK_BYTES as u64) {
+        let value = client.unique_value() + &"-".repeat(BULK_BYTES);
+        put_value(&mut client, format!("fill/{number}"), value, 0).await;
+    }
+}
+
 /// Puts a unique value. `lease` is 0 for a key without a lease.
 pub async fn put(client: &mut Client, key: String, lease: i64) -> Response {
     let value = client.unique_value();

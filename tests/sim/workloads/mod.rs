@@ -20,7 +20,7 @@ pub use compact::compact;
 pub use election::{candidates, observers, win_free_election};
 pub use expiry::{Expiry, expire_together};
 pub use hold::{acquirers, holders};
-pub use kv::{bulk, kv, put, put_request, reads};
+pub use kv::{bulk, fill, kv, put, put_request, reads};
 pub use lease::{leases, renew_late, renew_on_time, renew_once};
 pub use liveness::{STEADY_TIME, watch_with_leader, write_until_steady};
 pub use lock::{locks, take_free_lock};

@@ -79,6 +79,7 @@ fn own_report(node: &Node) -> pb::MemberReport {
         }),
         could_found_second_cluster,
         drift: drift.iter().map(Drift::to_string).collect(),
+        commits_nothing: node.commits_nothing(),
         locks_held: Some(locks.held),
         lock_waiters: Some(locks.waiters),
         sessions: Some(node.meters().sessions.get()),

@@ -10,6 +10,8 @@ const MAX_LAG_ENTRIES: u64 = 5_000;
 pub(super) const NO_LEADER: &str =
     "it has no leader: a majority of the members must run and reach each other";
 pub(super) const DISK_LOW: &str = "its disk is nearly full, so it refuses writes";
+const COMMITS_NOTHING: &str = "it leads, but commits nothing: unless another member is catching up or has a failing \
+     disk, stop it and check its network";
 
 impl MemberOverview {
     /// The name, or the id of a member that has none yet.
@@ -41,6 +43,7 @@ impl MemberOverview {
         let lag = self.lag_entries.filter(|lag| *lag > MAX_LAG_ENTRIES);
         let conditions = [
             (has_quorum && report.leader_id == 0).then(|| "it has no leader".to_owned()),
+            report.commits_nothing.then(|| COMMITS_NOTHING.to_owned()),
             lag.map(|lag| format!("it is {lag} entries behind")),
             report.is_disk_low.then(|| DISK_LOW.to_owned()),
             report.has_refused_files.then(|| "its new TLS files have faults, which its log names: correct them before it restarts".to_owned()),
@@ -207,6 +210,7 @@ mod tests {
         check(|it| it.leader_id = 0, 0, "m3: it has no leader");
         check(|it| it.applied_index = 3_999, 1, "m3: it is 5001 entries behind");
         check(|it| it.is_disk_low = true, 0, &format!("m3: {DISK_LOW}"));
+        check(|it| it.commits_nothing = true, 1, &format!("m3: {COMMITS_NOTHING}"));
         let full = "the store is nearly full: live data take 799 B of 900 B (88 %)";
         check(|it| it.limit_bytes = 900, 1, full);
         let soon = "m3: its certificate peer.pem expires in 3 days";

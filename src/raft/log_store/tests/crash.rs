@@ -287,3 +287,23 @@ fn a_purge_beyond_the_end_is_durable() {
     assert_eq!(found.entries, entries(3, 71..=72));
     assert_eq!(found.purged, Some(log_id(3, 70)));
 }
+
+#[test]
+fn the_result_of_an_election_is_durable_with_the_first_entry_and_the_vote_before_it() {
+    let (voted, elected) = (Vote::new(1, 3), Vote::new_committed(1, 3));
+    let after_power_cut = |first: Vote, has_entry: bool| {
+        let vfs = MemVfs::default();
+        let mut log = open(&vfs).unwrap();
+        wait(log.save_vote(&first)).unwrap();
+        wait(log.save_vote(&elected)).unwrap();
+        wait(log.save_committed(None)).unwrap();
+        if has_entry {
+            wait(log.blocking_append([entry(1, 0)])).unwrap();
+        }
+        wait(open(&vfs.after_power_cut(Survival::Nothing)).unwrap().read_vote()).unwrap()
+    };
+    assert_eq!(after_power_cut(voted, false), Some(voted));
+    assert_eq!(after_power_cut(voted, true), Some(elected));
+    assert_eq!(after_power_cut(Vote::new(1, 2), false), Some(elected), "another candidate");
+    assert_eq!(after_power_cut(Vote::new(0, 3), false), Some(elected), "another term");
+}
