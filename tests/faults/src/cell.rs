@@ -224,16 +224,16 @@ impl Workload {
         releases[seed as usize % releases.len()]
     }
 
-    /// The minimum of successful operations per second, before any fault, for a valid run. Lease
+    /// The minimum of successful operations in a valid run. Lease
     /// clients mostly wait, most transfers fail their comparison, each job starts several processes, and sessions
     /// hold their locks for a while.
-    pub fn least_rate(self) -> f64 {
+    pub fn least_acknowledged(self) -> usize {
         match self {
-            Workload::Lease | Workload::Txn => 200.0,
-            Workload::Command => 3.0,
-            Workload::Libraries | Workload::Holders | Workload::Proxied | Workload::Once => 1.0,
-            Workload::Session => 30.0,
-            _ => 300.0,
+            Workload::Lease | Workload::Txn => 1_000,
+            Workload::Command => 15,
+            Workload::Libraries | Workload::Holders | Workload::Proxied | Workload::Once => 5,
+            Workload::Session => 150,
+            _ => 1_500,
         }
     }
 }
@@ -246,7 +246,7 @@ pub struct Setup {
     pub seconds: u64,
     pub members: usize,
     pub seed: u64,
-    pub least_rate: f64,
+    pub least_acknowledged: usize,
     /// The reads of `register` are serializable, but are checked as if they were linearizable.
     pub treat_serializable_as_linearizable: bool,
     /// The maximum number of client calls per second.

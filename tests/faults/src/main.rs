@@ -111,10 +111,10 @@ pub struct Options {
     /// The program under test: HOLDFAST_BIN or the newest build, if not given.
     #[arg(long)]
     binary: Option<PathBuf>,
-    /// Acknowledged operations per second before the first fault, below which the run is invalid;
+    /// The number of acknowledged operations below which the run is invalid;
     /// the default depends on the workload.
     #[arg(long)]
-    least_rate: Option<f64>,
+    least_acknowledged: Option<usize>,
     /// The maximum number of calls per second; `register` only.
     #[arg(long)]
     rate: Option<u32>,
@@ -183,7 +183,9 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
         seconds: options.seconds,
         members: options.members,
         seed,
-        least_rate: options.least_rate.unwrap_or_else(|| cell.workload.least_rate()),
+        least_acknowledged: options
+            .least_acknowledged
+            .unwrap_or_else(|| cell.workload.least_acknowledged()),
         treat_serializable_as_linearizable: options.treat_serializable_as_linearizable,
         rate: options.rate,
         retention: options.retention,

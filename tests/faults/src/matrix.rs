@@ -204,8 +204,8 @@ pub fn start(cell: Cell, dir: &Path, options: &Options) -> Result<Child, String>
     if let Some(binary) = dynamic.as_ref().or(options.binary.as_ref()) {
         command.arg("--binary").arg(binary);
     }
-    if let Some(rate) = options.least_rate {
-        command.args(["--least-rate", &rate.to_string()]);
+    if let Some(count) = options.least_acknowledged {
+        command.args(["--least-acknowledged", &count.to_string()]);
     }
     if let Some(rate) = options.rate {
         command.args(["--rate", &rate.to_string()]);

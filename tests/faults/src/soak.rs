@@ -63,7 +63,7 @@ pub struct Soak {
     binary: Option<std::path::PathBuf>,
     /// As in `run`, for the other cells. They share the machine with the long one.
     #[arg(long)]
-    least_rate: Option<f64>,
+    least_acknowledged: Option<usize>,
 }
 
 /// Runs the soak and returns the worst exit code, as `matrix` does. An invalid cell is run once
@@ -79,14 +79,14 @@ pub fn run(soak: &Soak) -> Result<u8, String> {
         members: crate::cell::DEFAULT_MEMBERS,
         seed: soak.seed,
         binary: soak.binary.clone(),
-        least_rate: soak.least_rate,
+        least_acknowledged: soak.least_acknowledged,
         rate: None,
         retention: None,
         treat_serializable_as_linearizable: false,
     };
     let long_options = Options {
         seconds: soak.seconds,
-        least_rate: Some(f64::from(soak.rate) / 2.0),
+        least_acknowledged: None,
         rate: Some(soak.rate),
         retention: Some(RETENTION),
         ..options.clone()

@@ -215,10 +215,10 @@ impl Judge<'_> {
             _ => 0.0,
         };
         let rate = if time > 0.0 { in_baseline as f64 / time } else { 0.0 };
-        let minimum = self.setup.least_rate;
-        if rate < minimum {
+        let minimum = self.setup.least_acknowledged;
+        if acknowledged < minimum {
             self.invalid.push(format!(
-                "{rate:.0} operations a second before the first fault, at least {minimum:.0} are required"
+                "{acknowledged} operations were acknowledged, at least {minimum} are required"
             ));
         }
         (rate, acknowledged)

@@ -32,7 +32,7 @@ fn good() -> (Vec<Line>, Vec<Event>) {
         seconds: 10,
         members: 3,
         seed: 7,
-        least_rate: 50.0,
+        least_acknowledged: 250,
         treat_serializable_as_linearizable: false,
         rate: None,
         retention: None,
@@ -155,7 +155,10 @@ fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
         .map(|(_, line)| line.clone())
         .collect();
     let judgement = judge(&few, &good, &[]).expect("a record");
-    assert!(judgement.invalid.iter().any(|reason| reason.contains("a second")), "{judgement:?}");
+    assert!(
+        judgement.invalid.iter().any(|reason| reason.contains("were acknowledged")),
+        "{judgement:?}"
+    );
 }
 
 #[test]
@@ -243,14 +246,17 @@ fn refused_calls_do_not_count_as_load() {
     }
     let judgement = judge(&lines, &events, &[]).expect("a record");
     assert_eq!((judgement.acknowledged, judgement.rate), (0, 0.0));
-    assert!(judgement.invalid.iter().any(|reason| reason.contains("a second")), "{judgement:?}");
+    assert!(
+        judgement.invalid.iter().any(|reason| reason.contains("were acknowledged")),
+        "{judgement:?}"
+    );
 }
 
 #[test]
 fn too_few_membership_changes_make_a_run_invalid() {
     let (_, mut events) = good();
     let EventKind::Setup(setup) = &mut events[0].kind else { panic!("the first line") };
-    (setup.workload, setup.least_rate) = (Workload::Member, 0.0);
+    (setup.workload, setup.least_acknowledged) = (Workload::Member, 0);
     let call =
         |member, request| call(member, 1000, request, Response::Members { list: Vec::new() });
     let mut lines: Vec<Line> = (0..3).map(|m| call(m, Request::FinalMembers)).collect();

@@ -36,7 +36,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Args)]
 pub struct Overload {
     /// Names from tests/faults/neighbours, `failover`, `frozen-leader`, `rolling-restart` or `fleet`. If none is
-    /// given, all of them.
+    /// given, all but `fleet`, which is a benchmark: its result depends on the machine.
     cases: Vec<String>,
     /// The processor time of each member. Unlimited if not given.
     #[arg(long)]
@@ -67,8 +67,9 @@ pub fn run(options: &Overload) -> Result<u8, String> {
     let failures = Failure::value_variants().iter().filter_map(Failure::to_possible_value);
     let mut cases = Vec::from_iter(neighbours.iter().map(|it| it.name.clone()));
     cases.extend(failures.map(|it| it.get_name().to_owned()));
-    cases.push(fleet::NAME.to_owned());
-    if let Some(unknown) = options.cases.iter().find(|name| !cases.contains(name)) {
+    if let Some(unknown) =
+        options.cases.iter().find(|name| !cases.contains(name) && *name != fleet::NAME)
+    {
         return Err(format!("tests/faults/neighbours has no {unknown}"));
     }
     let mut codes = Vec::new();
