@@ -267,7 +267,7 @@ async fn upgrade_watched_members(release: Release) {
         watchers.wait_for_revisions(REVISIONS).await;
         replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
     }
-    wait_for_version_above(&cluster, latest_release().cluster_version.into()).await;
+    cluster.wait_for_supported_version().await;
     watchers.wait_for_revisions(REVISIONS).await;
     let reported = watchers.stop().await;
     let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
@@ -498,7 +498,7 @@ async fn the_latest_release_opens_what_this_build_writes_at_its_cluster_version(
 async fn releases_save_and_restore_a_backup_of_the_newest_cluster_version() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.start_all().await;
-    wait_for_version_above(&cluster, latest_release().cluster_version.into()).await;
+    cluster.wait_for_supported_version().await;
     let at = format!("--endpoints={}", cluster.endpoint(0));
     let added = run(program(), &cluster, &["user", "add", "saver:secret", "--backups", &at]).await;
     assert_eq!(added.exit, Exit::Code(0), "{added:?}");

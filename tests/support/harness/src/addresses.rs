@@ -157,11 +157,19 @@ impl Addresses {
         if version == 0 {
             return;
         }
+        self.wait_for_support(|it| it.cluster_version >= version).await;
+    }
+
+    /// Waits until all members have reached the newest cluster version that they support.
+    pub async fn wait_for_supported_version(&self) {
+        self.wait_for_support(|it| it.cluster_version == it.supported_version).await;
+    }
+
+    async fn wait_for_support(&self, is_reached: impl Fn(SupportResponse) -> bool) {
         for member in self.all() {
             eventually(AFTER_ELECTION, "the cluster version rises", || async {
                 let support = member.link().unary("/holdfast.v1.Upgrade/Support", ());
-                let SupportResponse { cluster_version } = support.await.ok()?;
-                (cluster_version >= version).then_some(())
+                is_reached(support.await.ok()?).then_some(())
             })
             .await;
         }

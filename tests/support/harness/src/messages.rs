@@ -41,6 +41,8 @@ pub struct ResponseHeader {
 
 #[derive(Message)]
 pub struct SupportResponse {
+    #[prost(uint32, tag = "3")]
+    pub supported_version: u32,
     #[prost(uint32, tag = "4")]
     pub cluster_version: u32,
 }
