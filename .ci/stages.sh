@@ -5,15 +5,16 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # .ci/run reads the tables, and tools.sh sets some variables.
 
 stages=()
-declare -A tiers=() descriptions=()
+declare -A tiers=() budgets=() inputs=() descriptions=()
 # With the first stage, the second one begins in the background. It uses the processors while tests wait. Nothing runs
 # beside `faults`, which needs all processors to reach the load that makes a run valid.
-declare -A beside=([test]=optimized [e2e]=simulation)
+declare -A beside=([integration]=simulation [e2e]=more-seeds)
 
-# stage TIER NAME DESCRIPTION: lists the function stage_NAME.
+# stage TIER NAME MINUTES INPUTS DESCRIPTION: lists the function stage_NAME. MINUTES is its budget on two cores after a
+# change to the server; an overrun is only reported. INPUTS are the files that it reads: see passes.sh.
 stage() {
     stages+=("$2")
-    tiers[$2]=$1 descriptions[$2]=$3
+    tiers[$2]=$1 budgets[$2]=$(($3 * 60)) inputs[$2]=$4 descriptions[$2]=$5
 }
 
 # ignored PATH...: the name and the reason of each Rust test there that has the attribute `ignore`.
@@ -60,6 +61,7 @@ nextest() {
 # would be, so a command with that option names none of its targets.
 e2e() { nextest "$1" --workspace --test e2e "${@:2}"; }
 e2e_of_deployments='test(/^(compose|operations)::/)'
+e2e_of_manual='test(/^(fenced_database|manual|restore_steps)::/)'
 e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|power)::/) or test(unattended::a_small_quota)
     or test(/^upgrade::/) and not test(the_latest_release)'
 # This test takes minutes without the optimized program.
@@ -83,6 +85,13 @@ build_drivers() {
     .ci/clients build
 }
 
+conformance() {
+    needs cc python micromamba protoc etcd
+    cargo build --locked --workspace --bin harness
+    build_drivers
+    .ci/clients "$@"
+}
+
 faults() {
     needs root nftables disks faketime python micromamba protoc etcd optimized
     build_drivers
@@ -103,11 +112,11 @@ mutants() {
     tests/mutants/run "$@"
 }
 
-stage change lint "format, lints and types of all languages, and the licences of dependencies"
+stage change lint 4 code "format, lints and types of all languages, and the licences of dependencies"
 stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
-    ! has "the tests of .ci/run" git || .ci/test-run
+    .ci/test-run
     if has "the lints of scripts" shellcheck; then
         local -a scripts=(.ci/{run,test-run,*.sh,etcd,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
@@ -131,7 +140,7 @@ stage_lint() {
     "${clippy[@]}" --test '*' -- -D warnings
 }
 
-stage change test "cargo test, without the privileges of root"
+stage change test 8 code "cargo test, without the privileges of root"
 stage_test() {
     needs cc
     cargo test --locked --no-run
@@ -142,44 +151,70 @@ stage_test() {
     fi
 }
 
-stage change integration "whole members and the commands on the real clock, beside etcd and the releases"
+stage change integration 6 rust "whole members and the commands on the real clock, beside etcd and the releases"
 stage_integration() {
     needs cc nextest
     nextest "test(/^server::tests::/) or $(ignored_as needs src) or not package(holdfast)" \
         --package=holdfast{,-harness,-workloads} --lib
     nextest "not $differential" --test commands --test deployments --test semantics
-    ! has "the commands against etcd" etcd || HOLDFAST_LOCK_CLUSTER=etcd nextest 'all()' --test commands
 }
 
-stage change optimized "builds the optimized program for the following stages"
+stage change upgrade 2 rust "a rolling upgrade from the latest release under load, and back"
+stage_upgrade() {
+    needs nextest protoc etcd debug
+    e2e 'test(/^upgrade::.*the_latest_release/)'
+}
+
+stage change clients 5 code "the libraries against a scripted server, and with the command under a killed leader"
+stage_clients() {
+    needs debug
+    conformance unit
+    .ci/clients -m quick
+}
+
+stage change simulation 13 rust "the seeds that have found defects"
+stage_simulation() {
+    needs cc
+    HOLDFAST_SIM_SEEDS=0 cargo test --locked --test sim
+}
+
+stage full optimized 8 rust "builds the optimized program for the following stages"
 stage_optimized() {
     needs optimized
     ! tool_protoc || cargo build "${asserting[@]}" --workspace --bin faults
 }
 
-stage change e2e "etcd's clients and the manual, while members are killed, replaced or upgraded"
+stage full e2e 7 rust "etcd's clients while members are killed or replaced, and our commands against etcd"
 stage_e2e() {
     needs nextest protoc etcd curl optimized
-    e2e "not ($e2e_of_deployments or $e2e_under_load)" --test helpers --test program --bin faults
+    e2e "not ($e2e_of_deployments or $e2e_of_manual or $e2e_under_load)" --test helpers --test program --bin faults
     nextest "$differential" --test semantics
+    HOLDFAST_LOCK_CLUSTER=etcd nextest 'all()' --test commands
 }
 
-stage change clients "the libraries for Python, Go and Rust"
-stage_clients() {
-    needs python micromamba protoc etcd postgres proxies node java curl namespaces optimized
+stage full manual 6 manual "the commands, examples and links of the manual"
+stage_manual() {
+    needs nextest protoc etcd postgres proxies node java curl namespaces optimized
+    cargo test --locked --test tidy
+    e2e "$e2e_of_manual"
+    conformance -m manual
+}
+
+stage full more-clients 8 code "the libraries against real members, proxies and releases"
+stage_more_clients() {
+    needs postgres proxies node java curl namespaces optimized
     has "the libraries of the releases" releases || true
-    cargo build --locked --workspace --bin harness
-    build_drivers
-    .ci/clients
+    conformance -m alone --numprocesses 2
+    .ci/clients -m 'not (quick or manual or alone)'
 }
 
-stage change simulation "the seeds that have found defects, and seeds 1 to ${SIM_SEEDS:=10}"
-stage_simulation() {
+stage full more-seeds 20 rust "seeds 1 to ${SIM_SEEDS:=10} of the simulation"
+stage_more_seeds() {
     needs cc
     HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
 }
 
-stage change faults "six pairs of a workload and a real fault"
+stage full faults 4 code "six pairs of a workload and a real fault"
 stage_faults() {
     needs root
     # The holders mostly wait, so each of their cells runs beside a busy one.
@@ -187,16 +222,16 @@ stage_faults() {
     faults faults matrix --seed "${SEED:-1}" --seconds 30 --at-once 2 --cells "${FAULT_CELLS:-$cells}"
 }
 
-stage change overload "holders on members with a tenth of a core, beside three noisy neighbours"
+stage full overload 2 rust "holders on members with a tenth of a core, beside three noisy neighbours"
 stage_overload() { overload pages deletes sessions; }
 
-stage full api "the public API of the three libraries still has all that a release had"
+stage full api 1 code "the public API of the three libraries still has all that a release had"
 stage_api() {
     needs cc python micromamba
     .ci/clients api
 }
 
-stage full more-faults "thirteen further pairs, four of them with members of a release, and the known defects of etcd"
+stage full more-faults 8 code "thirteen further pairs, four of them with members of a release, and the known defects of etcd"
 stage_more_faults() {
     needs root
     local cells="lease:follower-survives election:kill@5 command:pause lease:clock-jump libraries:pause
@@ -211,23 +246,23 @@ stage_more_faults() {
         --seed "${SEED:-1}" --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"
 }
 
-stage full more-overload "four further neighbours, and many holders whose members are killed, frozen or restarted"
-stage_more_overload() { overload scanning-txns logins bulk-deletes bulk-revokes failover frozen-leader rolling-restart fleet; }
+stage full more-overload 4 rust "four further neighbours, and many holders whose members are killed, frozen or restarted"
+stage_more_overload() { overload scanning-txns logins bulk-deletes bulk-revokes failover frozen-leader rolling-restart; }
 
-stage full load "large volumes, floods, failing disks, and upgrades from every release"
+stage full load 6 rust "large volumes, floods, failing disks, and upgrades from every release"
 stage_load() {
     needs nextest protoc etcd optimized
     e2e "$e2e_under_load"
 }
 
-stage full page "the web page in Chromium"
+stage full page 2 code "the web page in Chromium"
 stage_page() {
     needs python micromamba protoc namespaces chromium optimized
     cargo build --locked --workspace --bin harness
     .ci/ui
 }
 
-stage full containers "docker-compose under faults, and the packages under systemd and Docker"
+stage full containers 5 manual "docker-compose under faults, and the packages under systemd and Docker"
 stage_containers() {
     needs root docker debootstrap nftables nextest protoc etcd optimized
     e2e 'test(/^compose::/)'
@@ -237,32 +272,32 @@ stage_containers() {
     ! has "the runbooks for docker-compose" releases || tests/e2e/packages/compose
 }
 
-stage full operations "the Helm chart with a real API server, and the alerts under a real Prometheus"
+stage full operations 3 manual "the Helm chart with a real API server, and the alerts under a real Prometheus"
 stage_operations() {
     needs nextest protoc etcd curl optimized
     e2e 'test(/^operations::/)'
 }
 
-stage full mutants "the tests notice thirteen deliberate defects, from all parts of the server"
+stage full mutants 2 rust "the tests notice thirteen deliberate defects, from all parts of the server"
 stage_mutants() {
     mutants fence-unchecked cancelled-waiter-stays limit-ignored epoch-unchecked renewed-overtakes-loss \
         outage-counted version-raised-early log-unsynced earlier-copy-unasked read-on-a-minority \
         txn-compares-late watch-joins-late lost-attach-owns-epoch
 }
 
-stage release advisories "no dependency has a known vulnerability"
+stage full advisories 1 rust "no dependency has a known vulnerability"
 stage_advisories() {
     needs advisories
     cargo deny --locked --workspace check advisories
 }
 
-stage release sanitizers "the unsafe code of mvcc under ThreadSanitizer and AddressSanitizer"
+stage release sanitizers 60 rust "the unsafe code of mvcc under ThreadSanitizer and AddressSanitizer"
 stage_sanitizers() {
     needs cc sanitizers
     tests/sanitize
 }
 
-stage release platforms "type checks for macOS, Windows and Linux on arm64, with the oldest supported Rust"
+stage release platforms 60 rust "type checks for macOS, Windows and Linux on arm64, with the oldest supported Rust"
 stage_platforms() {
     needs cc micromamba
     local rust
@@ -271,35 +306,35 @@ stage_platforms() {
     .ci/platforms
 }
 
-stage release all-mutants "the tests notice every deliberate defect"
+stage release all-mutants 60 rust "the tests notice every deliberate defect"
 stage_all_mutants() { mutants; }
 
-stage release fuzz "libFuzzer on the parsers, for ${FUZZ_SECONDS:=300} s"
+stage release fuzz 60 rust "libFuzzer on the parsers, for ${FUZZ_SECONDS:=300} s"
 stage_fuzz() {
     needs cc libfuzzer
     tests/fuzz "$FUZZ_SECONDS"
 }
 
-stage release shipped "builds the program that deploy/package ships, for the following stages"
+stage release shipped 60 rust "builds the program that deploy/package ships, for the following stages"
 stage_shipped() { needs optimized; }
 
-stage release shipped-e2e "the tests of e2e and load on that program, with a new seed"
+stage release shipped-e2e 60 manual "the tests of e2e and load on that program, with a new seed"
 stage_shipped_e2e() {
     needs nextest protoc etcd curl optimized
     fresh_seed
     SEED=$seed e2e "not $e2e_of_deployments"
 }
 
-stage release shipped-packages "the same as containers, with that program"
+stage release shipped-packages 60 manual "the same as containers, with that program"
 stage_shipped_packages() { stage_containers; }
 
-stage release slow "the tests of tests/e2e that take much time, memory or disk"
+stage release slow 60 rust "the tests of tests/e2e that take much time, memory or disk"
 stage_slow() {
     needs nextest protoc etcd namespaces optimized
     SLOW=yes e2e "$(ignored_as slow: tests/e2e)"
 }
 
-stage release fresh-seeds "new seeds for mutated input, the comparison with etcd, and ${FRESH_SEEDS:=100} for the simulation"
+stage release fresh-seeds 60 rust "new seeds for mutated input, the comparison with etcd, and ${FRESH_SEEDS:=100} for the simulation"
 stage_fresh_seeds() {
     needs cc
     fresh_seed
@@ -310,7 +345,7 @@ stage_fresh_seeds() {
     HOLDFAST_SIM_FIRST=$seed HOLDFAST_SIM_SEEDS=$FRESH_SEEDS simulate
 }
 
-stage release all-faults "a rotating share of all pairs of a workload and a fault, or every pair with ALL_FAULTS=yes"
+stage release all-faults 60 code "a rotating share of all pairs of a workload and a fault, or every pair with ALL_FAULTS=yes"
 stage_all_faults() {
     fresh_seed
     local -a share=(--turn "$seed" --turns 4)
@@ -318,8 +353,8 @@ stage_all_faults() {
     faults all-faults matrix "${share[@]}" --seed "$seed" --seconds 45 --at-once 2 --least-operations 100000
 }
 
-stage release all-neighbours "the same as overload, with a neighbour for each method and route"
+stage release all-neighbours 60 rust "the same as overload, with a neighbour for each method and route"
 stage_all_neighbours() { overload; }
 
-stage release soak "one cluster under all faults for ${SOAK_SECONDS:=1200} s, with level memory, files and disk"
+stage release soak 60 code "one cluster under all faults for ${SOAK_SECONDS:=1200} s, with level memory, files and disk"
 stage_soak() { faults soak soak --seconds "$SOAK_SECONDS"; }

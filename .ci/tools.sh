@@ -110,7 +110,7 @@ tool_protoc() {
 }
 
 # Programs that tests run.
-tool_git() { debian git git; }
+tool_git() { exists git; }
 tool_curl() { debian curl curl && debian jq jq; }
 tool_strace() { debian strace strace && strace -qq -e trace=sync true; }
 tool_postgres() { debian '/usr/lib/postgresql/*/bin/initdb' postgresql; }
@@ -152,6 +152,15 @@ tool_releases() {
     esac
 }
 
+# The program that `cargo test` builds.
+tool_debug() {
+    tool_cc || return 1
+    must cargo test --locked --no-run --test smoke
+    export HOLDFAST_BIN=$tools/debug/holdfast
+    # A copy, because a stage in the background may run cargo, which replaces the file.
+    must install -D "$CARGO_TARGET_DIR/debug/holdfast" "$HOLDFAST_BIN"
+}
+
 # The optimized program of the stage's tier. Clock jumps can be injected only into a copy that is linked dynamically.
 tool_optimized() {
     local kind=asserting
@@ -159,7 +168,7 @@ tool_optimized() {
     local folder=$tools/$kind
     export HOLDFAST_BIN=$folder/holdfast HOLDFAST_DYNAMIC_BIN=$folder/holdfast-dynamic
     local present
-    present=$(sources_hash)
+    present=$(inputs_hash rust)
     [ "$(cat "$folder/sources" 2> /dev/null)" != "$present" ] || return 0
     tool_cc || return 1
     rm -rf "$folder"

@@ -8,6 +8,18 @@ from cluster import Cluster
 from drivers import CLIENTS
 from scene import Scene
 
+# The names of the files whose tests read the manual.
+MANUAL = {"configuration", "cron", "http_examples", "manual", "recipes", "runs"}
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Sets the marks by which the stages of `.ci/run` divide the tests."""
+    name = item.path.stem.removeprefix("test_")
+    if name in MANUAL:
+        item.add_marker("manual")
+    elif name == "rules" or "scene" in item.fixturenames:
+        item.add_marker("quick")
+
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Starts with the long tests. The recipes follow when those have started their processes."""

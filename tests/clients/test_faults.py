@@ -18,11 +18,13 @@ QUEUE_SECONDS = 7
 
 @pytest.fixture
 def cluster() -> Iterator[RecommendedCluster]:
-    with RecommendedCluster(*CLIENTS, "during-", "election/", "queue/", "data") as cluster:
+    with RecommendedCluster(*CLIENTS, "during-", "election/", "queue/", "job/", "data") as cluster:
         yield cluster
 
 
-@pytest.mark.parametrize("fault", ["kill", "pause", "stop", "cut"])
+@pytest.mark.parametrize(
+    "fault", [pytest.param("kill", marks=pytest.mark.quick), "pause", "stop", "cut"]
+)
 def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
     cluster: RecommendedCluster, fault: str
 ) -> None:
@@ -32,6 +34,11 @@ def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
         proxy.refuses = member != leader
     drivers = [cluster.connect_with_defaults(client, proxies) for client in CLIENTS]
     holders = [driver.hold(lock(driver.client)) for driver in drivers]
+    variables = {"ETCDCTL_ENDPOINTS": ",".join(it.url for it in proxies), **DEFAULT_TIMEOUTS}
+    job = ("sh", "-c", "echo runs; exec sleep 600")
+    command = cluster.spawn(PROGRAM, "lock", "job", "--", *job, **variables)
+    assert command.stdout
+    assert command.stdout.readline() == "runs\n"
     observers = [driver.start("observe", name="election") for driver in drivers]
     for observer in observers:
         observer.next("leader")
@@ -68,6 +75,7 @@ def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
     time.sleep(max(0, struck_at + DEFAULT_TTL - now()))
     for held in holders:
         held.guard("put", key="data", value=held.driver.client).succeeds()
+    assert command.poll() is None, "the command has lost its lock"
     drivers[0].start("lead", name="election", value="elected")
     for observer in observers:
         while observer.next("leader")["value"] != "elected":

@@ -123,6 +123,7 @@ def test_celery_prefork_with_a_time_limit(single: Cluster, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("patch", ["", "import gevent.monkey; gevent.monkey.patch_all()"])
+@pytest.mark.alone
 def test_calls_that_keep_the_gil_for_a_tenth_of_the_ttl(
     secure: Cluster, tmp_path: Path, patch: str
 ) -> None:
