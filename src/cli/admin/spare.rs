@@ -3,9 +3,7 @@
 //! Only keys that were read are deleted, each by its name. If locks are spared, a key must also still have the lease that it
 //! had then. So a lock that is taken meanwhile is safe, even under the name of such a key.
 
-use holdfast_client::internal::once::SEPARATOR;
-
-use super::scan::{Scan, lock_of};
+use super::scan::{Scan, job_of, lock_of};
 use super::{Caller, Result};
 use crate::cli::notice;
 use crate::client::Cause;
@@ -83,8 +81,7 @@ async fn delete_pages(
 
 /// Without its record, a finished job would run again.
 fn is_spared(pair: &KeyValue) -> bool {
-    let is_record = pair.key.windows(SEPARATOR.len()).any(|part| part == SEPARATOR.as_bytes());
-    is_record || lock_of(&pair.key, pair.lease).is_some()
+    job_of(&pair.key).is_some() || lock_of(&pair.key, pair.lease).is_some()
 }
 
 fn plain_delete(pair: &KeyValue, prev_kv: bool) -> RequestOp {

@@ -116,11 +116,17 @@ async fn del_spares_holders_and_waiters_only_on_request() {
     assert_has(&dry_run(&shell, "auth enable").await, "job: holder first, waiter second\n");
     shell.out("put job/5 v").await;
     shell.out("lock job/daily --once monday -- true").await;
+    let record = "1 record of --once, so finished jobs can run again:\nholdfast:   job/daily: 1\n";
+    for range in ["job/daily --prefix", "job/daily.once/monday"] {
+        assert_has(&dry_run(&shell, &format!("del {range}")).await, record);
+    }
+    assert!(!dry_run(&shell, "auth enable").await.contains("--once"));
     let sparing = "del job/ --prefix --spare-locks";
     assert_has(&shell.refusal(&format!("{sparing} --fence job=1")).await, "stale");
     assert_eq!(shell.out(&format!("{sparing} --prev-kv")).await, "1\njob/5\nv\n");
     let [out, warning] = shell.exits(0, "del job/ --prefix").await;
     assert_eq!(out, "3\n");
+    assert_has(&warning, record);
     assert_has(&warning, "job: holder first, waiter second\n");
     assert_eq!(job.code().await, Some(74));
 }

@@ -82,7 +82,7 @@ pub struct Risky<T: Args> {
 
 #[derive(Debug, Args)]
 pub struct Caution {
-    /// Only name the holders and waiters of locks that this would endanger, and change nothing
+    /// Only name the holders, waiters and records of --once that this would endanger, and change nothing
     #[arg(long)]
     dry_run: bool,
 }

@@ -12,7 +12,7 @@ use super::findings::Findings;
 use super::rights::{Losses, Narrowing};
 use crate::cli::admin::accounts::calls::{is_auth_enabled, roles_of};
 use crate::cli::admin::keys::with_prefix;
-use crate::cli::admin::scan::{Scan, lock_of, may_be_place};
+use crate::cli::admin::scan::{Scan, job_of, lock_of, may_be_place};
 use crate::cli::admin::{Caller, Result};
 use crate::cli::locks::holders;
 use crate::client::Cause;
@@ -57,22 +57,36 @@ pub(super) async fn run(
             if is_auth_enabled(caller).await? {
                 return Ok(());
             }
-            of_range(caller, with_prefix(b""), findings).await
+            of_range(caller, with_prefix(b""), false, findings).await
         }
         Danger::RevokedLease(id) => of_lease(caller, *id, findings).await,
-        Danger::DeletedKeys(key, end) if end.is_empty() && !may_be_place(key) => Ok(()),
+        Danger::DeletedKeys(key, end)
+            if end.is_empty() && !may_be_place(key) && job_of(key).is_none() =>
+        {
+            Ok(())
+        }
         Danger::DeletedKeys(key, end) => {
-            of_range(caller, (key.clone(), end.clone()), findings).await
+            of_range(caller, (key.clone(), end.clone()), true, findings).await
         }
         Danger::Harmless => Ok(()),
     }
 }
 
-async fn of_range(caller: &mut Caller, range: (Bytes, Bytes), findings: &mut Findings) -> Result {
+async fn of_range(
+    caller: &mut Caller,
+    range: (Bytes, Bytes),
+    is_deleted: bool,
+    findings: &mut Findings,
+) -> Result {
     let mut scan = Scan::open(caller, range.clone()).await?;
     while let Some(page) = scan.page(caller).await? {
         let names = page.iter().filter_map(|pair| lock_of(&pair.key, pair.lease));
         names.for_each(|name| findings.count(name));
+        if is_deleted {
+            page.iter()
+                .filter_map(|pair| job_of(&pair.key))
+                .for_each(|job| findings.count_record(job));
+        }
     }
     let range = KeyRange::from_wire(range.0, range.1);
     describe(caller, findings, |place| range.contains(&place.key)).await
@@ -83,6 +97,7 @@ async fn of_lease(caller: &mut Caller, id: i64, findings: &mut Findings) -> Resu
     let lease: LeaseTimeToLiveResponse = caller.read("Lease/LeaseTimeToLive", request).await?;
     let names = lease.keys.iter().filter_map(|key| lock_of(key, id));
     names.for_each(|name| findings.count(name));
+    lease.keys.iter().filter_map(|key| job_of(key)).for_each(|job| findings.count_record(job));
     describe(caller, findings, |place| place.lease == id).await
 }
 
@@ -171,7 +186,7 @@ async fn page_with_users(
     let page: ListResponse = match caller.read("/holdfast.v1.Locks/List", request).await {
         Err(error) if error.is(Cause::Unimplemented) => {
             let mut all = Findings::default();
-            of_range(caller, with_prefix(b""), &mut all).await?;
+            of_range(caller, with_prefix(b""), false, &mut all).await?;
             findings.unknown = all.places();
             return Ok(None);
         }
