@@ -54,6 +54,37 @@ def test_the_exemption_has_ended(holdfast_member):
 def test_the_variable_is_restored(before=os.environ["ETCDCTL_ENDPOINTS"]):
     assert os.environ["ETCDCTL_ENDPOINTS"] == before
 """
+CLEAN_UPS = """
+import os, subprocess, pytest, holdfast_client
+
+hf, real = holdfast_client.Client(timeout=60), os.environ["ETCDCTL_ENDPOINTS"]
+
+def clean():
+    hf.delete_prefix("real")
+    holdfast_client.Client(real, timeout=60).delete_prefix("real")
+    subprocess.run(["holdfast", "del", "real"], check=True)
+
+@pytest.fixture(scope="session", autouse=True)
+def at_the_end():
+    yield
+    clean()
+
+class TestWithTheMember:
+    @pytest.fixture(autouse=True)
+    def later(self, request):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("ETCDCTL_ENDPOINTS", f"{real},{real}")
+            yield request.addfinalizer
+            clean()
+
+    @pytest.mark.parametrize("number", [1, 2])
+    def test(self, holdfast_member, later, number):
+        later(clean)
+
+def test_of_the_real_cluster():
+    assert hf.get("real") == b"v"
+    assert os.environ["ETCDCTL_ENDPOINTS"] == real
+"""
 GO = """package example
 import ("fmt"; "runtime"; "strings"; "testing"
     "holdfast.invalid/holdfast"; "holdfast.invalid/holdfast/holdfasttest")
@@ -127,6 +158,14 @@ def test_python(single: Cluster, tmp_path: Path, isolates: bool) -> None:
     run(single, tmp_path, *command, **variables, **SOURCE)
     assert revision(single) == before
     assert bool(proxy.accepted) != isolates
+
+
+def test_python_fixtures_that_end_after_the_member(single: Cluster, tmp_path: Path) -> None:
+    single.etcdctl("put", "real", "v")
+    before = revision(single)
+    (tmp_path / "test_app.py").write_text(CLEAN_UPS)
+    run(single, tmp_path, sys.executable, "-m", "pytest", "-p", "holdfast_client._pytest", **SOURCE)
+    assert revision(single) == before
 
 
 def test_go(single: Cluster, tmp_path: Path) -> None:
