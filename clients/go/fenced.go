@@ -84,16 +84,8 @@ func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, er
 	s := h.lock.client.session
 	// A caller that gets ErrStale finds the context of its work ended.
 	defer h.cancelNow()
-	call.Check = func() error {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.step(protocol.Tick{})
-		// Another cluster may have given the same token to another holder.
-		_, generation := s.cluster.Home()
-		if h.released || generation != h.generation || !h.writesUntil.IsZero() && time.Until(h.writesUntil) <= 0 {
-			return fmt.Errorf("%w: %q is released or lost", ErrStale, h.name())
-		}
-		return nil
+	if call.Check == nil {
+		call.Check = func() error { return h.checkToken(false) }
 	}
 	if err := call.Check(); err != nil {
 		return nil, nil, err
@@ -105,4 +97,22 @@ func (h *Held) call(ctx context.Context, call rpc.Call) ([]byte, http.Header, er
 		s.step(protocol.Stale{Handle: h.handle})
 	}
 	return response, metadata, err
+}
+
+// checkToken fails if the token must no longer be sent. The deadline for work does not apply to the result of a [Once].
+func (h *Held) checkToken(isForResult bool) error {
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.step(protocol.Tick{})
+	isLost := !h.writesUntil.IsZero() && time.Until(h.writesUntil) <= 0
+	if isForResult && h.isUnconfirmed {
+		isLost = !s.machine.Placed(h.handle)
+	}
+	// Another cluster may have given the same token to another holder.
+	_, generation := s.cluster.Home()
+	if h.released || generation != h.generation || isLost {
+		return fmt.Errorf("%w: %q is released or lost", ErrStale, h.name())
+	}
+	return nil
 }

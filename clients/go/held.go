@@ -42,9 +42,11 @@ type Held struct {
 	err error
 	// cause is that of ctx, from the moment at which its end is decided.
 	cause error
-	// generation is that of the cluster at the grant. writesUntil is set at a loss.
-	generation  int
-	writesUntil time.Time
+	// generation is that of the cluster at the grant. writesUntil is set at a loss, and isUnconfirmed if only the
+	// clock has caused that.
+	generation    int
+	writesUntil   time.Time
+	isUnconfirmed bool
 	// downgrade is closed when a downgrade has ended, with downgradeErr.
 	downgrade    chan struct{}
 	downgradeErr error

@@ -18,8 +18,10 @@ const (
 	// outage before the first attempt.
 	assumedWork   = time.Hour
 	assumedOutage = time.Minute
-	// maxRetention is over a hundred years, and well below the longest lease.
-	maxRetention = math.MaxUint32 * time.Second
+	// maxDuration limits a retention or a pause. It is over a hundred years, and well below the longest lease.
+	maxDuration = math.MaxUint32 * time.Second
+	// lastMoment remains of a wait that has run out. 0 would be a try, which has a longer time limit.
+	lastMoment = time.Millisecond
 	// With this value, waiters count as standbys and raise no alert.
 	onceValue = "holdfast:once"
 )
@@ -37,11 +39,12 @@ var errPanicked = errors.New("the work has panicked or ended its goroutine")
 // A Once describes work that must succeed one time. Like a [Lock], it can be copied and shared, and wrong arguments
 // are reported by [Once.Do].
 type Once struct {
-	lock    Lock
-	id      string
-	terms   ledger.Terms
-	hasWait bool
-	err     error
+	lock                 Lock
+	id                   string
+	terms                ledger.Terms
+	retryPause           time.Duration
+	hasWait, isUnlimited bool
+	err                  error
 }
 
 // An Attempt is the hold under which the work of a [Once] runs.
@@ -81,11 +84,28 @@ func (o Once) Attempts(limit int) Once {
 	if limit < 1 || uint64(limit) > math.MaxUint32 {
 		o.err = cmp.Or(o.err, invalid("the attempts are %d, but must be from 1 to %d", limit, uint32(math.MaxUint32)))
 	}
-	o.terms.Attempts = uint32(limit)
+	o.terms.Attempts, o.isUnlimited = uint32(limit), false
 	return o
 }
 
-// Wait limits the wait for the lock, like [Lock.Wait]. The default is a little more than an hour for each attempt.
+// UnlimitedAttempts lets every caller try, however many attempts have failed. The default wait is that of three attempts.
+func (o Once) UnlimitedAttempts() Once {
+	o.terms.Attempts, o.isUnlimited = math.MaxUint32, true
+	return o
+}
+
+// RetryPause tries again after an error of the work: the call keeps the lock for pause, and then queues behind the other
+// callers. When the attempts or the wait are used up, it returns the latest such error. By default it makes one attempt.
+func (o Once) RetryPause(pause time.Duration) Once {
+	if pause <= 0 || pause > maxDuration {
+		o.err = cmp.Or(o.err, invalid("the retry pause is %v, but must be positive and at most %v", pause, maxDuration))
+	}
+	o.retryPause = pause
+	return o
+}
+
+// Wait limits the wait for the lock, like [Lock.Wait], and counts again for the record of the result.
+// The default is a little more than an hour for each attempt.
 func (o Once) Wait(limit time.Duration) Once {
 	o.lock = o.lock.Wait(limit)
 	o.hasWait = true
@@ -94,8 +114,8 @@ func (o Once) Wait(limit time.Duration) Once {
 
 // Retention deletes the record this long after the attempt, so that the id can run again. By default it stays.
 func (o Once) Retention(retention time.Duration) Once {
-	if retention <= 0 || retention > maxRetention {
-		o.err = cmp.Or(o.err, invalid("the retention is %v, but must be positive and at most %v", retention, maxRetention))
+	if retention <= 0 || retention > maxDuration {
+		o.err = cmp.Or(o.err, invalid("the retention is %v, but must be positive and at most %v", retention, maxDuration))
 	}
 	o.terms.Retention = retention
 	return o
@@ -103,44 +123,108 @@ func (o Once) Retention(retention time.Duration) Once {
 
 // Do waits for the lock, and runs work unless the id has succeeded. It returns nil only if a success is recorded.
 //
-// A call makes at most one attempt. That fails if work returns an error or panics. It also fails if ctx ends, the lock is
+// An attempt fails if work returns an error or panics. It also fails if ctx ends, the lock is
 // lost or the client is closed before work returns, because work may then have given up half way. Do passes the failure
 // on like [Lock.Do], and the next caller makes the next attempt. Do can also fail with [ErrExhausted], and with
 // [ErrBusy] or [ErrUnavailable] at the end of the wait.
 //
-// Once work has returned, Do ignores ctx, and tries to record the result for as long as the lock is held. After
-// [ErrUnrecorded], or a crash at that moment, the work can run again.
+// Once work has returned, Do ignores ctx, and offers the result until the cluster accepts or fences it. Only a further
+// wait or [Client.Close] ends that. After [ErrUnrecorded], or a crash at that moment, the work can run again.
 func (o Once) Do(ctx context.Context, work func(ctx context.Context, a *Attempt) error) (Done, error) {
-	if o.err != nil {
-		return Done{}, o.err
+	if err := cmp.Or(o.err, o.lock.check()); err != nil {
+		return Done{}, err
+	}
+	if !o.hasWait {
+		o.lock.wait = o.defaultWait()
+	}
+	call := onceCall{Once: o, deadline: deadlineIn(o.lock.wait)}
+	var failure error
+	for {
+		r, done, err := call.admit(ctx)
+		// Callers take these to mean that no work has run.
+		if failure != nil && (errors.Is(err, ErrExhausted) || errors.Is(err, ErrBusy) || errors.Is(err, ErrUnavailable)) {
+			return Done{}, failure
+		}
+		if !done.Ran {
+			return done, err
+		}
+		again, err := call.run(ctx, r, work)
+		if err == nil {
+			return done, nil
+		}
+		if failure = err; !again {
+			return Done{}, failure
+		}
+	}
+}
+
+// A onceCall is one call of [Once.Do].
+type onceCall struct {
+	Once
+	// deadline is the end of the wait, on the library's clock.
+	deadline time.Duration
+}
+
+// admit waits until the id has succeeded, or the start of an attempt is recorded. Only then does it return a holder.
+func (o onceCall) admit(ctx context.Context) (*recorder, Done, error) {
+	if attempt, err := o.findSuccess(ctx); attempt != 0 || err != nil {
+		return nil, Done{Attempt: int(attempt)}, err
 	}
 	r, err := o.begin(ctx)
 	if err != nil {
-		return Done{}, err
+		return nil, Done{}, err
 	}
-	// A loss after the result is recorded changes nothing.
-	defer r.held.Release()
 	done := Done{Ran: r.ledger.HasStarted, Attempt: int(r.ledger.Record.Attempt)}
 	if !done.Ran {
-		return done, nil
+		r.held.Release()
+		return nil, done, nil
 	}
-	err = r.attempt(context.WithoutCancel(ctx), func() error {
-		err := work(r.held.Context(), &Attempt{Held: r.held, ID: o.id, Number: done.Attempt})
+	return r, done, nil
+}
+
+// findSuccess reads the record without the lock, through outages within the wait. Unless it returns the attempt that
+// has succeeded, the caller queues, and meets any refusal or outage again there. A try has the time of only one call.
+func (o onceCall) findSuccess(ctx context.Context) (uint32, error) {
+	ctx, cancel := context.WithTimeout(ctx, max(cmp.Or(o.waitLeft(), forever), minAnswer))
+	defer cancel()
+	for o.lock.client.closing.Err() == nil {
+		value, _, err := o.lock.client.Get(ctx, o.terms.Key)
+		switch {
+		case err == nil:
+			return ledger.Success(value), nil
+		case errors.Is(err, ErrUnavailable) && o.lock.wait == 0:
+			return 0, err
+		case !errors.Is(err, ErrUnavailable), pauseFor(ctx, overloadPause) != nil:
+			return 0, nil
+		}
+	}
+	return 0, ErrClosed
+}
+
+// run makes an attempt, pauses if another may follow, and releases the lock. It reports whether to queue again.
+func (o onceCall) run(ctx context.Context, r *recorder, work func(context.Context, *Attempt) error) (bool, error) {
+	// A loss after the result is recorded changes nothing.
+	defer r.held.Release()
+	number := r.ledger.Record.Attempt
+	err := r.attempt(context.WithoutCancel(ctx), o.lock.wait, func() error {
+		err := work(r.held.Context(), &Attempt{Held: r.held, ID: o.id, Number: int(number)})
 		return cmp.Or(err, ctx.Err())
 	})
-	if err != nil {
-		return Done{}, err
+	if err == nil || !r.isRecorded || o.retryPause == 0 || number >= o.terms.Attempts {
+		return false, err
 	}
-	return done, nil
+	r.idle(ctx, min(deadlineIn(o.retryPause), o.deadline), 0)
+	isStopped := ctx.Err() != nil || o.lock.client.closing.Err() != nil
+	return !isStopped && libraryTime() < o.deadline, withEnd(err, ctx.Err())
+}
+
+func (o onceCall) waitLeft() time.Duration {
+	return min(max(o.deadline-libraryTime(), lastMoment), o.lock.wait)
 }
 
 // begin returns a holder that has recorded its start, or has found a success. It queues again after a loss.
-func (o Once) begin(ctx context.Context) (*recorder, error) {
-	if !o.hasWait {
-		o.lock.wait = defaultWait(o.terms.Attempts, o.terms.TTL)
-	}
-	refused := refusals{events: &o.lock.client.session.events, key: o.terms.Key}
-	wait, began := o.lock.wait, libraryTime()
+func (o onceCall) begin(ctx context.Context) (*recorder, error) {
+	refused := refusals{events: &o.lock.client.session.events, key: o.terms.Key, limit: maxRefusal}
 	for {
 		r, err := o.start(ctx)
 		switch {
@@ -151,8 +235,7 @@ func (o Once) begin(ctx context.Context) (*recorder, error) {
 		default:
 			return r, err
 		}
-		o.lock.wait = wait - (libraryTime() - began) - overloadPause
-		if o.lock.wait <= 0 {
+		if o.waitLeft() <= overloadPause {
 			return nil, err
 		}
 		if err := pauseFor(ctx, overloadPause); err != nil {
@@ -162,13 +245,13 @@ func (o Once) begin(ctx context.Context) (*recorder, error) {
 }
 
 // start is one round of begin. After an error it holds nothing.
-func (o *Once) start(ctx context.Context) (*recorder, error) {
-	held, err := o.lock.acquire(ctx, ctx)
+func (o *onceCall) start(ctx context.Context) (*recorder, error) {
+	held, err := o.lock.Wait(o.waitLeft()).acquire(ctx, ctx)
 	if err != nil {
 		return nil, err
 	}
 	r := &recorder{held: held, ledger: ledger.New(o.terms, held.Token), events: &o.lock.client.session.events}
-	err = r.settle(held.Context())
+	err = r.settle(held.Context(), maxRefusal)
 	if err == nil && !r.ledger.HasStarted {
 		return r, nil
 	}
@@ -185,8 +268,11 @@ func (o *Once) start(ctx context.Context) (*recorder, error) {
 	return r, nil
 }
 
-func defaultWait(attempts uint32, ttl time.Duration) time.Duration {
-	each := assumedWork + 2*ttl
+func (o Once) defaultWait() time.Duration {
+	attempts, each := o.terms.Attempts, assumedWork+2*o.terms.TTL+o.retryPause
+	if o.isUnlimited {
+		attempts = defaultAttempts
+	}
 	if time.Duration(attempts) >= (forever-assumedOutage)/each {
 		return forever
 	}

@@ -7,9 +7,14 @@ import (
 )
 
 func TestTheDefaultWaitCoversAllAttempts(t *testing.T) {
-	for attempts, want := range map[uint32]time.Duration{3: 3*time.Hour + 7*time.Minute, math.MaxUint32: forever} {
-		if got := defaultWait(attempts, time.Minute); got != want {
-			t.Errorf("%d attempts: got %v, want %v", attempts, got, want)
+	once := (&Client{config: Config{TTL: time.Minute}}).Once("a", "1")
+	for want, once := range map[time.Duration]Once{
+		3*time.Hour + 7*time.Minute:  once,
+		3*time.Hour + 10*time.Minute: once.Attempts(9).UnlimitedAttempts().RetryPause(time.Minute),
+		forever:                      once.Attempts(math.MaxInt32),
+	} {
+		if got := once.defaultWait(); got != want {
+			t.Errorf("got %v, want %v", got, want)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package holdfast
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,23 +13,38 @@ import (
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
-// An alarm lasts until an operator acts, and leases are renewed meanwhile, so no loss would end the refusals.
-const maxRefusal = time.Minute
+const (
+	// maxRefusal limits the refusals of a start. An alarm lasts until an operator acts, and no loss would end it.
+	maxRefusal = time.Minute
+	// checkInterval is how often a caller without work reads the clock and satisfies the watchdog.
+	checkInterval = 100 * time.Millisecond
+)
 
-// A recorder performs the steps of a ledger, for as long as the lock is held. One goroutine uses it at a time.
+// A recorder performs the steps of a ledger. One goroutine uses it at a time.
 type recorder struct {
 	held   *Held
 	ledger *ledger.Ledger
 	events *events
+	// hasResult means that the work has ended, so that giving up would repeat it. Then isRecorded can follow.
+	hasResult, isRecorded bool
+	// trouble is the latest error after which a step was repeated.
+	trouble error
 }
 
-// attempt runs work after a confirmed start, and records how it has ended. A panic continues afterwards.
-func (r *recorder) attempt(ctx context.Context, work func() error) (err error) {
+// attempt runs work after a confirmed start, and records how it has ended. A panic continues afterwards. wait is the
+// whole wait of the call, which counts again for the result.
+func (r *recorder) attempt(ctx context.Context, wait time.Duration, work func() error) (err error) {
 	stopRenewing := r.startRenewing(ctx)
 	err = errPanicked
 	defer func() {
+		ended := r.held.Err()
+		err = withEnd(err, ended)
 		stopRenewing()
-		if failure := r.finish(ctx, err); failure != nil {
+		if ended != nil && !errors.Is(ended, ErrClosed) {
+			// An attempt that has lost its lock has no result.
+			return
+		}
+		if failure := r.finish(ctx, wait, err); failure != nil {
 			r.events.report(slog.LevelError, "unrecorded", "cannot record a result", "key", r.ledger.Key, "error", failure)
 			if err == nil {
 				// The cause is not wrapped, because callers take ErrUnavailable to mean that no work has run.
@@ -37,37 +53,68 @@ func (r *recorder) attempt(ctx context.Context, work func() error) (err error) {
 		}
 	}()
 	r.held.Progress()
-	err = work()
-	return withEnd(err, r.held.Err())
+	return work()
 }
 
-func (r *recorder) finish(ctx context.Context, failure error) error {
+func (r *recorder) finish(ctx context.Context, wait time.Duration, failure error) error {
 	firstLease := r.ledger.Lease
 	r.ledger.Finish(failure, time.Now())
-	if err := r.settle(ctx); err != nil || firstLease == 0 {
+	r.hasResult = true
+	// However short the wait is, a result outlasts what a start does: an outage of a TTL, and then an alarm.
+	limit := max(wait, r.ledger.TTL+maxRefusal)
+	ctx, giveUp := context.WithCancel(ctx)
+	defer giveUp()
+	go func(deadline time.Duration) {
+		defer giveUp()
+		config := &r.held.lock.client.config
+		r.idle(ctx, deadline, config.Grace+config.Timeout)
+	}(deadlineIn(limit))
+	if err := r.settle(ctx, limit); errors.Is(err, context.Canceled) {
+		return cmp.Or(r.trouble, ErrUnavailable)
+	} else if err != nil {
 		return err
 	}
-	revoke := rpc.Call{Method: wire.LeaseRevokeMethod, Request: wire.EncodeLease(firstLease)}
+	if r.isRecorded = true; firstLease == 0 {
+		return nil
+	}
+	revoke := rpc.Call{Method: wire.LeaseRevokeMethod, Request: wire.EncodeLease(firstLease), Check: r.check}
 	if _, _, err := r.held.call(ctx, revoke); err != nil {
 		r.events.note(slog.LevelInfo, "unrevoked", "an unused lease is left to expire", "key", r.ledger.Key, "error", err)
 	}
 	return nil
 }
 
-// settle performs steps until the ledger has no more.
-func (r *recorder) settle(ctx context.Context) error {
-	refused := refusals{events: r.events, key: r.ledger.Key}
+// idle satisfies the watchdog until ctx ends, the deadline has come, or the client has been closing for afterClose.
+// It may run beside the other methods.
+func (r *recorder) idle(ctx context.Context, deadline, afterClose time.Duration) {
+	for libraryTime() < deadline && pauseFor(ctx, checkInterval) == nil {
+		r.held.Progress()
+		if r.held.lock.client.closing.Err() != nil {
+			deadline = min(deadline, deadlineIn(afterClose))
+		}
+	}
+}
+
+// settle performs steps until the ledger has no more. It outlasts outages, and for refusalLimit also an alarm. A result
+// outlasts every refusal but that of its fence.
+func (r *recorder) settle(ctx context.Context, refusalLimit time.Duration) error {
+	refused := refusals{events: r.events, key: r.ledger.Key, limit: refusalLimit}
 	for step := r.ledger.Next(); step != nil; step = r.ledger.Next() {
 		// The watchdog is meant for the work.
 		r.held.Progress()
+		err := r.perform(ctx, step)
+		if errors.Is(err, ErrDenied) {
+			err = fmt.Errorf("%w: the user needs readwrite on the prefix %q", err, r.held.name()+".once/")
+		}
 		var failure *rpc.Error
-		switch err := r.perform(ctx, step); {
+		switch {
 		case err == nil:
 		case errors.As(err, &failure) && failure.LeaseEnded():
 			r.ledger.LeaseEnded()
-		case errors.Is(err, ErrDenied):
-			return fmt.Errorf("%w: the user needs readwrite on the prefix %q", err, r.held.name()+".once/")
-		case errors.Is(err, ErrUnavailable), failure != nil && failure.Alarm() && refused.tolerates(err):
+		case errors.Is(err, ErrStale):
+			return err
+		case errors.Is(err, ErrUnavailable), failure != nil && (r.hasResult || failure.Alarm()) && refused.tolerates(err):
+			r.trouble = err
 			if err := pauseFor(ctx, overloadPause); err != nil {
 				return err
 			}
@@ -76,6 +123,10 @@ func (r *recorder) settle(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+func (r *recorder) check() error {
+	return r.held.checkToken(r.hasResult)
 }
 
 func (r *recorder) perform(ctx context.Context, step ledger.Step) error {
@@ -90,7 +141,7 @@ func (r *recorder) perform(ctx context.Context, step ledger.Step) error {
 }
 
 func (r *recorder) read(ctx context.Context) error {
-	response, err := r.held.fenced(ctx, rpc.Call{Method: wire.TxnMethod, Request: wire.EncodeGet(r.ledger.Key), ReadOnly: true})
+	response, err := r.held.fenced(ctx, rpc.Call{Method: wire.TxnMethod, Request: wire.EncodeGet(r.ledger.Key), ReadOnly: true, Check: r.check})
 	if err != nil {
 		return err
 	}
@@ -106,7 +157,7 @@ func (r *recorder) read(ctx context.Context) error {
 }
 
 func (r *recorder) grant(ctx context.Context, step ledger.Grant) error {
-	response, _, err := r.held.call(ctx, rpc.Call{Method: wire.LeaseGrantMethod, Request: wire.EncodeLeaseGrant(step.TTL)})
+	response, _, err := r.held.call(ctx, rpc.Call{Method: wire.LeaseGrantMethod, Request: wire.EncodeLeaseGrant(step.TTL), Check: r.check})
 	if err != nil {
 		return err
 	}
@@ -119,7 +170,7 @@ func (r *recorder) grant(ctx context.Context, step ledger.Grant) error {
 
 func (r *recorder) write(ctx context.Context, step ledger.Write) error {
 	request := wire.EncodeReplace(r.ledger.Key, step.Value, step.Revision, step.Lease)
-	response, err := r.held.fenced(ctx, rpc.Call{Method: wire.TxnMethod, Request: request})
+	response, err := r.held.fenced(ctx, rpc.Call{Method: wire.TxnMethod, Request: request, Check: r.check})
 	if err != nil {
 		return err
 	}
@@ -176,23 +227,29 @@ func (r *recorder) renew(ctx context.Context) error {
 	if !alive {
 		r.ledger.LeaseEnded()
 	}
-	return r.settle(ctx)
+	return r.settle(ctx, maxRefusal)
 }
 
 // refusals logs and limits a series of refusals.
 type refusals struct {
-	events   *events
-	key      string
-	deadline time.Duration
+	events          *events
+	key             string
+	limit, deadline time.Duration
 }
 
 // tolerates reports whether the refused call should be repeated.
 func (r *refusals) tolerates(err error) bool {
 	if r.deadline == 0 {
-		r.deadline = libraryTime() + maxRefusal
-		r.events.warn("refused", "the cluster refuses a call; trying again", "key", r.key, "limit", maxRefusal, "error", err)
+		r.deadline = deadlineIn(r.limit)
+		r.events.warn("refused", "the cluster refuses a call; trying again", "key", r.key, "limit", r.limit, "error", err)
 	}
 	return libraryTime() < r.deadline
+}
+
+// deadlineIn returns a time on the library's clock, without overflow.
+func deadlineIn(length time.Duration) time.Duration {
+	now := libraryTime()
+	return now + min(length, forever-now)
 }
 
 // pauseFor returns the error of ctx, as soon as there is one.

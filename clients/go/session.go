@@ -229,6 +229,7 @@ func (s *session) perform(action protocol.Action) {
 		held.end(fromLost(held.name(), action.Lost))
 		if held.writesUntil = time.Now(); action.Lost.Cause == wire.CauseUnconfirmed {
 			held.writesUntil = held.writesUntil.Add(s.config.Grace)
+			held.isUnconfirmed = true
 		}
 		s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), "token", held.Token, "reason", action.Lost.Reason)
 	case protocol.Ask:

@@ -19,6 +19,7 @@ from drivers import PROGRAM, ROOT
 from inbox import PATIENCE, eventually
 
 NAME, TODAY = "billing/nightly", "2030-01-31"
+FLAGS = "--max-time 1h --retry-pause 1m"
 OUTAGE_SECONDS = 30
 SILENT_SUCCESS = (0, "")
 GUIDE = (ROOT / "docs/guide/shell.md").read_text()
@@ -53,14 +54,14 @@ class Machines:
             (folder / name).write_text(f"#!/bin/sh\ncd {folder}\n{script}\n")
             (folder / name).chmod(0o755)
 
-    def tick(self, day: str = TODAY, flags: str = "--max-time 1h", name: str = NAME) -> Process:
+    def tick(self, day: str = TODAY, flags: str = FLAGS, name: str = NAME) -> Process:
         (line,) = CRON_LINE.findall(GUIDE)
         assert "%" not in line
         changes = {
             "/etc/billing.env": f"{self._folder}/env",
             "/usr/bin/holdfast": f"exec {PROGRAM}",
             "/opt/billing/report": f"{self._folder}/report",
-            "--max-time 1h": flags,
+            FLAGS: flags,
             NAME: name,
         }
         bare = ["env", "-i", f"PATH={self._folder}:/usr/bin:/bin", f"DAY={day}"]

@@ -20,12 +20,13 @@ from drivers import CLIENTS, ROOT, Call, Driver, lock
 from inbox import PATIENCE, eventually
 from messages import etcd
 from middleboxes import PROTOCOL_ERROR, RST_STREAM, Breaker
-from scene import Scene
+from scene import GRACE, TTL, Scene
 from scripted import NO_LEADER, STALE_TOKEN, KeyCall, Status
 
 NO_SPACE = Status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, text="etcdserver: mvcc: database space exceeded"
 )
+DENIED = Status(grpc.StatusCode.PERMISSION_DENIED, text="etcdserver: permission denied")
 GRPC_PREFIX_BYTES = 5
 # Seconds.
 DEFAULT_TTL = 10
@@ -33,8 +34,6 @@ TIMEOUT = 5
 LONGEST_REFUSAL = 60
 
 on_shared_cluster = pytest.mark.xdist_group("once")
-# Their deadlines for `once` follow `jump`.
-in_python_and_go = pytest.mark.parametrize("client", [it for it in CLIENTS if it != "rust"])
 
 
 @pytest.fixture(scope="module")
@@ -152,29 +151,13 @@ def test_a_reserve_takes_over_after_a_crash_unless_one_attempt_is_the_limit(
 
 
 @on_shared_cluster
-def test_work_that_is_cut_short_is_no_success(
-    shared: RecommendedCluster, drivers: list[Driver]
-) -> None:
-    for driver in drivers:
-        runs = ["lost", "closed"]
-        call = working(once(driver, "lost"))
-        (place,) = driver.run("list", key=f"app/{driver.client}/")["values"]
-        driver.run("delete", key=place)
-        call.fails("lost")
-        call = working(once(shared.connect_with_defaults(driver.client), "closed"))
-        call.driver.run("close")
-        call.fails("lost", "closed")
-        # A thread cannot be cancelled. A later test interrupts one with a signal.
-        if driver.client != "threads":
-            runs.append("cancelled")
-            working(once(driver, "cancelled")).cancel().fails("cancelled")
-        if driver.client == "go":
-            runs.append("panic")
-            done = working(once(driver, "panic", panic=True)).release().fails("other")
-            assert done["message"] == "recovered: the work has panicked"
-            assert record(driver, "panic")["state"] == "failed"
-        for run in runs:
-            completes(working(once(driver, run), 2))
+@pytest.mark.parametrize("client", [it for it in CLIENTS if it in ("go", "rust")])
+def test_a_panic_is_a_failure_that_ends_the_call(shared: Cluster, client: str) -> None:
+    driver = shared.connect(client)
+    done = working(once(driver, "panic", panic=True, retry_pause=0.01)).release().fails("other")
+    assert done["message"] == "recovered: the work has panicked"
+    eventually("it is recorded", lambda: record(driver, "panic")["state"] == "failed")
+    completes(working(once(driver, "panic"), 2))
 
 
 @on_shared_cluster
@@ -196,7 +179,12 @@ def test_no_work_runs_without_the_right_or_with_wrong_arguments(drivers: list[Dr
             refuses(once(driver, "1", name), "invalid")
         for run in ("", "a\n", "\x7f", "\x85", "é" * 128 + "e"):
             refuses(once(driver, run), "invalid")
-        for options in ({"attempts": 0}, {"retention": 0}, {"retention": 2**32}):
+        for options in (
+            {"attempts": 0},
+            {"retention": 0},
+            {"retention": 2**32},
+            {"retry_pause": 0},
+        ):
             refuses(once(driver, "1", **options), "invalid")
         completes(working(once(driver, "é" * 128, attempts=2**32 - 1)))
 
@@ -302,11 +290,13 @@ def test_an_outage_as_the_work_ends() -> None:
         # So the outage lasts longer than the limit of any single call.
         for call in [once(it, "2", wait=2 * TIMEOUT) for it in patient]:
             refuses(call, "unavailable")
-        for call in lost:
-            call.fails("unrecorded")
-        assert not any(call.seen("done") for call in kept + late)
+        for driver in hasty:
+            cluster.await_places(f"app/hasty/{driver.client}", 0)
+        assert not any(call.seen("done") for call in kept + late + lost)
         for proxy in proxies:
             proxy.refuses = False
+        for call in lost:
+            call.fails("unrecorded")
         for call, duplicate in zip(kept, late, strict=True):
             assert call.succeeds()["ran"]
             skips(duplicate)
@@ -368,6 +358,15 @@ def expect_write(scene: Scene, state: str, token: int = 5) -> KeyCall:
     return write
 
 
+def queued(scene: Scene, **options: Any) -> Call:
+    """Starts a call, and answers its read without the lock."""
+    call = once(scene.driver, "1", "a", **options)
+    read = scene.server.key_calls.take("the first read")
+    assert not read.request.success[0].request_range.serializable
+    read.answer(checked=0)
+    return call
+
+
 def grant(scene: Scene, token: int = 5) -> KeyCall:
     """Grants the lock and answers the read. Returns the write of the start."""
     scene.stream.grant(scene.stream.expect("enter"), token)
@@ -379,8 +378,8 @@ def grant(scene: Scene, token: int = 5) -> KeyCall:
     return expect_write(scene, "started", token)
 
 
-def reach_the_result(scene: Scene) -> tuple[Call, KeyCall]:
-    call = once(scene.driver, "1", "a")
+def reach_the_result(scene: Scene, **options: Any) -> tuple[Call, KeyCall]:
+    call = queued(scene, **options)
     grant(scene).answer()
     working(call).release()
     return call, expect_write(scene, "succeeded")
@@ -388,7 +387,7 @@ def reach_the_result(scene: Scene) -> tuple[Call, KeyCall]:
 
 def test_work_waits_for_its_start_and_queues_again_after_a_loss(scene: Scene) -> None:
     scene.connect()
-    call = once(scene.driver, "1", "a")
+    call = queued(scene)
     grant(scene).answer(STALE_TOKEN)
     grant(scene, token=6).answer(NO_SPACE)
     start = expect_write(scene, "started", token=6)
@@ -403,7 +402,7 @@ def test_work_waits_for_its_start_and_queues_again_after_a_loss(scene: Scene) ->
 
 def test_no_work_begins_if_the_lock_ends_while_its_start_is_confirmed(scene: Scene) -> None:
     scene.connect()
-    call = once(scene.driver, "1", "a", wait=0)
+    call = queued(scene, wait=0)
     start = grant(scene)
     scene.stream.send("lost", id=scene.stream.received("enter")[-1].id)
     scene.settle()
@@ -426,13 +425,49 @@ def test_a_result_is_recorded_after_a_cancellation_and_during_a_close(scene: Sce
     closing_call.succeeds()
 
 
-@in_python_and_go
-def test_a_lasting_refusal_is_logged_and_ends_the_call(scene: Scene) -> None:
+@pytest.mark.parametrize(("wait", "limit"), [(0, TTL + LONGEST_REFUSAL), (9 * TTL, 9 * TTL)])
+def test_a_result_is_offered_for_a_further_wait(scene: Scene, wait: int, limit: int) -> None:
     scene.connect()
-    call, result = reach_the_result(scene)
-    result.answer(NO_SPACE)
-    assert "a.once/1" in scene.driver.log.next("refused")["text"]
-    scene.jump(LONGEST_REFUSAL)
+    call = queued(scene, wait=wait)
+    grant(scene).answer()
+    working(call)
+    # The time of the work does not count.
+    scene.ping()
+    scene.settle()
+    call.release()
     expect_write(scene, "succeeded").answer(NO_SPACE)
+    assert "a.once/1" in scene.driver.log.next("refused")["text"]
+    # This also passes the deadline for work.
+    scene.jump(limit - PATIENCE.get())
+    scene.stream.expect("ping")
+    for status in (DENIED, NO_SPACE, NO_SPACE):
+        expect_write(scene, "succeeded").answer(status)
+    expect_write(scene, "succeeded")
+    assert not scene.stream.left()
+    scene.jump(PATIENCE.get())
     assert "space exceeded" in call.fails("unrecorded")["message"]
     scene.stream.expect("leave")
+
+
+def test_closing_the_client_ends_the_offer(scene: Scene) -> None:
+    scene.connect()
+    call, _ = reach_the_result(scene, wait=1e9)
+    scene.driver.start("close")
+    eventually("the call ends", lambda: call.seen("done") or scene.jump(GRACE))
+    call.fails("unrecorded")
+
+
+def test_unlimited_attempts_end_with_the_wait_of_three(scene: Scene) -> None:
+    scene.connect()
+    pause = 10_000
+    call = queued(scene, unlimited=True, retry_pause=pause, fail=True)
+    grant(scene).answer()
+    working(call).release()
+    failure = expect_write(scene, "failed")
+    scene.jump(3 * (3600 + 2 * TTL + pause) - pause / 2)
+    failure.answer()
+    scene.settle()
+    assert not call.seen("done")
+    scene.jump(pause / 2 + 60)
+    assert call.fails("other")["message"] == "the work has failed"
+    assert len(scene.stream.received("enter")) == 1

@@ -1,12 +1,14 @@
-"""The manual's recipes on `once`, each with a killed worker, duplicate calls and an outage.
+"""The manual's recipes on `once`, each with failures, a restarted worker, duplicates and an outage.
 
 A recipe's `work` connects to the test, sends its process id and its last argument, and returns when
-the test closes that connection. All recipes take each step together, and so share one outage.
+the test closes that connection. It fails if the test sends a byte, as if its database were away.
+All recipes take each step together, and so share one pause and one outage.
 """
 
 import json
 import os
 import re
+import shlex
 import signal
 import socket
 import sys
@@ -23,7 +25,7 @@ import celery
 import pytest
 
 from cluster import DEFAULT_TIMEOUTS, Cluster, await_listener, free_port, urlopen
-from drivers import LANGUAGES, ROOT
+from drivers import LANGUAGES, PROGRAM, ROOT
 from inbox import PATIENCE, now
 from postgres import postgres, query
 from test_manual import SOURCE, go_module, run, rustc_flags
@@ -31,19 +33,17 @@ from test_manual import SOURCE, go_module, run, rustc_flags
 # Seconds. The manual promises this outage.
 OUTAGE = 30
 DAY = 86_400
-LONGEST_RUN = 240
-# The headings of the recipes that all languages have, with their locks.
-PROGRAMS = {
-    "A cron job on many machines": "billing/nightly",
-    "A migration at start-up": "billing/schema",
-}
+LONGEST_RUN = 360
+RETRY_PAUSE = 60
+# More than the default number of attempts.
+MANY_FAILURES = 4
 
 PYTHON = """
 import os, socket, holdfast_client
 def work(*arguments):
     with socket.create_connection(("127.0.0.1", int(os.environ["WORK_PORT"]))) as test:
         test.sendall(f"{os.getpid()} {arguments[-1]}\\n".encode())
-        test.recv(1)
+        assert not test.recv(1)
 def charge(number, *, idempotency_key):
     work(idempotency_key)
 RECIPE
@@ -54,18 +54,19 @@ func work(_ context.Context, id string) error {
     test, err := net.Dial("tcp", "127.0.0.1:" + os.Getenv("WORK_PORT"))
     if err != nil { return err }
     fmt.Fprintln(test, os.Getpid(), id)
-    _, err = io.ReadAll(test)
+    answer, err := io.ReadAll(test)
+    if len(answer) > 0 { return io.ErrUnexpectedEOF }
     return err
 }
 func recipe(ctx context.Context) error { RECIPE }
 func main() { if err := recipe(context.Background()); err != nil { log.Fatal(err) } }
 """
 RUST = """use std::{io::{Read, Write}, net::TcpStream, time::Duration};
-async fn work(id: &str) -> std::io::Result<usize> {
+async fn work(id: &str) -> std::io::Result<()> {
     let port = std::env::var("WORK_PORT").unwrap();
     let mut test = TcpStream::connect(format!("127.0.0.1:{port}"))?;
     writeln!(test, "{} {id}", std::process::id())?;
-    test.read(&mut [0])
+    if test.read(&mut [0])? == 0 { Ok(()) } else { Err(std::io::Error::other("away")) }
 }
 #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { RECIPE Ok(()) }
 """
@@ -89,6 +90,10 @@ class Site(Cluster):
 class Recipe:
     """Unless a subclass has a framework, each call is a new process."""
 
+    page = "recipes"
+    # How often its work fails first.
+    failures = 1
+
     def __init__(self, site: Site, folder: Path, language: str, heading: str, name: str) -> None:
         self.site, self.name = site, name
         self.folder = folder / f"{language}-{name.replace('/', '-')}"
@@ -97,10 +102,10 @@ class Recipe:
         # The last argument of each work.
         self.arguments: list[str] = []
         self._listener = site.enter_context(socket.create_server(("127.0.0.1", 0)))
-        self._listener.settimeout(PATIENCE.get())
-        section = (ROOT / "docs/guide/recipes.md").read_text().split(f"## {heading}\n")[1]
-        (code,) = re.findall(f"```{language}\n(.*?)```", section.split("\n## ")[0], re.S)
-        self._command = self._build(language, code)
+        self._listener.settimeout(RETRY_PAUSE + PATIENCE.get())
+        section = (ROOT / f"docs/guide/{self.page}.md").read_text().split(f"## {heading}\n")[1]
+        blocks = re.findall(f"```{language}\n(.*?)```", section.split("\n## ")[0], re.S)
+        self._command = self._build(language, "".join(blocks))
 
     def __repr__(self) -> str:
         return self.folder.name
@@ -127,11 +132,11 @@ class Recipe:
         return self.site.spawn(*command, **variables)
 
     def call(self) -> Result:
-        process = self.spawn(*self._command)
+        process = self._process = self.spawn(*self._command)
         return lambda: process.wait(PATIENCE.get()) == 0
 
     def recover(self, killed: Result) -> Result:
-        """Returns the call that makes the second attempt."""
+        """Returns the call that makes the next attempt."""
         assert not killed()
         return self.call()
 
@@ -141,6 +146,11 @@ class Recipe:
             pid, argument = lines.readline().split()
         self._worker = int(pid)
         self.arguments.append(argument)
+
+    def fail_work(self) -> None:
+        self.await_work()
+        self.work.sendall(b"!")
+        self.work.close()
 
     def kill_worker(self) -> None:
         """Also ends its lease, to save the wait for the TTL."""
@@ -155,17 +165,60 @@ class Recipe:
             self._listener.accept()
         key, value = self._get(f"{self.name}.once/").splitlines()
         record = json.loads(value)
-        assert (record["state"], record["attempt"]) == ("succeeded", 2), self
+        assert (record["state"], record["attempt"]) == ("succeeded", self.failures + 2), self
         self.check_id(key.removeprefix(f"{self.name}.once/"))
 
     def check_id(self, id: str) -> None:
-        assert self.arguments == [id, id], self
+        assert self.arguments == [id] * (self.failures + 2), self
 
     def _get(self, prefix: str, *flags: str) -> str:
         return self.site.etcdctl("get", "--prefix", prefix, *flags)
 
 
+class Scheduled(Recipe):
+    """The command, with the words and signals of its scheduler. Only paths and the name differ."""
+
+    def __init__(self, site: Site, folder: Path, page: str, language: str, heading: str) -> None:
+        self.page = page
+        super().__init__(site, folder, language, heading, f"billing/{page}-{language}")
+
+    def _build(self, language: str, code: str) -> list[Any]:
+        job = PYTHON.replace("RECIPE", 'work(os.environ["HOLDFAST_ONCE_ID"])')
+        # All calls must be in one period.
+        date = f'#!/bin/sh\ncat "$0.first" 2>&- || /bin/date "$@" | tee {self.folder}/date.first'
+        for name, text in {"job": f"#!{sys.executable}{job}", "date": date, "env": ""}.items():
+            (self.folder / name).write_text(text)
+            (self.folder / name).chmod(0o755)
+        for pattern, replacement in {
+            r"/opt/billing/\w+": f"{self.folder}/job",
+            "/etc/billing.env": f"{self.folder}/env",
+            "/srv/billing": str(self.folder),
+            "billing/(nightly|export)": self.name,
+            "; /usr/bin/holdfast": f"; exec {PROGRAM}",
+            "/usr(/local)?/bin/holdfast": PROGRAM,
+        }.items():
+            code = re.sub(pattern, replacement, code)
+        assert "%" not in code
+        return ["env", f"PATH={self.folder}:/usr/bin:/bin", *self._words(language, code)]
+
+    def _words(self, language: str, code: str) -> list[str]:
+        if language == "ini":
+            (line,) = re.findall("^ExecStart=(.*)", code, re.M)
+            return shlex.split(line.replace("$$", "$"))
+        if language == "yaml":
+            (variable,) = re.findall(r"name: (\w+)\s+valueFrom: .*/job-name", code)
+            (words,) = re.findall(r"command: (\[.*?\])", code, re.S)
+            return list(json.loads(words.replace(f"$({variable})", "nightly-31600980")))
+        (line,) = re.findall(r"^0 \S+ \* \* \* (.*)", code, re.M)
+        return ["sh", "-c", line]
+
+    def kill_worker(self) -> None:
+        self._process.terminate()
+
+
 class CeleryTask(Recipe):
+    failures = MANY_FAILURES
+
     def __init__(self, site: Site, folder: Path) -> None:
         super().__init__(site, folder, "python", "A task under Celery", "invoice/1")
         self._database = site.enter_context(postgres())
@@ -200,6 +253,8 @@ class CeleryTask(Recipe):
 
 
 class FastApiHandler(Recipe):
+    failures = MANY_FAILURES
+
     def __init__(self, site: Site, folder: Path) -> None:
         super().__init__(site, folder, "python", "A payment under FastAPI", "invoice/2")
         self._browsers = site.enter_context(ThreadPoolExecutor(4))
@@ -212,7 +267,7 @@ class FastApiHandler(Recipe):
         await_listener(self._port)
 
     def _click(self) -> bool:
-        """Asks again for as long as the handler says so."""
+        """Asks again after each error."""
         url, deadline = f"http://127.0.0.1:{self._port}/invoices/2", now() + LONGEST_RUN
         while now() < deadline:
             try:
@@ -220,7 +275,7 @@ class FastApiHandler(Recipe):
                     self._answers.append(json.load(answer))
                 return True
             except HTTPError as error:
-                assert error.code in (409, 503)
+                assert error.code in (409, 500, 503)
                 self._answers.append(error.code)
             except OSError:
                 break
@@ -236,6 +291,7 @@ class FastApiHandler(Recipe):
     def check_id(self, id: str) -> None:
         super().check_id(id)
         assert 503 in self._answers
+        assert self._answers.count(500) == self.failures
         assert self._answers.count({"paid": True, "duplicate": False}) == 1
 
 
@@ -243,9 +299,17 @@ def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
     with ExitStack() as stack:
         sites = {language: stack.enter_context(Site()) for language in LANGUAGES}
         recipes = [
-            Recipe(site, tmp_path, language, heading, name)
+            Recipe(site, tmp_path, language, "A cron job on many machines", "billing/nightly")
             for language, site in sites.items()
-            for heading, name in PROGRAMS.items()
+        ]
+        recipes += [
+            Scheduled(recipes[0].site, tmp_path, *where)
+            for where in (
+                ("shell", "text", "Once per period"),
+                ("schedulers", "text", "Cron with a pipeline"),
+                ("schedulers", "ini", "A systemd timer"),
+                ("schedulers", "yaml", "A Kubernetes CronJob"),
+            )
         ]
         if python := sites.get("python"):
             recipes += [CeleryTask(python, tmp_path), FastApiHandler(python, tmp_path)]
@@ -253,7 +317,11 @@ def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
         if (until_midnight := DAY - time.time() % DAY) < LONGEST_RUN:
             time.sleep(until_midnight)
 
-        for recipe, first in [(it, it.call()) for it in recipes]:
+        first_calls = [(it, it.call()) for it in recipes]
+        for recipe in recipes:
+            for _ in range(recipe.failures):
+                recipe.fail_work()
+        for recipe, first in first_calls:
             recipe.await_work()
             recipe.kill_worker()
             recipe.results.append(recipe.recover(first))
@@ -277,3 +345,21 @@ def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
 
         for recipe in recipes:
             recipe.check()
+
+
+def test_a_service_starts_however_many_migrations_have_failed(tmp_path: Path) -> None:
+    with Site() as site:
+        recipe = Recipe(site, tmp_path, "python", "A migration at start-up", "billing/schema")
+        for _ in range(MANY_FAILURES):
+            starts = recipe.call()
+            recipe.fail_work()
+            assert not starts()
+        killed = recipe.call()
+        recipe.await_work()
+        recipe.kill_worker()
+        instances = [recipe.recover(killed), recipe.call()]
+        site.await_places(recipe.name, len(instances))
+        for _ in instances:
+            recipe.await_work()
+            recipe.work.close()
+        assert all(starts() for starts in instances)

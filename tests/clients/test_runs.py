@@ -1,6 +1,7 @@
 """`holdfast lock --once` and `holdfast runs`. The manual's crontab is in test_cron.py."""
 
 import json
+import os
 import re
 import shlex
 import signal
@@ -10,6 +11,8 @@ from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cluster import Cluster, urlopen
 from drivers import PROGRAM, ROOT, environment
 from inbox import PATIENCE, eventually
@@ -17,6 +20,7 @@ from postgres import postgres, query
 
 HOUR_MS = 3_600_000
 MAX_TXN_OPERATIONS = 128
+FOR_EVER = "while :; do sleep 0.2; done"
 
 
 def says(cluster: Cluster, line: str, code: int = 0, **variables: str) -> str:
@@ -33,7 +37,7 @@ def runs(cluster: Cluster, *words: str) -> list[dict[str, Any]]:
 
 def working(cluster: Cluster, flags: str) -> "subprocess.Popen[str]":
     """Starts a job that exits with 0 at TERM or HUP."""
-    script = "trap 'exit 0' TERM HUP; echo; while :; do sleep 0.2; done"
+    script = f"trap 'exit 0' TERM HUP; echo; {FOR_EVER}"
     words = ["lock", "job", *flags.split(), "--", "sh", "-c", script]
     worker = cluster.spawn(PROGRAM, *words)
     assert worker.stdout.readline()
@@ -61,6 +65,9 @@ def test_wrong_usage_is_refused_with_its_reason(single: Cluster) -> None:
         "lock job/ --once 1 -- true": "must not",
         "lock job --once 1 --attempts 0 -- true": "--attempts",
         "lock job --once 1 --retention 0 -- true": "above 0",
+        "lock job --once 1 --retry-pause 0 -- true": "above 0",
+        "lock job --once 'day-$(date -I)' -- true": "through `sh -c`",
+        "lock job --retry-pause 1s -- true": "--once",
         "lock job --attempts 1 -- true": "--once",
         "lock job --retention 1h -- true": "--once",
         "runs job --clear": "<ID>",
@@ -123,10 +130,86 @@ def test_reserves_are_neither_blocked_nor_candidates(single: Cluster) -> None:
     assert "value" not in shown
 
 
-def test_a_result_that_cannot_be_recorded_has_its_own_exit_code(single: Cluster) -> None:
-    (member,) = single.state["pids"]
-    text = says(single, f"lock job --once 1 --ttl 8s -- sh -c 'kill -STOP {member}'", 78)
-    assert "has succeeded, but that may not be recorded" in text
+def with_messages(cluster: Cluster, flags: str, script: str) -> "subprocess.Popen[str]":
+    words = [PROGRAM, "lock", "job", *flags.split(), "--", "sh", "-c", script]
+    return cluster.spawn("sh", "-c", 'exec "$@" 2>&1', "sh", *words)
+
+
+@pytest.mark.parametrize(("event", "code"), [("room", 0), ("fence", 78), ("signals", 78)])
+def test_a_full_store_only_delays_a_result(single: Cluster, event: str, code: int) -> None:
+    wrapper = with_messages(single, "--once 1", f"trap 'exit 0' USR1; echo $$; {FOR_EVER}")
+    command = int(wrapper.stdout.readline())
+    single.post("/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1})
+    os.kill(command, signal.SIGUSR1)
+    assert "space exceeded" in wrapper.stdout.readline()
+    wrapper.terminate()
+    assert "another signal" in wrapper.stdout.readline()
+    if event == "room":
+        single.etcdctl("alarm", "disarm")
+    elif event == "fence":
+        single.etcdctl("del", "--prefix", "job/")
+    else:
+        wrapper.terminate()
+    assert wrapper.wait(PATIENCE.get()) == code
+    assert ("may not be recorded" in wrapper.stdout.read()) == bool(code)
+    assert runs(single)[0]["state"] == ("crashed" if code else "succeeded")
+
+
+def state_of(process: int) -> str:
+    """The letter of ps(1), or nothing if the process is gone."""
+    try:
+        return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0]
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
+@pytest.mark.parametrize("reaches", ["wrapper", "guard"])
+def test_a_shutdown_is_noticed_after_the_job_has_exited(single: Cluster, reaches: str) -> None:
+    script = "trap 'exit 0' TERM; sleep 600 & echo $PPID $$ $!; wait"
+    wrapper = with_messages(single, "--once 1 --retry-pause 1ms", script)
+    guard, command, child = map(int, wrapper.stdout.readline().split())
+    wrapper.send_signal(signal.SIGSTOP)
+    eventually("the wrapper is paused", lambda: state_of(wrapper.pid) == "T")
+    os.kill(guard if reaches == "guard" else wrapper.pid, signal.SIGTERM)
+    os.kill(command, signal.SIGTERM)
+    eventually("the guard has judged", lambda: state_of(guard) == "Z" or not state_of(child))
+    wrapper.send_signal(signal.SIGCONT)
+    assert wrapper.wait(PATIENCE.get()) == 143
+    assert runs(single)[0].items() >= {"state": "failed", "attempt": 1}.items()
+    assert not state_of(child)
+
+
+def test_only_a_failed_attempt_loses_its_other_processes(single: Cluster, tmp_path: Path) -> None:
+    # The child inherits the lock on the file, and ignores TERM.
+    script = f"exec 9> {tmp_path}/file; flock -n 9 || exit 9; trap '' TERM; "
+    script += "setsid sleep 600 >&- 2>&- & echo $!; [ 0$HOLDFAST_ONCE_ATTEMPT = 03 ]"
+    for flags, code, alive in (("--once 1 --retry-pause 1ms", 0, [0, 0, 1]), ("", 1, [1])):
+        words = ["lock", "job", "--grace=200ms", *flags.split(), "--", "sh", "-c", script]
+        ended = single.holdfast(*words)
+        states = {child: state_of(child) for child in map(int, ended.stdout.split())}
+        for child in filter(states.get, states):
+            os.kill(child, signal.SIGKILL)
+        (tmp_path / "file").unlink()
+        assert (ended.returncode, [bool(it) for it in states.values()]) == (code, alive)
+
+
+def test_a_hung_or_missing_program_is_tried_again(single: Cluster) -> None:
+    for code, rest in ((124, "--max-time 100ms -- sleep 600"), (127, "-- /missing")):
+        text = says(single, f"lock job --once {code} --retry-pause 1ms {rest}", code)
+        assert text.count("queueing again") == 2
+        assert runs(single, str(code))[0]["attempt"] == 3
+
+
+def test_a_terminal_shows_when_a_skipped_id_has_succeeded(single: Cluster) -> None:
+    single.etcdctl(
+        "put", "job.once/1", '{"state":"succeeded","attempt":1,"ended_ms":1896058860000}'
+    )
+    screen, terminal = os.openpty()
+    with open(screen) as shown, open(terminal, "w") as errors:
+        command = [PROGRAM, "lock", "job", "--once=1", "--", "false"]
+        subprocess.run(command, env=environment(single.variables), stderr=errors, check=True)
+        print("the end", file=errors, flush=True)
+        assert 'run "1" of "job" succeeded at 2030-01-31T03:01:00Z' in shown.readline()
 
 
 def test_a_missing_right_fails_before_the_job() -> None:

@@ -93,7 +93,7 @@ class Call:
             self.wakers.discard(wake)
             self.is_released = False
             self.emit("stopped", token=guard.token, **shard)
-        if self.command.get("fail"):
+        if self.command.get("fail") or run.get("attempt", 0) < self.command.get("fail_until", 0):
             raise RuntimeError("the work has failed")
 
     def report_ask(self, ask: holdfast.Ask | None) -> None:
@@ -209,7 +209,10 @@ class Driver:
         return self.client.all(*map(one, command["wants"]), wait=command.get("wait"))
 
     def once(self, command: Command, work: Callable[[Any], object]) -> Any:
-        options = {it: command[it] for it in ("attempts", "wait", "retention") if it in command}
+        names = ("attempts", "wait", "retention", "retry_pause")
+        options = {it: command[it] for it in names if it in command}
+        if command.get("unlimited"):
+            options["attempts"] = None
         return self.client.once(command["name"], command["run"], work, **options)
 
     def simple_call(self, command: Command) -> Any:
@@ -446,7 +449,9 @@ class Asyncio(Driver):
                 while call.command.get("linger") and not released.is_set():
                     with suppress(asyncio.CancelledError):
                         await released.wait()
-                raise
+                # Many programs return here, which `once` must not take for a success.
+                if call.command["do"] != "once":
+                    raise
             finally:
                 watcher.cancel()
 

@@ -43,6 +43,7 @@ def test_a_lease_that_ends_before_its_write_is_replaced() -> None:
 
 def test_the_default_wait_covers_all_attempts() -> None:
     assert default_wait(attempts=3, ttl_seconds=60) == 3 * 3600 + 7 * 60
+    assert default_wait(attempts=None, ttl_seconds=60, pause=60) == 3 * 3600 + 10 * 60
 
 
 def test_a_start_without_work_costs_its_caller_no_attempt() -> None:

@@ -3,10 +3,12 @@
 //! Its deliberate defects need the feature `defects`.
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use futures::FutureExt;
 use holdfast_client::{Client, Config, Error, Grant, Held, Request, Txn};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -31,7 +33,11 @@ struct Command {
     run: String,
     attempts: Option<u32>,
     retention: Option<f64>,
+    unlimited: bool,
+    retry_pause: Option<f64>,
     fail: bool,
+    fail_until: u32,
+    panic: bool,
     name: String,
     value: String,
     member: String,
@@ -64,7 +70,7 @@ struct Call {
     cancel: Notify,
     grant: Mutex<Option<Grant>>,
     /// The id and the number that the work of `once` has received.
-    attempt: OnceLock<(String, u32)>,
+    attempt: Mutex<Option<(String, u32)>>,
     /// Each running work reads this, so that `done` can wait for work that lingers.
     works: Arc<RwLock<()>>,
 }
@@ -134,7 +140,12 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             }
             request.run(async |held| work(call.clone(), held, None).await).await?;
         }
-        "once" => return once(hf(), call.clone()).await,
+        "once" => {
+            let ended = AssertUnwindSafe(once(hf(), call.clone())).catch_unwind().await;
+            let recovered =
+                json!({"error": "other", "message": "recovered: the work has panicked"});
+            return ended.unwrap_or(Ok(recovered));
+        }
         "lead" => {
             let (election, call) = (hf().election(name).value(value), call.clone());
             election.lead(async move |held| work(call.clone(), held, None).await).await?;
@@ -228,14 +239,22 @@ async fn once(hf: &Client, call: Arc<Call>) -> Result<Value, Error> {
     if let Some(retention) = command.retention {
         once = once.retention(Duration::from_secs_f64(retention));
     }
-    let result = once.run(async move |attempt| {
-        call.attempt
-            .set((attempt.id().to_owned(), attempt.number()))
-            .expect("a call makes one attempt");
+    if command.unlimited {
+        once = once.unlimited_attempts();
+    }
+    let pause = command.retry_pause.map(Duration::from_secs_f64);
+    let attempt = async move |attempt: holdfast_client::Attempt| {
+        *call.attempt.lock().unwrap() = Some((attempt.id().to_owned(), attempt.number()));
         work(call.clone(), attempt.held(), None).await;
-        if call.command.fail { Err("the work has failed".to_owned()) } else { Ok(()) }
-    });
-    Ok(match result.await? {
+        assert!(!call.command.panic, "the work has panicked");
+        let fails = call.command.fail || attempt.number() < call.command.fail_until;
+        if fails { Err("the work has failed".to_owned()) } else { Ok(()) }
+    };
+    let result = match pause {
+        Some(pause) => once.retry_pause(pause).run(attempt).await?,
+        None => once.run(attempt).await?,
+    };
+    Ok(match result {
         Ok(done) => json!({"ran": done.ran(), "attempt": done.attempt}),
         Err(message) => json!({"error": "other", "message": message}),
     })
@@ -333,7 +352,7 @@ async fn work(call: Arc<Call>, held: Held, shard: Option<u32>) {
         places.map(|it| json!({"name": text(&it.name), "slot": it.slot, "floor": it.floor}));
     let places: Vec<_> = places.collect();
     let mut granted = json!({"token": held.token(), "places": places, "shard": shard});
-    if let Some((run, attempt)) = call.attempt.get() {
+    if let Some((run, attempt)) = call.attempt.lock().unwrap().take() {
         granted["run"] = json!(run);
         granted["attempt"] = json!(attempt);
     }

@@ -19,7 +19,7 @@ use crate::session::{Session, Setup};
 /// locks until their lease expires.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long closing waits for guards after their grace.
-const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// More than a session has holds, so that callbacks which block delay neither other callbacks nor a new connection.
 const MAX_BLOCKING_THREADS: usize = 16_384;
 

@@ -63,6 +63,8 @@ pub struct Grant {
     lease: i64,
     /// As granted. Only weights and limits change later.
     places: Arc<[Place]>,
+    /// In an [unchecked](Grant::unchecked) handle, the generation of the cluster that has granted the token.
+    generation: Option<u64>,
 }
 
 /// A request that leaves when this is dropped.
@@ -94,7 +96,8 @@ impl Held {
             return Err(Error::Unavailable("a member has granted other names".to_owned()));
         }
         let (token, revision, places) = (granted.token, granted.revision, granted.places.into());
-        Ok(Held { grant: Grant { view, token, revision, lease, places }, ticket })
+        let grant = Grant { view, token, revision, lease, places, generation: None };
+        Ok(Held { grant, ticket })
     }
 
     /// A handle that does not keep the locks.
@@ -227,14 +230,19 @@ impl Grant {
         if self.view.session.is_inherited() {
             return Err(Loss::new(Cause::Forked));
         }
+        if self.generation.is_some_and(|it| it != self.view.session.route.generation()) {
+            return Err(Loss::new(Cause::SessionEnded));
+        }
         self.view.session.handle(Event::Tick);
         self.view.state.borrow().loss.clone().map_or(Ok(()), Err)
     }
 
-    /// A handle that never reports a loss, so that only the cluster's fence decides about its calls.
+    /// A handle for calls about which only the cluster's fence decides. It reports no loss unless that cluster is
+    /// replaced, because the new one may give the same token to another holder.
     pub(crate) fn unchecked(&self) -> Grant {
         let mut grant = self.clone();
         grant.view.state = SharedState::default();
+        grant.generation = Some(self.view.session.route.generation());
         grant
     }
 

@@ -90,7 +90,7 @@ pub use group::Group;
 pub use held::{Grant, Held};
 pub use keys::{Snapshot, Txn, Update, View, Watch};
 pub use machine::{Asked, Closed, Lease, Status};
-pub use once::{Attempt, Done, Once};
+pub use once::{Attempt, Done, Once, Retrying};
 pub use pb::holdfast::Reason;
 pub use pb::holdfast::session_response::Held as Place;
 pub use request::{Request, Waiter};

@@ -2,7 +2,8 @@
 //!
 //! It starts the command, adopts its orphans, and stops them all as [`Stop`] decides. It needs the wrapper only to
 //! postpone the deadlines. It has its own process group, blocks all signals and writes no output, so what ends or
-//! stalls the wrapper does not affect it.
+//! stalls the wrapper does not affect it. After a failed attempt it waits for the next, because a wrapper that has
+//! threads cannot fork another guard.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::sentinel::Sentinel;
 use super::stop::{Action, Deadlines, Stop, StopPolicy};
-use super::{signals, spawn, tree};
+use super::{Kind, signals, spawn, tree};
 use crate::cli::boot_time::BootTime;
 
 /// The name in process lists. It does not contain "holdfast", so that `killall holdfast` spares the guard.
@@ -36,7 +37,7 @@ pub const KILL_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from
 /// A message from the wrapper. Each message, in both directions, is a line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Order {
-    /// The first message. A variable without a value is removed.
+    /// The first message of a job. A variable without a value is removed.
     Start {
         variables: Vec<(String, Option<String>)>,
         deadlines: Deadlines,
@@ -53,15 +54,17 @@ pub enum Report {
     Started(i32),
     /// The system has stopped the command because of the terminal.
     WantsTerminal,
-    /// The command has ended after Ctrl-C, which may not have reached the wrapper.
-    Interrupted,
+    /// The command has ended after this signal to end, which may not have reached the wrapper.
+    Interrupted(i32),
+    /// The command has ended by itself, so its other processes are left running, and the guard ends.
+    Detached,
     /// The guard stops the job because of a loss or a deadline.
     Lost,
     /// This process of the job may not be signalled.
     Protected(i32),
-    /// The last message: the command could not be started.
+    /// The last message of a job: the command could not be started.
     NotStarted { reason: String, is_missing: bool },
-    /// The last message: the job has ended. The wait status is that of the command, if it was started.
+    /// The last message of a job: it has ended. The wait status is that of the command, if it was started.
     Ended(Option<i32>),
 }
 
@@ -69,25 +72,71 @@ pub fn line(message: &impl Serialize) -> Vec<u8> {
     crate::cli::output::json_line(message).into_bytes()
 }
 
-/// Runs in the new process until the job has ended, or the wrapper has ended without one.
+/// Runs in the new process until no job can follow.
 ///
 /// # Errors
 ///
 /// If a system call fails. The wrapper then notices the end of the guard, and kills the job.
-pub fn run(wrapper: UnixStream, command: &[OsString], policy: StopPolicy) -> io::Result<()> {
+pub fn run(
+    wrapper: UnixStream,
+    command: &[OsString],
+    policy: StopPolicy,
+    kind: Kind,
+) -> io::Result<()> {
     let (signals, mask) = block_signals()?;
     setpgid(None, None)?;
     set_child_subreaper(Some(getpid()))?;
     rustix::thread::set_name(NAME)?;
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
     let mut wrapper = Wrapper { socket: BufReader::new(wrapper), line: Vec::new(), is_gone: false };
-    let Some(Order::Start { variables, deadlines }) = wrapper.receive() else { return Ok(()) };
-    wrapper.socket.get_ref().set_nonblocking(true)?;
-    if BootTime::now() >= deadlines.stop_at {
-        wrapper.send(&Report::Lost);
-        wrapper.send(&Report::Ended(None));
-        return Ok(());
+    while let Some(order) = wrapper.receive() {
+        // Other orders were meant for the previous job.
+        let Order::Start { variables, deadlines } = order else { continue };
+        wrapper.socket.get_ref().set_nonblocking(true)?;
+        if BootTime::now() >= deadlines.stop_at {
+            wrapper.send(&Report::Lost);
+            wrapper.send(&Report::Ended(None));
+            break;
+        }
+        set_variables(variables);
+        // Earlier signals say nothing about this job.
+        while next_signal(&signals).is_some() {}
+        match spawn::spawn(command, mask) {
+            Ok(command) => {
+                wrapper.send(&Report::Started(command.as_raw_pid()));
+                let mut guard = Guard {
+                    wrapper: &mut wrapper,
+                    signals: &signals,
+                    timer: &timer,
+                    kind,
+                    command,
+                    group: Some(command),
+                    status: None,
+                    sentinel: None,
+                    stop: Stop::new(policy, deadlines),
+                    ending_signal: None,
+                    is_detached: false,
+                    has_reported_protected: false,
+                };
+                guard.run()?;
+                if guard.is_detached {
+                    break;
+                }
+            }
+            Err(error) => {
+                let is_missing = error.kind() == io::ErrorKind::NotFound;
+                wrapper.send(&Report::NotStarted { reason: error.to_string(), is_missing });
+            }
+        }
+        if kind == Kind::Plain {
+            break;
+        }
+        wrapper.socket.get_ref().set_nonblocking(false)?;
     }
+    Ok(())
+}
+
+fn set_variables(variables: Vec<(String, Option<String>)>) {
     for (name, value) in variables {
         // SAFETY: this process has one thread.
         unsafe {
@@ -97,37 +146,13 @@ pub fn run(wrapper: UnixStream, command: &[OsString], policy: StopPolicy) -> io:
             }
         }
     }
-    match spawn::spawn(command, mask) {
-        Ok(command) => {
-            wrapper.send(&Report::Started(command.as_raw_pid()));
-            let stop = Stop::new(policy, deadlines);
-            let (group, (status, sentinel, has_reported_protected)) =
-                (Some(command), Default::default());
-            Guard {
-                wrapper,
-                signals,
-                timer,
-                command,
-                group,
-                status,
-                sentinel,
-                stop,
-                has_reported_protected,
-            }
-            .run()
-        }
-        Err(error) => {
-            let is_missing = error.kind() == io::ErrorKind::NotFound;
-            wrapper.send(&Report::NotStarted { reason: error.to_string(), is_missing });
-            Ok(())
-        }
-    }
 }
 
-struct Guard {
-    wrapper: Wrapper,
-    signals: File,
-    timer: OwnedFd,
+struct Guard<'a> {
+    wrapper: &'a mut Wrapper,
+    signals: &'a File,
+    timer: &'a OwnedFd,
+    kind: Kind,
     command: Pid,
     /// The command's process group, as long as that exists.
     group: Option<Pid>,
@@ -135,11 +160,14 @@ struct Guard {
     status: Option<i32>,
     sentinel: Option<Sentinel>,
     stop: Stop,
+    /// The latest signal to end that this process has received itself, as in a shutdown.
+    ending_signal: Option<i32>,
+    is_detached: bool,
     has_reported_protected: bool,
 }
 
-impl Guard {
-    fn run(mut self) -> io::Result<()> {
+impl Guard<'_> {
+    fn run(&mut self) -> io::Result<()> {
         let mut has_reported_loss = false;
         let [mut kill_pause, longest_kill_pause] = KILL_PAUSES;
         loop {
@@ -184,13 +212,22 @@ impl Guard {
         if let Some(status) = changes.pop().filter(|status| !status.stopped()) {
             self.status = Some(status.as_raw());
             let was_interrupted = self.sentinel.take().is_some_and(Sentinel::finish);
-            if was_interrupted {
-                self.wrapper.send(&Report::Interrupted);
+            // The signal that has ended the command may have arrived here since the last look.
+            self.handle_signals();
+            let interruption = self.ending_signal.or(was_interrupted.then_some(libc::SIGINT));
+            if let Some(signal) = interruption {
+                self.wrapper.send(&Report::Interrupted(signal));
             }
             // A script that handles a signal reports it in its exit code.
             let reports_signal =
                 status.exit_status().is_some_and(|code| signals::ENDING.contains(&(code - 128)));
-            if self.stop.on_exit(status.signaled() || reports_signal || was_interrupted, now) {
+            let ends_job = match self.kind {
+                Kind::Plain => status.signaled() || reports_signal || was_interrupted,
+                Kind::Attempt => status.exit_status() != Some(0) || interruption.is_some(),
+            };
+            if self.stop.on_exit(ends_job, now) {
+                self.is_detached = true;
+                self.wrapper.send(&Report::Detached);
                 return Ok(true);
             }
         }
@@ -204,7 +241,7 @@ impl Guard {
                 Order::Renewed(deadlines) => self.stop.deadlines = deadlines,
                 Order::Signal(signal) => self.pass(signal),
                 Order::Lost => self.stop.on_lost(BootTime::now()),
-                Order::Start { .. } => unreachable!("the wrapper starts one job"),
+                Order::Start { .. } => unreachable!("the wrapper starts one job at a time"),
             }
         }
         if self.wrapper.is_gone {
@@ -212,17 +249,17 @@ impl Guard {
         }
     }
 
-    /// Passes on what the job sends to its parent. Signals from outside are discarded, because whatever signals the
+    /// Passes on what the job sends to its parent. Signals from outside are only noted, because whatever signals the
     /// guard also signals the wrapper.
     fn handle_signals(&mut self) {
-        let mut bytes = [0; size_of::<libc::signalfd_siginfo>()];
-        while self.signals.read_exact(&mut bytes).is_ok() {
-            // SAFETY: the kernel has written this structure, which consists of integers.
-            let info: libc::signalfd_siginfo = unsafe { std::mem::transmute(bytes) };
-            let (signal, sender) = (info.ssi_signo.cast_signed(), info.ssi_pid.cast_signed());
-            if signals::passed().any(|passed| passed == signal)
-                && tree::descendants(&[]).iter().any(|process| process.as_raw_pid() == sender)
-            {
+        while let Some((signal, sender)) = next_signal(self.signals) {
+            if !signals::passed().any(|passed| passed == signal) {
+                continue;
+            }
+            if signals::ENDING.contains(&signal) {
+                self.ending_signal = Some(signal);
+            }
+            if tree::descendants(&[]).iter().any(|process| process.as_raw_pid() == sender) {
                 self.pass(signal);
             }
         }
@@ -256,10 +293,10 @@ impl Guard {
     /// Waits for an order, a signal, or `time`. The timer also expires while the machine is suspended.
     fn wait(&self, time: BootTime) -> io::Result<()> {
         let once = Itimerspec { it_interval: Timespec::default(), it_value: time.timespec() };
-        timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
+        timerfd_settime(self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
         let mut sources = [
-            PollFd::new(&self.timer, PollFlags::IN),
-            PollFd::new(&self.signals, PollFlags::IN),
+            PollFd::new(self.timer, PollFlags::IN),
+            PollFd::new(self.signals, PollFlags::IN),
             PollFd::new(self.wrapper.socket.get_ref(), PollFlags::IN),
         ];
         // A closed socket is always readable.
@@ -293,6 +330,15 @@ impl Wrapper {
     fn send(&mut self, report: &Report) {
         _ = self.socket.get_ref().write_all(&line(report));
     }
+}
+
+/// Takes a pending signal, with the process id of its sender.
+fn next_signal(mut signals: &File) -> Option<(i32, i32)> {
+    let mut bytes = [0; size_of::<libc::signalfd_siginfo>()];
+    signals.read_exact(&mut bytes).ok()?;
+    // SAFETY: the kernel has written this structure, which consists of integers.
+    let info: libc::signalfd_siginfo = unsafe { std::mem::transmute(bytes) };
+    Some((info.ssi_signo.cast_signed(), info.ssi_pid.cast_signed()))
 }
 
 /// Blocks all signals. Returns a file from which they can be read, and the signals that were blocked before.

@@ -38,6 +38,15 @@ pub use state::{HoldState, wait_until};
 pub use stop::{OnLost, StopPolicy};
 pub use wrapper::Job;
 
+/// Decides when a command may leave processes running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// Whenever it ends by itself.
+    Plain,
+    /// Only when it succeeds. They would otherwise run beside the next attempt of `--once`.
+    Attempt,
+}
+
 /// How a job ended.
 #[derive(Debug)]
 pub enum Outcome {

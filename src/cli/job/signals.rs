@@ -4,7 +4,9 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
+use futures::FutureExt;
 use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
 use tokio::signal::unix::{self, SignalKind};
 
@@ -92,15 +94,18 @@ impl Signals {
         }
     }
 
-    /// The latest signal that has asked the job to end.
-    pub fn last_ending(&self) -> Option<i32> {
+    /// The latest signal that has asked the job to end, including one that is still unread.
+    pub async fn last_ending(&mut self) -> Option<i32> {
+        // The runtime passes signals to the streams only when it polls for events, which any timer makes it do.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        while self.next().now_or_never().is_some() {}
         self.last_ending
     }
 
-    /// Records that the terminal has interrupted the job, but not this process.
+    /// Records that `signal` has interrupted the job, but maybe not this process.
     #[cfg(target_os = "linux")]
-    pub fn note_interrupt(&mut self) {
-        self.last_ending.get_or_insert(SIGINT);
+    pub fn note_interruption(&mut self, signal: i32) {
+        self.last_ending.get_or_insert(signal);
     }
 
     /// Whether any signal so far has asked this process to end.

@@ -111,9 +111,9 @@ impl Stop {
 
     /// Handles the end of the command, the job's first process. Returns whether it has ended by itself; other
     /// processes are then left running.
-    pub fn on_exit(&mut self, was_killed: bool, now: BootTime) -> bool {
+    pub fn on_exit(&mut self, ends_job: bool, now: BootTime) -> bool {
         let is_stopping = self.terminate_at.or(self.terminated_at).is_some();
-        let by_itself = !(was_killed || self.was_asked_to_end || is_stopping);
+        let by_itself = !(ends_job || self.was_asked_to_end || is_stopping);
         if !by_itself {
             self.terminate_by(now);
         }

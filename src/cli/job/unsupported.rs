@@ -6,13 +6,13 @@ use std::io;
 
 use tokio::sync::watch;
 
-use super::{HoldState, Outcome, Signals, StopPolicy};
+use super::{HoldState, Kind, Outcome, Signals, StopPolicy};
 
 /// No value of this type exists.
 pub enum Job {}
 
 impl Job {
-    pub fn prepare(_: &[OsString], _: StopPolicy) -> io::Result<Job> {
+    pub fn prepare(_: &[OsString], _: StopPolicy, _: Kind) -> io::Result<Job> {
         Err(io::Error::new(
             io::ErrorKind::Unsupported,
             "this needs Linux, where all its processes can be stopped when the lock is lost; run it in a \
@@ -29,11 +29,15 @@ impl Job {
     }
 
     pub async fn run(
-        self,
+        &mut self,
         _: Vec<(String, Option<String>)>,
         _: watch::Receiver<HoldState>,
         _: &mut Signals,
     ) -> Outcome {
-        match self {}
+        match *self {}
+    }
+
+    pub async fn clear_failed(&self) -> bool {
+        match *self {}
     }
 }

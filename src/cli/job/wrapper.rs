@@ -19,10 +19,10 @@ use tokio::sync::watch;
 
 use super::guard::{self, KILL_PAUSES, Order, Report};
 use super::terminal::Terminal;
-use super::{HoldState, Outcome, Signals, StopPolicy, signals, tree, wait_until};
+use super::{HoldState, Kind, Outcome, Signals, StopPolicy, signals, tree, wait_until};
 use crate::cli::notice;
 
-/// A job that has not started yet. If this is dropped, the guard ends.
+/// A job that can be started. If this is dropped, the guard ends.
 pub struct Job {
     socket: std::os::unix::net::UnixStream,
     /// Dropped after the socket.
@@ -30,11 +30,12 @@ pub struct Job {
     policy: StopPolicy,
     /// The processes that the wrapper has inherited from its caller, such as the logger in `2> >(logger)`.
     inherited: Vec<Pid>,
+    is_guarded: bool,
 }
 
 impl Job {
     /// Starts the guard for `command`. Call this before the process has other threads or a runtime.
-    pub fn prepare(command: &[OsString], policy: StopPolicy) -> io::Result<Job> {
+    pub fn prepare(command: &[OsString], policy: StopPolicy, kind: Kind) -> io::Result<Job> {
         // If it is ignored, the end of a child is not reported.
         signals::set_ignored(libc::SIGCHLD, false);
         // If the guard is killed, the job's processes become children of this one.
@@ -48,14 +49,14 @@ impl Job {
             -1 => Err(io::Error::last_os_error()),
             0 => {
                 drop(socket);
-                let run = AssertUnwindSafe(|| guard::run(guards_socket, command, policy));
+                let run = AssertUnwindSafe(|| guard::run(guards_socket, command, policy, kind));
                 let has_failed = !matches!(std::panic::catch_unwind(run), Ok(Ok(())));
                 // SAFETY: the child must not return into the wrapper's code.
                 unsafe { libc::_exit(has_failed.into()) }
             }
             id => {
                 let guard = GuardProcess(Pid::from_raw(id).expect("it is positive"));
-                Ok(Job { socket, guard, policy, inherited })
+                Ok(Job { socket, guard, policy, inherited, is_guarded: true })
             }
         }
     }
@@ -87,13 +88,13 @@ impl Job {
     /// Runs the job with `variables` added or removed, and stops it when `state` requires that. On return no process
     /// of the job runs, unless the command has ended by itself.
     pub async fn run(
-        self,
+        &mut self,
         variables: Vec<(String, Option<String>)>,
         state: watch::Receiver<HoldState>,
         signals: &mut Signals,
     ) -> Outcome {
-        let Job { socket, guard: _guard, policy, inherited } = self;
-        let mut socket = match UnixStream::from_std(socket) {
+        let policy = self.policy;
+        let mut socket = match self.socket.try_clone().and_then(UnixStream::from_std) {
             Ok(socket) => socket,
             Err(error) => {
                 return Outcome::NotStarted { reason: error.to_string(), is_missing: false };
@@ -109,7 +110,8 @@ impl Job {
             terminal: Terminal::new(),
             command: None,
             is_lost: false,
-            was_interrupted: false,
+            is_detached: false,
+            interruption: None,
         };
         let reported = tokio::select! {
             biased;
@@ -120,22 +122,32 @@ impl Job {
                 None
             }
         };
+        self.is_guarded = reported.is_some() && !progress.is_detached;
         let outcome = match reported {
             Some(outcome) => outcome,
             None => {
                 if !progress.is_lost {
                     notice::print("the process lock-guard has ended, so the job is killed");
                 }
-                kill_all(progress.command, &inherited).await;
+                kill_all(progress.command, &self.inherited).await;
                 Outcome::Exited(ExitStatus::from_raw(libc::SIGKILL))
             }
         };
         let signal = if let Outcome::Exited(status) = &outcome { status.signal() } else { None };
         progress.terminal.take_back(signal);
-        if progress.was_interrupted {
-            signals.note_interrupt();
+        if let Some(signal) = progress.interruption {
+            signals.note_interruption(signal);
         }
         if progress.is_lost { Outcome::Lost } else { outcome }
+    }
+
+    /// Makes sure that no process of a failed attempt is left, and returns whether the job can run again. The guard
+    /// has stopped them all, unless it took the attempt for a success before it received the order to stop.
+    pub async fn clear_failed(&self) -> bool {
+        if !self.is_guarded {
+            kill_all(None, &self.inherited).await;
+        }
+        self.is_guarded
     }
 }
 
@@ -155,7 +167,8 @@ struct Progress {
     terminal: Terminal,
     command: Option<Pid>,
     is_lost: bool,
-    was_interrupted: bool,
+    is_detached: bool,
+    interruption: Option<i32>,
 }
 
 impl Progress {
@@ -174,7 +187,8 @@ impl Progress {
             match serde_json::from_str(&line).ok()? {
                 Report::Started(id) => self.command = Pid::from_raw(id),
                 Report::WantsTerminal => self.terminal.on_stopped(),
-                Report::Interrupted => self.was_interrupted = true,
+                Report::Interrupted(signal) => self.interruption = Some(signal),
+                Report::Detached => self.is_detached = true,
                 Report::Lost => self.report_loss(state),
                 Report::Protected(id) => notice::print(format_args!(
                     "process {id} of the job may not be signalled by this user; waiting until it ends"

@@ -17,7 +17,7 @@ use holdfast_client::{Error, Reason};
 use tokio::time::{Instant, timeout};
 
 use super::boot_time::BootTime;
-use super::job::{self, HoldState, Job, Outcome, Signals, wait_until};
+use super::job::{self, HoldState, Job, Kind, Outcome, Signals, wait_until};
 use super::locks::waiting;
 use super::{login, notice, outage, run_single_threaded};
 use crate::client::ClientError;
@@ -68,15 +68,16 @@ pub fn default_owner() -> String {
 }
 
 fn run(wanted: &Wanted, options: &HoldOptions) -> ExitCode {
-    let job =
-        (!options.command.is_empty()).then(|| Job::prepare(&options.command, options.policy()));
+    let kind = if matches!(wanted.mode, Mode::Once(_)) { Kind::Attempt } else { Kind::Plain };
+    let job = (!options.command.is_empty())
+        .then(|| Job::prepare(&options.command, options.policy(), kind));
     run_single_threaded(async {
         let prepared = job.transpose().and_then(|job| {
             job.as_ref().map(Job::reaper).transpose()?.map(tokio::spawn);
             Ok((job, Signals::new()?))
         });
         ExitCode::from(match prepared {
-            Ok((job, mut signals)) => wait_and_hold(wanted, job, options, &mut signals).await,
+            Ok((job, mut signals)) => take_turns(wanted, job, options, &mut signals).await,
             Err(error) => failed(format_args!("cannot supervise a command: {error}"), 1),
         })
     })
@@ -91,21 +92,35 @@ fn signal_code(signal: i32) -> u8 {
     128 + u8::try_from(signal).unwrap_or(0)
 }
 
+/// What all turns of a command at its lock share. Only `--retry-pause` leads to more than one.
+struct Call<'a> {
+    wanted: &'a Wanted,
+    options: &'a HoldOptions,
+    wait: Option<Duration>,
+    /// The end of that wait.
+    deadline: Option<Instant>,
+    /// A shorter outage is not reported.
+    report_after: Duration,
+}
+
+/// How a turn has ended, with its exit code.
+#[derive(Clone, Copy)]
+enum End {
+    Exit(u8),
+    /// The job has failed, and the command queues again.
+    Retry(u8),
+}
+
 /// Returns the exit code.
-async fn wait_and_hold(
+async fn take_turns(
     wanted: &Wanted,
-    job: Option<Job>,
+    mut job: Option<Job>,
     options: &HoldOptions,
     signals: &mut Signals,
 ) -> u8 {
-    let mut endpoints = match options.cluster.open() {
+    let endpoints = match options.cluster.open() {
         Ok(endpoints) => endpoints,
         Err(error) => return failed(error, EXIT_USAGE),
-    };
-    let owner = options.owner.clone().unwrap_or_else(default_owner);
-    let client = match place::client(&endpoints, &owner, options.ttl(&wanted.mode)) {
-        Ok(client) => client,
-        Err(error) => return failed(error, 1),
     };
     let wait = options.wait(&wanted.mode);
     let deadline = wait.and_then(|wait| Instant::now().checked_add(wait));
@@ -113,11 +128,39 @@ async fn wait_and_hold(
         Mode::Once(_) if !io::stderr().is_terminal() => once::REPORT_OUTAGE_AFTER,
         _ => outage::REPORT_AFTER,
     };
-    let patience = outage::Patience { wait, outage: options.cluster.command_timeout, report_after };
+    let call = Call { wanted, options, wait, deadline, report_after };
+    let mut last_failure = None;
+    loop {
+        match wait_and_hold(&call, endpoints.clone(), job.as_mut(), signals).await {
+            Ok(End::Retry(code)) if deadline.is_none_or(|at| Instant::now() < at) => {
+                last_failure = Some(code)
+            }
+            Ok(End::Retry(code) | End::Exit(code)) => return code,
+            Err(code) if signals.has_received_ending() => return code,
+            // Scripts take the code of a failed wait to mean that the job has not run.
+            Err(code) => return last_failure.unwrap_or(code),
+        }
+    }
+}
+
+/// One turn, on a session of its own. The error is the exit code of a wait that has failed.
+async fn wait_and_hold(
+    call: &Call<'_>,
+    mut endpoints: Endpoints,
+    job: Option<&mut Job>,
+    signals: &mut Signals,
+) -> Result<End, u8> {
+    let Call { wanted, options, wait, deadline, report_after } = *call;
+    let owner = options.owner.clone().unwrap_or_else(default_owner);
+    let client = place::client(&endpoints, &owner, options.ttl(&wanted.mode));
+    let client = client.map_err(|error| failed(error, 1))?;
+    let left = deadline.map(|at| at.saturating_duration_since(Instant::now())).or(wait);
+    let patience =
+        outage::Patience { wait: left, outage: options.cluster.command_timeout, report_after };
     let acquired = tokio::select! {
         biased;
         signal = signals.next_ending() => Err(signal_code(signal)),
-        Some(error) = OptionFuture::from(job.as_ref().map(Job::guard_ended)) => {
+        Some(error) = OptionFuture::from(job.as_deref().map(Job::guard_ended)) => {
             Err(failed(format_args!("cannot supervise a command: {error}"), 1))
         }
         acquired = once::admit(&client, wanted, deadline) => {
@@ -136,16 +179,16 @@ async fn wait_and_hold(
             endpoints.share_home(&client);
             endpoints.follow(&client.status().borrow());
             let place = HeldPlace::new(client, held, wanted.clone());
-            hold(wanted, place, endpoints, job, started, options, signals).await
+            Ok(hold(call, place, endpoints, job, started, signals).await)
         }
         Ok(Admission::Skip) => {
             // If this fails, the lease expires by itself. The work is done, so nothing needs attention.
             _ = client.close().await;
-            0
+            Ok(End::Exit(0))
         }
         Err(code) => {
             place::abandon(&client).await;
-            code
+            Err(code)
         }
     }
 }
@@ -175,20 +218,20 @@ fn not_acquired(error: Error, wanted: &Wanted, options: &HoldOptions, has_waited
     }
 }
 
-/// Runs the job while holding the lock, and releases the lock afterwards. Returns the exit code.
+/// Runs the job while holding the lock, and releases the lock afterwards.
 async fn hold(
-    wanted: &Wanted,
+    call: &Call<'_>,
     place: HeldPlace,
     endpoints: Endpoints,
-    job: Option<Job>,
+    mut job: Option<&mut Job>,
     started: Option<Started>,
-    options: &HoldOptions,
     signals: &mut Signals,
-) -> u8 {
+) -> End {
+    let Call { wanted, options, .. } = *call;
     let hold_until = options.hold_at_least.map(|length| BootTime::now() + length);
     let fence_check = tokio::spawn(fence::warn_if_ignored(endpoints.clone()));
     let (token, mut is_out_of_time) = (place.grant.token(), false);
-    let outcome = match job {
+    let outcome = match &mut job {
         Some(job) => {
             let mut variables = variables::for_job(&place.grant, &wanted.mode);
             if let (Mode::Once(plan), Some(started)) = (&wanted.mode, &started) {
@@ -213,7 +256,7 @@ async fn hold(
         (wanted.text(), place.state.borrow().yields, EXIT_LOST);
     // An attempt that has lost its lock has no result.
     let started = started.filter(|_| !matches!(outcome, Outcome::Lost));
-    let mut code = match outcome {
+    let code = match outcome {
         // The job has not finished its work, whatever its own code says.
         Outcome::Exited(_) if has_yielded && !is_out_of_time => EXIT_LOST,
         Outcome::Exited(status) => {
@@ -245,30 +288,37 @@ async fn hold(
             failed(format_args!("{program}: {reason}"), code)
         }
     };
-    if let Some(started) = started {
-        code = once::finish(started, code, is_out_of_time, signals).await;
-        // The fence of the record has decided whether the lock lasted long enough.
-        code_if_lost = code;
-    }
+    let has_result = started.is_some();
+    let end = match (&wanted.mode, job, started) {
+        (Mode::Once(plan), Some(job), Some(started)) => {
+            let grant = &place.grant;
+            let ended = once::Ended { plan, grant, job, started, code, is_out_of_time };
+            ended.finish(call, signals).await
+        }
+        _ => End::Exit(code),
+    };
+    let (End::Exit(code) | End::Retry(code)) = end;
     // The check prints its result itself.
     let (released, _) = tokio::join!(place.release(), timeout(EXIT_DELAY, fence_check));
     match released {
-        ReleaseResult::Released if options.command.is_empty() || code == EXIT_LOST => code,
-        ReleaseResult::Released => {
+        ReleaseResult::Unknown(reason) => {
+            notice::print(format_args!("{name} stays locked until its lease expires: {reason}"));
+        }
+        _ if code == EXIT_LOST => {}
+        // For a result, the fence of its record has decided whether the lock lasted long enough.
+        ReleaseResult::Gone(reason) if !has_result => {
+            notice::print(format_args!("{name} was lost before it was released: {reason}"));
+            return End::Exit(code_if_lost);
+        }
+        _ if options.command.is_empty() => {}
+        _ => {
             let notes =
                 wanted.names.iter().map(|name| note_exit(endpoints.clone(), name, token, code));
             // If this fails, as on etcd, the history only lacks the code.
             _ = timeout(EXIT_DELAY, join_all(notes)).await;
-            code
-        }
-        ReleaseResult::Gone(_) if code == EXIT_LOST => code,
-        ReleaseResult::Gone(reason) => {
-            failed(format_args!("{name} was lost before it was released: {reason}"), code_if_lost)
-        }
-        ReleaseResult::Unknown(reason) => {
-            failed(format_args!("{name} stays locked until its lease expires: {reason}"), code)
         }
     }
+    end
 }
 
 /// Adds the exit code to the history of a lock.

@@ -1,20 +1,23 @@
 //! `lock --once`: the flags, and the steps before and after the job. The record and its rules are the library's.
 
+use std::io::{self, IsTerminal};
+use std::num::NonZeroU32;
 use std::time::Duration;
 
-use clap::{Args, value_parser};
-use holdfast_client::internal::once::{self, DEFAULT_ATTEMPTS, Plan, Started, Turn};
-use holdfast_client::{Client, Error, Held};
-use tokio::time::Instant;
+use clap::Args;
+use holdfast_client::internal::once::{self, DEFAULT_ATTEMPTS, Plan, Record, Started, Turn};
+use holdfast_client::{Client, Error, Grant, Held};
+use tokio::time::{Instant, sleep};
 
 use super::options::{Mode, Wanted};
-use super::{EXIT_UNRECORDED, failed, place, signal_code};
-use crate::cli::job::Signals;
+use super::{Call, EXIT_UNRECORDED, End, failed, place, signal_code};
+use crate::cli::job::{Job, Signals};
+use crate::cli::locks::runs::time_text;
 use crate::cli::{duration, notice};
 
 /// With the default `--grace`, a job outlasts an outage of 39 s.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(60);
-/// Cron mails all output, so without a terminal a reserve reports only a longer outage.
+/// Cron mails all output, so without a terminal a caller reports only a longer outage.
 pub const REPORT_OUTAGE_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Args)]
@@ -23,9 +26,13 @@ pub struct OnceOptions {
     #[arg(long, value_name = "ID", requires = "command")]
     once: Option<String>,
 
-    /// With --once: how many attempts all machines together may make. 1 means at most once [default: 3]
-    #[arg(long, value_name = "N", requires = "once", value_parser = value_parser!(u32).range(1..))]
-    attempts: Option<u32>,
+    /// With --once: how many attempts all machines together may make, or "unlimited". 1 means at most once [default: 3]
+    #[arg(long, value_name = "N", requires = "once", value_parser = parse_attempts)]
+    attempts: Option<Attempts>,
+
+    /// With --once: after a failure, keep the lock for this long, and then queue for another attempt [default: exit]
+    #[arg(long, value_name = "DURATION", requires = "once", value_parser = duration::parse)]
+    retry_pause: Option<Duration>,
 
     /// With --once: forget the ID this long after its last attempt, as in 720h [default: never]
     #[arg(long, value_name = "DURATION", requires = "once", value_parser = duration::parse)]
@@ -38,10 +45,34 @@ impl OnceOptions {
         Some(Plan {
             name: name.to_owned(),
             id: self.once.clone()?,
-            attempts: self.attempts.unwrap_or(DEFAULT_ATTEMPTS),
+            attempts: self.attempts.map_or(Some(DEFAULT_ATTEMPTS), |Attempts(limit)| limit),
+            retry_pause: self.retry_pause,
             retention: self.retention,
         })
     }
+}
+
+/// `None` is unlimited.
+#[derive(Debug, Clone, Copy)]
+struct Attempts(Option<u32>);
+
+fn parse_attempts(text: &str) -> Result<Attempts, String> {
+    match text.parse::<NonZeroU32>() {
+        Ok(limit) => Ok(Attempts(Some(limit.get()))),
+        Err(_) if text == "unlimited" => Ok(Attempts(None)),
+        Err(_) => Err(format!("give a number from 1 to {}, or \"unlimited\"", u32::MAX)),
+    }
+}
+
+/// Refuses an id that was written for a shell, but has passed through none.
+pub fn check_expanded(id: &str) -> Result<(), String> {
+    if id.split_once("$(").is_some_and(|(_, rest)| rest.contains(')')) {
+        return Err(format!(
+            "--once: the id {id:?} was not expanded, so the job would run once and never again; \
+             run this line through `sh -c`, or under Kubernetes use a variable that `env` defines, such as the Job's name"
+        ));
+    }
+    Ok(())
 }
 
 /// How a wait has ended well.
@@ -59,38 +90,93 @@ pub async fn admit(
     wanted: &Wanted,
     deadline: Option<Instant>,
 ) -> Result<Admission, Error> {
+    let Mode::Once(plan) = &wanted.mode else {
+        return Ok(Admission::Run(place::acquire(client, wanted, deadline).await?, None));
+    };
+    // This opens the session, whose state reports and limits an outage during the read too.
+    client.is_connected();
+    if let Some(record) = once::find_success(client, plan, time_left(deadline)).await? {
+        return Ok(skip(plan, &record));
+    }
     let mut unused = Vec::new();
     loop {
         let held = place::acquire(client, wanted, deadline).await?;
-        let Mode::Once(plan) = &wanted.mode else { return Ok(Admission::Run(held, None)) };
         match once::begin(&held, plan, &unused).await? {
             Turn::Started(started) => return Ok(Admission::Run(held, Some(started))),
-            Turn::Succeeded { .. } => return Ok(Admission::Skip),
-            Turn::Lost if deadline.is_none_or(|at| Instant::now() < at) => {
-                unused.push(held.token())
-            }
+            Turn::Succeeded(record) => return Ok(skip(plan, &record)),
+            Turn::Lost if !time_left(deadline).is_zero() => unused.push(held.token()),
             Turn::Lost => return Err(once::lost_after_wait()),
         }
     }
 }
 
-/// Records that the job has ended with `code`, and returns the exit code of this process.
-pub async fn finish(
-    started: Started,
-    mut code: u8,
-    is_out_of_time: bool,
-    signals: &mut Signals,
-) -> u8 {
-    let failure = match (code, signals.last_ending()) {
-        _ if is_out_of_time => Some("stopped by --max-time".to_owned()),
-        (0, None) => None,
-        // Many programs exit with 0 after they have given up their work in good order.
-        (0, Some(signal)) => {
-            code = signal_code(signal);
-            Some(format!("stopped by signal {signal}"))
+fn skip(plan: &Plan, success: &Record) -> Admission {
+    if io::stderr().is_terminal() {
+        let time = success.ended_ms.and_then(time_text);
+        let when = time.map_or("earlier".to_owned(), |time| format!("at {time}"));
+        notice::print(format_args!(
+            "{plan} succeeded {when}, so it is skipped; `holdfast runs NAME ID --clear` lets it run again"
+        ));
+    }
+    Admission::Skip
+}
+
+fn time_left(deadline: Option<Instant>) -> Duration {
+    deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
+}
+
+/// An attempt whose command has ended under the lock.
+pub struct Ended<'a> {
+    pub plan: &'a Plan,
+    pub grant: &'a Grant,
+    pub job: &'a Job,
+    pub started: Started,
+    pub code: u8,
+    pub is_out_of_time: bool,
+}
+
+impl Ended<'_> {
+    /// Judges and records the result, and pauses if the call may try again.
+    pub(super) async fn finish(self, call: &Call<'_>, signals: &mut Signals) -> End {
+        let Ended { plan, grant, job, started, code, is_out_of_time } = self;
+        let (code, failure) = match (code, signals.last_ending().await) {
+            _ if is_out_of_time => (code, Some("stopped by --max-time".to_owned())),
+            (0, None) => (0, None),
+            // Many programs exit with 0 after they have given up their work in good order.
+            (0, Some(signal)) => (signal_code(signal), Some(format!("stopped by signal {signal}"))),
+            _ => (code, Some(format!("exit code {code}"))),
+        };
+        let (attempt, can_retry) =
+            (started.attempt(), failure.is_some() && job.clear_failed().await);
+        if let Err(reason) = record(started, failure, code, call, signals).await {
+            return End::Exit(failed(reason, EXIT_UNRECORDED));
         }
-        _ => Some(format!("exit code {code}")),
-    };
+        let pause = match plan.pause_after(attempt) {
+            Some(pause) if can_retry && signals.last_ending().await.is_none() => pause,
+            _ => return End::Exit(code),
+        };
+        let left = time_left(call.deadline);
+        let next = if pause < left {
+            &format!("queueing again in {pause:?}")
+        } else {
+            "the wait leaves no time for another"
+        };
+        notice::print(format_args!("attempt {attempt} has failed with exit code {code}; {next}"));
+        tokio::select! {
+            biased;
+            signal = signals.next_ending() => End::Exit(signal_code(signal)),
+            _ = once::pause(grant, pause.min(left)) => if pause < left { End::Retry(code) } else { End::Exit(code) },
+        }
+    }
+}
+
+async fn record(
+    started: Started,
+    failure: Option<String>,
+    code: u8,
+    call: &Call<'_>,
+    signals: &mut Signals,
+) -> Result<(), String> {
     let two_signals = async {
         signals.next_ending().await;
         notice::print(
@@ -98,13 +184,16 @@ pub async fn finish(
         );
         signals.next_ending().await;
     };
-    let reason = tokio::select! {
-        biased;
-        recorded = started.finish(failure, None) => match recorded {
-            Ok(()) => return code,
-            Err(error) => error.to_string(),
-        },
-        () = two_signals => format!("the exit code {code} may not be recorded, so the job can run again"),
+    let report_delay = async {
+        sleep(call.report_after).await;
+        notice::print("the job has ended, but its result is not recorded yet; still trying");
+        std::future::pending().await
     };
-    failed(reason, EXIT_UNRECORDED)
+    let recorded = started.finish(failure, call.wait.unwrap_or(Duration::MAX), None);
+    tokio::select! {
+        biased;
+        recorded = recorded => recorded.map_err(|error| error.to_string()),
+        () = two_signals => Err(format!("the exit code {code} may not be recorded, so the job can run again")),
+        never = report_delay => never,
+    }
 }

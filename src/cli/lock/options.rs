@@ -105,6 +105,7 @@ impl LockOptions {
         if let Some(plan) = self.once.plan(&self.name) {
             self.check_flags_for_once()?;
             plan.check().map_err(|error| format!("--once: {error}"))?;
+            once::check_expanded(&plan.id)?;
             return Ok(Wanted { names, mode: Mode::Once(plan) });
         }
         if names.len() > MAX_NAMES {
@@ -165,7 +166,7 @@ const HELP: &str = "\
 Examples:
   holdfast lock deploy -- ./deploy.sh              wait for the lock, then run
   holdfast lock deploy --try -- ./deploy.sh        fail at once if the lock is held
-  holdfast lock daily --once $(date -I) --max-time 1h -- ./report
+  holdfast lock daily --once $(date -I) --max-time 1h --retry-pause 1m -- ./report
                                                    run once today, on any machine with this line
   holdfast lock db --shared -- ./dump              run beside other readers, but no writer
   holdfast lock gpu --limit 4 -- ./train           run at most 4 at a time

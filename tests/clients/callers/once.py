@@ -2,14 +2,20 @@
 
 import asyncio
 import json
+import os
 import signal
+import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
 from holdfast_client import Client, Done, aio
 
 NAME = "app/python"
+# Seconds.
+PAUSE = 0.01
 
 
 def with_threads(hf: Client) -> None:
@@ -19,6 +25,10 @@ def with_threads(hf: Client) -> None:
     def fail(_: Any) -> None:
         raise ValueError("\udcff" + "é" * 300)
 
+    def fork(_: Any) -> int:
+        return os.waitpid(os.fork() or sys.exit(0), 0)[1]
+
+    assert hf.once(NAME, "fork", fork) == Done(True, 1, 0)
     assert hf.once(NAME, "value", lambda it: hf.current().token == it.token) == Done(True, 1, True)
     assert hf.once(NAME, "value", fail) == Done(False, 1, None)
     with pytest.raises(ValueError):
@@ -26,8 +36,15 @@ def with_threads(hf: Client) -> None:
     assert detail("long") == "ValueError: ?" + "é" * 121
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with pytest.raises(KeyboardInterrupt):
-        hf.once(NAME, "signal", lambda _: signal.raise_signal(signal.SIGINT))
+        hf.once(NAME, "signal", lambda _: signal.raise_signal(signal.SIGINT), retry_pause=PAUSE)
     assert detail("signal") == "KeyboardInterrupt"
+    assert hf.once(NAME, "signal", id).attempt == 2
+    for code, text in ((0, "must return"), (None, "must return"), (3, "^3$")):
+        with pytest.raises(SystemExit, match=text):
+            hf.once(NAME, f"exit-{code}", lambda _, code=code: sys.exit(code), retry_pause=PAUSE)
+        assert hf.once(NAME, f"exit-{code}", id).attempt == 2
+    with ThreadPoolExecutor() as pool, pytest.raises(RuntimeError, match="must return"):
+        pool.submit(hf.once, NAME, "exit-of-thread", lambda _: sys.exit(0)).result()
     with pytest.raises(RuntimeError, match="not reentrant"):
         hf.once(NAME, "outer", lambda _: hf.once(NAME, "inner", fail))
     unrun = asyncio.sleep(0)
@@ -54,7 +71,46 @@ async def with_asyncio(hf: aio.Client) -> None:
     may_end.set()
     assert rival is None, "the lock was released while the thread ran"
     assert await hf.once(NAME, "thread", lambda _: asyncio.sleep(0, "v")) == Done(True, 2, "v")
+    assert await hf.once(NAME, "plain", lambda _: "v") == Done(True, 1, "v")
+    with pytest.raises(SystemExit, match="must return"):
+        await hf.once(NAME, "exit-of-task", lambda _: sys.exit(0))
+
+
+async def with_cancellations(hf: aio.Client) -> None:
+    """Only a cancellation from outside the work is a stop."""
+
+    async def fail() -> None:
+        raise ValueError
+
+    async def cancel_own_parts(attempt: aio.Attempt) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await asyncio.Event().wait()
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        except ExceptionGroup:
+            if attempt.number == 1:
+                raise
+
+    assert await hf.once(NAME, "parts", cancel_own_parts, retry_pause=PAUSE) == Done(True, 2)
+
+    async def give_up(_: aio.Attempt) -> None:
+        limit.reschedule(0)
+        with suppress(asyncio.CancelledError):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(asyncio.Event().wait())
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(None) as limit:
+            await hf.once(NAME, "late", give_up, retry_pause=PAUSE)
+    # As in the clean-up of a task, a cancellation from before the call does not count.
+    asyncio.current_task().cancel()
+    with suppress(asyncio.CancelledError):
+        await asyncio.sleep(0)
+    assert await hf.once(NAME, "late", lambda _: asyncio.sleep(0)) == Done(True, 2)
 
 
 with_threads(Client())
 asyncio.run(with_asyncio(aio.Client()))
+asyncio.run(with_cancellations(aio.Client()))

@@ -12,16 +12,24 @@ import (
 
 // onceFields are the fields that only the command once has.
 type onceFields struct {
-	Run         string
-	Attempts    *int
-	Retention   *float64
-	Fail, Panic bool
+	Run                    string
+	Attempts               *int
+	Retention              *float64
+	RetryPause             *float64 `json:"retry_pause"`
+	FailUntil              int      `json:"fail_until"`
+	Unlimited, Fail, Panic bool
 }
 
 func (d *driver) once(ctx context.Context, hf *holdfast.Client, c *call, done event) (err error) {
 	once := hf.Once(c.Name, c.Run)
 	if c.Attempts != nil {
 		once = once.Attempts(*c.Attempts)
+	}
+	if c.Unlimited {
+		once = once.UnlimitedAttempts()
+	}
+	if c.RetryPause != nil {
+		once = once.RetryPause(seconds(*c.RetryPause))
 	}
 	if c.Wait != nil {
 		once = once.Wait(seconds(*c.Wait))
@@ -38,7 +46,7 @@ func (d *driver) once(ctx context.Context, hf *holdfast.Client, c *call, done ev
 		if c.Panic {
 			panic("the work has panicked")
 		}
-		if c.Fail {
+		if c.Fail || a.Number < c.FailUntil {
 			return errors.New("the work has failed")
 		}
 		// Many programs end like this, which must not count as a success.

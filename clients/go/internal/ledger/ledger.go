@@ -73,6 +73,15 @@ func New(terms Terms, token int64) *Ledger {
 	return &Ledger{Terms: terms, token: token}
 }
 
+// Success judges a value that was read without the lock. It returns the attempt that has succeeded, or else 0.
+func Success(value string) uint32 {
+	var l Ledger
+	if l.decide(value, true, time.Time{}) != nil || l.Record.State != Succeeded {
+		return 0
+	}
+	return l.Record.Attempt
+}
+
 // Next returns the next step, or nil.
 func (l *Ledger) Next() Step {
 	switch {

@@ -112,6 +112,7 @@ class Engine:
         refuse_eventlet()
         self.settings = settings
         self.pid = os.getpid()
+        self.is_closing = False
         self.finished = Pending(self)
         self.pending: dict[int, Pending] = {}
         self.events, self.loop = Events(), Loop()
@@ -175,6 +176,7 @@ class Engine:
 
     def shut_down(self) -> None:
         """Begins to close. `finished` is resolved at the end."""
+        self.is_closing = True
         self.post(partial(self.session.step, steps.Shutdown()))
         self.post_call(self._end_streams)
         if self._running.acquire(blocking=False):

@@ -265,6 +265,9 @@ class KeyJobs:
 class Guard(KeyJobs):
     """What the guards of threads and of asyncio have in common."""
 
+    #: The ends of the hold after which it still sends calls.
+    _calls_outlast: tuple[Cause, ...] = _ORDERLY
+
     def __init__(self, ticket: Ticket, client: object) -> None:
         self._ticket = ticket
         # An unreferenced client closes itself.
@@ -370,7 +373,7 @@ class Guard(KeyJobs):
             cause = Cause.SESSION_ENDED
         elif ticket.has_ended() and isinstance(ticket.error, errors.LockLost):
             cause = ticket.error.cause
-        if cause and cause not in _ORDERLY:
+        if cause and cause not in self._calls_outlast:
             raise errors.StaleToken(str(machine.loss(ticket.spec.wants, cause)), cause)
         return tuple(
             (

@@ -192,6 +192,16 @@ class Ledger:
             raise InvalidArgument(f"{text}; correct or delete it") from None
 
 
+def find_success(terms: Terms, value: bytes | None) -> Record | None:
+    """Judges a value that was read without the lock. Only a holder acts on any other record."""
+    ledger = Ledger(terms, token=0)
+    try:
+        ledger.found(value or b"", revision=int(value is not None), now_ms=0)
+    except (Exhausted, InvalidArgument):
+        return None
+    return None if ledger.next() else ledger.record
+
+
 def record_key(name: str, id: str) -> bytes:
     """Checks the arguments, so that no record lies in the queue or the records of another name."""
     lock = to_name("name", name)

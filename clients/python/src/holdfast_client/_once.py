@@ -1,22 +1,26 @@
 """One call of `once`, without the waiting and the work, which differ between threads and asyncio.
 
-The caller owns the lock until the work has ended. Then the job that records the result owns it.
+    begin --> the work --> finish --> done
+      ^--- after a failure ---'
+
+The caller owns the lock, except while the job runs that records a result.
 """
 
 import inspect
 import math
+import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
-from typing import Generic, NamedTuple, Self, TypeVar
+from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from . import _blocks, _clock
 from . import _errors as errors
 from ._engine import Engine, Job
 from ._holds import Guard, Ticket, spec, want
-from ._ledger import MOST_ATTEMPTS, Ledger, Terms, record_key
+from ._ledger import MOST_ATTEMPTS, Ledger, Terms, find_success, record_key
 from ._loop import Routine
-from ._recorder import PAUSE_SECONDS, Recorder, Refusals
+from ._recorder import CHECK_SECONDS, PAUSE_SECONDS, Recorder, Refusals
 from ._settings import seconds, to_text, whole
 from ._waiting import Changes
 
@@ -28,8 +32,12 @@ DEFAULT_ATTEMPTS = 3
 _ASSUMED_WORK_SECONDS = 3600
 #: It also allows for an outage before the first attempt.
 _ASSUMED_OUTAGE_SECONDS = 60
-#: Over a hundred years, and well below the longest lease.
-_LONGEST_RETENTION_SECONDS = 2**32 - 1
+#: For a retention or a pause. It is over a hundred years, and well below the longest lease.
+_LONGEST_SECONDS = 2**32 - 1
+#: Even a shorter wait allows this for the first read.
+_LEAST_READ_SECONDS = 1.0
+#: What remains of a wait that has run out. 0 would be a try, which has a longer time limit.
+_LAST_MOMENT_SECONDS = 0.001
 #: With this value, waiters count as standbys and raise no alert.
 _LOCK_VALUE = b"holdfast:once"
 
@@ -69,9 +77,8 @@ class _RecorderJob(Job[None]):
 class Call(Generic[A]):
     """For a `with` block, whose end gives up all but the recording of a result."""
 
-    #: The guard and the ledger of the latest request for the lock.
+    #: The guard of the latest request for the lock.
     attempt: A
-    ledger: Ledger
 
     def __init__(
         self,
@@ -79,26 +86,38 @@ class Call(Generic[A]):
         guard: Callable[[Ticket], A],
         name: str,
         id: str,
-        attempts: int,
+        attempts: int | None,
         wait: float | None,
         retention: float | None,
+        retry_pause: float | None,
     ) -> None:
         self._engine = engine
         self._guard = guard
         self._id = id
+        limit = MOST_ATTEMPTS if attempts is None else attempts
         self._terms = Terms(
             key=record_key(name, id),
-            attempts=whole("attempts", attempts, MOST_ATTEMPTS),
+            attempts=whole("attempts", limit, MOST_ATTEMPTS),
             owner=engine.session.owner,
-            retention_seconds=_whole_seconds(retention),
+            retention_seconds=math.ceil(_optional_seconds("retention", retention)),
             ttl_seconds=engine.settings.ttl,
         )
         self._request = spec(wait, want(name, value=_LOCK_VALUE))
-        self._wait = default_wait(attempts, engine.settings.ttl) if wait is None else wait
+        self._pause = _optional_seconds("retry_pause", retry_pause)
+        usual_wait = default_wait(attempts, engine.settings.ttl, self._pause)
+        self._wait = usual_wait if wait is None else wait
+        self._deadline = _clock.now() + self._wait
+        #: What `begin` has found, and the number of that attempt or success.
+        self.must_work, self._number = False, 0
+        #: Whether the work was told to stop, and the exception of the latest attempt.
+        self.was_stopped = False
+        self._failure: BaseException | None = None
+        #: Whether the caller wants the lock back after the record, and whether it may take it.
+        self._will_pause = self._is_recorded = False
         self._ticket: Ticket | None = None
         self._earlier_tokens: tuple[int, ...] = ()
-        #: The job that writes or renews the start, and the one that writes the result.
-        self._starting: Job[None] | None = None
+        #: The job that reads, writes or renews before the result, and the one that writes that.
+        self._starting: Job[Any] | None = None
         self._finishing: Job[None] | None = None
 
     def __enter__(self) -> Self:
@@ -107,18 +126,113 @@ class Call(Generic[A]):
 
     @_blocks.watched
     def __exit__(self, *exception: object) -> None:
-        if self._finishing is None or self._finishing.is_settled():
+        # The traceback of the failure refers to this object.
+        self._will_pause, self._failure = False, None
+        if self._finishing is None or self._is_recorded or self._finishing.is_settled():
             self._leave()
 
     def begin(self, user: object) -> Iterator[Wait]:
-        """Yields the waits of a thread or task, until the start is recorded or the id is done."""
+        """Yields the waits of a thread or task, until it `must_work` or the call is `done`."""
+        self.must_work = False
+        if self._failure is not None:
+            yield from self._pause_and_leave()
+            if self._engine.is_closing or _clock.now() >= self._deadline:
+                return
         _blocks.refuse_deadlock(user, self._engine, self._request)
+        try:
+            if success := find_success(self._terms, (yield from self._read())):
+                self._number = success.attempt
+            else:
+                yield from self._take_turn()
+            self._failure = None
+        except (errors.Exhausted, errors.Busy, errors.Unavailable):
+            # Callers take these to mean that no work has run.
+            if self._failure is None:
+                raise
+
+    def finish(self, error: BaseException | None, *, was_cancelled: bool = False) -> Wait:
+        """Begins to record the end of the work. That continues even if the caller does not wait."""
+        ticket, failure = self.attempt._ticket, None
+        self._stop_starting()
+        if error is not None:
+            failure = "".join(traceback.format_exception_only(error)).strip()
+            # The exit of a child that the work has forked does not end the attempt.
+            self._failure = error if self._engine.is_inherited() else _made_loud(error)
+            has_ended = ticket.has_ended()
+            self.was_stopped = was_cancelled or has_ended or not isinstance(error, Exception)
+            if has_ended and getattr(ticket.error, "cause", None) is not errors.Cause.CLOSED:
+                # An attempt that has lost its lock has no result.
+                return Wait(ticket.changes, ticket.has_ended)
+            has_attempt = self._number < self._terms.attempts
+            self._will_pause = self._pause > 0 and has_attempt and not self.was_stopped
+
+        async def record() -> None:
+            try:
+                await self._recorder.finish(failure, self._wait)
+                self._is_recorded = True
+            finally:
+                if not self.tries_again():
+                    ticket.release()
+                self._engine.withdraw(job)
+
+        job = _RecorderJob(self._engine, record)
+        job.start()
+        self._finishing = job
+        ticket.statement = None
+        return Wait(job.changes, job.is_settled)
+
+    def tries_again(self) -> bool:
+        """After the wait of `finish`, whether to `begin` again."""
+        return self._is_recorded and self._will_pause
+
+    def done(self, value: T | None = None) -> Done[T]:
+        """Returns the result of the call, or raises the failure of its work or `Unrecorded`."""
+        if self._failure is not None:
+            raise self._failure
+        if self._finishing and not self._is_recorded:
+            raise errors.Unrecorded(
+                f"the work has succeeded, but {to_text(self._terms.key)!r} may not show that, "
+                f"so another caller may repeat it: {self._finishing.error}"
+            )
+        return Done(self.must_work, self._number, value)
+
+    def _pause_and_leave(self) -> Iterator[Wait]:
+        ticket, end = self.attempt._ticket, min(_clock.now() + self._pause, self._deadline)
+        ticket.statement, self._finishing = self._statement, None
+        self._will_pause = self._is_recorded = False
+        self._earlier_tokens = ()
+        while not self._engine.is_closing and _clock.now() < end:
+            ticket.progress()
+            yield Wait(Changes(), bool, CHECK_SECONDS)
+        self._leave()
+
+    def _read(self) -> Generator[Wait, None, bytes | None]:
+        """Reads the record without the lock, through outages within the wait.
+
+        Without an answer the caller queues, and meets the refusal or the outage again there.
+        A wait of 0 allows the time of only one call, so it raises `Unavailable` here.
+        """
+        engine = self._engine
+        end = _clock.now() + max(self._wait_left() or math.inf, _LEAST_READ_SECONDS)
+        while not engine.is_closing and (left := end - _clock.now()) > 0:
+            job = Job(engine, lambda: engine.keys.get(self._terms.key, tuple))
+            self._replace_starting(job)
+            yield Wait(job.changes, job.is_settled, left)
+            self._stop_starting()
+            if job.is_done:
+                return job.result
+            if not isinstance(job.error, errors.Unavailable):
+                break
+            if not self._wait:
+                job.raise_error()
+            yield Wait(Changes(), bool, PAUSE_SECONDS)
+        return None
+
+    def _take_turn(self) -> Iterator[Wait]:
         refusals = Refusals(self._engine.events, self._terms.key)
-        left = self._wait
-        deadline = _clock.now() + left
         while True:
             try:
-                yield from self._acquire(left)
+                yield from self._acquire(self._wait_left())
                 yield from self._start()
                 return
             except errors.Passing as refusal:
@@ -129,36 +243,12 @@ class Call(Generic[A]):
                     raise errors.Closed("the client is closed") from None
                 failure = errors.Unavailable(f"the work has not begun within the wait: {loss}")
             self._leave()
-            left = round(deadline - _clock.now() - PAUSE_SECONDS, 3)
-            if left <= 0:
+            if self._wait_left() <= PAUSE_SECONDS:
                 raise failure
             yield Wait(Changes(), bool, PAUSE_SECONDS)
 
-    def finish(self, error: BaseException | None) -> Wait:
-        """Begins to record the end of the work. That continues even if the caller does not wait."""
-        failure = None if error is None else "".join(traceback.format_exception_only(error)).strip()
-
-        async def record() -> None:
-            try:
-                await self._recorder.finish(failure)
-            finally:
-                self._engine.withdraw(job)
-
-        self._stop_starting()
-        job = _RecorderJob(self._engine, record)
-        job.start()
-        self._finishing = job
-        self.attempt._ticket.statement = None
-        return Wait(job.changes, job.is_settled)
-
-    def done(self, value: T | None = None) -> Done[T]:
-        """Returns the result of a call whose work has not failed, or raises `Unrecorded`."""
-        if self._finishing and not self._finishing.is_done:
-            raise errors.Unrecorded(
-                f"the work has succeeded, but {to_text(self._terms.key)!r} may not show that, "
-                f"so another caller may repeat it: {self._finishing.error}"
-            )
-        return Done(self.ledger.has_started, self.ledger.record.attempt, value)
+    def _wait_left(self) -> float:
+        return min(max(round(self._deadline - _clock.now(), 3), _LAST_MOMENT_SECONDS), self._wait)
 
     def _acquire(self, wait: float) -> Iterator[Wait]:
         ticket = Ticket(self._engine, replace(self._request, wait=wait))
@@ -172,12 +262,13 @@ class Call(Generic[A]):
 
     def _start(self) -> Iterator[Wait]:
         ticket = self.attempt._ticket
-        self.ledger = Ledger(self._terms, ticket.token, self._earlier_tokens)
+        ledger = Ledger(self._terms, ticket.token, self._earlier_tokens)
         self._earlier_tokens += (ticket.token,)
-        self._recorder = Recorder(self.attempt, self.ledger)
+        self._recorder = Recorder(self.attempt, ledger)
         job = self._run(self._recorder.settle)
         yield Wait(ticket.changes, lambda: job.is_settled() or ticket.has_ended())
-        if job.is_done and not self.ledger.has_started:
+        if job.is_done and not ledger.has_started:
+            self._number = ledger.record.attempt
             return
         job.raise_error()
         # After an outage, the start may be confirmed before a renewal is. The work would then be
@@ -188,15 +279,20 @@ class Call(Generic[A]):
         ticket.check()
         ticket.progress()
         self.attempt.id = self._id
-        self.attempt.number = self.ledger.record.attempt
-        if self.ledger.lease:
+        self.attempt.number = self._number = ledger.record.attempt
+        self.must_work = True
+        if ledger.lease:
             self._run(self._recorder.renew)
 
     def _run(self, routine: Callable[[], Routine[None]]) -> Job[None]:
+        job = _RecorderJob(self._engine, routine, self.attempt._ticket.changes)
+        self._replace_starting(job)
+        return job
+
+    def _replace_starting(self, job: Job[Any]) -> None:
         self._stop_starting()
-        self._starting = _RecorderJob(self._engine, routine, self.attempt._ticket.changes)
-        self._starting.start()
-        return self._starting
+        self._starting = job
+        job.start()
 
     def _stop_starting(self) -> None:
         if self._starting:
@@ -212,8 +308,9 @@ class Call(Generic[A]):
                 self.attempt._release()
 
 
-def default_wait(attempts: int, ttl_seconds: int) -> float:
-    return attempts * (_ASSUMED_WORK_SECONDS + 2 * ttl_seconds) + _ASSUMED_OUTAGE_SECONDS
+def default_wait(attempts: int | None, ttl_seconds: int, pause: float = 0) -> float:
+    each = _ASSUMED_WORK_SECONDS + 2 * ttl_seconds + pause
+    return (attempts or DEFAULT_ATTEMPTS) * each + _ASSUMED_OUTAGE_SECONDS
 
 
 def check_work(work: object, *, may_be_async: bool) -> None:
@@ -230,12 +327,25 @@ def check_returned(value: object) -> None:
         raise TypeError(f"the work has returned {value!r}: it must run that to its end itself")
 
 
-def _whole_seconds(retention: float | None) -> int:
-    if retention is None:
-        return 0
-    if not 0 < seconds("retention", retention) <= _LONGEST_RETENTION_SECONDS:
+def _made_loud(error: BaseException) -> BaseException:
+    """An exit with 0 is no success, because handlers of TERM exit so too. It must not look so."""
+    if not isinstance(error, SystemExit) or error.code not in (None, 0):
+        return error
+    text = (
+        "the work of `once` has called sys.exit(0), so its attempt has failed and can be repeated: "
+        "finished work must return (with click, pass standalone_mode=False)"
+    )
+    # Python prints the text of an exit only for the main thread.
+    is_main = threading.current_thread() is threading.main_thread()
+    loud = SystemExit(text) if is_main else RuntimeError(text)
+    loud.__cause__ = error
+    return loud
+
+
+def _optional_seconds(name: str, value: float | None) -> float:
+    if value is not None and not 0 < seconds(name, value) <= _LONGEST_SECONDS:
         raise errors.InvalidArgument(
-            f"retention must be more than 0 and at most {_LONGEST_RETENTION_SECONDS} seconds, "
-            f"or None to keep the record, not {retention!r}"
+            f"{name} must be more than 0 and at most {_LONGEST_SECONDS} seconds, "
+            f"or None, not {value!r}"
         )
-    return math.ceil(retention)
+    return value or 0

@@ -1,4 +1,4 @@
-"""Performs the steps of a `Ledger` on the thread of the calls, for as long as the lock is held.
+"""Performs the steps of a `Ledger` on the thread of the calls.
 
 There, neither a blocked event loop nor an interrupted caller keeps a result from being recorded.
 """
@@ -11,39 +11,49 @@ from typing import TypeVar
 from . import _clock
 from . import _errors as errors
 from . import _messages as pb
-from ._errors import HoldfastError
+from ._errors import Cause, HoldfastError
 from ._events import Events
 from ._holds import Guard
 from ._keys import Fences, Keys
 from ._ledger import Grant, Ledger, Read, Step, Write
-from ._machine import loss
+from ._loop import Task
+from ._machine import CLOSE_SECONDS
 from ._settings import to_text
 
 M = TypeVar("M")
 
 #: Between two tries. The calls themselves move to another member without this pause.
 PAUSE_SECONDS = 0.25
-#: An alarm lasts until an operator acts, and leases are renewed meanwhile, so no loss would end it.
+#: How often a caller without work reads the clock and satisfies the watchdog.
+CHECK_SECONDS = 0.1
+#: For a start. An alarm lasts until an operator acts, and no loss of the lock would end it.
 _LONGEST_REFUSAL_SECONDS = 60.0
 
 
 class Refusals:
     """Logs and limits a series of refusals."""
 
-    def __init__(self, events: Events, key: bytes) -> None:
+    def __init__(self, events: Events, key: bytes, limit: float = _LONGEST_REFUSAL_SECONDS) -> None:
         self._events = events
         self._key = to_text(key)
-        self._deadline = inf
+        self._limit = limit
+        self._began = inf
 
-    def tolerate(self, error: errors.Passing) -> None:
+    def tolerate(self, error: HoldfastError) -> None:
         """Raises `Refused` once the series has lasted too long."""
         text = f"the cluster refuses a call for {self._key!r}: {error}"
-        if _clock.now() >= self._deadline:
+        if _clock.now() >= self._began + self._limit:
             raise errors.Refused(text) from None
-        if self._deadline == inf:
-            self._deadline = _clock.now() + _LONGEST_REFUSAL_SECONDS
-            text += f"; trying again for up to {_LONGEST_REFUSAL_SECONDS:.0f} s"
+        if self._began == inf:
+            self._began = _clock.now()
+            text += f"; trying again for up to {self._limit:.0f} s"
             self._events.emit(logging.WARNING, "refused", text, key=self._key)
+
+
+class _ResultGuard(Guard):
+    """The fence protects the write of a result, so the deadline for work does not apply to it."""
+
+    _calls_outlast = (Cause.CLOSED, Cause.UNCONFIRMED, Cause.WATCHDOG)
 
 
 class Recorder:
@@ -55,10 +65,14 @@ class Recorder:
         self._ticket = guard._ticket
         self._engine = guard._ticket.engine
         self._key = ledger.terms.key
+        #: The latest error after which a step was repeated.
+        self._trouble: HoldfastError = errors.Unavailable("no answer in time")
 
     async def settle(self) -> None:
-        """Performs steps until the ledger has no more."""
-        refusals = Refusals(self._engine.events, self._key)
+        """Performs the steps before a result, through outages and a short alarm."""
+        await self._settle(errors.Passing, Refusals(self._engine.events, self._key))
+
+    async def _settle(self, tolerated: type[HoldfastError], refusals: Refusals) -> None:
         while step := self._ledger.next():
             # The watchdog is meant for the work.
             self._ticket.progress()
@@ -66,12 +80,11 @@ class Recorder:
                 await self._perform(step)
             except errors.LeaseEnded:
                 self._ledger.lease_ended()
-            except errors.PermissionDenied as error:
-                prefix = f"{self._guard.name}.once/"
-                text = f"{error}: the user needs readwrite on the prefix {prefix!r}"
-                raise errors.PermissionDenied(text) from None
-            except (errors.Unavailable, errors.Passing) as error:
-                if isinstance(error, errors.Passing):
+            except (errors.LockLost, errors.Closed):
+                raise
+            except (errors.Unavailable, tolerated) as error:
+                self._trouble = error
+                if not isinstance(error, errors.Unavailable):
                     refusals.tolerate(error)
                 await self._engine.calls.loop.sleep(PAUSE_SECONDS)
 
@@ -94,19 +107,35 @@ class Recorder:
             except HoldfastError as error:
                 self._log(logging.WARNING, "refused", "cannot renew the lease", error)
 
-    async def finish(self, failure: str | None) -> None:
-        """Records the result, and then releases the lock."""
+    async def finish(self, failure: str | None, wait: float) -> None:
+        """Records the result. `wait` is the whole wait of the call, which counts again from now."""
+        self._guard = _ResultGuard(self._ticket, self._guard._client)
         first_lease = self._ledger.lease
         try:
             self._ledger.finish(failure, _now_ms())
-            await self.settle()
+            # A result outlasts at least what a start does: an outage of a TTL, and then an alarm.
+            await self._offer(max(wait, self._ledger.terms.ttl_seconds + _LONGEST_REFUSAL_SECONDS))
             if first_lease:
                 await self._revoke(first_lease)
         except HoldfastError as error:
             self._log(logging.ERROR, "unrecorded", "cannot record the result", error)
             raise
+
+    async def _offer(self, limit: float) -> None:
+        """Tries for `limit` seconds, but only as long as a closing client waits for its work."""
+        engine, deadline = self._engine, _clock.now() + limit
+        refusals = Refusals(engine.events, self._key, limit)
+        task = Task(engine.calls.loop, self._settle(HoldfastError, refusals))
+        try:
+            while not await engine.calls.loop.until(task.ended, task.is_done, CHECK_SECONDS):
+                self._ticket.progress()
+                if engine.is_closing:
+                    deadline = min(deadline, _clock.now() + engine.settings.grace + CLOSE_SECONDS)
+                if _clock.now() >= deadline:
+                    raise self._trouble
+            task.result()
         finally:
-            self._ticket.release()
+            task.cancel()
 
     async def _revoke(self, lease: int) -> None:
         try:
@@ -140,7 +169,7 @@ class Recorder:
         self, method: str, request: object, kind: type[M], *, writes: bool = False
     ) -> M:
         """Takes its turn among the client's calls. Raises `LockLost` if the lock is not held."""
-        calls, session = self._engine.calls, self._engine.session
+        calls = self._engine.calls
 
         async def call(_: Keys, fences: Fences) -> M:
             # The calls on leases take no fence.
@@ -148,15 +177,16 @@ class Recorder:
             return await calls.unary(method, request, kind, writes=writes, fences=fences)
 
         job = self._guard._job(call)
-        # The guard of a closing client allows writes without a limit.
-        if _clock.now() >= session.usable_until:
-            raise loss(self._ticket.spec.wants, session.expiry_cause)
         try:
             job.start()
             await calls.loop.until(job.changes, job.is_settled)
             if not job.is_done:
                 job.raise_error()
             return job.result
+        except errors.PermissionDenied as error:
+            prefix = f"{self._guard.name}.once/"
+            text = f"{error}: the user needs readwrite on the prefix {prefix!r}"
+            raise errors.PermissionDenied(text) from None
         finally:
             self._engine.withdraw(job)
 

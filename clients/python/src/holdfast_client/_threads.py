@@ -555,51 +555,61 @@ class Client(BaseClient[Lock], _Keys):
         id: str,
         work: Callable[[Attempt], T],
         *,
-        attempts: int = _once.DEFAULT_ATTEMPTS,
+        attempts: int | None = _once.DEFAULT_ATTEMPTS,
         wait: float | None = None,
         retention: float | None = None,
+        retry_pause: float | None = None,
     ) -> _once.Done[T]:
         """Waits for the lock `name`, and runs `work` unless `id` has succeeded in any process.
 
             hf.once("billing/nightly", "2026-12-28", lambda attempt: report(attempt.id))
 
-        This returns only if a success is recorded, in the key `NAME.once/ID`. A call makes at most
-        one attempt. That fails if the work raises, or the hold ends before the work returns. The
-        exception is passed on, and the next caller makes the next attempt.
+        This returns only if a success is recorded, in the key `NAME.once/ID`. An attempt fails if
+        the work raises or exits, or the hold ends before the work returns. The exception is passed
+        on, and the next caller makes the next attempt. `sys.exit(0)` becomes an exit with an error.
 
-        The result is written for as long as the lock is held, also after an interruption of the
-        caller. After `Unrecorded`, or a crash at that moment, the work can run again.
+        The result is offered until the cluster accepts or fences it, also after an interruption of
+        the caller. After `Unrecorded`, or a crash at that moment, the work can run again.
 
         Args:
             attempts: The limit for all callers together, after which this raises `Exhausted`.
-                1 means at most once.
-            wait: The seconds after which a waiter raises `Busy` or `Unavailable`. The default is
-                a little more than an hour for each attempt.
+                1 means at most once, and None is unlimited.
+            wait: The seconds after which a waiter raises `Busy` or `Unavailable`. They count again
+                for the result. The default is a little more than an hour for each attempt, or for
+                three if they are unlimited.
             retention: The seconds after which the record is deleted. By default it stays.
+            retry_pause: The seconds for which the call keeps the lock after an `Exception` of the
+                work, before it queues again. When the attempts or the wait are used up, it raises
+                the latest one. By default a call makes one attempt.
         """
         _once.check_work(work, may_be_async=False)
         thread, guard = threading.current_thread(), partial(Attempt, client=self)
-        with _once.Call(self._engine(), guard, name, id, attempts, wait, retention) as call:
-            for step in call.begin(thread):
-                block(*step)
-            if not call.ledger.has_started:
-                return call.done()
-            try:
-                _blocks.note_entered(thread, call.attempt._ticket)
-                value = work(call.attempt)
-                _once.check_returned(value)
-                call.attempt.check()
-            except BaseException as error:
-                block(*call.finish(error))
-                raise
-            recording = call.finish(None)
-            try:
-                block(*recording)
-            except BaseException:
-                # The process may be about to end, so only a second interruption ends the wait.
-                block(*recording)
-                raise
-            return call.done(value)
+        options = attempts, wait, retention, retry_pause
+        with _once.Call(self._engine(), guard, name, id, *options) as call:
+            while True:
+                for step in call.begin(thread):
+                    block(*step)
+                if not call.must_work:
+                    return call.done()
+                value = None
+                try:
+                    _blocks.note_entered(thread, call.attempt._ticket)
+                    value = work(call.attempt)
+                    _once.check_returned(value)
+                    call.attempt.check()
+                except BaseException as error:
+                    recording = call.finish(error)
+                else:
+                    recording = call.finish(None)
+                try:
+                    block(*recording)
+                except BaseException:
+                    # The process may be about to end, so only a second interruption ends the wait.
+                    if not call.was_stopped:
+                        block(*recording)
+                    raise
+                if not call.tries_again():
+                    return call.done(value)
 
     def lead(self, name: str, *, value: str | bytes = b"") -> Campaign:
         """Campaigns in an election, and yields each term that this process wins.

@@ -31,6 +31,7 @@ from typing import Any, ParamSpec, Self, TypeVar, Unpack
 from . import _blocks, _jobs, _loop, _once
 from ._base import BaseClient, BaseLock, candidacy, check_closed, namer
 from ._blocks import Blocks
+from ._cancellation import Cancellation
 from ._engine import Job, Pending
 from ._errors import Busy, Closed, LockLost, StillHeld
 from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
@@ -459,40 +460,46 @@ class Client(BaseClient[Lock], _Keys):
         id: str,
         work: Callable[[Attempt], Awaitable[T]],
         *,
-        attempts: int = _once.DEFAULT_ATTEMPTS,
+        attempts: int | None = _once.DEFAULT_ATTEMPTS,
         wait: float | None = None,
         retention: float | None = None,
+        retry_pause: float | None = None,
     ) -> _once.Done[T]:
         """Like `holdfast_client.Client.once`, for an async function.
 
-        A loss cancels the work, and cancelled work is a failed attempt. A cancellation after the
-        work has succeeded is raised when the result is recorded. A second one is raised at once,
-        and the client goes on recording in the background.
+        A loss cancels the work. Cancelled work is no success, even if it catches that and returns.
+        A cancellation after the work has ended is raised when the result is recorded. A second one
+        is raised at once, and the client continues to record in the background.
         """
         _once.check_work(work, may_be_async=True)
         guard = partial(Attempt, client=self)
-        with _once.Call(self._engine(), guard, name, id, attempts, wait, retention) as call:
-            for step in call.begin(_current_task()):
-                await _wait(*step)
-            if not call.ledger.has_started:
-                return call.done()
-            try:
-                async with _WorkScope(call.attempt._ticket, self):
-                    value = await work(call.attempt)
-                _once.check_returned(value)
-            except BaseException as error:
-                recording = call.finish(error)
-                # A coroutine that is being closed must not suspend.
-                if not isinstance(error, GeneratorExit):
+        options = attempts, wait, retention, retry_pause
+        with _once.Call(self._engine(), guard, name, id, *options) as call:
+            while True:
+                for step in call.begin(_current_task()):
+                    await _wait(*step)
+                if not call.must_work:
+                    return call.done()
+                value, cancellation = None, Cancellation(_current_task())
+                try:
+                    async with _WorkScope(call.attempt._ticket, self):
+                        value = await cancellation.finish(work(call.attempt))
+                    _once.check_returned(value)
+                except BaseException as error:
+                    recording = call.finish(error, was_cancelled=cancellation.is_requested())
+                    # A coroutine that is being closed must not suspend.
+                    if isinstance(error, GeneratorExit):
+                        raise
+                else:
+                    recording = call.finish(None)
+                try:
                     await _wait(*recording)
-                raise
-            recording = call.finish(None)
-            try:
-                await _wait(*recording)
-            except asyncio.CancelledError:
-                await _wait(*recording)
-                raise
-            return call.done(value)
+                except asyncio.CancelledError:
+                    if not call.was_stopped:
+                        await _wait(*recording)
+                    raise
+                if not call.tries_again():
+                    return call.done(value)
 
     async def lead(
         self, name: str, work: Callable[[Held], Awaitable[T]], *, value: str | bytes = b""

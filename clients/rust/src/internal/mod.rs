@@ -21,5 +21,7 @@ pub mod once {
     pub use crate::once::record::{
         DEFAULT_ATTEMPTS, LOCK_VALUE, Plan, Record, SEPARATOR, State, check_name,
     };
-    pub use crate::once::turn::{Started, Turn, begin, lost_after_wait, unix_ms};
+    pub use crate::once::turn::{
+        Started, Turn, begin, find_success, lost_after_wait, pause, unix_ms,
+    };
 }

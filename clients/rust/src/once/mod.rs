@@ -1,13 +1,15 @@
 //! Work that is done once for each id, by whichever caller holds the lock of its name.
 //!
 //! ```text
-//! wait for NAME -> read NAME.once/ID -> write "started" -> work -> write the result -> release
-//!                      \-> it has succeeded, or has no attempt left ------------------^
+//! read NAME.once/ID -> wait for NAME -> read again -> write "started" -> work -> write the result -> [pause] -> release
+//!    \-> it has succeeded                  \-> it has succeeded, or has no attempt left -------------------------^
 //! ```
 //!
-//! `record.rs` has the format and the pure rules, `store.rs` the calls, and `turn.rs` the steps of a holder, which
-//! `holdfast lock --once` shares. `docs/reference/once.md` is the contract with the other libraries.
+//! `record.rs` has the format and the pure rules, `store.rs` the reads and writes, and `turn.rs` the steps, which
+//! `holdfast lock --once` shares. `call.rs` puts them around a future. `docs/reference/once.md` is the contract with the
+//! other libraries.
 
+mod call;
 pub(crate) mod record;
 mod store;
 pub(crate) mod turn;
@@ -16,18 +18,19 @@ use std::fmt::Display;
 use std::ops::Deref;
 use std::time::Duration;
 
-use self::record::{DEFAULT_ATTEMPTS, LOCK_VALUE, Plan};
-use self::turn::{Started, Turn};
+use self::call::{Admission, Call};
+use self::record::{DEFAULT_ATTEMPTS, Plan};
 use crate::client::Client;
 use crate::error::Error;
 use crate::held::{Grant, Held};
 
 impl Client {
-    /// Describes work that must succeed once for `id`, such as a date or the number of a migration. All ids of a
+    /// Describes work that must succeed once for `id`, such as a date or the number of an invoice. All ids of a
     /// `name` share the lock `name`, so they run one at a time.
     pub fn once(&self, name: impl Into<String>, id: impl Into<String>) -> Once {
         let (name, id) = (name.into(), id.into());
-        let plan = Plan { name, id, attempts: DEFAULT_ATTEMPTS, retention: None };
+        let plan =
+            Plan { name, id, attempts: Some(DEFAULT_ATTEMPTS), retention: None, retry_pause: None };
         Once { client: self.clone(), plan, wait: None }
     }
 }
@@ -56,11 +59,18 @@ pub struct Once {
 impl Once {
     /// How many attempts all callers together may make. The default is 3, and 1 means at most once.
     pub fn attempts(mut self, attempts: u32) -> Once {
-        self.plan.attempts = attempts;
+        self.plan.attempts = Some(attempts);
         self
     }
 
-    /// How long to wait for the lock. The default is an hour and two TTLs for each attempt, and one more minute.
+    /// Lets every caller try, however many attempts have failed. The default wait is that of three attempts.
+    pub fn unlimited_attempts(mut self) -> Once {
+        self.plan.attempts = None;
+        self
+    }
+
+    /// How long to wait for the lock, and after the work again for the record of its result. The default is an hour,
+    /// two TTLs and the retry pause for each attempt, and one more minute.
     pub fn wait(mut self, limit: Duration) -> Once {
         self.wait = Some(limit);
         self
@@ -72,12 +82,19 @@ impl Once {
         self
     }
 
+    /// Tries again after a failure: the call keeps the lock for `pause`, and then queues behind the other callers.
+    /// Give this option last.
+    pub fn retry_pause(mut self, pause: Duration) -> Retrying {
+        self.plan.retry_pause = Some(pause);
+        Retrying(self)
+    }
+
     /// Makes one attempt at `work`, unless the id has succeeded. The inner error is that of `work`, and the beginning
     /// of its text is in the record.
     ///
-    /// A loss drops `work` where it waits. Its attempt then counts as crashed, as it does if `work` returns after a loss,
-    /// after a panic, or if this future is dropped. Otherwise its result is recorded even if this future is dropped, and
-    /// [`Client::close`] waits for that as for a guard.
+    /// A loss drops `work` where it waits. Its attempt then counts as crashed, as it does if `work` returns after a loss.
+    /// It has failed if `work` panics, or if this future is dropped or the client closed before `work` returns. A result
+    /// is recorded even if this future is dropped, and [`Client::close`] waits for that as for a guard.
     ///
     /// # Errors
     ///
@@ -89,39 +106,53 @@ impl Once {
         self,
         work: impl AsyncFnOnce(Attempt) -> Result<T, E>,
     ) -> Result<Result<Done<T>, E>, Error> {
-        self.plan.check()?;
-        let ttl = self.client.session()?.setup.settings.ttl;
-        let mut wait = self.wait.unwrap_or_else(|| self.plan.default_wait(None, ttl));
-        let deadline = self.client.now().saturating_add(wait);
-        let mut unused = Vec::new();
-        loop {
-            let request = self.client.lock(&self.plan.name).value(LOCK_VALUE);
-            let held = request.wait(wait).acquire().await?;
-            match turn::begin(&held, &self.plan, &unused).await? {
-                Turn::Succeeded { attempt } => return Ok(Ok(Done { attempt, output: None })),
-                Turn::Started(started) => return self.attempt(held, started, work).await,
-                Turn::Lost => unused.push(held.token()),
-            }
-            wait = deadline.saturating_sub(self.client.now());
-            if wait.is_zero() {
-                return Err(turn::lost_after_wait());
-            }
+        let call = Call::new(self)?;
+        match call.admit().await? {
+            Admission::Skip { attempt } => Ok(Ok(Done { attempt, output: None })),
+            Admission::Run(attempt, running) => running.run(async { work(attempt).await }).await,
         }
     }
+}
 
-    async fn attempt<T, E: Display>(
-        &self,
-        held: Held,
-        started: Started,
-        work: impl AsyncFnOnce(Attempt) -> Result<T, E>,
+/// A [`Once`] with a [retry pause](Once::retry_pause), whose work can therefore be called several times.
+#[derive(Debug, Clone)]
+#[must_use = "this does nothing before `run`"]
+pub struct Retrying(Once);
+
+impl Retrying {
+    /// As [`Once::run`], but tries again after an error of `work`. When the attempts or the wait are used up, it returns
+    /// the latest such error.
+    ///
+    /// # Errors
+    ///
+    /// As [`Once::run`]. No attempt follows these.
+    pub async fn run<T, E: Display>(
+        self,
+        mut work: impl AsyncFnMut(Attempt) -> Result<T, E>,
     ) -> Result<Result<Done<T>, E>, Error> {
-        let number = started.attempt();
-        let attempt = Attempt { held: held.clone(), id: self.plan.id.clone(), number };
-        // Work that returns after the end of its hold may have given up half way, so its result does not count.
-        let result = held.clone().supervise(async { work(attempt).await }).await?;
-        let failure = result.as_ref().err().map(E::to_string);
-        started.finish(failure, Some(held)).await?;
-        Ok(result.map(|output| Done { attempt: number, output: Some(output) }))
+        let call = Call::new(self.0)?;
+        let mut admission = call.admit().await?;
+        loop {
+            let (attempt, running) = match admission {
+                Admission::Skip { attempt } => return Ok(Ok(Done { attempt, output: None })),
+                Admission::Run(attempt, running) => (attempt, running),
+            };
+            let kept = attempt.clone();
+            let failure = match running.run(async { work(attempt).await }).await? {
+                Ok(done) => return Ok(Ok(done)),
+                Err(failure) => failure,
+            };
+            if !call.pause(kept).await {
+                return Ok(Err(failure));
+            }
+            admission = match call.admit().await {
+                // Callers take these to mean that no work has run.
+                Err(Error::Exhausted(_) | Error::Busy(_) | Error::Unavailable(_)) => {
+                    return Ok(Err(failure));
+                }
+                admitted => admitted?,
+            };
+        }
     }
 }
 

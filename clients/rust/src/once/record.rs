@@ -18,8 +18,8 @@ pub const DEFAULT_ATTEMPTS: u32 = 3;
 /// Records stay in the members' memory, so they are small.
 const MAX_ID_BYTES: usize = 256;
 const MAX_DETAIL_BYTES: usize = 256;
-/// Over a hundred years, and well below the longest lease.
-const MAX_RETENTION: Duration = Duration::from_secs(u32::MAX as u64);
+/// For a retention or a pause. It is over a hundred years, and well below the longest lease.
+const MAX_DURATION: Duration = Duration::from_secs(u32::MAX as u64);
 /// The default wait allows this for work without a time limit.
 const ASSUMED_WORK: Duration = Duration::from_secs(3_600);
 /// The default wait allows this for an outage at its start.
@@ -31,14 +31,16 @@ const ASSUMED_OUTAGE: Duration = Duration::from_secs(60);
 pub struct Plan {
     pub name: String,
     pub id: String,
-    pub attempts: u32,
+    /// `None` is unlimited.
+    pub attempts: Option<u32>,
     pub retention: Option<Duration>,
+    pub retry_pause: Option<Duration>,
 }
 
 /// What a holder does about the record that it has read.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    Skip { attempt: u32 },
+    Skip(Record),
     Start { attempt: u32 },
 }
 
@@ -50,11 +52,13 @@ impl Plan {
             format!("an id must have 1 to {MAX_ID_BYTES} bytes, not {}", self.id.len())
         } else if self.id.contains(char::is_control) {
             format!("the id {:?} must not have control characters", self.id)
-        } else if self.attempts == 0 {
+        } else if self.attempts == Some(0) {
             "the number of attempts must be at least 1".to_owned()
-        } else if self.retention.is_some_and(|it| it.is_zero() || it > MAX_RETENTION) {
+        } else if self.retry_pause.is_some_and(|it| it.is_zero() || it > MAX_DURATION) {
+            format!("a retry pause must be above 0 and at most {MAX_DURATION:?}")
+        } else if self.retention.is_some_and(|it| it.is_zero() || it > MAX_DURATION) {
             format!(
-                "a retention must be above 0 and at most {MAX_RETENTION:?}; without one, the record stays"
+                "a retention must be above 0 and at most {MAX_DURATION:?}; without one, the record stays"
             )
         } else {
             return Ok(());
@@ -67,10 +71,21 @@ impl Plan {
         format!("{}{SEPARATOR}{}", self.name, self.id)
     }
 
-    /// A wait in which each attempt can take `max_time`, and then lose its machine.
+    /// A wait in which each attempt can take `max_time`, pause, and then lose its machine.
     pub fn default_wait(&self, max_time: Option<Duration>, ttl: Duration) -> Duration {
         let each = max_time.unwrap_or(ASSUMED_WORK).saturating_add(ttl.saturating_mul(2));
-        each.saturating_mul(self.attempts).saturating_add(ASSUMED_OUTAGE)
+        let each = each.saturating_add(self.retry_pause.unwrap_or_default());
+        each.saturating_mul(self.attempts.unwrap_or(DEFAULT_ATTEMPTS))
+            .saturating_add(ASSUMED_OUTAGE)
+    }
+
+    /// The pause after the failure of this attempt. `None` if the call does not try again.
+    pub fn pause_after(&self, attempt: u32) -> Option<Duration> {
+        self.retry_pause.filter(|_| self.has_attempt_after(attempt))
+    }
+
+    fn has_attempt_after(&self, attempt: u32) -> bool {
+        attempt < self.attempts.unwrap_or(u32::MAX)
     }
 
     /// `value` is that of the record, if it exists. This call has lost the holds with the `unused` tokens before any work.
@@ -80,14 +95,16 @@ impl Plan {
         let record = Record::parse(value).map_err(|cause| {
             Error::Invalid(format!("the record {:?} cannot be read: {cause}; {cure}", self.key()))
         })?;
-        let Record { state, attempt, owner, token, detail, .. } = record;
+        let Record { state, attempt, owner, token, detail, .. } = record.clone();
         if defect("repeat-success") && state == State::Succeeded {
             return Ok(Decision::Start { attempt: attempt + 1 });
         }
         let end = match state {
-            State::Succeeded => return Ok(Decision::Skip { attempt }),
+            State::Succeeded => return Ok(Decision::Skip(record)),
             State::Started if unused.contains(&token) => return Ok(Decision::Start { attempt }),
-            _ if attempt < self.attempts => return Ok(Decision::Start { attempt: attempt + 1 }),
+            _ if self.has_attempt_after(attempt) => {
+                return Ok(Decision::Start { attempt: attempt + 1 });
+            }
             State::Started => "has recorded no result".to_owned(),
             State::Failed => format!("has failed with {:?}", detail.unwrap_or_default()),
         };
@@ -177,7 +194,13 @@ mod tests {
     use super::*;
 
     fn plan(name: &str, id: &str) -> Plan {
-        Plan { name: name.into(), id: id.into(), attempts: DEFAULT_ATTEMPTS, retention: None }
+        Plan {
+            name: name.into(),
+            id: id.into(),
+            attempts: Some(DEFAULT_ATTEMPTS),
+            retention: None,
+            retry_pause: None,
+        }
     }
 
     #[test]
@@ -188,7 +211,8 @@ mod tests {
         };
         assert_eq!(plan("a", "1").decide(None, &[]), Ok(Decision::Start { attempt: 1 }));
         for attempt in [1, 3, u32::MAX] {
-            assert_eq!(decide("succeeded", attempt), Ok(Decision::Skip { attempt }));
+            let decision = decide("succeeded", attempt);
+            assert!(matches!(decision, Ok(Decision::Skip(it)) if it.attempt == attempt));
         }
         for state in ["started", "failed"] {
             assert_eq!(decide(state, 2), Ok(Decision::Start { attempt: 3 }));
@@ -239,5 +263,8 @@ mod tests {
         let wait = |max_time| plan("a", "1").default_wait(max_time, Duration::from_secs(60));
         assert_eq!(wait(None).as_secs(), 3 * 3_600 + 7 * 60);
         assert_eq!(wait(Some(Duration::MAX)), Duration::MAX);
+        let minute = Duration::from_secs(60);
+        let unlimited = Plan { attempts: None, retry_pause: Some(minute), ..plan("a", "1") };
+        assert_eq!(unlimited.default_wait(None, minute), wait(None) + 3 * minute);
     }
 }

@@ -1,8 +1,9 @@
 //! Reads and writes one record, through outages.
 //!
 //! Unlike other writes, these are repeated after an unknown outcome. Each is fenced and compares the record's revision,
-//! so a late duplicate changes nothing. The caller ends the repetition by dropping the future when the lock is lost.
+//! so a late duplicate changes nothing. The caller ends the repetition by dropping the future.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,14 +15,15 @@ use super::record::{Plan, Record, SEPARATOR, State};
 use crate::calls::{Backoff, Effect};
 use crate::error::Error;
 use crate::fallback::{LeaseGrantRequest, LeaseRequest, LeaseResponse};
+use crate::flight::locked;
 use crate::held::Grant;
 use crate::pb::etcd::compare::{CompareTarget, TargetUnion};
 use crate::pb::etcd::request_op::Request;
 use crate::pb::etcd::response_op::Response;
 use crate::pb::etcd::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-/// How long a call is repeated during an alarm. A compaction may end that soon, but otherwise it needs an operator.
-const MAX_REFUSED: Duration = Duration::from_secs(60);
+/// How long a start is repeated during an alarm. A compaction may end that soon, but otherwise it needs an operator.
+pub(super) const MAX_REFUSED: Duration = Duration::from_secs(60);
 /// How long the removal of an empty lease may delay the caller.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -37,6 +39,10 @@ pub(super) struct Store {
     value: Option<Bytes>,
     /// For the record's present state, if it has a retention.
     lease: Option<RecordLease>,
+    /// Whether the work has ended. Giving up would then repeat it.
+    has_result: bool,
+    /// The latest error after which a call was repeated.
+    trouble: Mutex<Option<Error>>,
 }
 
 #[derive(Clone, Copy)]
@@ -49,7 +55,8 @@ impl Store {
     /// Reads the record.
     pub async fn open(grant: &Grant, plan: Plan) -> Result<Store, Error> {
         let fence = grant.unchecked();
-        let mut store = Store { fence, plan, revision: 0, value: None, lease: None };
+        let (revision, value, lease, has_result, trouble) = Default::default();
+        let mut store = Store { fence, plan, revision, value, lease, has_result, trouble };
         store.read().await?;
         Ok(store)
     }
@@ -67,7 +74,7 @@ impl Store {
             let lease = self.lease_for(record.state).await?;
             let request = self.write_request(value.clone(), lease);
             match self.repeat(|| self.fence.raw_txn(Effect::Writes, request.clone())).await {
-                Err(error) if error.detail().ends_with("lease not found") => self.lease = None,
+                Err(error) if is_lease_gone(&error) => self.lease = None,
                 answer => break answer?,
             }
             backoff.pause().await;
@@ -85,6 +92,7 @@ impl Store {
     /// Writes `record` with a new lease, whatever the key has. Returns the earlier lease, which is empty now.
     pub async fn overwrite(&mut self, record: &Record) -> Result<Option<i64>, Error> {
         let earlier = self.lease.take();
+        self.has_result = record.state != State::Started;
         let mut backoff = Backoff::default();
         while !self.replace(record).await? {
             backoff.pause().await;
@@ -108,6 +116,12 @@ impl Store {
     /// Removes an empty lease. If that fails, it expires by itself.
     pub async fn revoke(&self, id: i64) {
         _ = timeout(REVOKE_TIMEOUT, self.call_lease(REVOKE, LeaseRequest { id })).await;
+    }
+
+    /// Why a write that was given up has not succeeded.
+    pub fn trouble(&self) -> Error {
+        let latest = locked(&self.trouble).clone();
+        latest.unwrap_or_else(|| self.fence.view.session.status.borrow().unavailable())
     }
 
     pub fn warn(&self, event: &'static str, error: &Error) {
@@ -159,7 +173,7 @@ impl Store {
         Ok(self.lease.map_or(0, |lease| lease.id))
     }
 
-    fn session_ttl(&self) -> Duration {
+    pub fn session_ttl(&self) -> Duration {
         let session = &self.fence.view.session;
         session.status.borrow().lease.map_or(session.setup.settings.ttl, |lease| lease.ttl)
     }
@@ -173,7 +187,8 @@ impl Store {
         Ok(answer.into_inner())
     }
 
-    /// Repeats `call` through any outage, and through an alarm for [`MAX_REFUSED`].
+    /// Repeats `call` through any outage, and through an alarm for [`MAX_REFUSED`]. For a result, it is repeated
+    /// through every refusal but that of its fence.
     async fn repeat<T, F>(&self, call: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -181,25 +196,35 @@ impl Store {
         let mut backoff = Backoff::default();
         let mut refused_at = None;
         loop {
-            match call().await {
-                Err(error) if error.may_pass() => {}
-                Err(error) if error.is_alarm() => {
-                    let now = (self.fence.view.session.setup.clock)();
-                    if refused_at.is_none() {
-                        self.warn("refused", &error);
-                    }
-                    if now >= *refused_at.get_or_insert(now) + MAX_REFUSED {
-                        return Err(error);
-                    }
-                }
+            let error = match call().await {
+                Ok(answer) => return Ok(answer),
+                Err(error @ (Error::Stale | Error::Lost(_) | Error::Closed)) => return Err(error),
+                Err(error) if is_lease_gone(&error) => return Err(error),
                 Err(Error::Denied(text)) => {
                     let prefix = format!("{}{SEPARATOR}", self.plan.name);
-                    let text = format!("{text}: the user needs readwrite on the prefix {prefix:?}");
-                    return Err(Error::Denied(text));
+                    Error::Denied(format!(
+                        "{text}: the user needs readwrite on the prefix {prefix:?}"
+                    ))
                 }
-                answer => return answer,
+                Err(error) => error,
+            };
+            if !error.may_pass() {
+                let now = (self.fence.view.session.setup.clock)();
+                let is_recent = refused_at.is_none_or(|at| now < at + MAX_REFUSED);
+                if !(self.has_result || error.is_alarm() && is_recent) {
+                    return Err(error);
+                }
+                if refused_at.is_none() {
+                    refused_at = Some(now);
+                    self.warn("refused", &error);
+                }
             }
+            *locked(&self.trouble) = Some(error);
             backoff.pause().await;
         }
     }
+}
+
+fn is_lease_gone(error: &Error) -> bool {
+    error.detail().ends_with("lease not found")
 }

@@ -1,29 +1,30 @@
-//! What a holder does before and after the work.
+//! What a caller does before and after the work.
 //!
 //! Invariants: work begins only after its start is confirmed, while the hold is valid. The result is written by a task
-//! that no caller can cancel, for as long as the cluster may still accept the hold's token.
+//! that no caller can cancel, and which ignores the deadline for work, because the fence protects that write.
 
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::record::{Decision, Plan, Record, State};
-use super::store::Store;
+use super::store::{MAX_REFUSED, Store};
+use crate::calls::Backoff;
+use crate::client::{Client, GUARD_TIMEOUT};
 use crate::error::{Cause, Error, Loss};
 use crate::held::{Grant, Held};
 
 /// How often the hold is checked while a call is under way. Timers would miss a suspension of the system.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Even a shorter wait allows this for the first read.
+const MIN_READ_TIME: Duration = Duration::from_secs(1);
 
 /// What a holder has found.
 pub enum Turn {
     /// Another call has done the work.
-    Succeeded {
-        /// The number of its attempt.
-        attempt: u32,
-    },
+    Succeeded(Record),
     /// The caller must do the work now.
     Started(Started),
     /// The lock was lost first. The caller queues again if its wait allows.
@@ -34,8 +35,50 @@ pub enum Turn {
 pub struct Started {
     plan: Plan,
     record: Record,
-    result: oneshot::Sender<(Record, Option<Held>)>,
+    result: oneshot::Sender<Offer>,
     recorder: JoinHandle<Result<(), Error>>,
+}
+
+/// A result on its way to the cluster.
+struct Offer {
+    record: Record,
+    wait: Duration,
+    _held: Option<Held>,
+}
+
+/// Reads the record without the lock, through outages within `wait`, and returns it if it is a success. Otherwise the
+/// caller queues, and meets any refusal or outage again there.
+///
+/// # Errors
+///
+/// [`Error::Closed`]. [`Error::Unavailable`] if `wait` is zero, which allows the time of one call.
+pub async fn find_success(
+    client: &Client,
+    plan: &Plan,
+    wait: Duration,
+) -> Result<Option<Record>, Error> {
+    let (session, reader, key) = (client.session()?, client.unowned()?, plan.key());
+    let read = async move {
+        let mut backoff = Backoff::default();
+        loop {
+            match reader.get(&key).await {
+                Err(error) if error.may_pass() && wait.is_zero() => return Err(error),
+                Err(error) if error.may_pass() => backoff.pause().await,
+                answer => return Ok(answer.unwrap_or_default()),
+            }
+        }
+    };
+    let limit = if wait.is_zero() { Duration::MAX } else { wait.max(MIN_READ_TIME) };
+    let mut task = session.spawn_on_worker(async move { timeout(limit, read).await });
+    let value = tokio::select! {
+        biased;
+        () = session.closing() => return Err(Error::Closed),
+        read = task.join() => read?.unwrap_or(Ok(None))?,
+    };
+    Ok(match plan.decide(value.as_deref(), &[]) {
+        Ok(Decision::Skip(record)) => Some(record),
+        _ => None,
+    })
 }
 
 /// Reads the record under the lock of `grant`, and records a start if `plan` allows one. `unused` has the
@@ -50,7 +93,7 @@ pub async fn begin(grant: &Grant, plan: &Plan, unused: &[i64]) -> Result<Turn, E
         tokio::select! {
             biased;
             _ = holder.lost() => Ok(Turn::Lost),
-            _ = ended(&holder) => Ok(Turn::Lost),
+            () = idle_until(&holder, || !holder.valid()) => Ok(Turn::Lost),
             turn = start(&holder, plan, &unused) => turn,
         }
     });
@@ -70,7 +113,7 @@ async fn start(grant: &Grant, plan: Plan, unused: &[i64]) -> Result<Turn, Error>
     let mut store = Store::open(grant, plan.clone()).await?;
     let record = loop {
         let attempt = match plan.decide(store.value(), unused)? {
-            Decision::Skip { attempt } => return Ok(Turn::Succeeded { attempt }),
+            Decision::Skip(record) => return Ok(Turn::Succeeded(record)),
             Decision::Start { attempt } => attempt,
         };
         let record = Record {
@@ -87,7 +130,7 @@ async fn start(grant: &Grant, plan: Plan, unused: &[i64]) -> Result<Turn, Error>
         }
     };
     // After an outage, the write may be confirmed before a renewal is. The work would then be stopped at once.
-    while !is_confirmed(grant, |ttl| ttl / 2) {
+    while !is_fresh(grant) {
         sleep(CHECK_INTERVAL).await;
     }
     grant.progress();
@@ -102,12 +145,18 @@ impl Started {
         self.record.attempt
     }
 
-    /// Records a success, or else the text of the `failure`. If this future is dropped, that continues and keeps `held`.
+    /// Records a success, or else the text of the `failure`. That begins at once, continues if the future is dropped,
+    /// and keeps `held`. `wait` is the whole wait of the call, which counts again from now.
     ///
     /// # Errors
     ///
     /// [`Error::Unrecorded`].
-    pub async fn finish(self, failure: Option<String>, held: Option<Held>) -> Result<(), Error> {
+    pub fn finish(
+        self,
+        failure: Option<String>,
+        wait: Duration,
+        held: Option<Held>,
+    ) -> impl Future<Output = Result<(), Error>> {
         let Started { plan, record, result, recorder } = self;
         let record = record.ended(failure, unix_ms());
         let end = match (record.state, &record.detail) {
@@ -115,13 +164,26 @@ impl Started {
             _ => "succeeded".to_owned(),
         };
         // If the task has ended with its client, waiting for it reports that.
-        _ = result.send((record, held));
-        recorder.await.unwrap_or(Err(Error::Closed)).map_err(|cause| {
-            Error::Unrecorded(format!(
-                "{plan} has {end}, but that may not be recorded, so it can run again: {cause}; see `holdfast runs`"
-            ))
-        })
+        _ = result.send(Offer { record, wait, _held: held });
+        async move {
+            recorder.await.unwrap_or(Err(Error::Closed)).map_err(|cause| {
+                Error::Unrecorded(format!(
+                    "{plan} has {end}, but that may not be recorded, so it can run again: {cause}; see `holdfast runs`"
+                ))
+            })
+        }
     }
+}
+
+/// Waits for `length` after a failure, even if the lock is lost meanwhile. Returns false if the client is closed first.
+pub async fn pause(grant: &Grant, length: Duration) -> bool {
+    let (session, holder) = (&grant.view.session, grant.clone());
+    let end = (session.setup.clock)().saturating_add(length);
+    let mut task = session.spawn(async move {
+        let session = &holder.view.session;
+        idle_until(&holder, || session.is_closing() || (session.setup.clock)() >= end).await;
+    });
+    task.join().await.is_ok() && !session.is_closing()
 }
 
 /// Keeps the record while the work runs, and then writes its result.
@@ -129,7 +191,7 @@ async fn record_result(
     grant: Grant,
     mut store: Store,
     started: Record,
-    mut result: oneshot::Receiver<(Record, Option<Held>)>,
+    mut result: oneshot::Receiver<Offer>,
 ) -> Result<(), Error> {
     let received = tokio::select! {
         biased;
@@ -139,11 +201,13 @@ async fn record_result(
             result.await
         }
     };
-    let Ok((record, _held)) = received else { return Ok(()) };
+    let Ok(offer) = received else { return Ok(()) };
+    // However short the wait is, a result outlasts what a start does: an outage of a TTL, and then an alarm.
+    let limit = offer.wait.max(store.session_ttl() + MAX_REFUSED);
     let written = tokio::select! {
         biased;
-        loss = ended(&grant) => Err(loss.into()),
-        written = store.overwrite(&record) => written,
+        loss = offer_ended(&grant, limit) => Err(loss.map_or_else(|| store.trouble(), Error::from)),
+        written = store.overwrite(&offer.record) => written,
     };
     // The caller may be gone.
     let empty_lease = written.inspect_err(|error| store.warn("unrecorded", error))?;
@@ -153,28 +217,44 @@ async fn record_result(
     Ok(())
 }
 
-/// Waits until the place is gone or its lease can have expired, and satisfies the watchdog meanwhile. A hold that only
-/// this client has ended keeps its place until the last guard is dropped.
-async fn ended(grant: &Grant) -> Loss {
-    loop {
-        if let Err(loss) = grant.check()
-            && matches!(loss.cause, Cause::SessionEnded | Cause::Forced | Cause::Removed)
-        {
-            return loss;
+/// Waits for `limit`, but only as long as [`Client::close`] does. Returns earlier with the loss of the place.
+async fn offer_ended(grant: &Grant, limit: Duration) -> Option<Loss> {
+    let session = &grant.view.session;
+    let mut deadline = (session.setup.clock)().saturating_add(limit);
+    let is_over = || {
+        let now = (session.setup.clock)();
+        if session.is_closing() {
+            deadline = deadline.min(now + session.setup.settings.grace + GUARD_TIMEOUT);
         }
-        if !is_confirmed(grant, |ttl| ttl) {
-            return Loss::new(Cause::Unconfirmed);
-        }
+        now >= deadline || loss_of_place(grant).is_some()
+    };
+    idle_until(grant, is_over).await;
+    loss_of_place(grant)
+}
+
+/// A hold that only this client has ended keeps its place and its renewals until the last guard is dropped.
+fn loss_of_place(grant: &Grant) -> Option<Loss> {
+    let lease = grant.view.session.status.borrow().lease;
+    if lease.is_none_or(|lease| lease.id != grant.lease()) {
+        return Some(Loss::new(Cause::SessionEnded));
+    }
+    let loss = grant.check().err();
+    loss.filter(|it| matches!(it.cause, Cause::SessionEnded | Cause::Forced | Cause::Removed))
+}
+
+/// Satisfies the watchdog meanwhile, which is meant for the work.
+async fn idle_until(grant: &Grant, mut is_over: impl FnMut() -> bool) {
+    while !is_over() {
         grant.progress();
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Whether the lease of `grant` was confirmed within this `part` of its TTL.
-fn is_confirmed(grant: &Grant, part: fn(Duration) -> Duration) -> bool {
+/// Whether the lease of `grant` was confirmed within half of its TTL.
+fn is_fresh(grant: &Grant) -> bool {
     let session = &grant.view.session;
     let lease = session.status.borrow().lease.filter(|lease| lease.id == grant.lease());
-    lease.is_some_and(|lease| (session.setup.clock)() < lease.confirmed_at + part(lease.ttl))
+    lease.is_some_and(|lease| (session.setup.clock)() < lease.confirmed_at + lease.ttl / 2)
 }
 
 /// The present on the clock of records. No rule depends on it.

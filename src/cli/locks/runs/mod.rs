@@ -11,6 +11,7 @@ use holdfast_client::internal::once::{check_name, unix_ms};
 use serde_json::json;
 use tonic::Code;
 
+pub(in crate::cli) use self::print::time_text;
 use self::records::{Records, Run, RunState};
 use super::table::format_duration;
 use super::{CommonOptions, LocksError, code, write};

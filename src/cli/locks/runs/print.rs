@@ -38,7 +38,8 @@ fn row(run: &Run) -> Vec<String> {
     cells.map(|cell| or_placeholder(&cell.unwrap_or_default())).into()
 }
 
-fn time_text(unix_ms: i64) -> Option<String> {
+/// The time of a record in UTC, if it is a plausible one.
+pub(in crate::cli) fn time_text(unix_ms: i64) -> Option<String> {
     let unix_ms = u64::try_from(unix_ms).ok().filter(|it| (1..MAX_UNIX_MS).contains(it))?;
     Some(format!("{:.19}Z", Rfc3339(unix_ms).to_string()))
 }

@@ -1,0 +1,113 @@
+//! One call of `once` in the library: its wait, and the result of work that is a future.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use super::record::{LOCK_VALUE, Plan};
+use super::turn::{self, Started, Turn};
+use super::{Attempt, Done, Once};
+use crate::client::Client;
+use crate::error::{Cause, Error};
+use crate::held::Held;
+
+/// What remains of a wait that has run out. Zero would be a try, which has a longer time limit.
+const LAST_MOMENT: Duration = Duration::from_millis(1);
+
+pub(super) struct Call {
+    client: Client,
+    plan: Plan,
+    wait: Duration,
+    /// The end of the wait, on the client's clock.
+    deadline: Duration,
+}
+
+/// How a wait has ended well.
+#[allow(clippy::large_enum_variant, reason = "it is only returned, never stored")]
+pub(super) enum Admission {
+    Run(Attempt, Running),
+    Skip { attempt: u32 },
+}
+
+impl Call {
+    pub fn new(Once { client, plan, wait }: Once) -> Result<Call, Error> {
+        plan.check()?;
+        let ttl = client.session()?.setup.settings.ttl;
+        let wait = wait.unwrap_or_else(|| plan.default_wait(None, ttl));
+        Ok(Call { deadline: client.now().saturating_add(wait), client, plan, wait })
+    }
+
+    /// Waits until the id has succeeded, or the start of an attempt is recorded.
+    pub async fn admit(&self) -> Result<Admission, Error> {
+        if let Some(record) = turn::find_success(&self.client, &self.plan, self.wait_left()).await?
+        {
+            return Ok(Admission::Skip { attempt: record.attempt });
+        }
+        let mut unused = Vec::new();
+        loop {
+            // The guard must not keep the client open. A program that drops this call and its client then waits
+            // for the record and the release before it ends.
+            let request = self.client.unowned()?.lock(&self.plan.name).value(LOCK_VALUE);
+            let held = request.wait(self.wait_left()).acquire().await?;
+            match turn::begin(&held, &self.plan, &unused).await? {
+                Turn::Succeeded(record) => return Ok(Admission::Skip { attempt: record.attempt }),
+                Turn::Started(started) => {
+                    let (id, number) = (self.plan.id.clone(), started.attempt());
+                    let attempt = Attempt { held: held.clone(), id, number };
+                    let running = Running { started: Some(started), held, wait: self.wait };
+                    return Ok(Admission::Run(attempt, running));
+                }
+                Turn::Lost if self.has_time() => unused.push(held.token()),
+                Turn::Lost => return Err(turn::lost_after_wait()),
+            }
+        }
+    }
+
+    /// Pauses under the lock of a `failed` attempt if another is left. Returns whether to queue again.
+    pub async fn pause(&self, failed: Attempt) -> bool {
+        let Some(pause) = self.plan.pause_after(failed.number) else { return false };
+        turn::pause(&failed, pause.min(self.wait_left())).await && self.has_time()
+    }
+
+    fn has_time(&self) -> bool {
+        self.client.now() < self.deadline
+    }
+
+    fn wait_left(&self) -> Duration {
+        self.deadline.saturating_sub(self.client.now()).max(LAST_MOMENT).min(self.wait)
+    }
+}
+
+/// An attempt without a result. Dropping it records a failure, unless the lock is lost.
+pub(super) struct Running {
+    started: Option<Started>,
+    held: Held,
+    wait: Duration,
+}
+
+impl Running {
+    pub async fn run<T, E: Display>(
+        mut self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<Result<Done<T>, E>, Error> {
+        // Work that returns after the end of its hold may have given up half way, so its result does not count.
+        let result = self.held.clone().supervise(work).await?;
+        let failure = result.as_ref().err().map(E::to_string);
+        let started = self.started.take().expect("only this and the drop take it");
+        let attempt = started.attempt();
+        started.finish(failure, self.wait, Some(self.held.clone())).await?;
+        Ok(result.map(|output| Done { attempt, output: Some(output) }))
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let Some(started) = self.started.take() else { return };
+        let failure = match self.held.check().map_err(|loss| loss.cause) {
+            Ok(()) | Err(Cause::Released) => "the work was cancelled, or has panicked",
+            Err(Cause::Closed) => "the client was closed",
+            Err(_) => return,
+        };
+        // No caller is left to wait for this, so its error is logged.
+        drop(started.finish(Some(failure.to_owned()), self.wait, Some(self.held.clone())));
+    }
+}
