@@ -2,10 +2,10 @@
 //!
 //! They compare what the callers did with the records that the witnesses saw:
 //!
-//! - `OneAttempt`: no two attempts of a name overlap.
+//! - `OneAttempt`: the processes of two attempts of a name never overlap.
 //! - `Counted`: each attempt has a recorded start, and a number of its own within the limit.
 //! - `NoRepeat`: neither an attempt nor a write follows a recorded success.
-//! - `Done`: a call ends with an error unless a success is recorded, and that is of work which has succeeded.
+//! - `Done`: a call ends with an error unless a success is recorded, and that is of work which has finished well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,13 +38,15 @@ pub struct Attempt {
     pub ended: Duration,
 }
 
-/// How the work ends unless its lock is lost.
+/// How the work has really ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Fate {
     Succeeds,
     Fails,
     Killed,
+    /// It has given up half way, after a signal, a cancellation or a loss.
+    Stopped,
 }
 
 #[derive(Debug, Deserialize)]
@@ -70,7 +72,7 @@ impl Summary {
             found.push(format!("only {} of {} ids are done", self.done, self.ids));
         }
         for kind in KINDS {
-            for what in ["worked", "skipped", "failed", "was killed"] {
+            for what in ["worked", "skipped", "failed", "was killed", "was stopped"] {
                 if !self.calls.get(kind).is_some_and(|counts| counts.contains_key(what)) {
                     found.push(format!("no caller of {kind} {what}"));
                 }
@@ -82,9 +84,10 @@ impl Summary {
     fn count(&mut self, caller: &Caller) {
         let what = match (caller.attempt.as_ref().map(|it| it.fate), &caller.error) {
             (Some(Fate::Killed), _) => "was killed",
+            (Some(Fate::Stopped), _) => "was stopped",
             (Some(Fate::Fails), _) => "failed",
             (Some(Fate::Succeeds), None) => "worked",
-            (Some(Fate::Succeeds), Some(_)) => "lost its lock",
+            (Some(Fate::Succeeds), Some(_)) => "finished too late",
             (None, None) => "skipped",
             (None, Some(_)) => "gave up",
         };
@@ -201,6 +204,8 @@ mod tests {
         );
         assert_eq!(broken(|_, records| records.push(("started", 2))), ["NoRepeat"]);
         assert_eq!(broken(|_, records| records.truncate(2)), ["Done"]);
-        assert_eq!(broken(|callers, _| callers[1] = caller(2, Fate::Fails)), ["Done"]);
+        for fate in [Fate::Fails, Fate::Stopped] {
+            assert_eq!(broken(|callers, _| callers[1] = caller(2, fate)), ["Done"]);
+        }
     }
 }
