@@ -14,7 +14,7 @@ use protox::prost_reflect::prost::Message as _;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-const FILES: [&str; 20] = [
+const FILES: [&str; 21] = [
     "etcd/mvccpb.proto",
     "etcd/authpb.proto",
     "etcd/header.proto",
@@ -35,6 +35,7 @@ const FILES: [&str; 20] = [
     "holdfast/v1/journal.proto",
     "holdfast/v1/accounts.proto",
     "holdfast/v1/usage.proto",
+    "holdfast/v1/jobs.proto",
 ];
 
 /// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while

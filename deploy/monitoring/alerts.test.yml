@@ -11,6 +11,30 @@ tests:
         eval_time: 10m
         exp_samples: [{labels: '{alertname="HoldfastNotScraped"}', value: 1}]
 
+  - name: a job that fails or is missed is reported, unless a retry succeeds
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="holdfast", instance="a"}', values: 1x60}
+      - {series: 'etcd_server_has_leader{job="holdfast", instance="cut-off"}', values: 0x60}
+      - {series: 'holdfast_job_failing{job="holdfast", instance="a", name="broken"}', values: 1x60}
+      - {series: 'holdfast_job_failing{job="holdfast", instance="cut-off", name="broken"}', values: 0x60}
+      - {series: 'holdfast_job_failing{job="holdfast", instance="a", name="retried"}', values: 0x9 1x12 0x40}
+      - {series: 'holdfast_job_last_success_timestamp_seconds{job="holdfast", instance="a", name="retried"}', values: 0+60x60}
+      - {series: 'holdfast_job_max_age_seconds{job="holdfast", instance="a", name="retried"}', values: 1800x60}
+      - {series: 'holdfast_job_last_success_timestamp_seconds{job="holdfast", instance="a", name="missed"}', values: 60x60}
+      - {series: 'holdfast_job_max_age_seconds{job="holdfast", instance="a", name="missed"}', values: 1800x60}
+      - {series: 'holdfast_job_last_success_timestamp_seconds{job="holdfast", instance="a", name="ahead"}', values: 99999x60}
+      - {series: 'holdfast_job_max_age_seconds{job="holdfast", instance="a", name="ahead"}', values: 1800x60}
+    promql_expr_test:
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", name!=""})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="HoldfastJobFailed", name="broken"}', value: 1}
+          - {labels: '{alertname="HoldfastJobMissed", name="ahead"}', value: 1}
+      - expr: count by (name) (ALERTS{alertstate="firing", alertname="HoldfastJobMissed"})
+        eval_time: 50m
+        exp_samples: [{labels: '{name="missed"}', value: 1}, {labels: '{name="ahead"}', value: 1}]
+
   - name: each fault is reported for its member or cluster alone
     interval: 1m
     input_series:

@@ -209,6 +209,34 @@ groups:
           summary: No snapshot of {{ $labels.job }} was saved in the last 25 hours.
           runbook: docs/recovery.md#missing-backups
 
+  # For the jobs in --holdfast-metrics-jobs. A member without a leader may have old records.
+  - name: holdfast-jobs
+    rules:
+      # The waiting period should exceed the retry pause.
+      - alert: HoldfastJobFailed
+        expr: |
+          min by (job, namespace, name) (
+            holdfast_job_failing and on (job, namespace, instance) etcd_server_has_leader == 1
+          ) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The latest run of {{ $labels.name }} has failed, and no attempt has followed.
+          runbook: docs/recovery.md#failed-and-missed-jobs
+
+      # A success that is dated far ahead would otherwise hide every missed run until then.
+      - alert: HoldfastJobMissed
+        expr: |
+          min by (job, namespace, name) (
+            abs(time() - holdfast_job_last_success_timestamp_seconds) - holdfast_job_max_age_seconds
+            and on (job, namespace, instance) etcd_server_has_leader == 1
+          ) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The job {{ $labels.name }} has no recent success.
+          runbook: docs/recovery.md#failed-and-missed-jobs
+
   - name: holdfast-certificates
     rules:
       - alert: HoldfastCertificateExpiresSoon

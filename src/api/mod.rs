@@ -45,6 +45,7 @@ use crate::pb::etcdserverpb::watch_server::WatchServer;
 use crate::pb::holdfastpb::accounts_server::AccountsServer;
 use crate::pb::holdfastpb::elections_server::ElectionsServer;
 use crate::pb::holdfastpb::inspector_server::InspectorServer;
+use crate::pb::holdfastpb::jobs_server::JobsServer;
 use crate::pb::holdfastpb::journal_server::JournalServer;
 use crate::pb::holdfastpb::locks_server::LocksServer;
 use crate::pb::holdfastpb::monitor_server::MonitorServer;
@@ -110,6 +111,9 @@ pub struct Api {
     http_locks: Arc<http::locks::Locks>,
     pub(crate) movable: Arc<MovableStreams>,
     options: Options,
+    /// The part of `/metrics` on jobs, and the task that writes it.
+    job_metrics: tokio::sync::watch::Sender<String>,
+    job_reader: tokio::task::JoinSet<()>,
 }
 
 impl Api {
@@ -128,7 +132,18 @@ impl Api {
             http_locks,
             movable,
             options,
+            job_metrics: Default::default(),
+            job_reader: Default::default(),
         }
+    }
+
+    /// Adds these jobs to `/metrics`.
+    pub(crate) fn with_jobs(mut self, jobs: metrics::jobs::WatchedJobs) -> Api {
+        if !jobs.is_empty() {
+            let text = self.job_metrics.clone();
+            self.job_reader.spawn(metrics::jobs::follow(self.node.clone(), jobs, text));
+        }
+        self
     }
 
     /// All services of the client port, for a server that supports HTTP/1.1 and HTTP/2.
@@ -197,9 +212,11 @@ impl Api {
     fn metrics(&self) -> Router {
         let (queues, calls) = (self.queues.clone(), self.calls.clone());
         let (timings, send_times) = (self.timings.clone(), self.send_times.clone());
-        let http_locks = self.http_locks.clone();
+        let (http_locks, jobs) = (self.http_locks.clone(), self.job_metrics.subscribe());
         routes::metrics_route(move || {
-            page::page(&queues, &calls, &timings, &send_times) + &http_locks.metrics()
+            page::page(&queues, &calls, &timings, &send_times)
+                + &http_locks.metrics()
+                + jobs.borrow().as_str()
         })
     }
 }
@@ -285,6 +302,7 @@ client_services! {
         |api| holdfast::accounts::AccountsService { node: api.node.clone() };
     usage: UsageServer<holdfast::usage::UsageService> =
         |api| holdfast::usage::UsageService::new(api.node.clone());
+    jobs: JobsServer<holdfast::jobs::JobsService> = |api| holdfast::jobs::JobsService::new(api.node.clone());
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<etcd::lease::LeaseService> = |api| etcd::lease::LeaseService::new(api.node.clone());

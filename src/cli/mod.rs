@@ -50,7 +50,7 @@ pub enum Command {
     Elect(lock::ElectOptions),
     /// Show who holds locks and who waits for them, or release a lock by force
     Locks(locks::Options),
-    /// Show the runs of lock --once, check the age of the last success, or let an id run again
+    /// Show the jobs and runs of lock --once, check the age of the last success, or let an id run again
     Runs(locks::runs::Options),
     /// Show who leads elections, and the values that leaders proclaim
     Elections(locks::ElectionsOptions),

@@ -95,6 +95,7 @@ pub(super) mod flag {
     pub const WORKER_THREADS: &str = "holdfast-worker-threads";
     pub const LEASE0: &str = "holdfast-lease0";
     pub const UNLOCK: &str = "holdfast-unlock";
+    pub const JOBS: &str = "holdfast-metrics-jobs";
     pub const LOCK_PREFIXES: &str = "holdfast-metrics-lock-prefixes";
     pub const COMPACT_WHEN_FULL: &str = "holdfast-compact-when-full";
     pub const HOLD_VERSION: &str = "holdfast-hold-version";
@@ -327,6 +328,11 @@ pub struct ServerArgs {
     #[arg(long, value_name = "PREFIXES")]
     pub(super) holdfast_metrics_lock_prefixes: Option<String>,
 
+    /// Jobs of lock --once that get metrics, each with the age that its last success may reach, as in
+    /// billing/nightly=26h. Comma-separated, at most 256
+    #[arg(long, value_name = "NAME=AGE")]
+    pub(super) holdfast_metrics_jobs: Option<String>,
+
     /// Compact the oldest history before it fills the store [default: true in a cluster that release 0.3.0 or a
     /// later one has founded, otherwise false]
     #[arg(
@@ -515,6 +521,7 @@ impl ServerArgs {
             (flag::LEASE0, &mut self.holdfast_lease0),
             (flag::UNLOCK, &mut self.holdfast_unlock),
             (flag::LOCK_PREFIXES, &mut self.holdfast_metrics_lock_prefixes),
+            (flag::JOBS, &mut self.holdfast_metrics_jobs),
             (flag::COMPACT_WHEN_FULL, &mut self.holdfast_compact_when_full),
             (flag::AVOID_LEADING, &mut self.holdfast_avoid_leading),
             (flag::ROOT_PASSWORD_HASH, &mut self.holdfast_root_password_hash),

@@ -41,6 +41,7 @@ pub use tls::Tls;
 pub use urls::{Address, ListenUrl, UrlError};
 
 use crate::api::http::cors::Origins;
+use crate::api::metrics::jobs::WatchedJobs;
 use crate::concurrency::rules::Rules;
 use crate::machine::PasswordHash;
 use crate::node::{AuthSettings, AutoCompaction, ChangeRules, JwtOptions};
@@ -133,6 +134,7 @@ pub struct Config {
     pub root_password_hash: Option<PasswordHash>,
     /// The beginnings of lock names that are labels of metrics.
     pub lock_prefixes: Vec<String>,
+    pub(crate) watched_jobs: WatchedJobs,
     /// How long founders without data wait for missing founders before a majority bootstraps the cluster.
     pub founders_wait: Duration,
     /// The authentication settings. Their `jwt` field is not filled in yet.
@@ -542,6 +544,7 @@ impl ServerArgs {
                 unlock: choice(flag::UNLOCK, self.holdfast_unlock, "strict, etcd")?,
             },
             lock_prefixes: lock_prefixes(self.holdfast_metrics_lock_prefixes)?,
+            watched_jobs: watched_jobs(self.holdfast_metrics_jobs)?,
             compact_when_full: self
                 .holdfast_compact_when_full
                 .map(|given| switch(flag::COMPACT_WHEN_FULL, Some(given), false))
@@ -578,6 +581,28 @@ fn lock_prefixes(given: Option<String>) -> Result<Vec<String>, ConfigError> {
     match prefixes.len() {
         ..=MAX_PREFIXES => Ok(prefixes),
         count => Err(ConfigError::TooMany { flag: flag::LOCK_PREFIXES, count, max: MAX_PREFIXES }),
+    }
+}
+
+fn watched_jobs(given: Option<String>) -> Result<WatchedJobs, ConfigError> {
+    /// Each job adds three series to the metrics.
+    const MAX_JOBS: usize = 256;
+    let (flag, mut jobs) = (flag::JOBS, WatchedJobs::new());
+    for entry in urls::split(given.as_deref().unwrap_or_default()) {
+        let (name, age) = entry.rsplit_once('=').unwrap_or((entry, ""));
+        if holdfast_client::internal::once::check_name(name).is_err() {
+            let choices = "the whole names of jobs, which `holdfast runs` lists";
+            return Err(ConfigError::NotAChoice { flag, value: name.to_owned(), choices });
+        }
+        let Some(age) = duration::parse(age) else {
+            let example = "billing/nightly=26h";
+            return Err(ConfigError::NotADuration { flag, value: entry.to_owned(), example });
+        };
+        jobs.insert(name.to_owned(), age);
+    }
+    match jobs.len() {
+        ..=MAX_JOBS => Ok(jobs),
+        count => Err(ConfigError::TooMany { flag, count, max: MAX_JOBS }),
     }
 }
 

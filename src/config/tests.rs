@@ -113,6 +113,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             root_password_hash: None,
             holds_version: false,
             lock_prefixes: Vec::new(),
+            watched_jobs: Default::default(),
             founders_wait: Duration::from_secs(300),
             auth: AuthSettings::default(),
             jwt: None,

@@ -74,6 +74,7 @@ pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
+pub(crate) use reads::jobs::{Job, JobRun, JobState};
 pub use reads::lock_list::LockQuery;
 pub(crate) use reads::long::MAX_INLINE_STEPS;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};

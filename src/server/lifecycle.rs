@@ -74,7 +74,8 @@ impl<S: Stream + 'static> Server<S> {
         ports: Ports<S>,
         metrics: MetricsPorts,
     ) -> Server<S> {
-        let api = Api::new(member.node.clone(), api_options(config));
+        let api = Api::new(member.node.clone(), api_options(config))
+            .with_jobs(config.watched_jobs.clone());
         let metrics = metrics.hand_over(&api);
         let mut peers = Transport::for_peers();
         peers.serve(ports.peers, &peer_routes(&member, config.tls.peers.as_ref()));

@@ -1,4 +1,4 @@
-"""The runs of a job that runs once, in the view of its lock."""
+"""The list of the jobs that run once, and the runs of each in the view of its lock."""
 
 import json
 import os
@@ -65,3 +65,23 @@ def test_many_and_malformed_records_are_found_without_a_history(
     expect(column(page, "Runs", "Id").first).to_have_text("<b>")
     expect(column(page, "Runs", "Result").first).to_have_text("Failed <img src=x> größer")
     expect(column(page, "Runs", "Result").nth(1)).to_have_text("Unreadable")
+
+
+def test_all_jobs_are_listed_with_the_failing_ones_first(page: Page, cluster: Cluster) -> None:
+    success = json.dumps({"state": "succeeded", "attempt": 1, "ended_ms": 1896058860000})
+    cluster.put_all([f"all/{it:03}.once/monday" for it in range(101)], success)
+    failure = {"state": "failed", "attempt": 1, "detail": "<b>"}
+    cluster.put("all/050.once/tuesday", json.dumps(failure))
+    page.goto(cluster.page("locks"))
+    page.get_by_role("link", name="Jobs", exact=True).click()
+    expect(page.get_by_role("heading", name="Jobs that run once")).to_be_visible()
+    page.get_by_role("searchbox").fill("all/")
+    page.wait_for_url("**prefix=all*")
+    expect(page.get_by_text("100 of 101 jobs, 1 failing")).to_be_visible()
+    expect(column(page, "Jobs", "Last result").first).to_have_text("Failed <b>")
+    expect(column(page, "Jobs", "Last success").first).to_contain_text(":")
+    check_layout(page, "jobs")
+    page.get_by_role("link", name="Next page").click()
+    expect(column(page, "Jobs", "Name")).to_have_text(["all/100"])
+    page.get_by_role("link", name="all/100").click()
+    expect(column(page, "Runs", "Id")).to_have_text(["monday"])

@@ -1,10 +1,11 @@
-//! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`],
+//! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`], [`jobs`],
 //! [`accounts`], [`usage`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
 pub(crate) mod accounts;
 pub(crate) mod convert;
 pub mod elections;
 pub(crate) mod inspector;
+pub(crate) mod jobs;
 pub(crate) mod journal;
 pub mod locks;
 pub(crate) mod monitor;

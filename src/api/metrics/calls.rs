@@ -165,6 +165,7 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
             ("RevokeLeases", RpcKind::Unary),
         ],
     ),
+    ("holdfast.v1.Jobs", &[("ListJobs", RpcKind::Unary)]),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),

@@ -1,7 +1,6 @@
 //! Reads the keys of a range page by page, and recognises those of holders and waiters.
 
 use bytes::Bytes;
-use holdfast_client::internal::once::SEPARATOR;
 
 use super::{Caller, Result};
 use crate::machine::{names_lease, names_request, queue_name};
@@ -47,12 +46,6 @@ impl Scan {
 pub(super) fn lock_of(key: &[u8], lease: i64) -> Option<&[u8]> {
     let is_place = names_lease(key, LeaseId(lease)) || names_request(key, LeaseId(lease));
     queue_name(key).filter(|_| is_place)
-}
-
-/// The name of the job, if `key` is a record of `--once`.
-pub(super) fn job_of(key: &[u8]) -> Option<&[u8]> {
-    let end = key.windows(SEPARATOR.len()).position(|part| part == SEPARATOR.as_bytes())?;
-    Some(&key[..end])
 }
 
 /// False if [`lock_of`] finds no lock for `key`, whatever its lease is.

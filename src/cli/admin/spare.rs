@@ -3,7 +3,9 @@
 //! Only keys that were read are deleted, each by its name. If locks are spared, a key must also still have the lease that it
 //! had then. So a lock that is taken meanwhile is safe, even under the name of such a key.
 
-use super::scan::{Scan, job_of, lock_of};
+use holdfast_client::internal::once::job_of;
+
+use super::scan::{Scan, lock_of};
 use super::{Caller, Result};
 use crate::cli::notice;
 use crate::client::Cause;

@@ -4,9 +4,11 @@
 //! - [`lock_list`]: pages of locks;
 //! - [`survey`]: totals of locks, and the longest waits;
 //! - [`usage`], [`prefixes`]: what each user has, and the largest prefixes;
+//! - [`jobs`]: the last results of the jobs that run once;
 //! - [`long`]: reads that leave the runtime or pause;
 //! - [`queries`]: reads of queues, alarms and cluster time. Keys are read from a [`crate::machine::View`].
 
+pub(super) mod jobs;
 pub(super) mod lock_list;
 pub(super) mod long;
 mod prefixes;

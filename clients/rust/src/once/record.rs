@@ -130,6 +130,12 @@ pub fn check_name(name: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// The name of the job, if `key` is that of a record.
+pub fn job_of(key: &[u8]) -> Option<&[u8]> {
+    let end = key.windows(SEPARATOR.len()).position(|part| part == SEPARATOR.as_bytes())?;
+    Some(&key[..end])
+}
+
 /// The latest attempt at an id. Times are in Unix milliseconds, by the clock of its owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]

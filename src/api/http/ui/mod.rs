@@ -27,7 +27,7 @@ const ASSETS: &[(&str, &str, &[u8])] = assets! {
     "text/javascript; charset=utf-8": "api.js", "bytes.js", "dom.js", "feed.js", "format.js", "keyboard.js",
         "main.js", "parts.js", "places.js", "read-cluster.js", "read-keys.js", "read-locks.js", "read-runs.js",
         "read-usage.js", "release.js", "route.js", "runs.js", "shell.js", "text.js", "timeline.js", "view-cluster.js",
-        "view-keys.js", "view-lock.js", "view-locks.js", "view-login.js", "view-usage.js";
+        "view-jobs.js", "view-keys.js", "view-lock.js", "view-locks.js", "view-login.js", "view-usage.js";
 };
 
 /// Allows only the member's own files and API. Trusted types keep scripts from turning any text into HTML.

@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use holdfast_client::internal::once::job_of;
 
 use super::Danger;
 use super::findings::Findings;
 use super::rights::{Losses, Narrowing};
 use crate::cli::admin::accounts::calls::{is_auth_enabled, roles_of};
 use crate::cli::admin::keys::with_prefix;
-use crate::cli::admin::scan::{Scan, job_of, lock_of, may_be_place};
+use crate::cli::admin::scan::{Scan, lock_of, may_be_place};
 use crate::cli::admin::{Caller, Result};
 use crate::cli::locks::holders;
 use crate::client::Cause;

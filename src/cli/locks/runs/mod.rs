@@ -1,11 +1,13 @@
 //! `runs`: list, check and clear the records of `lock --once` and of the libraries' `once`.
 
+mod jobs;
 mod print;
 mod records;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::{Args, value_parser};
 use holdfast_client::internal::once::{check_name, unix_ms};
 use serde_json::json;
@@ -29,20 +31,29 @@ const SHOWN_WITH_LOCK: i64 = 3;
 #[derive(Debug, Clone, Args)]
 #[command(after_help = HELP)]
 pub struct Options {
-    /// Name of the lock
+    /// Name of the lock. Without one, list all jobs, the failing ones first
     #[arg(value_parser = valid_name)]
-    name: String,
+    name: Option<String>,
 
     /// Only the run with this id
     id: Option<String>,
 
-    /// List at most this many runs, the latest first
+    /// Without NAME: only the jobs whose names begin with this
+    #[arg(long, conflicts_with = "name")]
+    prefix: Option<String>,
+
+    /// Without NAME: continue the list where an earlier call has ended, which has printed this cursor
+    #[arg(long, value_name = "CURSOR", value_parser = jobs::parse_cursor, conflicts_with = "name")]
+    after: Option<Bytes>,
+
+    /// List at most this many jobs, or this many runs, the latest first
     #[arg(long, value_name = "COUNT", default_value_t = 20, conflicts_with = "id")]
     #[arg(value_parser = value_parser!(i64).range(1..=MAX_LISTED))]
     limit: i64,
 
     /// Exit with 1 unless the last success has ended within this time, as in 26h
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "id")]
+    #[arg(requires = "name")]
     max_age: Option<Duration>,
 
     /// Remove the record of ID, so that its next caller runs it again with all attempts
@@ -55,6 +66,7 @@ pub struct Options {
 
 const HELP: &str = "\
 Examples:
+  holdfast runs                                     each job with its last result and last success
   holdfast runs billing/nightly                     the latest runs
   holdfast runs billing/nightly --max-age 26h       also fail if the last success is older
   holdfast runs billing/nightly 2030-01-31 --clear  let this id run again
@@ -67,6 +79,8 @@ fn valid_name(name: &str) -> Result<String, holdfast_client::Error> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RunsError {
+    #[error("this member cannot list all jobs, which needs Holdfast 0.6.0 or later: give a NAME")]
+    NoList,
     #[error("{name} has no record of the run {id}")]
     Unknown { name: String, id: String },
     #[error("an attempt at {0} is running, so nothing was cleared: wait for its end, or stop it")]
@@ -89,9 +103,11 @@ pub async fn run(options: Options) -> ExitCode {
 }
 
 async fn run_action(options: &Options) -> Result<(), LocksError> {
-    let Options { name, common, .. } = options;
+    let Options { name: Some(name), common, .. } = options else {
+        return jobs::list(options).await;
+    };
     let mut records = Records::new(common.cluster.open()?, name);
-    let Some(id) = &options.id else { return list(&mut records, options).await };
+    let Some(id) = &options.id else { return list(&mut records, name, options).await };
     let unknown = || RunsError::Unknown { name: name.clone(), id: id.clone() };
     let run = records.one(id).await?.ok_or_else(unknown)?;
     if !options.clear {
@@ -109,11 +125,10 @@ async fn run_action(options: &Options) -> Result<(), LocksError> {
     })
 }
 
-async fn list(records: &mut Records, options: &Options) -> Result<(), LocksError> {
-    let Options { name, common, .. } = options;
+async fn list(records: &mut Records, name: &str, options: &Options) -> Result<(), LocksError> {
     let (runs, total) = records.latest(options.limit).await?;
     // A closed output must not hide the result of the check.
-    let written = write(print::format(name, &runs, common.output.is_json()));
+    let written = write(print::format(name, &runs, options.common.output.is_json()));
     if let Some(max_age) = options.max_age {
         let mut last = runs.into_iter().find(|run| run.state == RunState::Succeeded);
         if last.is_none() && total > options.limit {

@@ -86,6 +86,8 @@ impl Night {
             cluster.add_flags(member, &["--peer-cert-file", &pem, "--peer-key-file", &pem]);
             cluster.add_flags(member, &["--peer-trusted-ca-file", &ca]);
             cluster.add_flags(member, &["--listen-metrics-urls", &metrics.url()]);
+            // The rules on jobs need their metrics. The night is shorter than their waiting period.
+            cluster.add_flags(member, &["--holdfast-metrics-jobs", "nightly=26h"]);
         }
         cluster.start_all().await;
         let targets = metrics_ports.each_ref().map(|port| format!("127.0.0.1:{}", port.number()));

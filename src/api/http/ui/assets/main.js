@@ -11,6 +11,7 @@ import { readOverview, readPages, readRights } from "./read-cluster.js";
 import { currentRoute } from "./route.js";
 import { shell } from "./shell.js";
 import { clusterView } from "./view-cluster.js";
+import { jobsView } from "./view-jobs.js";
 import { keysView, keyView } from "./view-keys.js";
 import { lockView } from "./view-lock.js";
 import { locksView } from "./view-locks.js";
@@ -33,6 +34,7 @@ let view = open(route);
 /** @param {Route} route */
 function open(route) {
   if (route.view === "cluster") return clusterView(route, context);
+  if (route.view === "jobs") return jobsView(route);
   if (route.view === "usage") return usageView(route);
   if (route.view === "keys") return route.name ? keyView(route) : keysView(route, context);
   return route.name ? lockView(route, context) : locksView(route, context);

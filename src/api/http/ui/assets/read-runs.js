@@ -1,4 +1,4 @@
-// Reads the records of a job that runs once, which are the keys `NAME.once/ID`.
+// Reads the records of the jobs that run once, which are the keys `NAME.once/ID`.
 
 import { CallError, Code, read } from "./api.js";
 import { prefixSpan } from "./bytes.js";
@@ -9,11 +9,50 @@ import { prefixSpan } from "./bytes.js";
 const PAGE_RUNS = 20;
 /** The member scans all records for the latest ones, so 100,000 are read only every 10 s. */
 const PAUSE_MS_PER_RUN = 0.1;
+/** A busy member needs longer than usual to visit millions of keys. */
+const JOBS_TIMEOUT_MS = 60_000;
 /** The greatest time that a `Date` can have. */
 const MAX_UNIX_MS = 8.64e15;
 
 /** @typedef {ReturnType<typeof run>} Run */
 /** @typedef {{ latest: Run[], total: number, readAt: number }} Runs */
+
+/** @typedef {{ id?: string, unix_ms?: string, detail?: string }} WireRun */
+/** @typedef {{ name?: string, state?: string, latest: WireRun, last_success?: WireRun }} WireJob */
+/** @typedef {ReturnType<typeof job>} Job */
+/** @typedef {{ jobs: Job[], next: string, total: number, failing: number, dueAt: number }} Jobs */
+
+/**
+ * A page of jobs, with the failing ones first.
+ * @param {Bytes} prefix
+ * @param {string | undefined} after
+ * @param {Jobs | undefined} known The previous answer for these arguments.
+ * @returns {Promise<Jobs>}
+ */
+export async function readJobs(prefix, after, known) {
+  if (known && performance.now() < known.dueAt) return known;
+  const wire =
+    /** @type {{ jobs?: WireJob[], next?: string, total?: string, failing?: string, visited_keys?: string }} */
+    (await read("holdfast.v1.Jobs/ListJobs", { prefix: btoa(prefix), after }, JOBS_TIMEOUT_MS));
+  return {
+    jobs: (wire.jobs ?? []).map(job),
+    next: wire.next ?? "",
+    total: Number(wire.total ?? 0),
+    failing: Number(wire.failing ?? 0),
+    dueAt: performance.now() + Number(wire.visited_keys ?? 0) * PAUSE_MS_PER_RUN,
+  };
+}
+
+/** @param {WireJob} wire */
+function job({ name = "", state = "", latest, last_success }) {
+  return {
+    name: atob(name),
+    state: state === "RUNNING" ? "started" : state.toLowerCase(),
+    id: atob(latest.id ?? ""),
+    detail: latest.detail ?? "",
+    succeededMs: time(Number(last_success?.unix_ms)),
+  };
+}
 
 /**
  * The runs that have changed last. Absent if the user may not read them.

@@ -50,8 +50,8 @@ function link({ key, id }) {
   return h("a.name", { href: address("keys", key) }, line(id));
 }
 
-/** @param {Run} run */
-function result({ state, detail }) {
+/** @param {Pick<Run, "state" | "detail">} run */
+export function result({ state, detail }) {
   const [text, tone] = STATES[state] ?? ["Unreadable", "warn"];
   return [badge(tone, text), detail !== "" && faint(" ", words(detail))];
 }

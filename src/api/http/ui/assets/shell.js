@@ -68,6 +68,7 @@ function navigation(section, { data, isStale }) {
     "nav",
     { "aria-label": "Views" },
     link("locks", "Locks"),
+    link("jobs", "Jobs"),
     link("keys", "Keys"),
     link("usage", "Usage"),
     link("cluster", "Cluster", problems > 0 && warning),
