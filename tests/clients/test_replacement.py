@@ -75,6 +75,21 @@ def test_a_holder_gives_up_a_replaced_cluster(single: Cluster, other: Member) ->
         held.driver.hold(lock(held.driver.client))
 
 
+def test_a_result_is_not_offered_to_the_new_cluster(single: Cluster, other: Member) -> None:
+    (proxy,), rival = single.proxies(), other.connect(ttl=TTL, timeout=60)
+    calls = []
+    for driver in single.connect_all([proxy], ttl=TTL, timeout=5):
+        calls.append(call := driver.start("once", name=driver.client, run="1"))
+        call.granted()
+        # The new cluster gives the same token to another holder, so its fence would pass.
+        assert rival.lock(driver.client).acquire().token == call.token
+        rival.put(f"{driver.client}.once/1", "of the rival")
+    proxy.lead_to(other.endpoint)
+    for call in [it.release() for it in calls]:
+        call.fails("unrecorded", "lost")
+        assert rival.get(f"{call.driver.client}.once/1") == b"of the rival"
+
+
 @pytest.mark.parametrize("has_led", [True, False])
 @pytest.mark.parametrize("has_the_sessions", [True, False])
 def test_an_old_member_without_a_quorum_keeps_no_holder_working(
