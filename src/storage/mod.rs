@@ -10,7 +10,7 @@
 //! | [`writer`], [`flat`] | passes batches to the engine on a thread of its own |
 //! | [`home`], [`migration`] | the directories of the state, and their replacement |
 //! | [`packed`], [`blocks`] | packs records into blocks, above any engine |
-//! | [`sled`], [`sled_files`], [`flushed`], [`memory`] | the engine on disk, the checks of its files, and one for tests |
+//! | [`sled`], [`sled_files`], [`flushed`], [`repair`], [`memory`] | the engine on disk, the checks and repairs of its files, and one for tests |
 
 mod blocks;
 mod flat;
@@ -19,6 +19,7 @@ mod home;
 mod memory;
 mod migration;
 mod packed;
+mod repair;
 mod sled;
 mod sled_files;
 mod writer;
@@ -26,6 +27,8 @@ mod writer;
 use std::io;
 
 pub(crate) use flat::{DeferredPuts, FlatBatch, PutVisitor};
+#[cfg(test)]
+pub(crate) use home::NextSledEngines;
 pub use home::{Engines, MemoryEngines, StagedState, StateDir, engines};
 pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX};

@@ -16,6 +16,8 @@
 //!   so does a child process between fork and exec, such as the `sync` of another opening. So opening retries.
 //! - sled treats damage in its metadata log as the end of that log, and continues with an older mapping to
 //!   pages that were overwritten since. So the log is checked first, see [`flushed`].
+//! - After a crash during an opening, the next one can delete the only snapshot of the metadata. So the interrupted
+//!   work is completed first, see [`repair`].
 //! - Without its own flusher, sled flushes whenever an iterator is dropped. So its flusher is enabled, with an
 //!   interval that never elapses.
 
@@ -30,7 +32,7 @@ use std::time::Duration;
 
 use ::sled::Db;
 
-use super::{Batch, Change, Engine, flushed};
+use super::{Batch, Change, Engine, flushed, repair};
 use crate::metrics::{anonymous_memory_bytes, memory_limit_bytes, return_unused_memory};
 use crate::vfs::{OsVfs, REPLACE_MEMBER, remedy};
 
@@ -45,8 +47,6 @@ const FLUSHER_INTERVAL_MS: usize = 365 * 24 * 60 * 60 * 1000;
 /// How many times, and at what interval, opening is tried while the directory is locked.
 const LOCK_ATTEMPTS: u32 = 50;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// How many times files are read before they are reported as damaged.
-const READ_ATTEMPTS: u32 = 5;
 
 const ZSTD_LEVEL: i32 = 1;
 
@@ -217,40 +217,24 @@ fn open_db<const LEAF_FANOUT: usize>(
             #[cfg(not(target_os = "linux"))]
             rustix::fs::sync();
         }
-        flushed::check(&OsVfs, path)?;
-        remove_unwritten_cookie(path)?;
+        repair::check_and_repair(path).map_err(|error| match error.kind() {
+            // The check names the damaged file itself.
+            io::ErrorKind::InvalidData => error,
+            _ => add_context(path, error),
+        })?;
         let opened = catch_unwind(AssertUnwindSafe(|| config.open()));
         let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into()));
         opened.map_err(|error| add_context(path, error))
     };
-    for attempt in 1..LOCK_ATTEMPTS {
+    for _ in 1..LOCK_ATTEMPTS {
         match open() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                thread::sleep(RETRY_INTERVAL);
-            }
-            // A handle that was just dropped may still be changing its files.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData && attempt < READ_ATTEMPTS => {
                 thread::sleep(RETRY_INTERVAL);
             }
             result => return result,
         }
     }
     open()
-}
-
-/// Repairs a database whose `durability_cookie` was emptied by a power cut.
-///
-/// sled writes this file once, when the database is created, and relies on the program `sync` to make it
-/// durable. The file only contains the number of pairs in a leaf, which is the same for all our databases, and
-/// sled recreates it if it is missing.
-fn remove_unwritten_cookie(path: &Path) -> io::Result<()> {
-    let cookie = path.join("durability_cookie");
-    match std::fs::read(&cookie) {
-        // After a power cut, an unsynced file is empty or contains zeros.
-        Ok(bytes) if bytes.iter().all(|byte| *byte == 0) => std::fs::remove_file(cookie),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }
 
 impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
@@ -356,7 +340,8 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
-    use super::super::{Memory, sled_files};
+    use super::super::Memory;
+    use super::super::sled_files::{self, metadata};
     use super::*;
 
     type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
@@ -530,6 +515,46 @@ mod tests {
             let found = open_and_read(directory.path()).unwrap();
             assert_eq!(found, [(b"k".to_vec(), b"kept".to_vec())]);
             assert_eq!(std::fs::read(&cookie).unwrap(), written);
+        }
+    }
+
+    /// Makes a database whose newest snapshot has the pair `k`, and whose only log is not recorded as flushed yet.
+    fn just_opened(dir: &Path) -> metadata::Files {
+        let mut batch = Batch::default();
+        batch.put("k", "kept");
+        Sled::open(dir, CACHE_BYTES).unwrap().apply(batch).unwrap();
+        drop(open_db::<32>(dir, CACHE_BYTES, Files::Flushed).unwrap());
+        metadata::Files::list(&OsVfs, dir).unwrap()
+    }
+
+    #[test]
+    fn a_snapshot_without_a_later_log_opens_whole_and_earlier_snapshots_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = just_opened(directory.path());
+        std::fs::remove_file(files.log(2)).unwrap();
+        std::fs::copy(files.snapshot(1), files.snapshot(0)).unwrap();
+        for _ in 0..2 {
+            assert_eq!(
+                open_and_read(directory.path()).unwrap(),
+                [(b"k".to_vec(), b"kept".to_vec())]
+            );
+        }
+        assert!(!files.snapshot(0).exists());
+    }
+
+    #[test]
+    fn a_lost_snapshot_or_flushed_log_is_refused_and_not_replaced() {
+        for loses_log in [false, true] {
+            let directory = tempfile::tempdir().unwrap();
+            let files = just_opened(directory.path());
+            if loses_log {
+                flushed::record(&OsVfs, directory.path()).unwrap();
+            }
+            std::fs::remove_file(if loses_log { files.log(2) } else { files.snapshot(1) }).unwrap();
+            for _ in 0..2 {
+                let refusal = open_and_read(directory.path()).unwrap_err().to_string();
+                assert!(refusal.contains("it is missing"), "{refusal}");
+            }
         }
     }
 
