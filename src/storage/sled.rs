@@ -291,6 +291,11 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     }
 
     fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
+        // A start scans all 256 kinds of keys, and most do not exist. Those need no thread and no list of files.
+        let first = self.guarded(|db| db.range::<&[u8], _>(prefix..).next().transpose())?;
+        if first.is_none_or(|(key, _)| !key.starts_with(prefix)) {
+            return Ok(());
+        }
         let mut from = prefix.to_vec();
         loop {
             // A scan of everything would leave half of it in the cache.
