@@ -2,7 +2,7 @@
 //! flush, purge, and the replacement of the state by a snapshot.
 //!
 //! The tests use the real data directory, log, applier and openraft recovery on a simulated disk. Only the
-//! storage engine is a simple one. It loses all data that it has not flushed.
+//! storage engine is a simple one. It loses all data that it has not flushed. `recovery_tests` has the real one.
 
 use std::io;
 use std::path::Path;
@@ -27,9 +27,9 @@ use crate::metrics::Gauge;
 use crate::raft::applier::{self, Applier, ApplyTiming, MemoryLimit, ScrubProgress};
 use crate::raft::log_store::{LogOptions, LogStore, WriterMode};
 use crate::raft::types::{LogEntry, LogId, Payload, Raft, Vote};
-use crate::storage::{Batch, Memory, MemoryEngines, StateDir, WriterOptions};
+use crate::storage::{Batch, Engines, Memory, MemoryEngines, StateDir, WriterOptions};
 use crate::types::Timestamp;
-use crate::vfs::{MemVfs, Survival};
+use crate::vfs::{MemVfs, Survival, Vfs};
 
 /// The entries of the whole cluster.
 const ENTRIES: u64 = 40;
@@ -80,11 +80,11 @@ fn beginning() -> LogEntry {
 }
 
 /// An entry that an old leader appended in `term`. It was never committed.
-fn abandoned(term: u64, index: u64) -> LogEntry {
+pub(super) fn abandoned(term: u64, index: u64) -> LogEntry {
     LogEntry { log_id: log_id(term, index), payload: entry(index + 100).payload }
 }
 
-fn entries(indices: std::ops::RangeInclusive<u64>) -> Vec<LogEntry> {
+pub(super) fn entries(indices: std::ops::RangeInclusive<u64>) -> Vec<LogEntry> {
     indices.map(|index| if index == 0 { beginning() } else { entry(index) }).collect()
 }
 
@@ -105,20 +105,30 @@ fn reference() -> Vec<u64> {
 }
 
 /// An opened member's disk.
-struct OpenMember {
-    log: LogStore,
-    applier: Applier,
+pub(super) struct OpenMember {
+    pub log: LogStore,
+    pub applier: Applier,
     machine: SharedMachine,
 }
 
 impl OpenMember {
-    async fn start(vfs: &MemVfs) -> Result<OpenMember, String> {
-        let files: Arc<dyn crate::vfs::Vfs> = Arc::new(vfs.clone());
+    pub async fn start(vfs: &MemVfs) -> Result<OpenMember, String> {
+        let files: Arc<dyn Vfs> = Arc::new(vfs.clone());
+        let engines = Arc::new(MemoryEngines(files.clone()));
+        OpenMember::start_in(files, Path::new("/var/holdfast"), engines).await
+    }
+
+    pub async fn start_in(
+        files: Arc<dyn Vfs>,
+        dir: &Path,
+        engines: Arc<dyn Engines>,
+    ) -> Result<OpenMember, String> {
         let identity =
             Identity { cluster_id: ClusterId(1), member_id: MemberId(7), name: "a".to_owned() };
-        let data_dir = DataDir::open(files, Path::new("/var/holdfast"), &identity);
+        let data_dir = DataDir::open(files.clone(), dir, &identity);
         let mut data_dir = data_dir.map_err(|error| error.to_string())?;
-        let member = OpenMember::open(vfs, &data_dir.log(), vfs, &data_dir.state()).await?;
+        let home = StateDir::new(data_dir.state(), files.clone(), engines);
+        let member = OpenMember::recover(files, &data_dir.log(), Arc::new(home)).await?;
         data_dir.mark_log_created().map_err(|error| error.to_string())?;
         Ok(member)
     }
@@ -130,17 +140,25 @@ impl OpenMember {
         state_vfs: &MemVfs,
         state_dir: &Path,
     ) -> Result<OpenMember, String> {
+        let files: Arc<dyn Vfs> = Arc::new(state_vfs.clone());
+        let engines = Arc::new(MemoryEngines(files.clone()));
+        let home = Arc::new(StateDir::new(state_dir.to_owned(), files, engines));
+        OpenMember::recover(Arc::new(log_vfs.clone()), log_dir, home).await
+    }
+
+    async fn recover(
+        log_vfs: Arc<dyn Vfs>,
+        log_dir: &Path,
+        home: Arc<StateDir>,
+    ) -> Result<OpenMember, String> {
         let text = |error: io::Error| error.to_string();
         let options = LogOptions {
             segment_bytes: 1_024,
             writer_mode: WriterMode::Inline,
             ..LogOptions::default()
         };
-        let log = LogStore::open(Arc::new(log_vfs.clone()), log_dir.to_owned(), options);
+        let log = LogStore::open(log_vfs, log_dir.to_owned(), options);
         let mut log = log.map_err(text)?;
-        let files: Arc<dyn crate::vfs::Vfs> = Arc::new(state_vfs.clone());
-        let engines = Arc::new(MemoryEngines(files.clone()));
-        let home = Arc::new(StateDir::new(state_dir.to_owned(), files, engines));
         if log.has_raft_state().map_err(text)? {
             home.check_present().map_err(text)?;
         }
@@ -169,15 +187,53 @@ impl OpenMember {
         Ok(OpenMember { log, applier, machine })
     }
 
-    async fn append(&mut self, entries: Vec<LogEntry>) -> io::Result<()> {
+    pub async fn append(&mut self, entries: Vec<LogEntry>) -> io::Result<()> {
         self.log.clone().blocking_append(entries).await.map_err(io::Error::other)
     }
 
-    async fn apply(&mut self, indices: std::ops::RangeInclusive<u64>) -> io::Result<()> {
-        self.log.save_committed(Some(entry(*indices.end()).log_id)).await?;
+    pub async fn apply(&mut self, indices: std::ops::RangeInclusive<u64>) -> io::Result<()> {
         let entries = self.log.try_get_log_entries(indices).await?;
+        self.log.save_committed(entries.last().map(|last| last.log_id)).await?;
         let entries = entries.into_iter().map(|entry| Ok((entry, None)));
         self.applier.apply(stream::iter(entries.collect::<Vec<_>>())).await
+    }
+
+    /// Checks that the start has found everything that was confirmed, and a state that the member was once in. Applies the
+    /// confirmed entries.
+    pub async fn check(
+        &mut self,
+        confirmed: Confirmed,
+        hashes: &[u64],
+        entry: impl Fn(u64) -> LogEntry,
+    ) -> Result<(), String> {
+        let text = |error: io::Error| error.to_string();
+        let vote = self.log.read_vote().await.map_err(text)?.map_or(0, |vote| vote.leader_id.term);
+        if vote < confirmed.vote {
+            return Err(format!("vote {vote}, {} was confirmed", confirmed.vote));
+        }
+        let (applied, _) = self.applier.applied_state().await.map_err(text)?;
+        let applied = applied.map_or(0, |applied| applied.index);
+        if self.hash() != hashes[applied as usize] {
+            return Err(format!("the state is not that of entry {applied}"));
+        }
+        let log = self.log.get_log_state().await.map_err(text)?;
+        let purged = log.last_purged_log_id.map_or(0, |purged| purged.index);
+        if purged > applied {
+            return Err(format!("the log begins after {purged}, the state ends at {applied}"));
+        }
+        let wanted = confirmed.stored.max(applied);
+        let found = self.log.try_get_log_entries(applied + 1..wanted + 1).await.map_err(text)?;
+        if found != (applied + 1..=wanted).map(entry).collect::<Vec<_>>() {
+            let found: Vec<u64> = found.iter().map(|entry| entry.log_id.index).collect();
+            return Err(format!("state at {applied}, log {found:?}, {wanted} was stored"));
+        }
+        if wanted > applied {
+            self.apply(applied + 1..=wanted).await.map_err(text)?;
+        }
+        if self.hash() != hashes[wanted as usize] {
+            return Err(format!("the state after replaying is not that of entry {wanted}"));
+        }
+        Ok(())
     }
 
     fn hash(&self) -> u64 {
@@ -186,11 +242,11 @@ impl OpenMember {
 }
 
 /// What the member has confirmed to others.
-#[derive(Debug, Clone, Copy, Default)]
-struct Confirmed {
-    vote: u64,
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Confirmed {
+    pub vote: u64,
     /// The last confirmed entry.
-    stored: u64,
+    pub stored: u64,
 }
 
 /// The state of another member, at entry 25.
@@ -244,37 +300,8 @@ async fn live(vfs: &MemVfs, confirmed: &mut Confirmed) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that a start finds everything that was confirmed, and a state that the member was once in.
 async fn check(vfs: &MemVfs, confirmed: Confirmed, hashes: &[u64]) -> Result<(), String> {
-    let mut member = OpenMember::start(vfs).await?;
-    let text = |error: io::Error| error.to_string();
-    let vote = member.log.read_vote().await.map_err(text)?.map_or(0, |vote| vote.leader_id.term);
-    if vote < confirmed.vote {
-        return Err(format!("vote {vote}, {} was confirmed", confirmed.vote));
-    }
-    let (applied, _) = member.applier.applied_state().await.map_err(text)?;
-    let applied = applied.map_or(0, |applied| applied.index);
-    if member.hash() != hashes[applied as usize] {
-        return Err(format!("the state is not that of entry {applied}"));
-    }
-    let log = member.log.get_log_state().await.map_err(text)?;
-    let purged = log.last_purged_log_id.map_or(0, |purged| purged.index);
-    if purged > applied {
-        return Err(format!("the log begins after {purged}, the state ends at {applied}"));
-    }
-    let wanted = confirmed.stored.max(applied);
-    let found = member.log.try_get_log_entries(applied + 1..wanted + 1).await.map_err(text)?;
-    if found != (applied + 1..=wanted).map(entry).collect::<Vec<_>>() {
-        let found: Vec<u64> = found.iter().map(|entry| entry.log_id.index).collect();
-        return Err(format!("state at {applied}, log {found:?}, {wanted} was stored"));
-    }
-    if wanted > applied {
-        member.apply(applied + 1..=wanted).await.map_err(text)?;
-    }
-    if member.hash() != hashes[wanted as usize] {
-        return Err(format!("the state after replaying is not that of entry {wanted}"));
-    }
-    Ok(())
+    OpenMember::start(vfs).await?.check(confirmed, hashes, entry).await
 }
 
 #[tokio::test]

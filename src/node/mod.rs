@@ -32,6 +32,8 @@ mod membership;
 mod observer;
 mod proposals;
 mod reads;
+#[cfg(test)]
+mod recovery_tests;
 mod session_changes;
 mod upgrade;
 mod waiters;

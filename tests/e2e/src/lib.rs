@@ -5,7 +5,6 @@
 pub mod calls;
 pub mod check;
 pub mod compose;
-pub mod disk_model;
 pub mod disks;
 pub mod etcd_server;
 pub mod etcdctl;
@@ -19,7 +18,6 @@ pub mod memory;
 pub mod process;
 pub mod raw;
 pub mod shell;
-pub mod strace;
 pub mod timestamp;
 pub mod traffic;
 pub mod variables;

@@ -2,12 +2,12 @@
 //! compaction, its end and its next start, and of `restore`.
 //!
 //! The program runs once and `strace` records it. Then, for one operation after another, its disk
-//! is rebuilt as a power cut would have left it ([`disk_model`](holdfast_e2e::disk_model)), and
+//! is rebuilt as a power cut would have left it ([`disk_model`](holdfast_harness::disk_model)), and
 //! a member is started on it. `CUT_POINTS` sets the number of cuts, 40 by default or `all`; `SEED`
 //! chooses them and what survives.
 //!
-//! The member must have a prefix of the writes that includes all acknowledged ones, and accept the
-//! next write. After an interrupted `restore` it must refuse to start, or start as a new member if
+//! The member must have a prefix of the writes that includes all acknowledged ones, and keep the
+//! next write through another start. After an interrupted `restore` it must refuse to start, or start as a new member if
 //! nothing is left.
 
 use std::path::Path;
@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use etcd_client::{Client, GetOptions, Txn, TxnOp};
 use holdfast_e2e::check::report;
-use holdfast_e2e::disk_model::{Disk, Survival};
-use holdfast_e2e::strace::{self, Operation, Recorded, now};
 use holdfast_e2e::variables::seed;
 use holdfast_e2e::{Cluster, Etcdctl, Exit, program};
+use holdfast_harness::disk_model::{Disk, Survival};
+use holdfast_harness::strace::{self, Operation, Recorded, now};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -127,7 +127,7 @@ impl Replay {
         if dir.exists() {
             std::fs::remove_dir_all(dir).expect("a directory can be removed");
         }
-        self.disk.write_to(dir, survives);
+        self.disk.image(survives).write_to(dir);
     }
 }
 
@@ -197,6 +197,9 @@ async fn a_member_keeps_what_it_acknowledged_wherever_the_power_fails() {
         let allowed = writes.allowed(moment);
         assert!(allowed.contains(&last), "write {last} is the last one, not one of {allowed:?}");
         write(&mut client, last + 1).await;
+        cluster.kill(0);
+        cluster.restart(0).await;
+        assert_eq!(last_write(&mut cluster.client(0).await).await.0, last + 1);
         cluster.kill(0);
     }
     report(&format!("{} cuts at {} operations", cuts.len(), replay.operations.len()));

@@ -12,6 +12,7 @@
 pub mod addresses;
 pub mod certificates;
 mod cluster;
+pub mod disk_model;
 mod init;
 mod limits;
 mod link;
@@ -21,6 +22,7 @@ mod process;
 pub mod program;
 mod proxy;
 mod releases;
+pub mod strace;
 pub mod wait;
 
 pub use cluster::{Cluster, founder_flags};

@@ -1,15 +1,15 @@
 //! A model of a disk after a power failure: files and names as of their last sync, plus none, some
 //! or all of the later changes.
 //!
-//! As in ext4, XFS and Btrfs, syncing a file also makes the names on its path durable. In each
-//! directory names change in order; each sector, and the length of a file, has its value from some
-//! moment since the last sync.
+//! As in POSIX, only a sync of its directory makes a name durable. In each directory names change in order. Each
+//! sector, and the length of a file, has its value from some moment since the last sync.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File as OsFile};
 use std::os::unix::fs::FileExt;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -17,9 +17,10 @@ use rand::{Rng, SeedableRng};
 use crate::strace::Operation;
 
 const SECTOR_BYTES: u64 = 512;
+const ZEROS: [u8; SECTOR_BYTES as usize] = [0; SECTOR_BYTES as usize];
 
 /// How much of the unsynced data survives.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Survival {
     Nothing,
     /// As after a `kill -9`.
@@ -35,12 +36,16 @@ pub struct Disk {
     nodes: Vec<Node>,
 }
 
+/// What has survived a crash: each path, with its content unless it is a directory.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Image(Vec<(PathBuf, Option<Content>)>);
+
 type Names = BTreeMap<OsString, usize>;
 
 #[derive(Debug, Clone)]
 enum Node {
     /// The names of the last sync, and those after each change since.
-    Dir(Vec<Names>),
+    Dir(Vec<Arc<Names>>),
     File(File),
 }
 
@@ -50,11 +55,11 @@ struct File {
     unsynced: Vec<Change>,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Content {
     length: u64,
-    /// The sectors that were written. All others read as zeros.
-    sectors: BTreeMap<u64, [u8; SECTOR_BYTES as usize]>,
+    /// The sectors that have other bytes than zeros. The many copies of a disk share them.
+    sectors: Arc<BTreeMap<u64, [u8; SECTOR_BYTES as usize]>>,
 }
 
 #[derive(Debug, Clone)]
@@ -66,7 +71,7 @@ enum Change {
 
 impl Default for Disk {
     fn default() -> Disk {
-        Disk { nodes: vec![Node::Dir(vec![Names::new()])] }
+        Disk { nodes: vec![Node::Dir(vec![Arc::default()])] }
     }
 }
 
@@ -96,12 +101,12 @@ impl Disk {
     pub fn apply(&mut self, operation: &Operation) {
         match operation {
             Operation::Create(path) => {
-                if self.find(path).is_none() {
+                if !self.has(path) {
                     self.add(path, Node::File(File::default()));
                 }
             }
             Operation::MakeDir(path) if path.as_os_str().is_empty() => {}
-            Operation::MakeDir(path) => self.add(path, Node::Dir(vec![Names::new()])),
+            Operation::MakeDir(path) => self.add(path, Node::Dir(vec![Arc::default()])),
             Operation::Write { path, offset, bytes } => {
                 self.change(path, Change::Write(*offset, bytes.clone()));
             }
@@ -122,28 +127,35 @@ impl Disk {
             Operation::Remove(path) => self.rename(path, |names, name| {
                 names.remove(name);
             }),
-            Operation::Sync(path) => self.sync(path),
+            Operation::Sync(path) => {
+                let node = self.find(path).expect("what is synced exists");
+                self.nodes[node].sync();
+            }
             Operation::SyncAll => self.nodes.iter_mut().for_each(Node::sync),
         }
     }
 
-    /// Writes the files that would survive a power failure now into the empty directory `dir`.
-    pub fn write_to(&self, dir: &Path, survival: Survival) {
-        let seed = if let Survival::Some(seed) = survival { seed } else { 0 };
-        self.write_node(0, dir, survival, &mut StdRng::seed_from_u64(seed));
+    pub fn has(&self, path: &Path) -> bool {
+        self.find(path).is_some()
     }
 
-    fn write_node(&self, node: usize, path: &Path, survival: Survival, rng: &mut StdRng) {
-        match &self.nodes[node] {
-            Node::Dir(versions) => {
-                fs::create_dir_all(path).expect("a directory can be made");
-                let version = surviving_version(survival, versions.len() - 1, rng);
-                for (name, node) in &versions[version] {
-                    self.write_node(*node, &path.join(name), survival, rng);
+    /// The files that would survive a crash now.
+    pub fn image(&self, survival: Survival) -> Image {
+        let seed = if let Survival::Some(seed) = survival { seed } else { 0 };
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let (mut image, mut waiting) = (Image::default(), vec![(PathBuf::new(), 0)]);
+        while let Some((path, node)) = waiting.pop() {
+            let content = match &self.nodes[node] {
+                Node::Dir(versions) => {
+                    let names = &versions[surviving_version(survival, versions.len() - 1, rng)];
+                    waiting.extend(names.iter().map(|(name, node)| (path.join(name), *node)));
+                    None
                 }
-            }
-            Node::File(file) => file.surviving(survival, rng).write_to(path),
+                Node::File(file) => Some(file.surviving(survival, rng)),
+            };
+            image.0.push((path, content));
         }
+        image
     }
 
     /// The node of the directory and the name in it.
@@ -153,23 +165,13 @@ impl Disk {
     }
 
     fn find(&self, path: &Path) -> Option<usize> {
-        self.resolve(path).last().copied().flatten()
-    }
-
-    /// The nodes on the way to a path, from the root on.
-    fn resolve(&self, path: &Path) -> Vec<Option<usize>> {
-        let mut nodes = vec![Some(0)];
-        for component in path.components() {
+        path.components().try_fold(0, |node: usize, component| {
             let Component::Normal(name) = component else {
                 panic!("{} is not a plain relative path", path.display())
             };
-            let next = nodes.last().copied().flatten().and_then(|node| match &self.nodes[node] {
-                Node::Dir(versions) => versions.last().expect("not empty").get(name).copied(),
-                Node::File(_) => None,
-            });
-            nodes.push(next);
-        }
-        nodes
+            let Node::Dir(versions) = &self.nodes[node] else { return None };
+            versions.last().expect("not empty").get(name).copied()
+        })
     }
 
     fn add(&mut self, path: &Path, node: Node) {
@@ -184,9 +186,9 @@ impl Disk {
     fn rename(&mut self, path: &Path, change: impl FnOnce(&mut Names, &std::ffi::OsStr)) {
         let (dir, name) = self.parent_and_name(path);
         let Node::Dir(versions) = &mut self.nodes[dir] else { unreachable!("it has entries") };
-        let mut names = versions.last().expect("not empty").clone();
+        let mut names = Names::clone(versions.last().expect("not empty"));
         change(&mut names, name);
-        versions.push(names);
+        versions.push(Arc::new(names));
     }
 
     fn change(&mut self, path: &Path, change: Change) {
@@ -194,18 +196,40 @@ impl Disk {
         let Node::File(file) = &mut self.nodes[node] else { panic!("a directory is not written") };
         file.unsynced.push(change);
     }
+}
 
-    fn sync(&mut self, path: &Path) {
-        let nodes: Vec<usize> = self.resolve(path).into_iter().flatten().collect();
-        for (step, name) in nodes.windows(2).zip(path.components()) {
-            let [dir, node] = step else { unreachable!("windows of two") };
-            let Node::Dir(versions) = &mut self.nodes[*dir] else { unreachable!("it has entries") };
-            // Keep only the directory's states since this name was created.
-            let name = name.as_os_str();
-            let without = versions.iter().rposition(|names| names.get(name) != Some(node));
-            versions.drain(..without.map_or(0, |last| last + 1));
+/// A disk on which the whole image is durable.
+impl From<&Image> for Disk {
+    fn from(image: &Image) -> Disk {
+        let mut disk = Disk::default();
+        // The first is the root.
+        for (path, content) in image.0.iter().skip(1) {
+            let ((dir, name), number) = (disk.parent_and_name(path), disk.nodes.len());
+            let Node::Dir(versions) = &mut disk.nodes[dir] else { unreachable!("it has entries") };
+            Arc::make_mut(&mut versions[0]).insert(name.to_owned(), number);
+            disk.nodes.push(match content.clone() {
+                Some(durable) => Node::File(File { durable, unsynced: Vec::new() }),
+                None => Node::Dir(vec![Arc::default()]),
+            });
         }
-        self.nodes[*nodes.last().expect("the root at least")].sync();
+        disk
+    }
+}
+
+impl Image {
+    pub fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.0.iter().map(|(path, _)| path.as_path())
+    }
+
+    /// Writes the files into `dir`, which is empty or does not exist.
+    pub fn write_to(&self, dir: &Path) {
+        fs::create_dir_all(dir).expect("a directory can be made");
+        for (path, content) in &self.0 {
+            match content {
+                Some(content) => content.write_to(&dir.join(path)),
+                None => fs::create_dir_all(dir.join(path)).expect("a directory can be made"),
+            }
+        }
     }
 }
 
@@ -237,6 +261,9 @@ impl File {
     fn surviving(&self, survival: Survival, rng: &mut StdRng) -> Content {
         let mut surviving = self.durable.clone();
         let now = self.unsynced.len();
+        if now == 0 {
+            return surviving;
+        }
         let mut versions = BTreeMap::new();
         let mut length = surviving.length;
         let length_of = surviving_version(survival, now, rng);
@@ -270,6 +297,7 @@ impl Content {
     /// Applies a change to those sectors that `reaches` names.
     fn apply(&mut self, change: &Change, mut reaches: impl FnMut(u64) -> bool) {
         self.length = change.length_after(self.length);
+        let sectors = Arc::make_mut(&mut self.sectors);
         match change {
             Change::Write(offset, bytes) => {
                 let mut at = *offset;
@@ -279,21 +307,23 @@ impl Content {
                     let (piece, later) =
                         rest.split_at(rest.len().min(SECTOR_BYTES as usize - within));
                     if reaches(sector) {
-                        let sector =
-                            self.sectors.entry(sector).or_insert([0; SECTOR_BYTES as usize]);
-                        sector[within..within + piece.len()].copy_from_slice(piece);
+                        let bytes = sectors.entry(sector).or_insert(ZEROS);
+                        bytes[within..within + piece.len()].copy_from_slice(piece);
+                        if *bytes == ZEROS {
+                            sectors.remove(&sector);
+                        }
                     }
                     (at, rest) = (at + piece.len() as u64, later);
                 }
             }
             Change::Resize(length) => {
                 let (last, within) = (length / SECTOR_BYTES, (length % SECTOR_BYTES) as usize);
-                self.sectors.retain(|sector, bytes| {
+                sectors.retain(|sector, bytes| {
                     if *sector >= last && reaches(*sector) {
                         let kept = if *sector == last { within } else { 0 };
                         bytes[kept..].fill(0);
                     }
-                    true
+                    *bytes != ZEROS
                 });
             }
             Change::Reserve(_) => {}
@@ -302,7 +332,7 @@ impl Content {
 
     fn write_to(&self, path: &Path) {
         let file = OsFile::create(path).expect("a file can be made");
-        for (sector, bytes) in &self.sectors {
+        for (sector, bytes) in self.sectors.iter() {
             let at = sector * SECTOR_BYTES;
             let length = self.length.saturating_sub(at).min(SECTOR_BYTES) as usize;
             file.write_all_at(&bytes[..length], at).expect("a file can be written");
@@ -321,7 +351,7 @@ mod tests {
 
     fn files(disk: &Disk, survival: Survival) -> BTreeMap<String, Vec<u8>> {
         let dir = tempfile::tempdir().expect("a directory");
-        disk.write_to(dir.path(), survival);
+        disk.image(survival).write_to(dir.path());
         let mut found = BTreeMap::new();
         for entry in fs::read_dir(dir.path()).expect("it exists") {
             let path = entry.expect("an entry").path();
@@ -340,6 +370,8 @@ mod tests {
         assert_eq!(files(&disk, Survival::All)["old"], b"one");
 
         disk.apply(&Operation::Sync("old".into()));
+        assert!(files(&disk, Survival::Nothing).is_empty(), "its name is not durable yet");
+        disk.apply(&Operation::Sync("".into()));
         disk.apply(&write("old", 2, b"ly"));
         disk.apply(&Operation::Rename("old".into(), "new".into()));
         assert_eq!(files(&disk, Survival::Nothing), [("old".to_owned(), b"one".to_vec())].into());
@@ -365,7 +397,7 @@ mod tests {
         let mut disk = Disk::default();
         disk.apply(&Operation::Create("file".into()));
         disk.apply(&write("file", 0, &[1; 1024]));
-        disk.apply(&Operation::Sync("file".into()));
+        disk.apply(&Operation::SyncAll);
         disk.apply(&write("file", 0, &[2; 1024]));
         disk.apply(&write("file", 0, &[3; 1024]));
         let mut seen = std::collections::BTreeSet::new();

@@ -12,8 +12,8 @@ use std::process::Command;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::check::{SOON, eventually_blocking};
 use crate::program;
+use crate::wait::{SOON, eventually_blocking};
 
 /// The system calls that are interpreted, or that must not occur on the recorded files.
 const CALLS: &str = "trace=open,openat,creat,fcntl,dup,dup2,dup3,lseek,\
@@ -52,9 +52,14 @@ pub enum Operation {
 /// A command that runs the program under test and records it in `file`. The child process is the
 /// program itself; strace exits after it.
 pub fn command(file: &Path) -> Command {
+    command_of(program::program(), file)
+}
+
+/// As [`command`], for another program.
+pub fn command_of(traced: &Path, file: &Path) -> Command {
     let mut command = program::command(Path::new("strace"));
     command.args(["-D", "-f", "-q", "-ttt", "-y", "-xx", "-s", "16777216", "-e", CALLS, "-o"]);
-    command.arg(file).arg(program::program());
+    command.arg(file).arg(traced);
     command
 }
 
