@@ -52,6 +52,18 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
+    /// The log collapses repeated lines and ignores the port of a `peer`, so each user and host get one line a minute.
+    fn log_old_password(&self) {
+        let user = printable(&shortened(self.name, MAX_SHOWN_CHARS));
+        let peer = self.client.map(|address| address.to_string()).unwrap_or_default();
+        tracing::warn!(
+            user,
+            peer,
+            "a login has used an old password; give this client the new one before the deadline that \
+             `holdfast user get` shows"
+        );
+    }
+
     /// Returns a function that logs the refusal.
     fn refusal_log(&self) -> impl FnOnce() + Send + use<> {
         let user = printable(&shortened(self.name, MAX_SHOWN_CHARS));
@@ -121,11 +133,15 @@ impl Node {
         let password = &password.as_bytes()[..password.len().min(MAX_PASSWORD_BYTES)];
         let attempt =
             Attempt { name, password, client, source: hold.map_or(address, Source::Hold) };
-        tokio::select! {
+        let caller = tokio::select! {
             biased;
-            caller = self.verify(attempt) => caller,
-            () = self.call_timeout() => Err(LoginFailure::Failed(Failure::TimedOut)),
+            caller = self.verify(attempt) => caller?,
+            () = self.call_timeout() => return Err(LoginFailure::Failed(Failure::TimedOut)),
+        };
+        if caller.has_used_old_password() {
+            attempt.log_old_password();
         }
+        Ok(caller)
     }
 
     async fn verify(&self, attempt: Attempt<'_>) -> Result<Caller, LoginFailure> {

@@ -6,6 +6,7 @@ use etcd_client::{
 };
 use holdfast_e2e::check::{Code, SOON, eventually, refused};
 use holdfast_e2e::etcdctl::Output;
+use holdfast_e2e::program::{command, program};
 use holdfast_e2e::{Cluster, Etcdctl, within};
 
 /// Cheap hashes, so that the tests spend no time on them.
@@ -210,4 +211,32 @@ async fn a_cancelled_lock_leaves_no_key_with_auth_enabled() {
         async move { (count.await == 0).then_some(()) }
     })
     .await;
+}
+
+#[tokio::test]
+async fn logins_with_an_old_password_are_logged_with_user_and_host_but_not_one_by_one() {
+    const LOGINS: u64 = 20;
+    let mut cluster = cluster_with_auth(1).await;
+    cluster.wait_for_version(4).await;
+    for (login, line) in [
+        ("root:root's password", "user passwd alice:new --keep-old 1d"),
+        ("alice:new", "put app/k v"),
+    ] {
+        let mut holdfast = command(program());
+        holdfast.args(line.split(' ')).args(["--user", login, "--endpoints", &cluster.endpoint(0)]);
+        let output = holdfast.output().expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+    }
+    for _ in 0..LOGINS {
+        as_user(&cluster, 0, "alice").await;
+    }
+    // A member that stops writes the number of the lines that it has kept back.
+    cluster.terminate(0, SOON).await;
+    let (mut lines, mut logins) = (0, 0);
+    for line in cluster.log(0).lines().filter(|it| it.contains("has used an old password")) {
+        assert!(line.contains(r#""user":"alice","peer":"127.0.0.1:"#), "{line}");
+        let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
+        (lines, logins) = (lines + 1, logins + line["repeated"].as_u64().unwrap_or(1));
+    }
+    assert!(logins == LOGINS && lines < LOGINS / 2, "{logins} logins in {lines} lines");
 }
