@@ -122,8 +122,22 @@ fn grouped_commands(line: &clap::Command) -> String {
 }
 
 fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
-    let matches = command_line().try_get_matches_from(words)?;
+    let mut line = command_line();
+    if is_offline_init(words) {
+        // All its variables are for connecting, so a malformed one must not stop it.
+        line = line.mut_subcommand("init", |init| init.mut_args(|flag| flag.env(None)));
+    }
+    let matches = line.try_get_matches_from(words)?;
     Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut command_line()))
+}
+
+/// Whether `words` run `init` without a connection. Its help does not count, because that lists the variables.
+fn is_offline_init(words: &[OsString]) -> bool {
+    let needs_variables = |word: &OsString| {
+        let word = word.to_string_lossy();
+        matches!(word.split('=').next(), Some("--update" | "--recover" | "--help" | "-h"))
+    };
+    words.get(1).is_some_and(|command| command == "init") && !words.iter().any(needs_variables)
 }
 
 fn complete(shell: Shell) -> ExitCode {
