@@ -16,7 +16,7 @@
 //! under its old id, because a leader that did not restart still counts the entries that this member had
 //! confirmed. It can return as a [new member](super::replacement).
 //!
-//! A founder that refuses this member's certificate counts as missing. Bootstrapping is blocked while a member
+//! A founder to which no connection succeeds counts as missing. Bootstrapping is blocked while a member
 //! of another cluster is at a founder's address: that may be this member's own cluster, restored from a
 //! snapshot, and this member may have lost its data. It is also blocked while the cluster's
 //! [later members](super::false_founder) ping this one.
@@ -60,8 +60,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// The time between two log messages about what this member waits for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The advice for a waiting founder whose cluster exists. Removed founders would begin a second one with it.
-const IF_NOT_NEW: &str = "Otherwise stop this member, start only members that have their data, and use \
-    the settings that `holdfast member replace NAME` prints; if no majority has its data, see docs/recovery.md";
+const IF_NOT_NEW: &str = "If the cluster has run before, stop this member, start only members that have their data, and \
+    use the settings that `holdfast member replace NAME` prints; if no majority has its data, see docs/recovery.md";
 
 /// A member's answer to a founder without data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,8 +89,8 @@ enum ProbeResult {
 enum Absence {
     /// No process accepts connections at its address.
     Down(ErrorKind),
-    /// TLS connections to it fail, with this error.
-    Tls(String),
+    /// Connections to it fail with another error, such as an unknown name or a refused certificate.
+    Failed(String),
     /// A member of another cluster is at its address.
     OtherCluster,
 }
@@ -111,7 +111,7 @@ impl Absence {
                 | ErrorKind::NetworkUnreachable
                 | ErrorKind::AddrNotAvailable),
             ) => Absence::Down(kind),
-            _ => Absence::Tls(root_cause(cause).to_string()),
+            _ => Absence::Failed(root_cause(cause).to_string()),
         })
     }
 }
@@ -120,7 +120,7 @@ impl fmt::Display for Absence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Absence::Down(kind) => write!(f, "{kind}"),
-            Absence::Tls(error) => write!(f, "TLS: {error}"),
+            Absence::Failed(error) => f.write_str(error),
             Absence::OtherCluster => f.write_str("a member of another cluster is at its address"),
         }
     }
@@ -360,7 +360,9 @@ impl DataLossCheck {
                 wait_left_s = left.as_secs(),
                 "a majority of the founders has no data and waits for the missing ones, which may have \
                  it. When the wait ends, a new cluster is bootstrapped without them. If the cluster is new or just \
-                 restored, start them, or restart the running founders with --holdfast-wait-for-founders=0s. {IF_NOT_NEW}"
+                 restored, start them. To begin without them, restart the running founders once with \
+                 --holdfast-wait-for-founders=0s: set it in their configuration file if they have one, or else as \
+                 HOLDFAST_WAIT_FOR_FOUNDERS. {IF_NOT_NEW}"
             ),
             Blocker::NoMajority => tracing::warn!(
                 missing,
@@ -387,7 +389,7 @@ impl DataLossCheck {
         }
     }
 
-    /// Logs TLS failures and cluster mismatches immediately, once per founder and kind. `known` holds the
+    /// Logs unusual errors and cluster mismatches immediately, and again when they change. `known` holds the
     /// results of the previous round.
     fn report_refusals(
         &self,
@@ -399,21 +401,16 @@ impl DataLossCheck {
                 known.remove(id);
                 continue;
             };
-            let kind = std::mem::discriminant(absence);
-            let before = known.insert(*id, absence.clone());
-            if before.is_some_and(|before| std::mem::discriminant(&before) == kind) {
+            if known.insert(*id, absence.clone()).as_ref() == Some(absence) {
                 continue;
             }
             let PeerNode { name, peer_urls } = &self.founders[id];
             let urls = peer_urls.join(",");
             match absence {
                 Absence::Down(_) => {}
-                Absence::Tls(error) => tracing::warn!(
-                    member = name, %urls, error,
-                    "cannot connect to this founder: one of the two members refuses the other's \
-                     certificate; check the founder's log and the --peer-... certificate flags of both \
-                     members"
-                ),
+                Absence::Failed(error) => {
+                    tracing::warn!(member = name, %urls, error, "cannot connect to this founder; retrying");
+                }
                 Absence::OtherCluster => tracing::warn!(
                     member = name, %urls,
                     "a member of another cluster is at this founder's address: to join that cluster, run \
@@ -441,21 +438,17 @@ impl DataLossCheck {
         match tokio::time::timeout(self.response_timeout, response).await {
             Ok(Ok(verdict)) => ProbeResult::Received(verdict),
             Ok(Err(status)) if is_removed_error(&status) => ProbeResult::Removed,
-            Ok(Err(status)) => {
-                // Without TLS a connection that breaks means only that the other process was stopped.
-                let uses_tls = node.peer_urls.iter().any(|url| url.starts_with("https:"));
-                let absence = Absence::from_status(&status);
-                match absence.filter(|it| uses_tls || !matches!(it, Absence::Tls(_))) {
-                    Some(absence) => ProbeResult::Missing(absence),
-                    None if status.code() == Code::Unavailable => {
-                        ProbeResult::Missing(Absence::Down(ErrorKind::ConnectionAborted))
-                    }
-                    None => {
-                        tracing::debug!(member = %MemberId(id), %status, "no clear answer");
-                        ProbeResult::Received(PeerVerdict::Begun)
-                    }
+            Ok(Err(status)) => match Absence::from_status(&status) {
+                Some(absence) => ProbeResult::Missing(absence),
+                None if status.code() == Code::Unavailable => {
+                    ProbeResult::Missing(Absence::Down(ErrorKind::ConnectionAborted))
                 }
-            }
+                None => {
+                    let (member, error) = (&node.name, status.message());
+                    tracing::warn!(member, error, "this founder answers with an error; retrying");
+                    ProbeResult::Received(PeerVerdict::Begun)
+                }
+            },
             Err(_) => ProbeResult::Received(PeerVerdict::Begun),
         }
     }
@@ -501,7 +494,7 @@ mod tests {
             'b' => ProbeResult::Received(PeerVerdict::Begun),
             '-' => ProbeResult::Missing(Absence::Down(ErrorKind::ConnectionRefused)),
             'x' => ProbeResult::Missing(Absence::OtherCluster),
-            't' => ProbeResult::Missing(Absence::Tls("certificate unknown".to_owned())),
+            't' => ProbeResult::Missing(Absence::Failed("certificate unknown".to_owned())),
             _ => unreachable!(),
         };
         let max_wait = Duration::from_secs(300);

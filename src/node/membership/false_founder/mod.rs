@@ -128,8 +128,10 @@ pub(crate) fn refuse_false_founder(vfs: &dyn Vfs, data_dir: &Path) -> Result<(),
 fn reason(witness: &str) -> String {
     format!(
         "it has founded a second cluster: {witness} reports an older one with the same founders, so one lock could \
-         have two holders. Nothing was deleted. To return to the older cluster, set this data dir aside, run \
-         `holdfast member replace NAME` there, and start with the settings that it prints. For other cases, see \
+         have two holders. Nothing was deleted. Decide which cluster to keep. If the older one is obsolete, stop that \
+         member and all its peers for good, wait for the longest TTL of their clients, delete the file {MARK_FILE} in \
+         this data dir, and start again. If the older one is in use, set this data dir aside, run \
+         `holdfast member replace NAME` there, and start with the settings that it prints. See \
          \"Two clusters with the same flags\" in docs/recovery.md"
     )
 }
