@@ -168,6 +168,8 @@ spec:
             # Answers from the start, so a member that loads its data or waits for the others is not restarted.
             - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
             - {name: ETCD_QUOTA_BACKEND_BYTES, value: "2147483648"}
+            # Members without data wait for all founders, because a missing one may have the only copy of the data.
+            - {name: HOLDFAST_WAIT_FOR_FOUNDERS, value: 87600h}
           # Holds back the other probes until the process listens. It also succeeds while the data load.
           startupProbe:
             httpGet: {path: /livez, port: metrics}

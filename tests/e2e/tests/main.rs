@@ -14,6 +14,7 @@ mod false_founders;
 mod faults;
 mod fenced_database;
 mod fenced_writes;
+mod first_start;
 mod leaks;
 mod lock_deviations;
 mod lock_failover;

@@ -76,6 +76,10 @@ http{{ if .Values.tls.clients.secretName }}s{{ end }}
 # Answers from the start, so a member that loads its data or waits for the others is not restarted.
 - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
 - {name: ETCD_QUOTA_BACKEND_BYTES, value: "{{ mul (include "holdfast.mebibytes" .Values.quota) 1048576 }}"}
+{{- if not (hasKey (.Values.env | default dict) "HOLDFAST_WAIT_FOR_FOUNDERS") }}
+# Members without data wait for all founders, because a missing one may have the only copy of the data.
+- {name: HOLDFAST_WAIT_FOR_FOUNDERS, value: 87600h}
+{{- end }}
 {{- if (.Values.auth).enabled }}
 - name: HOLDFAST_ROOT_PASSWORD_HASH
   valueFrom:

@@ -81,6 +81,13 @@ impl Cluster {
 
     /// Starts the cluster that the manual recommends, from `holdfast init`. Its [`Addresses`] log in as root.
     pub async fn init(program: &Path, size: usize, flags: &[&str]) -> Cluster {
+        let mut cluster = Cluster::prepare_init(program, size, flags);
+        cluster.start_all().await;
+        cluster
+    }
+
+    /// As [`Cluster::init`], but starts nothing.
+    pub fn prepare_init(program: &Path, size: usize, flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare_program(program, size, &[]);
         let place = |it: &Member| format!("{}=127.0.0.1:{}", it.name, it.client.number());
         let init =
@@ -91,7 +98,6 @@ impl Cluster {
                 init.flags(cluster.name(member), &cluster.data_dir(member));
             cluster.add_flags(member, flags);
         }
-        cluster.start_all().await;
         cluster
     }
 
