@@ -33,6 +33,7 @@ mod restore_steps;
 mod rust_client;
 mod stalled_disk;
 mod startup;
+mod state_transfer;
 mod streams;
 mod tls;
 mod unattended;

@@ -1,0 +1,117 @@
+//! Connections between members that stay open and pass nothing, as behind a firewall that has forgotten them.
+
+use std::sync::Mutex;
+
+use ::http::Uri;
+use futures::FutureExt;
+use tokio_util::sync::CancellationToken;
+
+use super::failover::leader_of;
+use super::*;
+use crate::dial::{DialFuture, Tcp, WatchedDial};
+use crate::machine::Command;
+use crate::machine::tests::put;
+
+#[derive(Default)]
+struct Network {
+    /// The peer port of each member.
+    ports: Vec<u16>,
+    connections: Vec<Arc<PeerConnection>>,
+    /// New connections from and to this member are silent.
+    isolated: Option<usize>,
+}
+
+struct PeerConnection {
+    /// The caller and the target.
+    ends: [usize; 2],
+    proxy: Proxy,
+    /// Cancelled when the caller drops the connection.
+    closed: CancellationToken,
+}
+
+/// Gives each connection of one member a proxy of its own.
+struct ProxyDial {
+    caller: usize,
+    network: Arc<Mutex<Network>>,
+}
+
+impl Dial for ProxyDial {
+    fn dial(&self, url: &Uri) -> DialFuture {
+        let (caller, network, port) = (self.caller, self.network.clone(), url.port_u16().unwrap());
+        async move {
+            let proxy = Proxy::start(format!("127.0.0.1:{port}")).await;
+            let closed = CancellationToken::new();
+            let notice = closed.clone();
+            let dial =
+                WatchedDial { dial: Arc::new(Tcp), on_end: Arc::new(move || notice.cancel()) };
+            let stream = dial.dial(&proxy.url().parse().unwrap()).await?;
+            let mut network = network.lock().unwrap();
+            let ends = [caller, network.ports.iter().position(|it| *it == port).unwrap()];
+            if network.isolated.is_some_and(|member| ends.contains(&member)) {
+                proxy.silence();
+            }
+            network.connections.push(Arc::new(PeerConnection { ends, proxy, closed }));
+            Ok(stream)
+        }
+        .boxed()
+    }
+}
+
+async fn writes_and_reads(node: &Node) {
+    within("a write and a read", async {
+        while node.propose(None, Command::Put(put("k", "v"))).await.is_err()
+            || node.read_barrier().await.is_err()
+        {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_bare_majority_replaces_each_silent_connection_and_the_third_member_returns_quietly() {
+    let network = Arc::new(Mutex::new(Network::default()));
+    // Only the faults may cause an election, although this machine may be busy.
+    let members = cluster_of(3, &["--election-timeout=3000"], async |setup| {
+        let ports = &mut network.lock().unwrap().ports;
+        setup.dial = Arc::new(ProxyDial { caller: ports.len(), network: network.clone() });
+        ports.push(setup.peer.port());
+    })
+    .await;
+    let leader = leader_of(&members).await;
+    let (follower, isolated) = (&members[(leader + 1) % 3], (leader + 2) % 3);
+    latest(follower).await;
+    let config = holdfast_client::Config::default().endpoints([&follower.endpoint]);
+    let client = config.ttl(2 * TEST_TIMEOUT).timeout(TEST_TIMEOUT).build().unwrap();
+    let held = within("a lock", client.lock("job").acquire()).await.unwrap();
+    writes_and_reads(follower.node()).await;
+
+    let (cut, remaining): (Vec<_>, Vec<_>) = {
+        let mut network = network.lock().unwrap();
+        network.isolated = Some(isolated);
+        let open = network.connections.iter().filter(|it| !it.closed.is_cancelled());
+        open.cloned().partition(|it| it.ends.contains(&isolated))
+    };
+    cut.iter().for_each(|connection| connection.proxy.silence());
+    assert!(
+        remaining.len() >= 5,
+        "heartbeats, appends, reads, proposals and sessions have one each"
+    );
+    for connection in remaining {
+        connection.proxy.silence();
+        let closed = within("the caller closes the connection", connection.closed.cancelled());
+        tokio::join!(closed, writes_and_reads(follower.node()));
+        writes_and_reads(follower.node()).await;
+        let other = within("another lock", client.lock("other").acquire()).await.unwrap();
+        within("its release", other.release()).await.unwrap();
+    }
+
+    let returning = members[isolated].node();
+    assert!(returning.header().revision < follower.node().header().revision, "it was cut off");
+    let term = follower.node().status().raft_term;
+    network.lock().unwrap().isolated = None;
+    writes_and_reads(returning).await;
+    assert_eq!(returning.status().raft_term, term, "its return has caused an election");
+    assert!(held.valid());
+}
