@@ -62,7 +62,7 @@ nextest() {
 e2e() { nextest "$1" --workspace --test e2e "${@:2}"; }
 e2e_of_deployments='test(/^(compose|operations)::/)'
 e2e_of_manual='test(/^(fenced_database|manual|restore_steps)::/)'
-e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|power)::/) or test(unattended::a_small_quota)
+e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|power|state_transfer)::/) or test(unattended::a_small_quota)
     or test(/^upgrade::/) and not test(the_latest_release)'
 # This test takes minutes without the optimized program.
 differential='test(differential::random_operations)'
@@ -253,6 +253,12 @@ stage full load 6 rust "large volumes, floods, failing disks, and upgrades from 
 stage_load() {
     needs nextest protoc etcd optimized
     e2e "$e2e_under_load"
+}
+
+stage full crashes 10 rust "the real engine and log recover from a crash at every change of their files"
+stage_crashes() {
+    needs cc strace
+    CUT_POINTS=all cargo test --locked --lib recovery_tests -- --ignored
 }
 
 stage full page 2 code "the web page in Chromium"
