@@ -134,7 +134,8 @@ pub struct Config {
     pub root_password_hash: Option<PasswordHash>,
     /// The beginnings of lock names that are labels of metrics.
     pub lock_prefixes: Vec<String>,
-    pub(crate) watched_jobs: WatchedJobs,
+    /// The jobs that have metrics. Public, because a private field would forbid `Config { ..other }`.
+    pub watched_jobs: WatchedJobs,
     /// How long founders without data wait for missing founders before a majority bootstraps the cluster.
     pub founders_wait: Duration,
     /// The authentication settings. Their `jwt` field is not filled in yet.
