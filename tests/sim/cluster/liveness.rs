@@ -104,6 +104,12 @@ impl Run {
 
         // The simulated network does not reset the connections of a stopped member.
         silent.borrow_mut().retain(|member| sim.is_host_running(member::address(*member)));
+        // Unlike TCP, it also connects to a member whose packets are all lost, so heartbeats keep arriving there.
+        for fault in &faults {
+            if let Fault::DropOutbound(member) = &fault.fault {
+                silent.borrow_mut().remove(member);
+            }
+        }
         self.wait(sim, &case, STREAM_LIMIT, || silent.borrow().is_empty())
             .map_err(|error| format!("silent watches at {:?} with {error}", silent.borrow()))?;
         Ok(faults)
