@@ -564,18 +564,21 @@ impl RaftNetworkV2<Raft> for Network {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Raft>, StreamingError<Raft>> {
         let Remote { links, target, node, consistency, .. } = &self.remote;
+        let quorum = &self.remote.confirmations.quorum;
         let call = async {
             let sender = SnapshotSender::new(vote, snapshot).map_err(rpc_error)?;
             let connect = || Ok(links.peer(*target, node)?.raft_bulk());
-            let on_answer = || self.remote.record_answer();
+            let on_answer = || quorum.record_transfer_answer(*target);
             let vote = sender.run_observed(connect, &on_answer).await.map_err(rpc_error)?;
             consistency.check_vote(&vote).map_err(rpc_error)?;
             Ok::<_, RPCError<Raft>>(SnapshotResponse::new(vote))
         };
-        tokio::select! {
+        let result = tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             result = call => result.map_err(StreamingError::from),
-        }
+        };
+        quorum.end_transfer(*target);
+        result
     }
 }
 

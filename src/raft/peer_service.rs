@@ -404,7 +404,10 @@ impl raft_server::Raft for PeerService {
         let request: wire::TransferRequest = frame::decode(request.get_ref())?;
         let request = TransferLeaderRequest::<Raft>::from(request);
         let term = request.from_leader().leader_id.term;
-        self.contact.handed_over_term.fetch_max(term, Ordering::Relaxed);
+        // A leader that names itself has resigned.
+        if *request.to_node_id() != request.from_leader().leader_id.voted_for {
+            self.contact.handed_over_term.fetch_max(term, Ordering::Relaxed);
+        }
         self.contact.is_transferring.store(true, Ordering::Relaxed);
         self.contact.transfer_begun.notify_one();
         let response = self.raft.handle_transfer_leader(request).await;

@@ -20,7 +20,7 @@ pub(super) mod transfer;
 mod wall_clock;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use tokio::sync::watch;
 
@@ -33,4 +33,6 @@ pub(super) struct LeadershipState {
     pub has_leader: watch::Receiver<bool>,
     /// Whether this member leads, but its entries have been waiting for long and none is committed.
     pub commits_nothing: AtomicBool,
+    /// The last term in which this member has begun a transfer, which ends its heartbeats.
+    pub transferred_term: AtomicU64,
 }

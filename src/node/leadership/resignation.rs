@@ -6,6 +6,7 @@
 //! no reads or writes in this term, and the voters that it reaches drop its lease. No member is asked to take over, so none
 //! raises the term without a pre-vote. When the transfer expires, this member stands for election like any other.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -14,6 +15,7 @@ use crate::mutant;
 use crate::node::{Failure, Node};
 use crate::raft::peer_service::read_raft_state;
 use crate::raft::types::Vote;
+use crate::types::CHANGE;
 
 /// For how long the heartbeats of one term have had no answer from a quorum. It adds up their planned intervals, so that
 /// a pause of this process does not count.
@@ -35,23 +37,26 @@ impl Node {
         }
         let (me, timeout) = (self.identity.member_id.0, self.limits.election_timeout);
         let quorum = &self.reader.confirmations.quorum;
+        // openraft sends no heartbeat while it waits for the disk. This call waits as long, so that time does not count.
+        if !unanswered.time.is_zero() {
+            read_raft_state(&self.raft, |_| ()).await.ok_or(Failure::Stopping)?;
+        }
         let server = self.raft.server_metrics().borrow_watched().clone();
         let term = server.vote.leader_id.term;
         if quorum.check(me, server.membership_config.membership().get_joint_config())
             || term != unanswered.term
-            || quorum.has_resigned(term)
+            || self.leadership.transferred_term.load(Ordering::Relaxed) == term
             || self.meters().apply_times.explains_silence(self.clock.monotonic(), timeout)
         {
             *unanswered = Unanswered { term, time: Duration::ZERO };
             return Ok(());
         }
-        // openraft sends no heartbeat while it waits for the disk. This call waits as long, so that time does not count.
-        let vote = read_raft_state(&self.raft, |state| *state.vote_ref()).await;
         unanswered.time += interval;
-        if unanswered.time < timeout || vote != Some(Vote::new_committed(term, me)) {
+        if unanswered.time < timeout || server.vote != Vote::new_committed(term, me) {
             return Ok(());
         }
         tracing::warn!(
+            target: CHANGE,
             "no majority has answered for an election timeout, so this member gives up its leadership"
         );
         quorum.resign(term);

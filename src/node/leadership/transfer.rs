@@ -2,6 +2,7 @@
 //! one when this member stops or its disk fails.
 
 use std::cmp::Reverse;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -71,7 +72,9 @@ impl Node {
                 let target = {
                     let metrics = self.raft.metrics();
                     let metrics = metrics.borrow_watched();
-                    if metrics.current_leader != Some(me.0) {
+                    if metrics.current_leader != Some(me.0)
+                        || self.reader.confirmations.quorum.has_resigned(metrics.current_term)
+                    {
                         break;
                     }
                     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
@@ -136,6 +139,10 @@ impl Node {
 
     /// From now on this member accepts no writes in its term. If no other member takes over, it stands for election itself.
     pub(crate) async fn begin_transfer(&self, target: u64) -> Result<(), Failure> {
+        let role = self.role();
+        if role.leader == Some(self.identity.member_id) {
+            self.leadership.transferred_term.store(role.term, Ordering::Relaxed);
+        }
         self.raft.trigger().transfer_leader(target).await.map_err(|_| Failure::Stopping)
     }
 

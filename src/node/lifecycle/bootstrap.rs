@@ -267,6 +267,7 @@ async fn assemble(
             reluctance: Reluctance::new(settings),
             failover: failover.clone(),
             has_leader,
+            transferred_term: Default::default(),
             commits_nothing: Default::default(),
         },
         health: HealthState {

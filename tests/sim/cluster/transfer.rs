@@ -1,5 +1,5 @@
 //! The leader's only follower needs a minute to receive the state. Nothing commits meanwhile, and the answers to
-//! heartbeats are late. The leader must stay, because an election would start the transfer again.
+//! heartbeats are late or pause. The leader must stay, because an election would start the transfer again.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -58,6 +58,10 @@ impl Run {
             fault.begin(sim, &self.cluster);
             self.advance(sim, Duration::from_secs(2))?;
         }
+        self.advance(sim, TRANSFER_TIME / 4)?;
+        let pause =
+            TimedFault { fault: Fault::Hold(vec![behind]), duration: Duration::from_secs(2) };
+        self.inject(sim, &pause)?;
         let has_served = Rc::new(Cell::new(false));
         let served = has_served.clone();
         self.spawn_client(sim, "writer", move |client| {

@@ -33,6 +33,9 @@ pub fn prepare(recorder: &mut Recorder) {
     recorder.ok(enter(UNOWNED, 1, &[(SHARED, WRITE)]));
     if recorder.machine().version().number >= ACCOUNTS_SINCE {
         for name in ACCOUNTS {
+            if recorder.machine().auth().user(name).is_some() {
+                recorder.ok(Command::Auth(AuthChange::UserDelete { name: name.to_owned() }));
+            }
             let password_hash = (name != "passwordless").then(|| PasswordHash("old".to_owned()));
             recorder
                 .ok(Command::Auth(AuthChange::UserAdd { name: name.to_owned(), password_hash }));
