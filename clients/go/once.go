@@ -95,7 +95,7 @@ func (o Once) UnlimitedAttempts() Once {
 }
 
 // RetryPause tries again after an error of the work: the call keeps the lock for pause, and then queues behind the other
-// callers. When the attempts or the wait are used up, it returns the latest such error. By default it makes one attempt.
+// callers. When no further attempt can begin, it returns the latest such error. By default it makes one attempt.
 func (o Once) RetryPause(pause time.Duration) Once {
 	if pause <= 0 || pause > maxDuration {
 		o.err = cmp.Or(o.err, invalid("the retry pause is %v, but must be positive and at most %v", pause, maxDuration))
@@ -141,8 +141,8 @@ func (o Once) Do(ctx context.Context, work func(ctx context.Context, a *Attempt)
 	var failure error
 	for {
 		r, done, err := call.admit(ctx)
-		// Callers take these to mean that no work has run.
-		if failure != nil && (errors.Is(err, ErrExhausted) || errors.Is(err, ErrBusy) || errors.Is(err, ErrUnavailable)) {
+		// Callers take the error of a wait to mean that no work has run.
+		if failure != nil && err != nil && ctx.Err() == nil && !errors.Is(err, ErrClosed) {
 			return Done{}, failure
 		}
 		if !done.Ran {

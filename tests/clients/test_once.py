@@ -449,6 +449,34 @@ def test_a_result_is_offered_for_a_further_wait(scene: Scene, wait: int, limit: 
     scene.stream.expect("leave")
 
 
+@pytest.mark.parametrize("client", [it for it in CLIENTS if it == "rust"])
+def test_the_offer_outlasts_a_dropped_call_with_the_last_client(scene: Scene) -> None:
+    scene.launch()
+    call = queued(scene, own_client=True, owner="tester", ttl=TTL, grace=GRACE)
+    scene.accept("open")
+    grant(scene).answer()
+    working(call).release()
+    result = expect_write(scene, "succeeded")
+    call.cancel().fails("cancelled")
+    scene.ping()
+    for _ in range(3):
+        result.answer(NO_SPACE)
+        result = expect_write(scene, "succeeded")
+    result.answer()
+    scene.stream.expect("close")
+
+
+def test_a_failure_is_returned_if_the_next_turn_is_refused(scene: Scene) -> None:
+    scene.connect()
+    call = queued(scene, retry_pause=0.01, fail=True)
+    grant(scene).answer()
+    working(call).release()
+    expect_write(scene, "failed").answer()
+    scene.server.key_calls.take("the read without the lock").answer(DENIED)
+    grant(scene, token=6).answer(DENIED)
+    assert call.fails("other")["message"] == "the work has failed"
+
+
 def test_closing_the_client_ends_the_offer(scene: Scene) -> None:
     scene.connect()
     call, _ = reach_the_result(scene, wait=1e9)

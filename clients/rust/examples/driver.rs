@@ -38,6 +38,7 @@ struct Command {
     fail: bool,
     fail_until: u32,
     panic: bool,
+    own_client: bool,
     name: String,
     value: String,
     member: String,
@@ -114,23 +115,10 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
     let grant = || grant.as_ref().expect("`hold` names a call that was granted");
     match command.r#do.as_str() {
         "connect" => {
-            let mut config = Config::from_env()?
-                .owner(&command.owner)
-                .timeout(seconds(command.timeout.unwrap_or(60.0)))
-                .clock(|| boot_time() + Duration::from_millis(JUMPED_MS.load(Ordering::SeqCst)));
-            if let Some(ttl) = command.ttl {
-                config = config.ttl(seconds(ttl));
-            }
-            if let Some(grace) = command.grace {
-                config = config.grace(seconds(grace));
-            }
-            if let Some(watchdog) = command.watchdog {
-                config = config.watchdog(seconds(watchdog));
-            }
             log::set_logger(Box::leak(Box::new(Log { blocks: command.blocks })))
                 .expect("connect comes once");
             log::set_max_level(log::LevelFilter::Debug);
-            CLIENT.set(config.build()?).expect("connect comes once");
+            CLIENT.set(connect(command)?).expect("connect comes once");
         }
         "acquire" => {
             let requests = command.wants.iter().map(|want| request(hf(), want));
@@ -141,7 +129,8 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             request.run(async |held| work(call.clone(), held, None).await).await?;
         }
         "once" => {
-            let ended = AssertUnwindSafe(once(hf(), call.clone())).catch_unwind().await;
+            let hf = if command.own_client { connect(command)? } else { hf().clone() };
+            let ended = AssertUnwindSafe(once(&hf, call.clone())).catch_unwind().await;
             let recovered =
                 json!({"error": "other", "message": "recovered: the work has panicked"});
             return ended.unwrap_or(Ok(recovered));
@@ -225,6 +214,24 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         other => panic!("unknown command {other:?}"),
     }
     Ok(json!({}))
+}
+
+fn connect(command: &Command) -> Result<Client, Error> {
+    let seconds = Duration::from_secs_f64;
+    let mut config = Config::from_env()?
+        .owner(&command.owner)
+        .timeout(seconds(command.timeout.unwrap_or(60.0)))
+        .clock(|| boot_time() + Duration::from_millis(JUMPED_MS.load(Ordering::SeqCst)));
+    if let Some(ttl) = command.ttl {
+        config = config.ttl(seconds(ttl));
+    }
+    if let Some(grace) = command.grace {
+        config = config.grace(seconds(grace));
+    }
+    if let Some(watchdog) = command.watchdog {
+        config = config.watchdog(seconds(watchdog));
+    }
+    config.build()
 }
 
 async fn once(hf: &Client, call: Arc<Call>) -> Result<Value, Error> {

@@ -145,9 +145,9 @@ class Call(Generic[A]):
             else:
                 yield from self._take_turn()
             self._failure = None
-        except (errors.Exhausted, errors.Busy, errors.Unavailable):
-            # Callers take these to mean that no work has run.
-            if self._failure is None:
+        except errors.HoldfastError as error:
+            # Callers take the error of a wait to mean that no work has run.
+            if self._failure is None or isinstance(error, errors.Closed):
                 raise
 
     def finish(self, error: BaseException | None, *, was_cancelled: bool = False) -> Wait:

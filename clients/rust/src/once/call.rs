@@ -44,8 +44,8 @@ impl Call {
         }
         let mut unused = Vec::new();
         loop {
-            // The guard must not keep the client open. A program that drops this call and its client then waits
-            // for the record and the release before it ends.
+            // The guard must not keep the client open. A program that drops this call and its client during the
+            // work then waits for the record and the release before it ends.
             let request = self.client.unowned()?.lock(&self.plan.name).value(LOCK_VALUE);
             let held = request.wait(self.wait_left()).acquire().await?;
             match turn::begin(&held, &self.plan, &unused).await? {
@@ -53,7 +53,8 @@ impl Call {
                 Turn::Started(started) => {
                     let (id, number) = (self.plan.id.clone(), started.attempt());
                     let attempt = Attempt { held: held.clone(), id, number };
-                    let running = Running { started: Some(started), held, wait: self.wait };
+                    let client = self.client.clone();
+                    let running = Running { started: Some(started), held, client, wait: self.wait };
                     return Ok(Admission::Run(attempt, running));
                 }
                 Turn::Lost if self.has_time() => unused.push(held.token()),
@@ -81,6 +82,7 @@ impl Call {
 pub(super) struct Running {
     started: Option<Started>,
     held: Held,
+    client: Client,
     wait: Duration,
 }
 
@@ -94,7 +96,9 @@ impl Running {
         let failure = result.as_ref().err().map(E::to_string);
         let started = self.started.take().expect("only this and the drop take it");
         let attempt = started.attempt();
-        started.finish(failure, self.wait, Some(self.held.clone())).await?;
+        // If this future is dropped with the last client, closing the session would cut the offer short.
+        let guards = Box::new((self.held.clone(), self.client.clone()));
+        started.finish(failure, self.wait, Some(guards)).await?;
         Ok(result.map(|output| Done { attempt, output: Some(output) }))
     }
 }
@@ -108,6 +112,10 @@ impl Drop for Running {
             Err(_) => return,
         };
         // No caller is left to wait for this, so its error is logged.
-        drop(started.finish(Some(failure.to_owned()), self.wait, Some(self.held.clone())));
+        drop(started.finish(
+            Some(failure.to_owned()),
+            self.wait,
+            Some(Box::new(self.held.clone())),
+        ));
     }
 }

@@ -120,7 +120,7 @@ impl Once {
 pub struct Retrying(Once);
 
 impl Retrying {
-    /// As [`Once::run`], but tries again after an error of `work`. When the attempts or the wait are used up, it returns
+    /// As [`Once::run`], but tries again after an error of `work`. When no further attempt can begin, it returns
     /// the latest such error.
     ///
     /// # Errors
@@ -146,11 +146,10 @@ impl Retrying {
                 return Ok(Err(failure));
             }
             admission = match call.admit().await {
-                // Callers take these to mean that no work has run.
-                Err(Error::Exhausted(_) | Error::Busy(_) | Error::Unavailable(_)) => {
-                    return Ok(Err(failure));
-                }
-                admitted => admitted?,
+                Ok(admission) => admission,
+                Err(Error::Closed) => return Err(Error::Closed),
+                // Callers take the error of a wait to mean that no work has run.
+                Err(_) => return Ok(Err(failure)),
             };
         }
     }

@@ -14,7 +14,7 @@ use super::store::{MAX_REFUSED, Store};
 use crate::calls::Backoff;
 use crate::client::{Client, GUARD_TIMEOUT};
 use crate::error::{Cause, Error, Loss};
-use crate::held::{Grant, Held};
+use crate::held::Grant;
 
 /// How often the hold is checked while a call is under way. Timers would miss a suspension of the system.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,7 +43,7 @@ pub struct Started {
 struct Offer {
     record: Record,
     wait: Duration,
-    _held: Option<Held>,
+    _guards: Option<Box<dyn Send>>,
 }
 
 /// Reads the record without the lock, through outages within `wait`, and returns it if it is a success. Otherwise the
@@ -146,7 +146,7 @@ impl Started {
     }
 
     /// Records a success, or else the text of the `failure`. That begins at once, continues if the future is dropped,
-    /// and keeps `held`. `wait` is the whole wait of the call, which counts again from now.
+    /// and keeps `guards`. `wait` is the whole wait of the call, which counts again from now.
     ///
     /// # Errors
     ///
@@ -155,7 +155,7 @@ impl Started {
         self,
         failure: Option<String>,
         wait: Duration,
-        held: Option<Held>,
+        guards: Option<Box<dyn Send>>,
     ) -> impl Future<Output = Result<(), Error>> {
         let Started { plan, record, result, recorder } = self;
         let record = record.ended(failure, unix_ms());
@@ -164,7 +164,7 @@ impl Started {
             _ => "succeeded".to_owned(),
         };
         // If the task has ended with its client, waiting for it reports that.
-        _ = result.send(Offer { record, wait, _held: held });
+        _ = result.send(Offer { record, wait, _guards: guards });
         async move {
             recorder.await.unwrap_or(Err(Error::Closed)).map_err(|cause| {
                 Error::Unrecorded(format!(
