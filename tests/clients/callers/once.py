@@ -6,8 +6,9 @@ import os
 import signal
 import sys
 import threading
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
@@ -94,6 +95,36 @@ async def with_cancellations(hf: aio.Client) -> None:
                 raise
 
     assert await hf.once(NAME, "parts", cancel_own_parts, retry_pause=PAUSE) == Done(True, 2)
+
+    @asynccontextmanager
+    async def wrapped_group() -> AsyncIterator[asyncio.TaskGroup]:
+        async with asyncio.TaskGroup() as group:
+            yield group
+
+    async def handle_failure(_: aio.Attempt) -> None:
+        with suppress(ExceptionGroup):
+            async with wrapped_group() as group:
+                group.create_task(fail())
+
+    assert await hf.once(NAME, "wrapped", handle_failure) == Done(True, 1)
+
+    async def stop_during_clean_up(task: asyncio.Task[Any]) -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await asyncio.sleep(PAUSE)
+        task.cancel()
+
+    async def hide_stop(_: aio.Attempt) -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(stop_during_clean_up(asyncio.current_task()))
+                group.create_task(fail())
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+
+    with pytest.raises(asyncio.CancelledError):
+        await asyncio.create_task(hf.once(NAME, "hidden", hide_stop))
+    assert await hf.once(NAME, "hidden", handle_failure) == Done(True, 2)
 
     async def give_up(_: aio.Attempt) -> None:
         limit.reschedule(0)

@@ -1,9 +1,11 @@
 """Notices that a task was cancelled during the work of `once`, even if the work catches that.
 
-The work runs in the caller's task, so the only evidence is that task's count of cancellations.
+The work runs in the caller's task, so the only evidence is that task's count of cancellations. A
+child task would hide the caller's task-local state, and its enclosing locks, from the work.
 """
 
 import asyncio
+import gc
 import inspect
 import sys
 import types
@@ -15,6 +17,13 @@ T = TypeVar("T")
 #: If a child fails while a `TaskGroup` waits at its end, the group cancels its own task. These
 #: versions never take that back, so work that handles the failure would count as cancelled.
 _GROUPS_MISCOUNT = sys.version_info < (3, 13)
+#: These built-in awaitables have no attribute for what they run. It is their first referent.
+_WRAPPERS = {
+    "async_generator_asend",
+    "async_generator_athrow",
+    "anext_awaitable",
+    "coroutine_wrapper",
+}
 
 
 class Cancellation:
@@ -22,7 +31,6 @@ class Cancellation:
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         self._task, self._before = task, task.cancelling()
-        self._corrected: object = None
 
     def is_requested(self) -> bool:
         return self._task.cancelling() > self._before
@@ -45,26 +53,31 @@ class Cancellation:
         try:
             awaited = work.send(None)
             while True:
-                thrown = None
+                thrown, group = None, _group_that_may_miscount(work)
                 try:
                     yield awaited
                 except BaseException as error:
                     thrown = error
-                    if (group := _miscounting_group(work)) not in (None, self._corrected):
-                        self._corrected = group
+                    if group is not None and group._parent_cancel_requested:
                         self._task.uncancel()
                 awaited = work.send(None) if thrown is None else work.throw(thrown)
         except StopIteration as end:
             return cast(T, end.value)
 
 
-def _miscounting_group(work: object) -> object:
-    """Returns the group at whose end `work` waits, if that has cancelled the task there."""
-    while inspect.iscoroutine(work):
-        if work.cr_code is asyncio.TaskGroup.__aexit__.__code__:
-            names = inspect.getcoroutinelocals(work)
-            # After an exception in its block, the group has corrected the count itself.
-            if names["et"] is None and names["self"]._parent_cancel_requested:
-                return names["self"]
-        work = work.cr_await
+def _group_that_may_miscount(work: object) -> Any:
+    """Returns the group at whose end `work` waits, if that has not yet cancelled the task."""
+    while work is not None:
+        if inspect.iscoroutine(work) and work.cr_code is asyncio.TaskGroup.__aexit__.__code__:
+            group = inspect.getcoroutinelocals(work)["self"]
+            # The group itself takes back a cancellation from before the end of its block.
+            return None if group._parent_cancel_requested else group
+        work = _awaited_by(work)
     return None
+
+
+def _awaited_by(work: object) -> object:
+    for name in ("cr_await", "ag_await", "gi_yieldfrom"):
+        if hasattr(work, name):
+            return getattr(work, name)
+    return gc.get_referents(work)[0] if type(work).__name__ in _WRAPPERS else None
