@@ -85,6 +85,18 @@ def test_of_the_real_cluster():
     assert hf.get("real") == b"v"
     assert os.environ["ETCDCTL_ENDPOINTS"] == real
 """
+NO_SECOND_MEMBER = """
+import os, pytest, holdfast_client
+
+@pytest.fixture(autouse=True)
+def later():
+    yield
+    with pytest.raises(holdfast_client.Unavailable):
+        holdfast_client.Client(timeout=1).delete_prefix("real")
+
+def test(holdfast_member):
+    os.environ["HOLDFAST_BIN"] = "./missing"
+"""
 GO = """package example
 import ("fmt"; "runtime"; "strings"; "testing"
     "holdfast.invalid/holdfast"; "holdfast.invalid/holdfast/holdfasttest")
@@ -165,6 +177,16 @@ def test_python_fixtures_that_end_after_the_member(single: Cluster, tmp_path: Pa
     before = revision(single)
     (tmp_path / "test_app.py").write_text(CLEAN_UPS)
     run(single, tmp_path, sys.executable, "-m", "pytest", "-p", "holdfast_client._pytest", **SOURCE)
+    assert revision(single) == before
+
+
+def test_python_clean_up_whose_member_cannot_start(single: Cluster, tmp_path: Path) -> None:
+    single.etcdctl("put", "real", "v")
+    before = revision(single)
+    (tmp_path / "test_app.py").write_text(NO_SECOND_MEMBER)
+    command = sys.executable, "-m", "pytest", "-p", "holdfast_client._pytest"
+    with pytest.raises(AssertionError, match=r"cannot start \./missing"):
+        run(single, tmp_path, *command, **SOURCE)
     assert revision(single) == before
 
 

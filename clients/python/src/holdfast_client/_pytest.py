@@ -32,15 +32,21 @@ class _CleanUps:
     def pytest_unconfigure(self) -> None:
         self._until_the_end.close()
 
-    def protect(self, own: pytest.FixtureRequest) -> None:
+    def protect(self, own: pytest.FixtureRequest, member: Member) -> None:
         for request, stack in self._open.items():
             # `holdfast_member` itself needs `monkeypatch`, whose end is not worth a member.
             if request.fixturename in set(own.fixturenames) - {own.fixturename, "monkeypatch"}:
-                request.addfinalizer(partial(self._begin, stack))
+                request.addfinalizer(partial(self._begin, stack, member))
 
-    def _begin(self, stack: ExitStack) -> None:
-        if not _redirect.active:
+    def _begin(self, stack: ExitStack, ended: Member) -> None:
+        if _redirect.active:
+            return
+        try:
             stack.enter_context(_strictly(self._member))
+        except BaseException:
+            # pytest runs the clean-up despite this error, so its clients must reach no cluster.
+            stack.enter_context(_strictly(ended))
+            raise
 
     @cached_property
     def _member(self) -> Member:
@@ -90,4 +96,4 @@ def holdfast_member(
         yield member
         clean_ups = request.config.pluginmanager.get_plugin(_CLEAN_UPS)
         assert isinstance(clean_ups, _CleanUps)
-        clean_ups.protect(request)
+        clean_ups.protect(request, member)
