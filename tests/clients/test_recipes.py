@@ -132,7 +132,7 @@ class Recipe:
         return self.site.spawn(*command, **variables)
 
     def call(self) -> Result:
-        process = self._process = self.spawn(*self._command)
+        process = self.process = self.spawn(*self._command)
         return lambda: process.wait(PATIENCE.get()) == 0
 
     def recover(self, killed: Result) -> Result:
@@ -154,22 +154,24 @@ class Recipe:
 
     def kill_worker(self) -> None:
         """Also ends its lease, to save the wait for the TTL."""
-        (place,) = json.loads(self._get(f"{self.name}/", "-w=json"))["kvs"]
+        places = json.loads(self._get(f"{self.name}/", "-w=json"))["kvs"]
+        place = min(places, key=lambda it: it["create_revision"])
         os.kill(self._worker, signal.SIGKILL)
         self.site.etcdctl("lease", "revoke", f"{place['lease']:x}")
 
-    def check(self) -> None:
+    def check(self, attempts: int) -> None:
         assert all(result() for result in self.results), self
         self._listener.setblocking(False)
         with pytest.raises(BlockingIOError):
             self._listener.accept()
         key, value = self._get(f"{self.name}.once/").splitlines()
         record = json.loads(value)
-        assert (record["state"], record["attempt"]) == ("succeeded", self.failures + 2), self
+        assert (record["state"], record["attempt"]) == ("succeeded", attempts), self
+        assert len(self.arguments) == attempts, self
         self.check_id(key.removeprefix(f"{self.name}.once/"))
 
     def check_id(self, id: str) -> None:
-        assert self.arguments == [id] * (self.failures + 2), self
+        assert set(self.arguments) == {id}, self
 
     def _get(self, prefix: str, *flags: str) -> str:
         return self.site.etcdctl("get", "--prefix", prefix, *flags)
@@ -213,7 +215,7 @@ class Scheduled(Recipe):
         return ["sh", "-c", line]
 
     def kill_worker(self) -> None:
-        self._process.terminate()
+        self.process.terminate()
 
 
 class CeleryTask(Recipe):
@@ -295,6 +297,12 @@ class FastApiHandler(Recipe):
         assert self._answers.count({"paid": True, "duplicate": False}) == 1
 
 
+def avoid_midnight() -> None:
+    """All calls of the cron job must be on one day."""
+    if (until_midnight := DAY - time.time() % DAY) < LONGEST_RUN:
+        time.sleep(until_midnight)
+
+
 def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
     with ExitStack() as stack:
         sites = {language: stack.enter_context(Site()) for language in LANGUAGES}
@@ -313,9 +321,7 @@ def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
         ]
         if python := sites.get("python"):
             recipes += [CeleryTask(python, tmp_path), FastApiHandler(python, tmp_path)]
-        # All calls of the cron job must be on one day.
-        if (until_midnight := DAY - time.time() % DAY) < LONGEST_RUN:
-            time.sleep(until_midnight)
+        avoid_midnight()
 
         first_calls = [(it, it.call()) for it in recipes]
         for recipe in recipes:
@@ -344,7 +350,47 @@ def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
             site.link.refuses = False
 
         for recipe in recipes:
-            recipe.check()
+            recipe.check(attempts=recipe.failures + 2)
+
+
+@pytest.mark.parametrize("language", [*LANGUAGES, "ini", "yaml"])
+def test_a_job_outlasts_a_restart_of_every_caller(tmp_path: Path, language: str) -> None:
+    schedulers = {"ini": "A systemd timer", "yaml": "A Kubernetes CronJob"}
+    with Site() as site:
+        recipe = (
+            Scheduled(site, tmp_path, "schedulers", language, schedulers[language])
+            if language in schedulers
+            else Recipe(site, tmp_path, language, "A cron job on many machines", "billing/nightly")
+        )
+        avoid_midnight()
+        callers = []
+        for count in range(1, MANY_FAILURES + 1):
+            callers.append((recipe.call(), recipe.process))
+            site.await_places(recipe.name, count)
+        # In the order of the queue, each restart costs an attempt.
+        for result, process in callers:
+            recipe.await_work()
+            recipe.process = process
+            recipe.kill_worker()
+            recipe.results.append(recipe.recover(result))
+        recipe.await_work()
+        recipe.work.close()
+        recipe.check(attempts=len(callers) + 1)
+
+
+def test_a_failed_dump_keeps_the_last_good_one(tmp_path: Path) -> None:
+    with Site() as site:
+        recipe = Scheduled(site, tmp_path, "schedulers", "text", "Cron with a pipeline")
+        (dump := recipe.folder / "dump.gz").write_bytes(b"good")
+        stopped = recipe.call()
+        recipe.await_work()
+        recipe.kill_worker()
+        succeeds = recipe.recover(stopped)
+        recipe.await_work()
+        assert dump.read_bytes() == b"good"
+        recipe.work.close()
+        assert succeeds()
+        assert dump.read_bytes() != b"good"
 
 
 def test_a_service_starts_however_many_migrations_have_failed(tmp_path: Path) -> None:
