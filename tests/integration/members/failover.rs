@@ -373,14 +373,11 @@ async fn leadership_does_not_go_round_when_all_syncs_exceed_the_election_timeout
     let (members, disks) = with_disks().await;
     disks.iter().for_each(|disk| disk.latency_ms.store(1_500, Ordering::Relaxed));
     let node = members[0].node();
-    let (first_term, mut terms) = (node.role().term, Vec::new());
-    while terms.iter().filter(|term| Some(*term) == terms.last()).count() < WRITES_IN_ONE_TERM {
-        within("a write", async {
-            while node.propose(None, crate::machine::Command::Tick).await.is_err() {}
-        })
-        .await;
-        terms.push(node.role().term);
-        assert!(node.role().term <= first_term + 5, "the writes had the terms {terms:?}");
+    let mut terms = Vec::new();
+    while !terms.ends_with(&[Some(node.role().term); WRITES_IN_ONE_TERM]) {
+        assert!(terms.len() < 5 * WRITES_IN_ONE_TERM, "the writes had the terms {terms:?}");
+        let written = node.propose(None, crate::machine::Command::Tick).await;
+        terms.push(written.ok().map(|_| node.role().term));
     }
     disks.iter().for_each(|disk| disk.latency_ms.store(0, Ordering::Relaxed));
 }
