@@ -165,7 +165,9 @@ fn revisions_continue_from_etcd_to_holdfast_and_back() {
     let mut page = Page::read("docs/operate/migrate.md");
     let site = Site::new(flags() + "\n" + &page.take("Move from etcd to Holdfast, and back"));
     let start_etcd = |data_dir: &str| {
-        let member = format!(r#"etcd "${{flags[@]//10.0.0./10.0.1.}}" --data-dir {data_dir}"#);
+        // The last two words are a flag of our own.
+        let flags = r#"$(echo "${flags[@]:0:${#flags[@]}-2}" | sed s/10.0.0./10.0.1./g)"#;
+        let member = format!("etcd {flags} --data-dir {data_dir}");
         site.start(&ETCD_MACHINES, &member)
     };
     let mut operator = site.terminal(MACHINES[0]);
