@@ -125,6 +125,20 @@ def test_a_request_that_reaches_no_holder_says_so(page: Page, cluster: Cluster) 
     assert cluster.owners("deaf") == ["script"]
 
 
+def test_a_hold_that_ends_between_two_calls_is_shown_once(page: Page, cluster: Cluster) -> None:
+    grant = cluster.hold("brief", "worker")
+    before = cluster.call("holdfast.v1.Locks/Get", name=b64("brief"))
+    cluster.release("brief", grant)
+    page.route("**/holdfast.v1.Locks/Get", lambda route: route.fulfill(json=before))
+    page.goto(cluster.page("locks/brief"))
+    expect(column(page, "Holder", "Owner")).to_have_text(["worker"])
+    expect(page.get_by_text("No history")).to_be_visible()
+
+    page.unroute("**/holdfast.v1.Locks/Get")
+    expect(column(page, "History", "Owner")).to_have_text(["worker"])
+    expect(page.get_by_text("This lock is free")).to_be_visible()
+
+
 def test_a_lock_with_an_overwritten_key_is_shown_as_blocked(page: Page, cluster: Cluster) -> None:
     grant = cluster.hold("blocked", "careless")
     cluster.wait("blocked", "patient")

@@ -60,8 +60,11 @@ export async function readLocks(prefix, order, after) {
 export async function readLock(name) {
   const request = { name: btoa(name) };
   const answer = /** @type {{ lock: WireLock }} */ (await read("holdfast.v1.Locks/Get", request));
-  // In this order, a place that ends between the calls is in both answers, and not in neither.
-  return { lock: lock(answer.lock), past: await readHistory(request) };
+  const [present, history] = [lock(answer.lock), await readHistory(request)];
+  // A place that ends between the calls is in both answers. It counts as present until the next read.
+  const live = [...present.holders, ...present.waiters].filter((it) => !it.isDetached);
+  const tokens = new Set(live.map((it) => it.token));
+  return { lock: present, past: history?.filter((it) => !tokens.has(it.token)) };
 }
 
 /**
