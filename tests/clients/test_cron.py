@@ -99,7 +99,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 def test_the_readme_has_the_line_of_the_guide() -> None:
     (line,) = CRON_LINE.findall((ROOT / "README.md").read_text())
-    assert CRON_LINE.findall(GUIDE)[0].endswith(f"/usr/bin/{line}")
+    assert CRON_LINE.findall(GUIDE) == [line]
 
 
 def test_a_reserve_replaces_a_killed_worker_and_duplicates_are_silent(machines: Machines) -> None:

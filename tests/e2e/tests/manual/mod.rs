@@ -62,8 +62,6 @@ fn the_readme_leads_to_a_lock() {
     let first_steps = "Run it and take a lock";
     // The build takes minutes, so the program under test stands in for its result.
     page.skip(first_steps, "cargo run");
-    // CI runs it as a step of its own.
-    page.skip(first_steps, "cargo test");
     let single = site.start(&MACHINES[..1], "target/debug/holdfast");
     second.run("test -d default.holdfast");
 
@@ -75,6 +73,8 @@ fn the_readme_leads_to_a_lock() {
         assert!(output.contains("holding deploy/"), "{output}");
     }
     assert!(began.elapsed() >= Duration::from_secs(10), "the two commands of 5 s overlapped");
+    // CI runs it as a step of its own.
+    page.skip(first_steps, "cargo test");
 
     drop(single);
     // `tests/e2e/packages` runs it.
