@@ -19,6 +19,7 @@ from inbox import eventually
 PAGES = [ROOT / "README.md", *ROOT.glob("clients/*/README.md"), *ROOT.glob("docs/guide/*.md")]
 # Such an example runs for ever, so its `work` ends the process.
 ENDLESS = re.compile(r"\.(lead|observe|shards|watch|view)\(", re.I)
+TUTORIAL = ROOT / "docs/guide/tutorial.md"
 SOURCE = {"PYTHONPATH": str(ROOT / "clients/python/src")}
 
 
@@ -129,13 +130,39 @@ def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> Non
     assert shown in run(single, tmp_path, "bash", "-euc", script, HOST=single.endpoints[0])
 
 
-def test_the_tutorial(single: Cluster, tmp_path: Path) -> None:
-    shutil.copytree(ROOT / "clients/python", tmp_path / "clients/python")
-    script = "ip link set lo up\n" + "".join(blocks("sh", ROOT / "docs/guide/tutorial.md"))
+def type_in(cluster: Cluster, folder: Path, script: str) -> str:
+    """Runs a reader's commands in a copy of a built checkout, with a network of their own."""
+    shutil.copytree(ROOT / "clients/python", folder / "clients/python")
+    (folder / "target/debug").mkdir(parents=True)
+    (folder / "target/debug/holdfast").symlink_to(PROGRAM)
+    script = f"ip link set lo up; unset ETCDCTL_ENDPOINTS\n{script}"
     offline = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(TARGET / "clients/wheels")}
     alone = ["unshare", "--net", "--map-root-user", "bash", "-ec", script]
-    output = run(single, tmp_path, *alone, **offline)
+    return run(cluster, folder, *alone, **offline)
+
+
+def test_the_tutorial_names_a_port_that_is_in_use(single: Cluster, tmp_path: Path) -> None:
+    start = blocks("sh", TUTORIAL)[0].replace("holdfast status", "")
+    (address,) = re.findall(r" a=(\S+)", start)
+    other = f"--listen-client-urls http://{address} --advertise-client-urls http://{address}"
+    script = f"holdfast {other} 2> other.log &\n"
+    script += f"until holdfast health --endpoints {address}; do sleep 1; done\n{start}"
+    assert f"cannot listen on {address}" in type_in(single, tmp_path, script)
+
+
+def test_the_readme_and_then_the_tutorial(single: Cluster, tmp_path: Path) -> None:
+    server, lock, *_ = blocks("sh", ROOT / "README.md")
+    assert server == "cargo run\n"
+    # The program under test stands in for the build. Its subshell stands for another terminal.
+    script = "(target/debug/holdfast 2> readme.log &)\n"
+    script += f"until holdfast health > /dev/null; do sleep 1; done\n{lock}"
+    script += "".join(blocks("sh", TUTORIAL))
+    # The README's member still runs, and the commands find it again.
+    script += "holdfast locks history deploy"
+    output = type_in(single, tmp_path, script)
     for expected, times in {
+        "holding deploy/": 1,
+        "exit code 0": 1,
         "tolerates 1 more failure": 1,
         "report +alice .* holder": 2,
         "report +bob .*waits": 2,
