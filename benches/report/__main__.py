@@ -5,7 +5,25 @@
 Needs Linux, protoc, 8 GiB of free memory, 12,000 open files, and an etcdctl beside etcd. The tables
 about Redis, ZooKeeper and Go need those programs too.
 
-`benches/report fleet --help` describes the benchmarks of many client processes.
+Small differences between builds need many short rounds:
+
+    python3 benches/report --etcd /usr/bin/etcd --skip-etcd --against before /tmp/holdfast-before \\
+        --only case --case 'put --clients 1' --rounds 30 --seconds 1
+
+This also prints a 95 % confidence interval of the median CPU ratio. It covers the noise between
+rounds, but not that between two starts of a cluster. To see that, compare a build with itself.
+
+`benches/report fleet --help` describes the benchmarks of many client processes. These commands
+measure the rest:
+
+    python clients/python/benches/cycles.py 1.5    locks a second of the Python library
+    python clients/python/benches/once.py          `once` with no earlier ids, and with 100,000
+    python tests/clients/measure_views.py          CPU time and lag of a large view
+    .ci/ui benches/page.py                         what an open web page costs its member
+    cargo run --release -p holdfast-client --example hand_over
+        the hand-over of a lock and of a large semaphore
+    cargo test --workspace --test e2e lock_failover:: -- --nocapture
+        the next grant after the holder and the leader are killed
 """
 
 import argparse

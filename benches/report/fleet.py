@@ -2,7 +2,30 @@
 
 Each client holds one lock, and takes a further one once a minute. The exit code is 1 if a client
 has lost its lock or never got it, and otherwise 3 if a result is in doubt. Several commands
-can run side by side. docs/reference/performance.md explains the columns.
+can run side by side. `ulimit -Hn` and the range of ephemeral ports must each exceed two thirds of
+the sessions by 1,000. The case `proxies` needs nginx, HAProxy and Python's `h2`.
+
+One crowd serves all faults. The limit of processor time is lifted while it starts, and while
+clients take lost locks again. Before a fault, the sessions get up to --settle seconds to spread
+out, and then up to 66 of them again to open their spare connections.
+
+The columns:
+
+  lost               the losses that the libraries reported, up to the recovery of the cluster
+  open files before  of all members; twice the number of sessions shows that all have a spare
+  sessions before    of each member; L marks the leader, - the one that was out, ? a silent one
+  largest share      the sessions of the fullest member at the end, divided by the average
+  further locks      how many were granted, the slowest of them, and the attempts that failed
+  members, syncs     processor time and syncs of the log, during the fault or after the restarts
+  largest member     the highest resident memory of a running member since its start
+  their delay        the longest time by which a timer of a generator was late
+  evidence           shows that the fault struck
+
+A result is in doubt if that delay exceeded a tenth of the TTL, the member had less than half of
+its share, or no further lock was granted.
+
+With --etcd, the cluster has TLS only for its clients, and no logins. etcd's client also reports
+a loss later than ours, a whole TTL after the last answer.
 
 A case is a set of options, which the command line overrides:
 """
