@@ -153,6 +153,110 @@ RUST = """use holdfast_client::{Client, Config, testing::Member};
     Ok(())
 }
 """
+GO_CLEAN_UPS = """package example
+import ("context"; "errors"; "runtime"; "testing"; "time"
+    "holdfast.invalid/holdfast"; "holdfast.invalid/holdfast/holdfasttest")
+
+type failing struct { testing.TB }
+func (failing) Fatalf(string, ...any) { runtime.Goexit() }
+
+func cleanLater(t *testing.T) {
+    clean := func() error {
+        hf, err := holdfast.NewClient(holdfast.FromEnv())
+        if err != nil { return err }
+        defer hf.Close()
+        return hf.Put(context.Background(), "real", "cleaned")
+    }
+    t.Cleanup(func() {
+        elsewhere := make(chan error)
+        go func() { elsewhere <- clean() }()
+        for _, err := range []error{<-elsewhere, clean()} {
+            if !errors.Is(err, holdfast.ErrInvalid) { t.Error("it was not refused:", err) }
+        }
+    })
+}
+
+func useTheRealCluster(t *testing.T) {
+    hf, err := holdfast.Connect(context.Background(), holdfast.FromEnv())
+    if err != nil { t.Fatal(err) }
+    defer hf.Close()
+    if _, found, err := hf.Get(context.Background(), "real"); !found { t.Fatal(err) }
+}
+
+func TestOwn(t *testing.T) { cleanLater(t); holdfasttest.StartIsolated(t) }
+
+func TestSkipped(t *testing.T) { cleanLater(t); holdfasttest.StartIsolated(t); t.SkipNow() }
+
+func TestEnclosing(t *testing.T) {
+    cleanLater(t)
+    t.Run("outer", func(t *testing.T) {
+        t.Run("isolated", func(t *testing.T) { t.Parallel(); holdfasttest.StartIsolated(t) })
+    })
+    t.Run("real", func(t *testing.T) { t.Cleanup(func() { useTheRealCluster(t) }) })
+}
+
+func TestWithoutAProgram(t *testing.T) {
+    cleanLater(t)
+    t.Setenv("HOLDFAST_BIN", "./missing")
+    ended := make(chan struct{})
+    go func() { defer close(ended); holdfasttest.StartIsolated(failing{t}) }()
+    <-ended
+}
+
+func TestTheEndedMemberIsAway(t *testing.T) {
+    config := holdfast.Config{Timeout: time.Millisecond}
+    t.Cleanup(func() {
+        _, err := holdfast.Connect(context.Background(), config)
+        if !errors.Is(err, holdfast.ErrUnavailable) { t.Error(err) }
+    })
+    config.Endpoints = []string{holdfasttest.StartIsolated(t).Endpoint}
+}
+
+func TestReal(t *testing.T) {
+    t.Cleanup(func() { useTheRealCluster(t) })
+    holdfasttest.Start(t)
+    useTheRealCluster(t)
+}
+"""
+RUST_CLEAN_UPS = """use holdfast_client::{Client, Config, Error, testing::Member};
+use std::thread;
+
+struct CleanUp;
+impl Drop for CleanUp {
+    fn drop(&mut self) {
+        #[tokio::main] async fn clean() -> Result<(), Error> {
+            Client::from_env().await?.put("real", "cleaned").await.map(drop)
+        }
+        let cleaned = thread::spawn(clean).join().unwrap();
+        assert!(matches!(cleaned, Err(Error::Invalid(_))), "it was not refused: {cleaned:?}");
+    }
+}
+
+#[tokio::test] async fn a_own() {
+    let _clean_up = CleanUp;
+    let _member = Member::start_isolated().unwrap();
+}
+
+#[test] fn b_started_by_another_thread() {
+    let _clean_up = CleanUp;
+    let _member = thread::spawn(Member::start_isolated).join().unwrap().unwrap();
+}
+
+#[tokio::test] async fn c_the_ended_member_is_away() {
+    let config = Member::start_isolated().unwrap().config();
+    assert!(matches!(config.connect().await, Err(Error::Unavailable(_))));
+}
+
+#[test] fn d_without_a_program() {
+    let _clean_up = CleanUp;
+    unsafe { std::env::set_var("HOLDFAST_BIN", "./missing") };
+    Member::start_isolated().unwrap_err();
+}
+
+#[tokio::test] async fn e_real() {
+    assert!(Client::from_env().await.unwrap().get("real").await.unwrap().is_some());
+}
+"""
 
 
 def revision(cluster: Cluster) -> int:
@@ -206,3 +310,19 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
     single.etcdctl("put", "real", "v")
     run(single, tmp_path, "./app", OWN=single.endpoints[0], ETCDCTL_ENDPOINTS=proxy.url)
     assert not proxy.accepted
+
+
+def test_go_clean_ups_that_run_after_the_member(single: Cluster, tmp_path: Path) -> None:
+    single.etcdctl("put", "real", "v")
+    go_module(tmp_path)
+    (tmp_path / "app_test.go").write_text(GO_CLEAN_UPS)
+    run(single, tmp_path, "go", "test", "-vet=off", "-count=2", "app_test.go")
+    assert single.etcdctl("get", "--print-value-only", "real").strip() == "v"
+
+
+def test_rust_clean_ups_that_run_after_the_member(single: Cluster, tmp_path: Path) -> None:
+    single.etcdctl("put", "real", "v")
+    (tmp_path / "app.rs").write_text(RUST_CLEAN_UPS)
+    run(single, tmp_path, "rustc", *rustc_flags(), "--test", "app.rs")
+    assert "5 passed" in run(single, tmp_path, "./app", "--test-threads=1")
+    assert single.etcdctl("get", "--print-value-only", "real").strip() == "v"

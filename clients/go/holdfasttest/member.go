@@ -43,6 +43,9 @@ func Start(t testing.TB) *Member {
 // Until the test ends, no client of this process reaches another cluster. A new client connects to this member,
 // whatever its endpoints, unless they name a Member. While several such members run, they must name one. If a client of
 // another cluster is open already, the test fails here.
+//
+// Clean-ups that were registered earlier, also by an enclosing test, run after the member has ended or failed to start.
+// A client that they create is refused with [holdfast.ErrInvalid], unless another such member runs.
 func StartIsolated(t testing.TB) *Member {
 	t.Helper()
 	return start(t, true)
@@ -50,6 +53,14 @@ func StartIsolated(t testing.TB) *Member {
 
 func start(t testing.TB, redirects bool) *Member {
 	t.Helper()
+	m := &Member{t: t}
+	// This is first, because earlier clean-ups also run if the member does not start.
+	t.Cleanup(func() {
+		if redirects {
+			redirect.GuardCleanUps(m.Endpoint)
+		}
+		redirect.RemoveMember(m.Endpoint)
+	})
 	process := exec.Command(cmp.Or(os.Getenv("HOLDFAST_BIN"), "holdfast"), "test-member")
 	process.Stderr = os.Stderr
 	commands, inErr := process.StdinPipe()
@@ -62,7 +73,7 @@ func start(t testing.TB, redirects bool) *Member {
 			t.Errorf("holdfasttest: the member has failed: %v", err)
 		}
 	})
-	m := &Member{t: t, commands: commands, answers: bufio.NewScanner(answers)}
+	m.commands, m.answers = commands, bufio.NewScanner(answers)
 	if !m.answers.Scan() {
 		t.Fatalf("holdfasttest: %s has not started a member: %s", process.Path, cure)
 	}
@@ -70,7 +81,6 @@ func start(t testing.TB, redirects bool) *Member {
 	if err := redirect.AddMember(m.Endpoint, redirects); err != nil {
 		t.Fatalf("holdfasttest: %v: close that client, and connect after StartIsolated", err)
 	}
-	t.Cleanup(func() { redirect.RemoveMember(m.Endpoint) })
 	return m
 }
 

@@ -15,7 +15,16 @@ var (
 	members = map[string]bool{}
 	// outsiders has the endpoints of each open client of another cluster.
 	outsiders = map[any][]string{}
+	// ended has the isolated tests whose member has ended or has not started. Their other clean-ups may still run.
+	ended []endedTest
 )
+
+type endedTest struct {
+	// member is the HOST:PORT of its member. A client that names it meets an outage.
+	member string
+	// goroutines run the test and those that enclose it.
+	goroutines []string
+}
 
 // AddMember registers a test member. One that redirects is refused while a client of another cluster is open.
 func AddMember(endpoint string, redirects bool) error {
@@ -37,6 +46,15 @@ func RemoveMember(endpoint string) {
 	delete(members, address(endpoint))
 }
 
+// GuardCleanUps refuses clients of other clusters during the remaining clean-ups of the calling test, and during those
+// of the tests that enclose it. A clean-up of that test must call it, with the endpoint of its member if it has one.
+func GuardCleanUps(endpoint string) {
+	test := endedTest{address(endpoint), allGoroutines().lineage(currentGoroutine())}
+	mu.Lock()
+	defer mu.Unlock()
+	ended = append(ended, test)
+}
+
 // Admit returns the endpoints that a client must use instead of these. The client counts as open until Forget.
 func Admit(client any, endpoints []string) ([]string, error) {
 	mu.Lock()
@@ -52,6 +70,13 @@ func Admit(client any, endpoints []string) ([]string, error) {
 	}
 	switch len(targets) {
 	case 0:
+		if guarded := guardedMembers(); len(guarded) > 0 {
+			if slices.ContainsFunc(endpoints, func(it string) bool { return isOutside(it) && !guarded[address(it)] }) {
+				return nil, errors.New("the member of an isolated test is not running, and a clean-up must not reach " +
+					"another cluster: call StartIsolated before the clean-up is registered")
+			}
+			return endpoints, nil
+		}
 		outsiders[client] = endpoints
 		return endpoints, nil
 	case 1:
@@ -65,6 +90,23 @@ func Forget(client any) {
 	mu.Lock()
 	defer mu.Unlock()
 	delete(outsiders, client)
+}
+
+// guardedMembers returns the members of the ended tests whose clean-ups run now. It forgets the tests that are over.
+func guardedMembers() map[string]bool {
+	if len(ended) == 0 {
+		return nil
+	}
+	running, guarded := allGoroutines(), map[string]bool{}
+	ended = slices.DeleteFunc(ended, func(test endedTest) bool {
+		return !slices.ContainsFunc(test.goroutines, running.exists)
+	})
+	for _, test := range ended {
+		if slices.ContainsFunc(test.goroutines, running.isInCleanUp) {
+			guarded[test.member] = true
+		}
+	}
+	return guarded
 }
 
 func isOutside(endpoint string) bool {
