@@ -130,6 +130,7 @@ func (o Once) Retention(retention time.Duration) Once {
 //
 // Once work has returned, Do ignores ctx, and offers the result until the cluster accepts or fences it. Only a further
 // wait or [Client.Close] ends that. After [ErrUnrecorded], or a crash at that moment, the work can run again.
+// Work that calls [os.Exit] has crashed too, whatever its code. The next attempt logs a warning about any crash.
 func (o Once) Do(ctx context.Context, work func(ctx context.Context, a *Attempt) error) (Done, error) {
 	if err := cmp.Or(o.err, o.lock.check()); err != nil {
 		return Done{}, err

@@ -153,7 +153,22 @@ func (r *recorder) read(ctx context.Context) error {
 	if err != nil && !errors.Is(err, ErrExhausted) {
 		return invalid("%w", err)
 	}
+	r.reportCrash()
 	return err
+}
+
+// reportCrash logs what the process of a crashed attempt could not. This one may end in the same way, so it waits for
+// the logger.
+func (r *recorder) reportCrash() {
+	last := r.ledger.Crashed
+	if last == nil {
+		return
+	}
+	r.ledger.Crashed = nil
+	const text = "the work is repeated, because an attempt has recorded no result: " +
+		"it has crashed, lost its lock, or ended its process during the work"
+	r.events.warn("crashed", text, "key", r.ledger.Key, "attempt", last.Attempt, "owner", last.Owner)
+	r.events.flush()
 }
 
 func (r *recorder) grant(ctx context.Context, step ledger.Grant) error {

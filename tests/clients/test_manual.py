@@ -88,16 +88,17 @@ def test_go(single: Cluster, tmp_path: Path) -> None:
 
 
 @cache
-def rustc_flags() -> list[str]:
+def rustc_flags(*further_crates: str) -> list[str]:
     """Uses the libraries of the driver's build, because a crate of its own would take minutes."""
     build = "cargo build --workspace --features holdfast-client/defects --example driver"
     # With the CC that Go needs, cargo would compile its C libraries again.
     env = {name: value for name, value in os.environ.items() if name != "CC"}
     built = subprocess.check_output([*build.split(), "--message-format=json"], cwd=ROOT, env=env)
+    crates = ("tokio", "holdfast_client", *further_crates)
     flags = [
         f"--extern={it['target']['name']}={it['filenames'][0]}"
         for it in map(json.loads, built.splitlines())
-        if "filenames" in it and it["target"]["name"] in ("tokio", "holdfast_client")
+        if "filenames" in it and it["target"]["name"] in crates
     ]
     return [*flags, "--edition=2024", "-Aunused", f"-Ldependency={TARGET}/debug/deps"]
 

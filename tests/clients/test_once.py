@@ -10,6 +10,7 @@ import time
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -22,6 +23,8 @@ from messages import etcd
 from middleboxes import PROTOCOL_ERROR, RST_STREAM, Breaker
 from scene import GRACE, TTL, Scene
 from scripted import NO_LEADER, STALE_TOKEN, KeyCall, Status
+from test_manual import go_module, rustc_flags
+from test_manual import run as run_program
 
 NO_SPACE = Status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, text="etcdserver: mvcc: database space exceeded"
@@ -32,6 +35,40 @@ GRPC_PREFIX_BYTES = 5
 DEFAULT_TTL = 10
 TIMEOUT = 5
 LONGEST_REFUSAL = 60
+
+# Their loggers are slow, so the work would end the process before the warning is written.
+GO_THAT_EXITS = """package main
+import ("context"; "log"; "os"; "time"; "holdfast.invalid/holdfast")
+type slow struct{}
+func (slow) Write(text []byte) (int, error) {
+    time.Sleep(100 * time.Millisecond)
+    return os.Stderr.Write(text)
+}
+func main() {
+    log.SetOutput(slow{})
+    hf, err := holdfast.NewClient(holdfast.FromEnv())
+    exit := func(context.Context, *holdfast.Attempt) error { os.Exit(0); return nil }
+    if err == nil { _, err = hf.Once("app/exits", "1").Do(context.Background(), exit) }
+    log.Fatal(err)
+}
+"""
+RUST_THAT_EXITS = """struct Slow;
+impl log::Log for Slow {
+    fn enabled(&self, _: &log::Metadata) -> bool { true }
+    fn log(&self, record: &log::Record) {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        eprintln!("{}", record.args());
+    }
+    fn flush(&self) {}
+}
+#[tokio::main] async fn main() {
+    log::set_logger(&Slow).unwrap();
+    log::set_max_level(log::LevelFilter::Warn);
+    let hf = holdfast_client::Client::from_env().await.unwrap();
+    let exit = async |_| -> std::io::Result<()> { std::process::exit(0) };
+    panic!("{:?}", hf.once("app/exits", "1").run(exit).await);
+}
+"""
 
 on_shared_cluster = pytest.mark.xdist_group("once")
 
@@ -148,6 +185,31 @@ def test_a_reserve_takes_over_after_a_crash_unless_one_attempt_is_the_limit(
     for at_most_once, reserve in waiting:
         refuses(at_most_once, "exhausted")
         completes(working(reserve, 2))
+
+
+def test_only_the_repetition_of_a_crashed_attempt_is_logged(single: Cluster) -> None:
+    for driver in single.connect_all():
+        for attempt, state in ((1, "failed"), (2, "started")):
+            last = {"state": state, "attempt": attempt, "owner": f"owner-{attempt}"}
+            driver.run("put", key=key_of(driver, "tonight"), value=json.dumps(last))
+            completes(working(once(driver, "tonight"), attempt + 1))
+        text = driver.log.next("crashed")["text"]
+        assert "tonight" in text and "owner-2" in text
+
+
+@pytest.mark.parametrize("client", [it for it in CLIENTS if it in ("go", "rust")])
+def test_work_that_exits_with_0_is_not_repeated_silently(
+    single: Cluster, tmp_path: Path, client: str
+) -> None:
+    if client == "go":
+        go_module(tmp_path)
+        (tmp_path / "app.go").write_text(GO_THAT_EXITS)
+        run_program(single, tmp_path, "go", "build", "app.go")
+    else:
+        (tmp_path / "app.rs").write_text(RUST_THAT_EXITS)
+        run_program(single, tmp_path, "rustc", *rustc_flags("log"), "app.rs")
+    assert "no result" not in run_program(single, tmp_path, "./app")
+    assert "ended its process" in run_program(single, tmp_path, "./app")
 
 
 @on_shared_cluster

@@ -6,6 +6,8 @@ use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
 use log::Level;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::error::Cause;
 use crate::flight::locked;
@@ -40,6 +42,13 @@ impl Events {
         let log = move || log::log!(target: &format!("holdfast_client::{event}"), level, "{text}");
         // Only the logger could report a failure.
         _ = sender.as_ref().map(|sender| sender.try_send(Box::new(log)));
+    }
+
+    /// As [`Events::flush`], without blocking the thread.
+    pub async fn flushed(&self) {
+        let (logged, done) = oneshot::channel::<()>();
+        _ = locked(&self.0).as_ref().map(move |it| it.try_send(Box::new(|| drop(logged))).is_ok());
+        _ = timeout(FLUSH_TIMEOUT, done).await;
     }
 
     /// Gives the logger a moment before the process ends.

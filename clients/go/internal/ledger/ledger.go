@@ -59,6 +59,8 @@ type Ledger struct {
 	Lease int64
 	// HasStarted means that this holder's start is confirmed, so that it may work.
 	HasStarted bool
+	// Crashed is the attempt without a result that this holder repeats, or nil. The caller reports and clears it.
+	Crashed *Record
 
 	token int64
 	// revision is that of the stored record, or 0 if there is none. It counts only if isRead.
@@ -155,7 +157,8 @@ func (l *Ledger) decide(value string, exists bool, now time.Time) (err error) {
 	if defect.On(defect.RepeatSuccess) {
 		last.State = Failed
 	}
-	if last.State == Started && slices.Contains(l.Unused, last.Token) {
+	isUnused := last.State == Started && slices.Contains(l.Unused, last.Token)
+	if isUnused {
 		last.Attempt--
 	}
 	switch {
@@ -170,6 +173,9 @@ func (l *Ledger) decide(value string, exists bool, now time.Time) (err error) {
 		const text = "%w for %q: attempt %d by %q %s; allow more attempts, or delete this key"
 		return fmt.Errorf(text, ErrExhausted, l.Key, last.Attempt, last.Owner, end)
 	default:
+		if last.State == Started && !isUnused {
+			l.Crashed = &last
+		}
 		l.Record = Record{State: Started, Attempt: last.Attempt + 1, Owner: l.Owner, Token: l.token, StartedMs: now.UnixMilli()}
 		l.unwritten = l.Record.encode()
 	}

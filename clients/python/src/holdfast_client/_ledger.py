@@ -115,6 +115,8 @@ class Ledger:
         self.lease = 0
         #: Whether this holder's start is confirmed, so that it may work.
         self.has_started = False
+        #: The attempt without a result that this holder repeats. The caller reports and clears it.
+        self.crashed: Record | None = None
         self._token = token
         #: The revision of the stored record: 0 if there is none, and None if it must be read.
         self._revision: int | None = None
@@ -169,8 +171,9 @@ class Ledger:
         self._unwritten = record.encode()
 
     def _decide(self, last: Record | None, now_ms: int) -> None:
-        if last and last.state is State.STARTED and last.token in self._unused:
-            last = replace(last, attempt=last.attempt - 1)
+        crashed = last if last and last.state is State.STARTED else None
+        if crashed and crashed.token in self._unused:
+            last, crashed = replace(crashed, attempt=crashed.attempt - 1), None
         if last and last.state is State.SUCCEEDED:
             self.record = last
             self._unwritten = None
@@ -181,7 +184,7 @@ class Ledger:
                 f"{last.owner!r} {end}; allow more attempts, or delete this key"
             )
         else:
-            attempt = last.attempt + 1 if last else 1
+            attempt, self.crashed = last.attempt + 1 if last else 1, crashed
             self._store(Record(State.STARTED, attempt, self.terms.owner, self._token, now_ms))
 
     def _decode(self, value: bytes) -> Record:

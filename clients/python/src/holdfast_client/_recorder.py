@@ -151,6 +151,7 @@ class Recorder:
                 found = answer.responses[0].response_range if answer.responses else None
                 pair = found.kvs[0] if found and found.kvs else pb.KeyValue()
                 self._ledger.found(pair.value, pair.mod_revision, _now_ms())
+                self._report_crash()
             case Grant(ttl_seconds):
                 grant = pb.LeaseGrantRequest(ttl_seconds)
                 lease = await self._call(pb.LEASE_GRANT, grant, pb.LeaseResponse, writes=True)
@@ -189,6 +190,17 @@ class Recorder:
             raise errors.PermissionDenied(text) from None
         finally:
             self._engine.withdraw(job)
+
+    def _report_crash(self) -> None:
+        """The process of a crashed attempt could not report it."""
+        if last := self._ledger.crashed:
+            self._ledger.crashed, key = None, to_text(self._key)
+            text = (
+                f"{key!r} is repeated, because attempt {last.attempt} by {last.owner!r} has "
+                "recorded no result: it has crashed, lost its lock, or ended its process during "
+                "the work"
+            )
+            self._engine.events.emit(logging.WARNING, "crashed", text, key=key)
 
     def _log(self, level: int, event: str, what: str, error: HoldfastError) -> None:
         key = to_text(self._key)

@@ -38,7 +38,8 @@ impl Client {
 /// Work that any number of callers may ask for. One does it, and the others wait as reserves.
 ///
 /// A crash between the work and its record repeats the work. So pass [`Attempt::id`] to a system that can refuse a
-/// duplicate, or allow only one attempt.
+/// duplicate, or allow only one attempt. Work that calls [`std::process::exit`] has crashed too, whatever its code. The
+/// next attempt logs a warning about any crash.
 ///
 /// ```no_run
 /// # async fn report(day: &str) -> std::io::Result<()> { Ok(()) }

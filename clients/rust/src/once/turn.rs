@@ -5,6 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use log::Level;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -116,6 +117,11 @@ async fn start(grant: &Grant, plan: Plan, unused: &[i64]) -> Result<Turn, Error>
             Decision::Skip(record) => return Ok(Turn::Succeeded(record)),
             Decision::Start { attempt } => attempt,
         };
+        let last = store.value().and_then(|value| Record::parse(value).ok());
+        // A start that this call takes over from itself keeps its number.
+        if let Some(last) = last.filter(|it| it.state == State::Started && it.attempt < attempt) {
+            report_crash(grant, &plan, &last).await;
+        }
         let record = Record {
             state: State::Started,
             attempt,
@@ -137,6 +143,20 @@ async fn start(grant: &Grant, plan: Plan, unused: &[i64]) -> Result<Turn, Error>
     let (result, receiver) = oneshot::channel();
     let recorder = tokio::spawn(record_result(grant.clone(), store, record.clone(), receiver));
     Ok(Turn::Started(Started { plan, record, result, recorder }))
+}
+
+/// The process of a crashed attempt could not report it. This one may end in the same way, so it waits for the logger.
+async fn report_crash(grant: &Grant, plan: &Plan, Record { attempt, owner, .. }: &Record) {
+    let events = &grant.view.session.events;
+    let causes = "it has crashed, lost its lock, or ended its process during the work";
+    events.emit(
+        Level::Warn,
+        "crashed",
+        format_args!(
+            "{plan} is repeated, because attempt {attempt} by {owner:?} has recorded no result: {causes}"
+        ),
+    );
+    events.flushed().await;
 }
 
 impl Started {
