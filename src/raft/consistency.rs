@@ -32,6 +32,9 @@ use crate::vfs::REPLACE_MEMBER;
 /// Longer than the other members need to elect another leader.
 const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A vote waits for the sync in progress, and for two of its own.
+pub(super) const SYNCS_PER_VOTE: u32 = 3;
+
 const DATA_LOST: &str = "this member has lost data that it had stored";
 const CONTRADICTION: &str = "the leader's log contradicts entries that this member has committed";
 
@@ -89,8 +92,15 @@ impl ConsistencyCheck {
     /// openraft starts its election timer before it saves a vote. On a slow disk the timer has expired when the vote is
     /// sent, and each election would end the previous one. `least_timeout` is the shortest time of that timer. Half of it
     /// lets a message arrive, and does not delay the next attempt after a split vote on fast disks.
+    ///
+    /// An undecided election also waits for the syncs of the other voters, for which this member's disk is the estimate.
+    /// Otherwise two candidates would grant each other's pre-votes, and so abandon every election before its result.
     pub(super) fn awaits_election_result(&self, least_timeout: Duration) -> bool {
-        self.log.vote_age().is_some_and(|age| age < least_timeout / 2)
+        let mut pause = least_timeout / 2;
+        if self.log.latest_vote().is_ok_and(|vote| vote.is_some_and(|vote| !vote.committed)) {
+            pause += SYNCS_PER_VOTE * self.log.work().latency();
+        }
+        self.log.vote_age().is_some_and(|age| age < pause)
     }
 
     /// Whether this member's log has the entry `id`.
@@ -205,6 +215,28 @@ mod tests {
         let vote = Vote::new(5, 3);
         let _in_flight = log.save_vote(&vote).now_or_never();
         assert!(!check.follows(&leader));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pre_votes_pause_until_the_other_voters_can_have_saved_their_votes() {
+        const SYNC: Duration = Duration::from_millis(1_500);
+        const LEAST_TIMEOUT: Duration = Duration::from_millis(300);
+        let check = check().await;
+        check.log.work().record_latency(SYNC);
+        let pause_after = async |vote| {
+            check.log.clone().save_vote(&vote).await.expect("a vote");
+            let saved_at = Instant::now();
+            while check.awaits_election_result(LEAST_TIMEOUT) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            saved_at.elapsed()
+        };
+        for (term, candidate) in [(4, 1), (5, 2)] {
+            let undecided = pause_after(Vote::new(term, candidate)).await;
+            assert!((3 * SYNC..4 * SYNC).contains(&undecided), "{undecided:?}");
+            let decided = pause_after(Vote::new_committed(term, candidate)).await;
+            assert!(decided < LEAST_TIMEOUT, "{decided:?}");
+        }
     }
 
     #[tokio::test]

@@ -34,7 +34,7 @@ use tonic::{Code, Status, Streaming};
 
 use self::heartbeats::Heartbeats;
 use super::confirmations::{Confirmations, RequestNumber};
-use super::consistency::{ConsistencyCheck, check_request};
+use super::consistency::{ConsistencyCheck, SYNCS_PER_VOTE, check_request};
 use super::frame;
 use super::links::{Links, Peer};
 use super::log_retention::LogRetention;
@@ -57,8 +57,6 @@ const APPENDS_QUEUED: usize = 8;
 /// The minimum time for a peer to answer, which covers one sync of a very slow disk. openraft's limits are fractions of
 /// the election timeout. A call that ended then would be repeated, and its repetition would wait for the disk again.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(3);
-/// A vote waits for the sync in progress, and for two of its own.
-const SYNCS_PER_VOTE: u32 = 3;
 
 /// The deadline grows by the time that the unanswered bytes take at this rate, which is a share of 1 Mbit/s.
 const SLOWEST_BYTES_PER_SECOND: f64 = 16_000.0;

@@ -65,6 +65,11 @@ impl DiskActivity {
         adapt(&self.latency_us, to_us(took.min(MAX_LATENCY)));
     }
 
+    /// The time of recent syncs, at most [`MAX_LATENCY`].
+    pub(crate) fn latency(&self) -> Duration {
+        Duration::from_micros(self.latency_us.load(Ordering::Relaxed))
+    }
+
     /// How many bytes the disk writes in `time`. `None` before the first measurement.
     pub fn bytes_in(&self, time: Duration) -> Option<u64> {
         let us_per_mib = self.us_per_mib.load(Ordering::Relaxed);
@@ -96,7 +101,7 @@ impl DiskActivity {
         let doubled_estimate = self.us_per_mib.load(Ordering::Relaxed).saturating_mul(2);
         let us_per_mib = doubled_estimate.max(ALWAYS_ALLOWED_US_PER_MIB);
         let writing_us = us_per_mib.saturating_mul(bytes) / MIB;
-        Duration::from_micros(writing_us.max(self.latency_us.load(Ordering::Relaxed)))
+        Duration::from_micros(writing_us).max(self.latency())
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod liveness;
 mod scenarios;
+mod split_vote;
 mod transfer;
 
 use std::cell::{Cell, RefCell};
@@ -202,6 +203,8 @@ pub enum Scenario {
     Liveness,
     /// One member is down, and the other follower needs a minute to receive the state.
     Transfer,
+    /// Several members stand for election at once, on very slow disks.
+    SplitVote,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -325,6 +328,7 @@ impl Run {
             Scenario::Expiry => self.run_expiry(sim, seed)?,
             Scenario::Liveness => self.run_liveness(sim)?,
             Scenario::Transfer => self.run_transfer(sim)?,
+            Scenario::SplitVote => self.run_split_vote(sim)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();

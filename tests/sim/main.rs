@@ -13,6 +13,7 @@
 //! cargo test --test sim -- --expiry N      the same for many sessions that expire together
 //! cargo test --test sim -- --liveness N    the same for a majority that must serve while other faults last
 //! cargo test --test sim -- --transfer N    the same for a leader whose only follower receives the state
+//! cargo test --test sim -- --split N       the same for simultaneous candidates on very slow disks
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //! cargo test --test sim -- --only-polls    the same for `--polls`
 //! cargo test --test sim -- --only-liveness the same for `--liveness`
@@ -107,6 +108,7 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     runs.extend(every(HOLDS_EVERY).map(Run::Holds));
     runs.extend(seeds.clone().step_by(10).map(Run::Founders));
     runs.extend(seeds.clone().step_by(10).map(Run::Transfer));
+    runs.extend(seeds.clone().step_by(10).map(Run::Split));
     let others = runs.len();
     let sessions = (seeds.start..).flat_map(|seed| [Run::Sessions(seed), Run::Polls(seed)]);
     runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
@@ -135,6 +137,7 @@ enum Run {
     Expiry(u64),
     Liveness(u64),
     Transfer(u64),
+    Split(u64),
 }
 
 impl Run {
@@ -150,6 +153,7 @@ impl Run {
             "--expiry" => Some(Run::Expiry as fn(u64) -> Run),
             "--liveness" => Some(Run::Liveness as fn(u64) -> Run),
             "--transfer" => Some(Run::Transfer as fn(u64) -> Run),
+            "--split" => Some(Run::Split as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -165,7 +169,8 @@ impl Run {
         | Run::Polls(seed)
         | Run::Expiry(seed)
         | Run::Liveness(seed)
-        | Run::Transfer(seed)) = self;
+        | Run::Transfer(seed)
+        | Run::Split(seed)) = self;
         seed
     }
 }
@@ -182,6 +187,7 @@ impl fmt::Display for Run {
             Run::Expiry(seed) => write!(f, "--expiry {seed}"),
             Run::Liveness(seed) => write!(f, "--liveness {seed}"),
             Run::Transfer(seed) => write!(f, "--transfer {seed}"),
+            Run::Split(seed) => write!(f, "--split {seed}"),
         }
     }
 }
@@ -216,6 +222,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Expiry(seed) => cluster::run(seed, Scenario::Expiry),
         Run::Liveness(seed) => cluster::run(seed, Scenario::Liveness),
         Run::Transfer(seed) => cluster::run(seed, Scenario::Transfer),
+        Run::Split(seed) => cluster::run(seed, Scenario::SplitVote),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

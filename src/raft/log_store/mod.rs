@@ -384,14 +384,12 @@ async fn run_simulated_writer(
         let Some(limit_bytes) = with_writer(&writer, |writer| writer.batch_limit()) else { return };
         let bytes = shared.next_batch_bytes(limit_bytes) as u64;
         let mut time = vfs.simulated_time().unwrap_or_default();
-        if shared.has_vote() {
-            // Its seal takes a second sync.
-            time *= 2;
-        }
+        // The seal of a vote takes a second sync.
+        let seal_time = if shared.has_vote() { time } else { Duration::ZERO };
         if let Some(bytes_per_second) = vfs.simulated_rate() {
             time += Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
         }
-        tokio::time::sleep(time).await;
+        tokio::time::sleep(time + seal_time).await;
         with_writer(&writer, |writer| {
             writer.record_sync_time(bytes, time);
             writer.run(shared.take(limit_bytes), &shared);
