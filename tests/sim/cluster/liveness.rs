@@ -104,16 +104,25 @@ impl Run {
 
         // The simulated network does not reset the connections of a stopped member.
         silent.borrow_mut().retain(|member| sim.is_host_running(member::address(*member)));
-        // Unlike TCP, it also connects to a member whose packets are all lost, so heartbeats keep arriving there.
-        for fault in &faults {
-            if let Fault::DropOutbound(member) = &fault.fault {
-                silent.borrow_mut().remove(member);
-            }
-        }
+        let leader = self.find_leader(sim)?;
+        silent.borrow_mut().retain(|member| !receives_only_heartbeats(*member, leader, &lasting));
         self.wait(sim, &case, STREAM_LIMIT, || silent.borrow().is_empty())
             .map_err(|error| format!("silent watches at {:?} with {error}", silent.borrow()))?;
         Ok(faults)
     }
+}
+
+/// Whether `member`, which is outside the majority, has the heartbeats of `leader` but none of its entries. Such a
+/// member keeps its watches open, which is a stated limit.
+fn receives_only_heartbeats(member: usize, leader: usize, faults: &[&Fault]) -> bool {
+    let link = (member.min(leader), member.max(leader));
+    let is_cut = faults.iter().any(|it| matches!(it, Fault::Cut(links) if links.contains(&link)));
+    faults.iter().any(|fault| match fault {
+        // Unlike TCP, the simulated network also connects to a member whose packets are all lost.
+        Fault::DropOutbound(it) => *it == member,
+        Fault::FullDisk(it, _) => *it == member && member != leader && !is_cut,
+        _ => false,
+    })
 }
 
 /// A smallest majority, and the other members. The leader is usually among those.
