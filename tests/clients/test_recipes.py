@@ -11,6 +11,7 @@ import re
 import shlex
 import signal
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -177,6 +178,17 @@ class Recipe:
         return self.site.etcdctl("get", "--prefix", prefix, *flags)
 
 
+def unit_command(unit: str, setting: str) -> list[str]:
+    (line,) = re.findall(f"^{setting}=(.*)", unit, re.M)
+    assert "%" not in line.replace("%%", "")
+    return shlex.split(line.replace("$$", "$").replace("%%", "%"))
+
+
+def cron_command(line: str) -> list[str]:
+    assert "%" not in line.replace("\\%", "")
+    return ["sh", "-c", line.replace("\\%", "%")]
+
+
 class Scheduled(Recipe):
     """The command, with the words and signals of its scheduler. Only paths and the name differ."""
 
@@ -200,19 +212,17 @@ class Scheduled(Recipe):
             "/usr(/local)?/bin/holdfast": PROGRAM,
         }.items():
             code = re.sub(pattern, replacement, code)
-        assert "%" not in code
         return ["env", f"PATH={self.folder}:/usr/bin:/bin", *self._words(language, code)]
 
     def _words(self, language: str, code: str) -> list[str]:
         if language == "ini":
-            (line,) = re.findall("^ExecStart=(.*)", code, re.M)
-            return shlex.split(line.replace("$$", "$"))
+            return unit_command(code, "ExecStart")
         if language == "yaml":
             (variable,) = re.findall(r"name: (\w+)\s+valueFrom: .*/job-name", code)
             (words,) = re.findall(r"command: (\[.*?\])", code, re.S)
             return list(json.loads(words.replace(f"$({variable})", "nightly-31600980")))
         (line,) = re.findall(r"^0 \S+ \* \* \* (.*)", code, re.M)
-        return ["sh", "-c", line]
+        return cron_command(line)
 
     def kill_worker(self) -> None:
         self.process.terminate()
@@ -409,3 +419,22 @@ def test_a_service_starts_however_many_migrations_have_failed(tmp_path: Path) ->
             recipe.await_work()
             recipe.work.close()
         assert all(starts() for starts in instances)
+
+
+@pytest.mark.parametrize(("hour", "calls"), [(0, False), (2, False), (3, True), (9, True)])
+def test_a_boot_repeats_the_call_only_after_its_time(
+    tmp_path: Path, hour: int, calls: bool
+) -> None:
+    page = (ROOT / "docs/guide/schedulers.md").read_text()
+    (tick,) = re.findall(r"^0 3 \* \* \* (.*)", page, re.M)
+    (boot,) = re.findall("^@reboot (.*)", page, re.M)
+    (tmp_path / "date").write_text(f'#!/bin/sh\nexec /bin/date -d "2030-01-31 {hour}:30" "$@"')
+    (tmp_path / "date").chmod(0o755)
+    env = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
+
+    def arguments(line: str) -> bytes:
+        line = line.replace("/etc/billing.env", "/dev/null").replace("/usr/bin/holdfast", "echo")
+        return subprocess.check_output(cron_command(line), env=env)
+
+    assert arguments(boot) == (arguments(tick) if calls else b"")
+    assert subprocess.call(unit_command(page, "ExecCondition"), env=env) == (0 if calls else 1)
