@@ -1,7 +1,7 @@
 //! Compiles `proto/` to Rust without `protoc`. Generates the JSON gateway's tables and the descriptors for
 //! reflection from the part that clients use.
 //!
-//! Paths are relative: cargo runs this in the folder of the package.
+//! Paths are relative: cargo runs this in `src/rpc`, the package that it belongs to.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -14,6 +14,7 @@ use protox::prost_reflect::prost::Message as _;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
+const PROTO: &str = "../../proto";
 const FILES: [&str; 21] = [
     "etcd/mvccpb.proto",
     "etcd/authpb.proto",
@@ -39,7 +40,7 @@ const FILES: [&str; 21] = [
 ];
 
 /// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while
-/// those of `src/codec/calls.rs` are shared.
+/// those of `src/rpc/codec/calls.rs` are shared.
 const PATCHES: [(&str, &str); 4] = [
     ("tonic::server::Grpc::new(", "crate::codec::calls::Server::new("),
     ("B: Body + ", "B: Body<Data = Bytes> + "),
@@ -48,10 +49,9 @@ const PATCHES: [(&str, &str); 4] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed=proto");
-    println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed={PROTO}");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let descriptors = protox::compile(FILES, ["proto"])?;
+    let descriptors = protox::compile(FILES, [PROTO])?;
     let for_clients = for_clients(descriptors.clone());
     let pool = DescriptorPool::from_file_descriptor_set(for_clients.clone())?;
     fs::write(out.join("gateway.rs"), tables(&pool)?)?;
@@ -96,7 +96,7 @@ fn patch(path: &Path) -> Result<(), Box<dyn Error>> {
 }
 
 /// Generates the methods of all services with their requests and responses, in the types of
-/// `src/api/http/gateway/schema.rs`.
+/// `src/rpc/pb/schema.rs`.
 fn tables(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let mut text = String::from("pub static METHODS: &[Method] = &[\n");
     let mut found = Vec::new();

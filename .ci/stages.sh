@@ -154,8 +154,8 @@ stage_test() {
 stage change integration 6 rust "whole members and the commands on the real clock, beside etcd and the releases"
 stage_integration() {
     needs cc nextest
-    nextest "test(/^server::tests::/) or $(ignored_as needs src) or not package(holdfast)" \
-        --package=holdfast{,-harness,-workloads} --lib
+    nextest "test(/^server::tests::/) or $(ignored_as needs src) or package(/-(harness|workloads)\$/)" \
+        --package=holdfast{,-rpc,-state,-replication,-member,-service,-harness,-workloads} --lib
     nextest "not $differential" --test commands --test deployments --test semantics
 }
 
@@ -258,7 +258,7 @@ stage_load() {
 stage full crashes 10 rust "the real engine and log recover from a crash at every change of their files"
 stage_crashes() {
     needs cc strace
-    CUT_POINTS=all cargo test --locked --lib recovery_tests -- --ignored
+    CUT_POINTS=all cargo test --locked --package holdfast-member recovery_tests -- --ignored
 }
 
 stage full page 2 code "the web page in Chromium"

@@ -1,6 +1,6 @@
 //! The public paths of earlier releases whose items have moved or have other names.
 //!
-//! Each module here is re-exported by the module that it is named after. The server uses none of them.
+//! Each module here is re-exported by its namesake in `released_paths.rs`. The server uses none of them.
 
 pub mod api {
     pub use crate::api::etcd::{
@@ -26,11 +26,6 @@ pub mod metrics {
 
 pub mod machine {
     pub use crate::machine::{CommandEntry as Entry, KvWrite as FencedWrite};
-}
-
-pub mod peer_service {
-    #[derive(Clone, Default)]
-    pub struct SnapshotBarrier(());
 }
 
 pub mod applier {
@@ -124,16 +119,4 @@ pub mod concurrency {
             }
         }
     }
-}
-
-impl crate::machine::Machine {
-    /// Does nothing. Earlier releases offered it as a hint for speed.
-    #[doc(hidden)]
-    pub fn prefetch<'e>(&self, _entries: impl Iterator<Item = &'e crate::machine::CommandEntry>) {}
-}
-
-impl crate::machine::Record {
-    /// Does nothing either.
-    #[doc(hidden)]
-    pub fn prefetch(&self) {}
 }

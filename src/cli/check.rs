@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::config::ServerArgs;
-use crate::server::check::examine;
-use crate::types::text::printable;
+use holdfast_service::config::ServerArgs;
+use holdfast_service::server::check::examine;
+use holdfast_state::types::text::printable;
 
 const RESOLUTION_WAIT: Duration = Duration::from_secs(2);
 

@@ -7,8 +7,8 @@ use clap::{Args, ValueEnum};
 
 use crate::cli::duration;
 use crate::cli::login::LoginOptions;
-use crate::client::ClientError;
-use crate::client::endpoints::Endpoints;
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::Endpoints;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The default of etcdctl.

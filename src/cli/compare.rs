@@ -10,10 +10,10 @@ use super::cluster::ClusterOptions;
 use super::download::download;
 use super::output::{OutputOptions, json_line};
 use super::table::aligned;
-use crate::backup::archive::Archive;
-use crate::backup::compare::{self, Comparison, Counts};
-use crate::backup::scratch::ScratchDir;
-use crate::machine::ROOT;
+use holdfast_member::backup::archive::Archive;
+use holdfast_member::backup::compare::{self, Comparison, Counts};
+use holdfast_member::backup::scratch::ScratchDir;
+use holdfast_state::machine::ROOT;
 
 /// The command line of `compare`.
 #[derive(Debug, Clone, Args)]

@@ -18,14 +18,14 @@ use tonic::{Code, Response, Status};
 use super::notice;
 use super::outage;
 use super::progress::Progress;
-use crate::api::etcd::maintenance::{NO_BACKUP, NOTED_LATER};
-use crate::client::ClientError;
-use crate::client::endpoints::{
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::{SnapshotRequest, TxnRequest};
+use holdfast_service::api::etcd::maintenance::{NO_BACKUP, NOTED_LATER};
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::{
     Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
 };
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::{SnapshotRequest, TxnRequest};
 
 /// The timeout for each chunk. It is long because a member reads its whole state before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);

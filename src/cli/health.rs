@@ -18,14 +18,14 @@ use super::duration;
 use super::output::{OutputOptions, json_line};
 use super::status::by_etcd_api;
 use super::table::aligned;
-use crate::client::endpoints::{Endpoints, reason, within};
-use crate::client::{Cause, ClientError};
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::{RangeRequest, StatusRequest};
-use crate::pb::holdfastpb::HealthRequest;
-use crate::pb::holdfastpb::monitor_client::MonitorClient;
-use crate::types::text::printable;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::{RangeRequest, StatusRequest};
+use holdfast_rpc::pb::holdfastpb::HealthRequest;
+use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_service::client::endpoints::{Endpoints, reason, within};
+use holdfast_service::client::{Cause, ClientError};
+use holdfast_state::types::text::printable;
 
 /// The key of the test read, which need not exist. etcdctl reads the same key.
 const KEY: &str = "health";

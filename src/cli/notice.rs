@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
-use crate::types::text::printable;
+use holdfast_state::types::text::printable;
 
 /// The maximum number of unwritten messages. Further ones are dropped.
 const MAX_QUEUED: usize = 64;

@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::types::text;
+use holdfast_state::types::text;
 
 /// etcdctl's variable for the output format. Formats that only etcdctl supports mean a table.
 const VARIABLE: &str = "ETCDCTL_WRITE_OUT";

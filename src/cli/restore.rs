@@ -11,14 +11,14 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::progress::Progress;
-use crate::backup::force_new_cluster;
-use crate::backup::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
-use crate::backup::restore::{self as from_file, Restored};
-use crate::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
-use crate::machine::{ClusterVersion, RestoreRebase};
-use crate::server;
-use crate::types::text::printable;
-use crate::vfs::private;
+use holdfast_member::backup::force_new_cluster;
+use holdfast_member::backup::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
+use holdfast_member::backup::restore::{self as from_file, Restored};
+use holdfast_service::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
+use holdfast_service::server;
+use holdfast_state::machine::{ClusterVersion, RestoreRebase};
+use holdfast_state::types::text::printable;
+use holdfast_state::vfs::private;
 
 /// For settings that have a password of their own, as those of `init` do.
 const LOGIN_ADVICE: &str = "\

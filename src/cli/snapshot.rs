@@ -15,15 +15,15 @@ use super::download::{DownloadError, download};
 use super::notice;
 use super::output::{OutputOptions, json_line};
 use super::snapshot_target::Target;
-use crate::backup::offline;
-use crate::backup::restore::{Contents, check, inspect};
-use crate::backup::scratch::ScratchDir;
-use crate::backup::summary::StateSummary;
-use crate::client::ClientError;
-use crate::client::endpoints::{Endpoints, is_learner_error};
-use crate::pb::holdfastpb::NoteBackupRequest;
-use crate::pb::holdfastpb::journal_client::JournalClient;
-use crate::types::text::byte_size;
+use holdfast_member::backup::offline;
+use holdfast_member::backup::restore::{Contents, check, inspect};
+use holdfast_member::backup::scratch::ScratchDir;
+use holdfast_member::backup::summary::StateSummary;
+use holdfast_rpc::pb::holdfastpb::NoteBackupRequest;
+use holdfast_rpc::pb::holdfastpb::journal_client::JournalClient;
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::{Endpoints, is_learner_error};
+use holdfast_state::types::text::byte_size;
 
 /// The command line of `snapshot`.
 #[derive(Debug, Clone, Args)]

@@ -14,9 +14,9 @@ use std::time::Duration;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 
-use crate::backup::archive::Archive;
-use crate::backup::scratch::{self, ScratchDir};
-use crate::vfs::{OsVfs, Vfs};
+use holdfast_member::backup::archive::Archive;
+use holdfast_member::backup::scratch::{self, ScratchDir};
+use holdfast_state::vfs::{OsVfs, Vfs};
 
 const DATED_PREFIX: &str = "holdfast-";
 const DATED_SUFFIX: &str = "Z.db";

@@ -19,15 +19,15 @@ use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
 use super::table::aligned;
-use crate::client::ClientError;
-use crate::client::endpoints::{Endpoints, within};
-use crate::machine::ClusterVersion;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
-use crate::pb::holdfastpb::upgrade_client::UpgradeClient;
-use crate::pb::holdfastpb::{SupportRequest, SupportResponse};
-use crate::types::Release;
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
+use holdfast_rpc::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_rpc::pb::holdfastpb::{SupportRequest, SupportResponse};
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::{Endpoints, within};
+use holdfast_state::machine::ClusterVersion;
+use holdfast_state::types::Release;
 
 /// A member that needs longer to answer and to catch up is not ready.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);

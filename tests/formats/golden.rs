@@ -7,8 +7,6 @@
 
 #[path = "golden/client_messages.rs"]
 mod client_messages;
-#[path = "golden/lines.rs"]
-mod lines;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -45,7 +43,7 @@ use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use lines::{Lines, compare, golden};
+use holdfast_state::golden::{Lines, compare, golden};
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use crate::report;
+use crate::{LAYERS, report};
 
 const MANIFEST: &str = include_str!("../../Cargo.toml");
 
@@ -20,22 +20,35 @@ fn cargo(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Each library that cargo reaches over these kinds of dependencies, with its features.
-fn libraries(edges: &str) -> BTreeSet<String> {
+/// Each library that cargo reaches from `package` over these kinds of dependencies, with its features.
+fn libraries(package: &str, edges: &str) -> BTreeSet<String> {
     // Without a target, the tree confuses the libraries of build scripts with those of the program.
     let version = cargo(&["-vV"]);
     let host = version.lines().find_map(|line| line.strip_prefix("host: ")).unwrap();
     let format = "--format={p} {f}";
-    let tree = cargo(&["tree", "--frozen", "--prefix=none", format, "--target", host, "-e", edges]);
+    let tree = ["tree", "--frozen", "--prefix=none", format, "--target", host, "-e", edges];
+    let tree = cargo(&[&tree[..], &["--package", package]].concat());
     tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
 #[test]
 fn cargo_test_builds_the_libraries_as_cargo_run_does() {
-    let (run, test) = (libraries("normal,build"), libraries("normal,build,dev"));
+    let (run, test) =
+        (libraries("holdfast", "normal,build"), libraries("holdfast", "normal,build,dev"));
     assert!(run.len() > 100, "{run:?}");
     let advice = "the tests add a feature, so it is built twice: add that to [dependencies]";
     report(run.difference(&test).map(|library| format!("{library}: {advice}")).collect());
+}
+
+#[test]
+fn the_tests_of_one_crate_use_the_libraries_that_cargo_test_has_built() {
+    let built = libraries("holdfast", "normal,build,dev");
+    let advice = "has other features: add the library that enables them to tests/support/features";
+    for (name, _) in LAYERS {
+        let own = libraries(&format!("holdfast-{name}"), "normal,build,dev");
+        let other = own.difference(&built).filter(|it| !it.starts_with("holdfast-features "));
+        report(other.map(|library| format!("in {name}, {library} {advice}")).collect());
+    }
 }
 
 #[test]

@@ -14,21 +14,23 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// From the bottom up: a module names itself and what is in an earlier row.
-const LAYERS: [&[&str]; 13] = [
-    &["mutant", "payer", "types"],
-    &["blocking", "clock", "codec", "dial", "metrics", "pb", "vfs"],
-    &["budget"],
-    &["fair", "fuzz", "storage"],
-    &["machine"],
-    &["raft", "watch"],
-    &["node"],
-    &["backup", "concurrency"],
-    &["api"],
-    &["telemetry", "tls"],
-    &["client", "config"],
-    &["server"],
-    &["cli"],
+/// The order within each crate, from the bottom up: a module names itself and what is in an earlier row. The compiler
+/// enforces the order of the crates.
+const LAYERS: [(&str, &[&[&str]]); 5] = [
+    ("rpc", &[&["codec", "pb"], &["reason"]]),
+    (
+        "state",
+        &[
+            &["golden", "mutant", "types"],
+            &["clock", "metrics", "vfs"],
+            &["fuzz", "storage"],
+            &["machine"],
+            &["status"],
+        ],
+    ),
+    ("replication", &[&["blocking", "dial", "payer"], &["budget"], &["fair"], &["raft", "watch"]]),
+    ("member", &[&["node"], &["backup", "concurrency"]]),
+    ("service", &[&["api"], &["telemetry", "tls"], &["client", "config"], &["server"]]),
 ];
 
 /// Words that may be used in some places only.
@@ -39,17 +41,7 @@ struct Confined {
     reason: &'static str,
 }
 
-const CONFINED: [Confined; 4] = [
-    Confined {
-        words: &["openraft::"],
-        places: &["raft/", "node/"],
-        reason: "openraft's API changes with nearly every release: wrap what is needed in raft/",
-    },
-    Confined {
-        words: &["sled::"],
-        places: &["storage/sled.rs", "storage/mod.rs"],
-        reason: "the engine is replaceable: use storage::Engine",
-    },
+const CONFINED: [Confined; 2] = [
     Confined {
         words: &[
             "etcdserverpb::",
@@ -59,24 +51,35 @@ const CONFINED: [Confined; 4] = [
             "v3electionpb::",
             "holdfastpb::",
         ],
-        places: &["api/", "cli/", "client/", "server/discovery.rs", "pb/"],
+        places: &[
+            "cli/",
+            "rpc/",
+            "service/api/",
+            "service/client/",
+            "service/server/discovery.rs",
+            "state/status.rs",
+            "replication/budget/status.rs",
+            "released_paths.rs",
+        ],
         reason: "the public protobuf types stop at api, which turns them into checked types",
     },
     Confined {
         words: &["prost::", "pb::"],
         places: &[
-            "api/",
             "cli/",
-            "client/",
-            "server/discovery.rs",
-            "server/peer_routes.rs",
-            "pb/",
-            "backup/etcd/",
-            "codec/",
-            "raft/",
-            "node/proposals/forward.rs",
-            "node/membership/service.rs",
-            "concurrency/peer_service.rs",
+            "rpc/",
+            "released_paths.rs",
+            "state/status.rs",
+            "replication/budget/status.rs",
+            "replication/raft/",
+            "member/backup/etcd/",
+            "member/concurrency/peer_service.rs",
+            "member/node/membership/service.rs",
+            "member/node/proposals/forward.rs",
+            "service/api/",
+            "service/client/",
+            "service/server/discovery.rs",
+            "service/server/peer_routes.rs",
         ],
         reason: "protobuf is for the wire: between members it stops where messages are decoded",
     },
@@ -87,8 +90,12 @@ const LONGEST_FILE_LINES: usize = 800;
 #[test]
 fn modules_name_only_what_lies_below_them() {
     report(check_sources(|file, found| {
+        let Some((_, rows)) = LAYERS.iter().find(|(name, _)| *name == file.folder()) else {
+            return;
+        };
+        let layer = |module: &str| rows.iter().position(|row| row.contains(&module));
         let Some(own) = layer(file.module()) else {
-            if !["former_paths", "lib", "main"].contains(&file.module()) {
+            if file.module() != "lib" {
                 found.push(
                     file.at(1, "is in no layer: add its module to LAYERS in tests/tidy/main.rs"),
                 );
@@ -100,19 +107,6 @@ fn modules_name_only_what_lies_below_them() {
             if target != file.module() && theirs >= own {
                 let text = format!("names crate::{target}, which does not lie below it");
                 found.push(file.at(line, &text));
-            }
-        }
-    }));
-}
-
-#[test]
-fn former_paths_are_only_re_exported() {
-    report(check_sources(|file, found| {
-        for (index, line) in file.code.lines().enumerate() {
-            let is_re_export =
-                line.starts_with("pub use crate::former_paths::") && line.ends_with("::*;");
-            if line.contains("former_paths::") && !is_re_export {
-                found.push(file.at(index + 1, "names a former path: use the item's own"));
             }
         }
     }));
@@ -208,16 +202,21 @@ struct Source {
 
 impl Source {
     fn new(path: String, text: String) -> Source {
-        let is_test = path.ends_with("/tests.rs") || path.contains("/tests/");
+        let is_test = ["/tests.rs", "/tests/", "/testing/"].iter().any(|part| path.contains(part));
         let stripped = without_comments_and_strings(&text);
         let product = stripped.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
         let code = if is_test { String::new() } else { product.to_owned() };
         Source { path, text, code }
     }
 
-    /// The module right below the crate's root: `raft` for `raft/types.rs`, `clock` for `clock.rs`.
+    /// The first part of the path, which for an inner crate is its name.
+    fn folder(&self) -> &str {
+        self.path.split('/').next().unwrap_or_default()
+    }
+
+    /// The module right below an inner crate's root: `machine` for `state/machine/txn.rs`, `clock` for `state/clock.rs`.
     fn module(&self) -> &str {
-        self.path.split('/').next().map_or("", |first| first.trim_end_matches(".rs"))
+        self.path.split('/').nth(1).map_or("", |second| second.trim_end_matches(".rs"))
     }
 
     fn at(&self, line: usize, text: &str) -> String {
@@ -256,10 +255,6 @@ fn collect_files(folder: &Path, found: &mut Vec<PathBuf>) {
 
 fn report(found: Vec<String>) {
     assert!(found.is_empty(), "{} findings:\n\n{}\n", found.len(), found.join("\n"));
-}
-
-fn layer(module: &str) -> Option<usize> {
-    LAYERS.iter().position(|row| row.contains(&module))
 }
 
 fn is_word(character: char) -> bool {
@@ -381,7 +376,7 @@ fn the_checks_see_code_and_not_what_is_written_about_it() {
     let text = "//! uses tokio::\nlet a = \"tokio::\\\"\"; /* tokio:: */\nlet b = r#\"\"tokio::\"#;\n\
                 let quote = '\"'; let escape = '\\''; tokio::spawn();\n\
                 #[cfg(test)]\nmod tests { use tokio::test; }\n";
-    let file = Source::new("machine/mod.rs".to_owned(), text.to_owned());
+    let file = Source::new("state/machine/mod.rs".to_owned(), text.to_owned());
     assert_eq!(lines_naming(&file.code, "tokio::"), [4]);
     assert_eq!(lines_naming("use crate::storage::sled::Sled; use ::sled::Db;", "sled::").len(), 1);
     assert_eq!(lines_naming("crate::pb::etcdserverpb::PutRequest", "pb::").len(), 1);

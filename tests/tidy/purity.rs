@@ -11,13 +11,15 @@ use std::path::Path;
 use crate::{Source, check_sources, first_word, lines_naming, report};
 
 /// What the replicated state machine does without, so that the same log gives the same state.
-const NOT_IN_MACHINE: [&str; 28] = [
+const NOT_IN_MACHINE: [&str; 30] = [
     "tokio::",
     "futures::",
     "tracing::",
     "tonic::",
     "prost::",
     "rand::",
+    "sled::",
+    "holdfast_rpc::",
     "crate::clock",
     "crate::metrics",
     "crate::vfs",
@@ -46,12 +48,12 @@ const NOT_IN_MACHINE: [&str; 28] = [
 /// Uses of those words that cannot change a result: the file, the function and the word.
 const EXCEPTIONS: [(&str, &str, &str); 5] = [
     // Two tables are built in parallel from the same keys, and the machine waits for both.
-    ("machine/mvcc/space.rs", "finish", "std::thread"),
-    ("machine/table.rs", "unordered", "unordered"),
-    ("machine/table.rs", "sorted", "unordered"),
+    ("state/machine/mvcc/space.rs", "finish", "std::thread"),
+    ("state/machine/table.rs", "unordered", "unordered"),
+    ("state/machine/table.rs", "sorted", "unordered"),
     // Only the metrics call it, from outside the machine.
-    ("machine/locks/queries.rs", "packed_places", "unordered"),
-    ("machine/locks/queries.rs", "packed_places", "packed_places"),
+    ("state/machine/locks/queries.rs", "packed_places", "unordered"),
+    ("state/machine/locks/queries.rs", "packed_places", "packed_places"),
 ];
 
 /// What the files of [`HASH_TABLES`] may name.
@@ -68,19 +70,23 @@ struct HashTable {
 const HASH_TABLES: [HashTable; 4] = [
     // `split` moves rows between shards, `sorted_rows` sorts them, and `unordered` is in `NOT_IN_MACHINE`.
     HashTable {
-        file: "machine/table.rs",
+        file: "state/machine/table.rs",
         field: "shards",
         users: "default locate split row insert_row get_mut remove unordered sorted_rows",
     },
-    HashTable { file: "machine/mvcc/chain.rs", field: "tables", users: "default get add remove" },
     HashTable {
-        file: "machine/locks/packed_place.rs",
+        file: "state/machine/mvcc/chain.rs",
+        field: "tables",
+        users: "default get add remove",
+    },
+    HashTable {
+        file: "state/machine/locks/packed_place.rs",
         field: "names",
         users: "pack add release info uses_own_api",
     },
     // `request` and `places` return the places of one request in any order, and their callers treat those as a set.
     HashTable {
-        file: "machine/locks/shares.rs",
+        file: "state/machine/locks/shares.rs",
         field: "sessions",
         users: "is_empty request places add remove replace",
     },

@@ -9,14 +9,14 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Error, Result};
-use crate::api::etcd::fence::{FENCE_BINARY, FENCE_CHECKED};
 use crate::cli::cluster::ClusterOptions;
-use crate::client::endpoints::{
+use holdfast_rpc::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
+use holdfast_rpc::pb::holdfastpb::SupportResponse;
+use holdfast_service::api::etcd::fence::{FENCE_BINARY, FENCE_CHECKED};
+use holdfast_service::client::endpoints::{
     Endpoints, is_retryable, reason, smallest_read, with_leader, within,
 };
-use crate::client::{Cause, ClientError, RETRY_PAUSE};
-use crate::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
-use crate::pb::holdfastpb::SupportResponse;
+use holdfast_service::client::{Cause, ClientError, RETRY_PAUSE};
 
 /// Members accept a change of membership only after they have been connected for 5 s.
 const MAX_UNHEALTHY: Duration = Duration::from_secs(15);

@@ -9,12 +9,12 @@ use clap::{Arg, ArgAction, Args};
 use super::danger::{Caution, Danger};
 use super::print::{self, Form, header, line, list, object};
 use super::{Connected, Error, Result, spare, wrong};
-use crate::api::etcd::fence::{FENCE_BINARY, SHARED_FENCE_BINARY};
-use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use holdfast_rpc::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
-use crate::types::KeyRange;
+use holdfast_service::api::etcd::fence::{FENCE_BINARY, SHARED_FENCE_BINARY};
+use holdfast_state::types::KeyRange;
 
 /// As in etcd's clients.
 pub(super) const MAX_ANSWER_BYTES: usize = i32::MAX as usize;

@@ -6,12 +6,12 @@ use super::keys::as_in_go;
 use super::print::{Form, header, line, list, object};
 use super::{Caller, Connected, Result};
 use crate::cli::table::aligned;
-use crate::client::Cause;
-use crate::client::endpoints::{CALL_TIMEOUT, within};
-use crate::pb::etcdserverpb::{self as pb, Member};
-use crate::pb::holdfastpb::OverviewRequest;
-use crate::pb::holdfastpb::monitor_client::MonitorClient;
-use crate::types::text::json;
+use holdfast_rpc::pb::etcdserverpb::{self as pb, Member};
+use holdfast_rpc::pb::holdfastpb::OverviewRequest;
+use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_service::client::Cause;
+use holdfast_service::client::endpoints::{CALL_TIMEOUT, within};
+use holdfast_state::types::text::json;
 
 #[derive(Debug, Subcommand)]
 pub enum Action {

@@ -8,14 +8,14 @@ use holdfast_client::internal::once::job_of;
 use super::scan::{Scan, lock_of};
 use super::{Caller, Result};
 use crate::cli::notice;
-use crate::client::Cause;
-use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::response_op::Response;
-use crate::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_rpc::pb::etcdserverpb::request_op::Request;
+use holdfast_rpc::pb::etcdserverpb::response_op::Response;
+use holdfast_rpc::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
-use crate::pb::mvccpb::KeyValue;
+use holdfast_rpc::pb::mvccpb::KeyValue;
+use holdfast_service::client::Cause;
 
 /// Fits the default of `--max-txn-ops`. It is halved while the cluster refuses a transaction as too large.
 const KEYS_PER_TXN: usize = 100;

@@ -13,12 +13,12 @@ use super::danger::{Danger, Risky};
 use super::keys::as_in_go;
 use super::print::{Listing, base64, json_line, line};
 use super::{Caller, Connected, Result, wrong};
-use crate::api::etcd::lease::READABLE_ONLY;
 use crate::cli::notice;
-use crate::client::Cause;
-use crate::client::endpoints::{CALL_TIMEOUT, with_leader};
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::{self as pb, lease_client::LeaseClient};
+use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_rpc::pb::etcdserverpb::{self as pb, lease_client::LeaseClient};
+use holdfast_service::api::etcd::lease::READABLE_ONLY;
+use holdfast_service::client::Cause;
+use holdfast_service::client::endpoints::{CALL_TIMEOUT, with_leader};
 
 /// While so many lines of `keep-alive` wait for standard output, further ones are dropped.
 const MAX_UNPRINTED: usize = 64;
@@ -251,7 +251,7 @@ pub(super) async fn compact(command: Connected<Compact>) -> Result {
     let (Compact { revision, physical }, mut caller) = command.open().await?;
     let revision = match revision.as_str() {
         "now" => {
-            let read = crate::client::endpoints::smallest_read().into_inner();
+            let read = holdfast_service::client::endpoints::smallest_read().into_inner();
             caller
                 .read::<pb::RangeResponse>("KV/Range", read)
                 .await?

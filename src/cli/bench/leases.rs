@@ -12,8 +12,10 @@ use super::BenchError;
 use super::channels::Channels;
 use super::connection::Connection;
 use super::tally::Errors;
-use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+};
 
 const TTL_SECONDS: i64 = 60;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);

@@ -41,10 +41,10 @@ use tokio::runtime::{Builder, Runtime};
 use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use crate::client::ClientError;
-use crate::client::endpoints::{reason, root_cause};
 use channels::Channels;
 use cpu::CpuMeter;
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::{reason, root_cause};
 use load::Plan;
 use report::Report;
 
@@ -281,7 +281,7 @@ async fn measure(options: &Options) -> Result<Report, BenchError> {
         return Err(BenchError::NoRate);
     }
     // Each connection takes a file. If this fails, so does the connection that needs it.
-    let _ = crate::server::raise_file_limit();
+    let _ = holdfast_service::server::raise_file_limit();
     let meter = CpuMeter::new(&options.pids)?;
     let measurement = async {
         let channels = Channels::open(options).await?;

@@ -9,15 +9,15 @@ use holdfast_client::internal::Channel;
 
 use super::DemoError;
 use super::processes::{Folder, Process};
-use crate::client::endpoints::{Endpoints, within};
-use crate::client::tls::TlsOptions;
-use crate::machine::SESSIONS_SINCE;
-use crate::pb::etcdserverpb::MoveLeaderRequest;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::holdfastpb::monitor_client::MonitorClient;
-use crate::pb::holdfastpb::upgrade_client::UpgradeClient;
-use crate::pb::holdfastpb::{GetRequest, OverviewRequest, OverviewResponse, SupportRequest};
+use holdfast_rpc::pb::etcdserverpb::MoveLeaderRequest;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_rpc::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_rpc::pb::holdfastpb::{GetRequest, OverviewRequest, OverviewResponse, SupportRequest};
+use holdfast_service::client::endpoints::{Endpoints, within};
+use holdfast_service::client::tls::TlsOptions;
+use holdfast_state::machine::SESSIONS_SINCE;
 
 const MEMBERS: usize = 3;
 /// Below the ports that Linux gives to outgoing connections, so that a killed member finds its own free again.

@@ -11,8 +11,8 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use super::authority::Authority;
 use super::files::{at, write};
 use super::{CA_FILE, PLAN_FILE, Result, SETTINGS_FILE};
-use crate::node::AuthSettings;
-use crate::vfs::read_key_file;
+use holdfast_member::node::AuthSettings;
+use holdfast_state::vfs::read_key_file;
 
 /// Every member's certificate for clients is valid for these too.
 pub const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];

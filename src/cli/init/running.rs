@@ -4,15 +4,15 @@ use std::path::Path;
 
 use super::Result;
 use super::plan::{Member, Plan};
-use crate::backup::scratch::ScratchDir;
 use crate::cli::cluster::ClusterOptions;
-use crate::client::endpoints::{Endpoints, with_leader};
-use crate::machine::ROOT;
-use crate::pb::etcdserverpb::auth_client::AuthClient;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::etcdserverpb::{self as pb, AuthenticateRequest, MemberListRequest};
-use crate::pb::holdfastpb::OverviewRequest;
-use crate::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_member::backup::scratch::ScratchDir;
+use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_rpc::pb::etcdserverpb::{self as pb, AuthenticateRequest, MemberListRequest};
+use holdfast_rpc::pb::holdfastpb::OverviewRequest;
+use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_service::client::endpoints::{Endpoints, with_leader};
+use holdfast_state::machine::ROOT;
 
 pub struct RunningCluster {
     options: ClusterOptions,

@@ -14,8 +14,8 @@ use super::options::{Mode, Wanted};
 use crate::cli::job::HoldState;
 use crate::cli::locks::{owner_text, transfer};
 use crate::cli::notice;
-use crate::client::endpoints::Endpoints;
-use crate::pb::holdfastpb::Place;
+use holdfast_rpc::pb::holdfastpb::Place;
+use holdfast_service::client::endpoints::Endpoints;
 
 /// With a long TTL, only this shows a waiter that its member is silent or has no leader.
 const WAITING_PING_INTERVAL: Duration = Duration::from_secs(3);

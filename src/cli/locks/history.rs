@@ -7,10 +7,10 @@ use super::{LocksError, write};
 use crate::cli::notice;
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
-use crate::client::endpoints::Endpoints;
-use crate::pb::holdfastpb::inspector_client::InspectorClient;
-use crate::pb::holdfastpb::past_place::End;
-use crate::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
+use holdfast_rpc::pb::holdfastpb::inspector_client::InspectorClient;
+use holdfast_rpc::pb::holdfastpb::past_place::End;
+use holdfast_rpc::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
+use holdfast_service::client::endpoints::Endpoints;
 
 /// Prints the newest `limit` places that have left the queue `name`. Zero: all that are kept.
 pub(super) async fn print(
@@ -67,9 +67,9 @@ fn age_ms(place: &PastPlace, history: &HistoryResponse) -> i64 {
 }
 
 fn ended(place: &PastPlace, history: &HistoryResponse) -> String {
-    let time = place
-        .ended_unix_ms
-        .map(|at| format!("{:.19}Z, ", crate::clock::Rfc3339(at.unsigned_abs()).to_string()));
+    let time = place.ended_unix_ms.map(|at| {
+        format!("{:.19}Z, ", holdfast_state::clock::Rfc3339(at.unsigned_abs()).to_string())
+    });
     format!("{}{} ago", time.unwrap_or_default(), format_duration(age_ms(place, history)))
 }
 

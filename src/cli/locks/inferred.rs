@@ -7,18 +7,18 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
 use super::{LocksError, MAX_CONCURRENT_REQUESTS, MAX_RESPONSE_BYTES, kv_client};
-use crate::client::ClientError;
-use crate::client::endpoints::Endpoints;
-use crate::machine::names_lease;
-use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::watch_client::WatchClient;
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, RangeRequest, WatchCreateRequest, WatchRequest,
 };
-use crate::pb::holdfastpb::{Lock, Place};
-use crate::pb::mvccpb::KeyValue;
-use crate::types::LeaseId;
+use holdfast_rpc::pb::holdfastpb::{Lock, Place};
+use holdfast_rpc::pb::mvccpb::KeyValue;
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::Endpoints;
+use holdfast_state::machine::names_lease;
+use holdfast_state::types::LeaseId;
 
 /// The maximum number of keys in one response.
 const PAGE_KEYS: i64 = 1_000;

@@ -28,15 +28,15 @@ use super::lock::default_owner;
 use super::notice;
 use super::outage;
 use super::output::{OutputOptions, json_line};
-use crate::client::ClientError;
-use crate::client::endpoints::{Endpoints, reason, with_leader};
-use crate::pb::etcdserverpb::RangeRequest;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::holdfastpb::{
+use holdfast_rpc::pb::etcdserverpb::RangeRequest;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
-use crate::types::text::escaped;
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::{Endpoints, reason, with_leader};
+use holdfast_state::types::text::escaped;
 pub use table::{SHARED_LIMIT, holders, owner_text};
 
 const EXIT_UNREACHABLE: u8 = 76;
@@ -377,7 +377,7 @@ async fn list_readable(
     endpoints: &mut Endpoints,
     prefix: &str,
 ) -> Result<Option<Vec<Lock>>, ClientError> {
-    use crate::pb::holdfastpb::{
+    use holdfast_rpc::pb::holdfastpb::{
         RightsRequest, SurveyRequest, inspector_client::InspectorClient, survey_request::Order,
     };
     let limit = endpoints.time_limit();

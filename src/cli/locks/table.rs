@@ -7,8 +7,8 @@ use holdfast_client::internal::once::LOCK_VALUE;
 use serde_json::{Value, json};
 
 use crate::cli::table::aligned;
-use crate::pb::holdfastpb::{Forced, Lock, Place};
-use crate::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
+use holdfast_rpc::pb::holdfastpb::{Forced, Lock, Place};
+use holdfast_state::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
 
 /// The text for a missing or unknown value.
 const PLACEHOLDER: &str = "-";

@@ -16,11 +16,11 @@ use super::{CommonOptions, LocksError, MAX_RESPONSE_BYTES, locks_client, write};
 use crate::cli::duration;
 use crate::cli::lock::default_owner;
 use crate::cli::output::json_line;
-use crate::client::ClientError;
-use crate::client::endpoints::Endpoints;
-use crate::pb::holdfastpb::elections_client::ElectionsClient;
-use crate::pb::holdfastpb::{self, CandidatesRequest, Place, RequestReleaseRequest};
-use crate::types::text::escaped;
+use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_rpc::pb::holdfastpb::{self, CandidatesRequest, Place, RequestReleaseRequest};
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::Endpoints;
+use holdfast_state::types::text::escaped;
 
 /// The beginning of the reason in the release requests of a transfer. `holdfast elect` yields only to these.
 pub const REASON: &str = "holdfast elections transfer";

@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::find;
 use super::table::{self, owner_text};
 use crate::cli::notice;
-use crate::client::endpoints::Endpoints;
-use crate::pb::holdfastpb::Lock;
-use crate::types::text::escaped;
+use holdfast_rpc::pb::holdfastpb::Lock;
+use holdfast_service::client::endpoints::Endpoints;
+use holdfast_state::types::text::escaped;
 
 /// Shorter waits show nothing.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ fn text(lock: &Lock, waiters_ahead: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pb::holdfastpb::Place;
+    use holdfast_rpc::pb::holdfastpb::Place;
 
     #[test]
     fn a_waiter_sees_the_holder_and_its_own_position() {

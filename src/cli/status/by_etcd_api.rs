@@ -5,20 +5,20 @@ use std::time::Duration;
 use futures::future::join_all;
 use tonic::Code;
 
-use crate::api::grpc::status::is_disk_error;
-use crate::api::holdfast::monitor::overview;
 use crate::cli::cluster::ClusterOptions;
-use crate::client::ClientError;
-use crate::client::endpoints::{Endpoints, within};
-use crate::machine::ClusterVersion;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::holdfastpb::upgrade_client::UpgradeClient;
-use crate::pb::holdfastpb::{
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_rpc::pb::holdfastpb::{
     CheckRequest, MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportRequest,
 };
+use holdfast_service::api::grpc::status::is_disk_error;
+use holdfast_service::api::holdfast::monitor::overview;
+use holdfast_service::client::ClientError;
+use holdfast_service::client::endpoints::{Endpoints, within};
+use holdfast_state::machine::ClusterVersion;
 
 /// Asks `endpoints`, and then the other members at the URLs that they advertise.
 pub(super) async fn collect(

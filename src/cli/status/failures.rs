@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use super::by_etcd_api::list;
 use crate::cli::cluster::ClusterOptions;
-use crate::pb::etcdserverpb::Member;
-use crate::pb::holdfastpb::OverviewResponse;
+use holdfast_rpc::pb::etcdserverpb::Member;
+use holdfast_rpc::pb::holdfastpb::OverviewResponse;
+use holdfast_service::api::holdfast::monitor::label;
 
 /// The list of members only tidies the output, so it is not worth a long wait.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,7 +56,7 @@ fn problem_at<'a>(
     let is_endpoint = |url: &String| address(url).eq_ignore_ascii_case(address(endpoint));
     let owner = listed.iter().find(|it| it.client_ur_ls.iter().any(is_endpoint))?;
     let member = overview.members.iter().find(|it| it.id == owner.id && !it.answers)?;
-    let prefix = format!("{}: ", member.label());
+    let prefix = format!("{}: ", label(member));
     overview.problems.iter_mut().find(|problem| problem.starts_with(&prefix))
 }
 

@@ -19,11 +19,11 @@ use self::failures::FailedEndpoint;
 use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use crate::client::endpoints::within;
-use crate::client::{Cause, ClientError};
-use crate::clock::{Clock, SystemClock};
-use crate::pb::holdfastpb::monitor_client::MonitorClient;
-use crate::pb::holdfastpb::{OverviewRequest, OverviewResponse};
+use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_rpc::pb::holdfastpb::{OverviewRequest, OverviewResponse};
+use holdfast_service::client::endpoints::within;
+use holdfast_service::client::{Cause, ClientError};
+use holdfast_state::clock::{Clock, SystemClock};
 
 /// Longer than a member waits for the others.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,5 +133,6 @@ async fn collect(
 
 /// Whether the endpoint may be etcd or an earlier release. Their learners refuse unknown methods like most others.
 fn lacks_method(status: &tonic::Status) -> bool {
-    status.code() == Code::Unimplemented || crate::client::endpoints::is_learner_error(status)
+    status.code() == Code::Unimplemented
+        || holdfast_service::client::endpoints::is_learner_error(status)
 }

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::api::holdfast::monitor::notes::{self, last_backup};
-use crate::api::holdfast::monitor::usage;
 use crate::cli::table::aligned;
-use crate::pb::holdfastpb::{MemberOverview, MemberReport, OverviewResponse};
-use crate::types::text::{byte_size, printable, time_span};
+use holdfast_rpc::pb::holdfastpb::{MemberOverview, MemberReport, OverviewResponse};
+use holdfast_service::api::holdfast::monitor::notes::{self, last_backup};
+use holdfast_service::api::holdfast::monitor::{label, usage};
+use holdfast_state::types::text::{byte_size, printable, time_span};
 
 fn role(overview: &OverviewResponse, member: &MemberOverview) -> &'static str {
     match member {
@@ -61,7 +61,7 @@ fn row(overview: &OverviewResponse, member: &MemberOverview, now: u64) -> Vec<St
         None => "expired".to_owned(),
     });
     let cells = [
-        member.label(),
+        label(member),
         role(overview, member).to_owned(),
         if member.answers { "up" } else { "down" }.to_owned(),
         member.lag_entries.map(|lag| lag.to_string()).unwrap_or_default(),

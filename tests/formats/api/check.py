@@ -65,7 +65,13 @@ def record_server_paths(release: str) -> None:
     text = test.read_text()
     known = rust_api.imported_paths(text)
     modules: dict[str, list[str]] = {}
-    for path in sorted({path for path, _ in rust_api.Crate("holdfast").items()} - known):
+    paths = {path for path, _ in rust_api.Crate("holdfast").items()}
+    # The root re-exports the generated modules whole, and rustdoc does not list their contents there.
+    for path, _ in rust_api.Crate("holdfast-rpc").items():
+        path = path.replace("holdfast_rpc", "holdfast", 1)
+        if "::".join(path.split("::")[:3]) in paths:
+            paths.add(path)
+    for path in sorted(paths - known):
         module, _, name = path.rpartition("::")
         modules.setdefault(module, []).append(f"{name} as _")
     uses = (f"use {module}::{{{', '.join(names)}}};\n" for module, names in modules.items())

@@ -11,7 +11,7 @@ use holdfast::pb::{etcdserverpb as etcd, mvccpb};
 use prost::Message;
 
 use crate::bytes;
-use crate::lines::{Lines, compare};
+use holdfast_state::golden::{Lines, compare};
 
 /// Negative, so that it takes ten bytes.
 const LEASE: i64 = -2;

@@ -11,24 +11,24 @@ use futures::StreamExt;
 use tonic::{Code, Request, Status};
 
 use super::*;
-use crate::machine::{AuthChange, Command, Principal};
-use crate::pb::authpb::Permission;
-use crate::pb::authpb::permission::Type;
-use crate::pb::etcdserverpb::auth_client::AuthClient;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::watch_client::WatchClient;
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::*;
-use crate::pb::holdfastpb;
-use crate::pb::holdfastpb::elections_client::ElectionsClient;
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::v3electionpb::election_client::ElectionClient;
-use crate::pb::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ResignRequest};
-use crate::pb::v3lockpb::lock_client::LockClient;
-use crate::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_rpc::pb::authpb::Permission;
+use holdfast_rpc::pb::authpb::permission::Type;
+use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::etcdserverpb::*;
+use holdfast_rpc::pb::holdfastpb;
+use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_rpc::pb::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ResignRequest};
+use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
+use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_state::machine::{AuthChange, Command, Principal};
 
 /// Uses cheap hashes, to save time.
 pub(super) const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];
@@ -93,7 +93,7 @@ async fn apply(node: &Node, change: AuthChange) {
 
 /// Gives `u` the password `new`.
 async fn change_password(node: &Node) {
-    let password_hash = crate::machine::PasswordHash(bcrypt::hash("new", 4).unwrap());
+    let password_hash = holdfast_state::machine::PasswordHash(bcrypt::hash("new", 4).unwrap());
     apply(node, AuthChange::UserChangePassword { name: "u".into(), password_hash }).await;
 }
 

@@ -4,14 +4,14 @@ use futures::StreamExt;
 use tonic::Code;
 
 use super::*;
-use crate::backup::new_cluster::NewMember;
-use crate::backup::restore;
-use crate::backup::save::{MAX_CONCURRENT_SAVES, Piece, SnapshotStreamer};
-use crate::machine::{Command, Put, RestoreRebase};
-use crate::node::Failure;
-use crate::pb::etcdserverpb::SnapshotRequest;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::types::LeaseId;
+use holdfast_member::backup::new_cluster::NewMember;
+use holdfast_member::backup::restore;
+use holdfast_member::backup::save::{MAX_CONCURRENT_SAVES, Piece, SnapshotStreamer};
+use holdfast_member::node::Failure;
+use holdfast_rpc::pb::etcdserverpb::SnapshotRequest;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_state::machine::{Command, Put, RestoreRebase};
+use holdfast_state::types::LeaseId;
 
 /// More than all buffers on the way of a snapshot can hold.
 const VALUE_BYTES: usize = 1 << 20;

@@ -2,8 +2,8 @@
 
 use super::failover::leader_of;
 use super::*;
-use crate::machine::{Command, Put};
-use crate::types::LeaseId;
+use holdfast_state::machine::{Command, Put};
+use holdfast_state::types::LeaseId;
 
 /// Writes through each of `members`, and returns the last revision.
 async fn write(members: &[Running]) -> i64 {

@@ -12,13 +12,13 @@ use tower::Service;
 use super::*;
 use crate::api::grpc::dispatch::Dispatch;
 use crate::api::{self, Api};
-use crate::fuzz::mutations_in;
-use crate::pb::authpb::Permission;
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::*;
-use crate::pb::holdfastpb::{self as own, hold_request};
-use crate::pb::{v3electionpb as election, v3lockpb as lock};
 use crate::server::settings::api_options;
+use holdfast_rpc::pb::authpb::Permission;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::etcdserverpb::*;
+use holdfast_rpc::pb::holdfastpb::{self as own, hold_request};
+use holdfast_rpc::pb::{v3electionpb as election, v3lockpb as lock};
+use holdfast_state::fuzz::mutations_in;
 
 /// The number of mutated requests per method, unless the environment sets another.
 const MUTATIONS: u64 = 25;
@@ -216,7 +216,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
 
 /// Sends one message, and reads the whole answer. Returns the gRPC status if it is a header, as for refused
 /// calls.
-async fn send<S: api::dispatch::Services>(
+async fn send<S: api::grpc::dispatch::Services>(
     mut services: Dispatch<S>,
     path: &str,
     message: &[u8],

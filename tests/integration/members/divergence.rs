@@ -3,16 +3,16 @@
 use tonic::Code;
 
 use super::*;
-use crate::machine::{Alarm, AlarmKind};
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::request_op::Request;
+use holdfast_rpc::pb::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest,
     PutRequest, RequestOp, TxnRequest,
 };
+use holdfast_state::machine::{Alarm, AlarmKind};
 
 fn put(key: impl Into<bytes::Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: "v".into(), ..Default::default() }

@@ -3,11 +3,11 @@
 use tonic::{Code, Streaming};
 
 use super::*;
-use crate::pb::etcdserverpb::CompactionRequest;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::holdfastpb::elections_client::ElectionsClient;
-use crate::pb::holdfastpb::observe_response::Response as Seen;
-use crate::pb::holdfastpb::*;
+use holdfast_rpc::pb::etcdserverpb::CompactionRequest;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_rpc::pb::holdfastpb::observe_response::Response as Seen;
+use holdfast_rpc::pb::holdfastpb::*;
 
 fn campaign(owner: &str, wait_ms: Option<i64>) -> CampaignRequest {
     let value = owner.to_owned().into();

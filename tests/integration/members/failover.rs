@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 
 use super::*;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::{PutRequest, RangeRequest};
-use crate::types::MemberId;
-use crate::vfs::{Lock, Vfs, VfsFile};
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::{PutRequest, RangeRequest};
+use holdfast_state::types::MemberId;
+use holdfast_state::vfs::{Lock, Vfs, VfsFile};
 
 async fn put(channel: &Channel, key: &str) {
     let request = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
@@ -360,7 +360,7 @@ async fn a_leader_writes_again_after_a_transfer_that_cannot_succeed() {
     let node = members[0].node();
     let term = node.role().term;
     node.begin_transfer(node.identity().member_id.0 ^ 1).await.unwrap();
-    let write = node.propose_untimed(None, crate::machine::Command::Tick);
+    let write = node.propose_untimed(None, holdfast_state::machine::Command::Tick);
     within("the write", write).await.unwrap();
     assert!(node.role().term > term);
 }
@@ -376,7 +376,7 @@ async fn leadership_does_not_go_round_when_all_syncs_exceed_the_election_timeout
     let mut terms = Vec::new();
     while !terms.ends_with(&[Some(node.role().term); WRITES_IN_ONE_TERM]) {
         assert!(terms.len() < 5 * WRITES_IN_ONE_TERM, "the writes had the terms {terms:?}");
-        let written = node.propose(None, crate::machine::Command::Tick).await;
+        let written = node.propose(None, holdfast_state::machine::Command::Tick).await;
         terms.push(written.ok().map(|_| node.role().term));
     }
     disks.iter().for_each(|disk| disk.latency_ms.store(0, Ordering::Relaxed));
@@ -391,7 +391,9 @@ async fn a_leader_reports_that_it_commits_nothing_although_its_heartbeats_are_an
     let node = members[leader].node();
     assert!(!node.commits_nothing());
     (1..3).for_each(|n| disks.0[(leader + n) % 3].stall(true));
-    node.propose(None, crate::machine::Command::Tick).await.expect_err("no follower stores it");
+    node.propose(None, holdfast_state::machine::Command::Tick)
+        .await
+        .expect_err("no follower stores it");
     seen("the report", || node.commits_nothing().then_some(())).await;
     drop(disks);
     put(&members[leader].connect().await, "a").await;

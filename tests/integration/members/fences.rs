@@ -3,13 +3,13 @@
 use tonic::{Code, Request, Status};
 
 use super::*;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::request_op::Request as Op;
-use crate::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::request_op::Request as Op;
+use holdfast_rpc::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::pb::v3lockpb::lock_client::LockClient;
-use crate::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
+use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 fn with<T>(fences: &[&str], message: T) -> Request<T> {
     let mut request = Request::new(message);

@@ -9,13 +9,13 @@ use super::auth::{FLAGS, by, guard};
 use super::failover::leader_of;
 use super::*;
 use crate::api::grpc::status::reason_of;
-use crate::pb::etcdserverpb::MemberRemoveRequest;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::holdfastpb::monitor_client::MonitorClient;
-use crate::pb::holdfastpb::session_request::{Attach, Open, Ping, Request};
-use crate::pb::holdfastpb::session_response::{KeepSpare, Move, Response, Stay};
-use crate::pb::holdfastpb::{OverviewRequest, Reason, SessionRequest, SessionResponse};
+use holdfast_rpc::pb::etcdserverpb::MemberRemoveRequest;
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_rpc::pb::holdfastpb::session_request::{Attach, Open, Ping, Request};
+use holdfast_rpc::pb::holdfastpb::session_response::{KeepSpare, Move, Response, Stay};
+use holdfast_rpc::pb::holdfastpb::{OverviewRequest, Reason, SessionRequest, SessionResponse};
 
 struct Session {
     requests: mpsc::UnboundedSender<SessionRequest>,

@@ -4,14 +4,14 @@ use super::auth::{by, guard};
 use super::failover::leader_of;
 use super::locks::Hold;
 use super::*;
-use crate::machine::tests::{grant, put};
-use crate::machine::{Command, DeleteRange};
-use crate::pb::etcdserverpb::LeaseGrantRequest;
-use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::holdfastpb::hold_request::{Open, Ping, Request};
-use crate::pb::holdfastpb::hold_response::Response;
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::types::{KeyRange, LeaseId};
+use holdfast_rpc::pb::etcdserverpb::LeaseGrantRequest;
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::holdfastpb::hold_request::{Open, Ping, Request};
+use holdfast_rpc::pb::holdfastpb::hold_response::Response;
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_state::machine::testing::{grant, put};
+use holdfast_state::machine::{Command, DeleteRange};
+use holdfast_state::types::{KeyRange, LeaseId};
 
 /// A cluster with a proxy in front of each peer port.
 struct Proxied {

@@ -9,13 +9,13 @@ use futures::{StreamExt, stream};
 use tokio::sync::Notify;
 
 use super::{Node, cluster, within};
-use crate::machine::Command;
-use crate::machine::tests::{grant, put_on};
-use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
 };
-use crate::types::LeaseId;
+use holdfast_state::machine::Command;
+use holdfast_state::machine::testing::{grant, put_on};
+use holdfast_state::types::LeaseId;
 
 /// There are more requests than can be in progress at once, some for leases that do not exist, and some for
 /// the same lease twice in a row. The client closes its side immediately.

@@ -6,18 +6,18 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::*;
-use crate::machine::{Command, MAX_VALUE_BYTES, Put, Range, Reply, Txn, TxnOp};
-use crate::node::Failure;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::watch_client::WatchClient;
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::{
+use holdfast_member::node::Failure;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::request_op::Request;
+use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::etcdserverpb::{
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
 };
-use crate::pb::v3lockpb::LockRequest;
-use crate::pb::v3lockpb::lock_client::LockClient;
-use crate::types::{KeyRange, LeaseId};
+use holdfast_rpc::pb::v3lockpb::LockRequest;
+use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
+use holdfast_state::machine::{Command, MAX_VALUE_BYTES, Put, Range, Reply, Txn, TxnOp};
+use holdfast_state::types::{KeyRange, LeaseId};
 
 const TOO_LARGE: &str = "etcdserver: request is too large";
 

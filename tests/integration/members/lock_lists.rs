@@ -3,15 +3,15 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::request_op::Request as Op;
-use crate::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::request_op::Request as Op;
+use holdfast_rpc::pb::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::pb::holdfastpb::elections_client::ElectionsClient;
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::holdfastpb::{CandidatesRequest, GetRequest, ListRequest};
+use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::holdfastpb::{CandidatesRequest, GetRequest, ListRequest};
 
 const LEASE: i64 = 7;
 const LOCKS: usize = 900;

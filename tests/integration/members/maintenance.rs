@@ -1,10 +1,10 @@
 //! Maintenance calls to one member.
 
 use super::*;
-use crate::machine::{Command, Put};
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::{DefragmentRequest, HashRequest, SnapshotRequest};
-use crate::types::LeaseId;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::{DefragmentRequest, HashRequest, SnapshotRequest};
+use holdfast_state::machine::{Command, Put};
+use holdfast_state::types::LeaseId;
 
 #[tokio::test]
 #[ignore = "real clock"]

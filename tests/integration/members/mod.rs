@@ -1,6 +1,6 @@
 //! Tests of whole members in one process, through real listeners, logs and engines.
 //!
-//! They are compiled as the module `server::tests` of the library. Each is ignored, because it uses the real clock:
+//! They are compiled as the module `server::tests` of the crate `holdfast-service`. Each is ignored, because it uses the real clock:
 //! `.ci/run integration` runs them.
 
 mod auth;
@@ -59,10 +59,10 @@ use tonic::transport::Channel;
 use super::listeners::{Protocols, Socket, listen};
 use super::*;
 use crate::config::ServerArgs;
-use crate::dial::Dial;
-use crate::machine::ClusterVersion;
-use crate::node::{Change, Node, RunningMember, Settings};
-use crate::vfs::Vfs;
+use holdfast_member::node::{Change, Node, RunningMember, Settings};
+use holdfast_replication::dial::Dial;
+use holdfast_state::machine::ClusterVersion;
+use holdfast_state::vfs::Vfs;
 
 #[derive(Debug, clap::Parser)]
 struct Program {
@@ -221,7 +221,8 @@ async fn launch(
     let (clients, peers) = (vec![plain(clients)], vec![plain(peers)]);
     let ports = ports(Listeners { clients, peers, ..Listeners::default() }, Semaphore::MAX_PERMITS);
     let mut settings = settings(&config);
-    settings.auth.jwt = config.jwt.as_ref().map(|it| Arc::new(crate::node::Jwt::load(it).unwrap()));
+    settings.auth.jwt =
+        config.jwt.as_ref().map(|it| Arc::new(holdfast_member::node::Jwt::load(it).unwrap()));
     let mut server = Server::start(&config, &settings, platform, ports).await.unwrap();
     server.clients.wait_until_ready().await.unwrap();
     Running { server, endpoint, _data: data }

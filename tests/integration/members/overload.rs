@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::machine::{Command, DeleteRange, Put, Reply, Txn, TxnOp};
-use crate::types::{KeyRange, LeaseId};
+use holdfast_state::machine::{Command, DeleteRange, Put, Reply, Txn, TxnOp};
+use holdfast_state::types::{KeyRange, LeaseId};
 
 const LEASE: LeaseId = LeaseId(7);
 

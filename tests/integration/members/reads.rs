@@ -2,14 +2,14 @@
 
 use super::scripted::ScriptedCluster;
 use super::*;
-use crate::machine::{Command, Put};
-use crate::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::{
+use holdfast_replication::raft::types::Vote;
+use holdfast_rpc::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
-use crate::raft::types::Vote;
-use crate::types::{LeaseId, MemberId};
+use holdfast_state::machine::{Command, Put};
+use holdfast_state::types::{LeaseId, MemberId};
 
 /// The follower accepts two entries, then votes for another leader, and its answers arrive late. The commit
 /// index that was sent between them has the same last entry as the second one. If the second answer counted

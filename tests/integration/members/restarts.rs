@@ -9,22 +9,22 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 
 use super::http::ask_at;
 use super::*;
-use crate::backup::new_cluster::NewMember;
-use crate::backup::{offline, restore};
-use crate::blocking::blocking;
 use crate::config::Config;
-use crate::machine::{
+use holdfast_member::backup::new_cluster::NewMember;
+use holdfast_member::backup::{offline, restore};
+use holdfast_member::node::Sizes;
+use holdfast_replication::blocking::blocking;
+use holdfast_replication::raft::log_store::{LogOptions, LogStore};
+use holdfast_replication::raft::types::{LogEntry, LogId, Payload};
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::{MemberListRequest, RangeRequest};
+use holdfast_state::machine::{
     Alarm, AlarmKind, Command, CommandEntry, Enqueue, Origin, Put, RestoreRebase,
 };
-use crate::node::Sizes;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::{MemberListRequest, RangeRequest};
-use crate::raft::log_store::{LogOptions, LogStore};
-use crate::raft::types::{LogEntry, LogId, Payload};
-use crate::storage::MemoryEngines;
-use crate::types::{LeaseId, Timestamp};
-use crate::vfs::{MemVfs, Survival};
+use holdfast_state::storage::MemoryEngines;
+use holdfast_state::types::{LeaseId, Timestamp};
+use holdfast_state::vfs::{MemVfs, Survival};
 
 /// Three founders. Each has its own IP address, so that no other process can take the port of a member that
 /// is down.

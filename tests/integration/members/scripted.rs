@@ -11,11 +11,11 @@ use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::*;
-use crate::pb::peer::raft_server::RaftServer;
-use crate::pb::peer::{Frame, membership_server, raft_server};
-use crate::raft::frame;
-use crate::raft::types::{Raft, Vote};
-use crate::raft::wire;
+use holdfast_replication::raft::frame;
+use holdfast_replication::raft::types::{Raft, Vote};
+use holdfast_replication::raft::wire;
+use holdfast_rpc::pb::peer::raft_server::RaftServer;
+use holdfast_rpc::pb::peer::{Frame, membership_server, raft_server};
 
 /// What a follower answers.
 #[derive(Clone, Copy)]

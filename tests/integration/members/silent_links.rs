@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::failover::leader_of;
 use super::*;
-use crate::dial::{DialFuture, Tcp, WatchedDial};
-use crate::machine::Command;
-use crate::machine::tests::put;
+use holdfast_replication::dial::{DialFuture, Tcp, WatchedDial};
+use holdfast_state::machine::Command;
+use holdfast_state::machine::testing::put;
 
 #[derive(Default)]
 struct Network {

@@ -2,8 +2,8 @@
 
 use super::failover::leader_of;
 use super::*;
-use crate::machine::Command;
-use crate::machine::tests::put;
+use holdfast_state::machine::Command;
+use holdfast_state::machine::testing::put;
 
 /// 1 Mbit/s.
 const BYTES_PER_SECOND: usize = 125_000;

@@ -3,21 +3,21 @@
 use tonic::{Code, Status};
 
 use super::*;
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::watch_client::WatchClient;
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::request_op::Request;
+use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
     PutRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, WatchCreateRequest,
     WatchRequest,
 };
-use crate::pb::holdfastpb::AcquireRequest;
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::v3lockpb::lock_client::LockClient;
-use crate::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_rpc::pb::holdfastpb::AcquireRequest;
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
+use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 const QUOTA_BYTES: i64 = 1 << 20;
 const QUOTA: &str = "--quota-backend-bytes=1048576";

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 use crate::cli::admin::{Caller, Result};
-use crate::client::Cause;
-use crate::machine::ACCOUNTS_SINCE;
-use crate::pb::authpb::Permission;
-use crate::pb::authpb::permission::Type;
-use crate::pb::etcdserverpb as pb;
-use crate::pb::holdfastpb::{
+use holdfast_rpc::pb::authpb::Permission;
+use holdfast_rpc::pb::authpb::permission::Type;
+use holdfast_rpc::pb::etcdserverpb as pb;
+use holdfast_rpc::pb::holdfastpb::{
     Account, AllowBackupsRequest, ListAccountsRequest, ListAccountsResponse,
 };
+use holdfast_service::client::Cause;
+use holdfast_state::machine::ACCOUNTS_SINCE;
 
 pub const ROOT: &str = "root";
 

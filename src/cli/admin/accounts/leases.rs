@@ -3,16 +3,16 @@
 use clap::Args;
 
 use super::calls::roles_of;
-use crate::api::holdfast::usage::MAX_REVOKED_LEASES;
 use crate::cli::admin::print::line;
 use crate::cli::admin::usage::call;
 use crate::cli::admin::{Connected, Result};
 use crate::cli::notice;
-use crate::client::Cause;
-use crate::pb::holdfastpb::{
+use holdfast_rpc::pb::holdfastpb::{
     RevokeLeasesRequest, RevokeLeasesResponse, UserLeasesRequest, UserLeasesResponse,
 };
-use crate::types::text::{escaped, printable};
+use holdfast_service::api::holdfast::usage::MAX_REVOKED_LEASES;
+use holdfast_service::client::Cause;
+use holdfast_state::types::text::{escaped, printable};
 
 #[derive(Debug, Args)]
 pub struct Revocation {

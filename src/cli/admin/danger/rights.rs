@@ -7,11 +7,11 @@ use bytes::Bytes;
 use crate::cli::admin::accounts::calls::{ROOT, permission, permissions_of, roles_of};
 use crate::cli::admin::keys::with_prefix;
 use crate::cli::admin::{Caller, Result};
-use crate::client::Cause;
-use crate::machine::queue_range;
-use crate::pb::authpb::Permission;
-use crate::pb::authpb::permission::Type;
-use crate::types::KeyRange;
+use holdfast_rpc::pb::authpb::Permission;
+use holdfast_rpc::pb::authpb::permission::Type;
+use holdfast_service::client::Cause;
+use holdfast_state::machine::queue_range;
+use holdfast_state::types::KeyRange;
 
 /// A change that can take rights away.
 pub(in crate::cli::admin) enum Narrowing<'a> {

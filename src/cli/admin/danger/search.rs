@@ -16,10 +16,12 @@ use crate::cli::admin::keys::with_prefix;
 use crate::cli::admin::scan::{Scan, lock_of, may_be_place};
 use crate::cli::admin::{Caller, Result};
 use crate::cli::locks::holders;
-use crate::client::Cause;
-use crate::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
-use crate::pb::holdfastpb::{GetRequest, GetResponse, ListRequest, ListResponse, Lock, Place};
-use crate::types::KeyRange;
+use holdfast_rpc::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use holdfast_rpc::pb::holdfastpb::{
+    GetRequest, GetResponse, ListRequest, ListResponse, Lock, Place,
+};
+use holdfast_service::client::Cause;
+use holdfast_state::types::KeyRange;
 
 /// The most that a member returns.
 const PAGE_LOCKS: i64 = 1_000;

@@ -11,10 +11,10 @@ use crate::cli::locks::{LocksError, write};
 use crate::cli::notice;
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
-use crate::client::endpoints::CALL_TIMEOUT;
-use crate::pb::holdfastpb::job::Run;
-use crate::pb::holdfastpb::jobs_client::JobsClient;
-use crate::pb::holdfastpb::{Job, ListJobsRequest, ListJobsResponse};
+use holdfast_rpc::pb::holdfastpb::job::Run;
+use holdfast_rpc::pb::holdfastpb::jobs_client::JobsClient;
+use holdfast_rpc::pb::holdfastpb::{Job, ListJobsRequest, ListJobsResponse};
+use holdfast_service::client::endpoints::CALL_TIMEOUT;
 
 pub(super) fn parse_cursor(text: &str) -> Result<Bytes, &'static str> {
     let cursor = URL_SAFE_NO_PAD.decode(text).ok().filter(|it| matches!(it[..], [0 | 1, ..]));

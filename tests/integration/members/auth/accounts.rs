@@ -2,9 +2,9 @@
 
 use super::super::sessions::Stream;
 use super::*;
-use crate::pb::holdfastpb::accounts_client::AccountsClient;
-use crate::pb::holdfastpb::journal_client::JournalClient;
-use crate::pb::holdfastpb::{
+use holdfast_rpc::pb::holdfastpb::accounts_client::AccountsClient;
+use holdfast_rpc::pb::holdfastpb::journal_client::JournalClient;
+use holdfast_rpc::pb::holdfastpb::{
     Account, AllowBackupsRequest, NoteBackupRequest, RotatePasswordRequest,
 };
 

@@ -7,11 +7,11 @@ use tonic::Streaming;
 use super::super::failover::leader_of;
 use super::*;
 use crate::api::grpc::callers;
-use crate::machine::AuthRejection;
-use crate::node::{Credentials, Failure};
+use holdfast_member::node::{Credentials, Failure};
+use holdfast_state::machine::AuthRejection;
 
 fn write() -> Command {
-    Command::Put(crate::machine::tests::put("rw", "v"))
+    Command::Put(holdfast_state::machine::testing::put("rw", "v"))
 }
 
 #[tokio::test]

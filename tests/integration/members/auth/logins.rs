@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::super::sessions::Stream;
 use super::*;
-use crate::fair::{Permit, Resource, Units};
-use crate::node::LoginFailure;
+use holdfast_member::node::LoginFailure;
+use holdfast_replication::fair::{Permit, Resource, Units};
 
 const PASSWORD: &str = "u's password";
 
@@ -89,7 +89,7 @@ async fn abandoned_misses_delay_their_source_but_no_other_and_no_holder() {
         post(member, verb, &basic(PASSWORD), &hold).await.unwrap();
     }
     let from = |address: &str| {
-        let invented_hold = Some(crate::types::LeaseId(1));
+        let invented_hold = Some(holdfast_state::types::LeaseId(1));
         node.caller_by_password(address.parse().ok(), invented_hold, "u", PASSWORD).boxed()
     };
     from("127.0.0.2:1").await.unwrap();

@@ -11,20 +11,20 @@ use tonic::service::Interceptor;
 use tonic::{Code, Request, Status};
 
 use super::super::*;
-use crate::pb::etcdserverpb::auth_client::AuthClient;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::watch_client::WatchClient;
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::*;
-use crate::pb::holdfastpb::inspector_client::InspectorClient;
-use crate::pb::holdfastpb::locks_client::LocksClient;
-use crate::pb::holdfastpb::{
+use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::etcdserverpb::*;
+use holdfast_rpc::pb::holdfastpb::inspector_client::InspectorClient;
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::holdfastpb::{
     GetRequest, HistoryRequest, ListRequest, Lock, PastPlace, Place as LockPlace,
 };
-use crate::pb::mvccpb::{KeyValue, event::EventType};
+use holdfast_rpc::pb::mvccpb::{KeyValue, event::EventType};
 
 /// The password of `root` in the recorded clusters.
 pub const PASSWORD: &str = "secret";

@@ -26,14 +26,14 @@ use ::http::Uri;
 use holdfast_harness::Release;
 
 use super::*;
-use crate::backup::new_cluster::NewMember;
-use crate::backup::restore;
-use crate::dial::{Dial, DialFuture};
-use crate::machine::RestoreRebase;
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::{AlarmMember, AlarmRequest, PutRequest};
+use holdfast_member::backup::new_cluster::NewMember;
+use holdfast_member::backup::restore;
+use holdfast_replication::dial::{Dial, DialFuture};
+use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::{AlarmMember, AlarmRequest, PutRequest};
+use holdfast_state::machine::RestoreRebase;
 
 /// Recorded clusters and their number of members.
 const CLUSTERS: [(&str, usize); 3] = [("cluster", 3), ("restored", 1), ("imported", 1)];
@@ -45,7 +45,7 @@ fn peer_url(member: usize) -> String {
 
 /// The folder with the files of `release`.
 fn directory(release: Release) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats/golden/data").join(release.name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/golden/data").join(release.name)
 }
 
 /// The revisions that the restore of a release's snapshot skips. From cluster version 1 on, a restored cluster also

@@ -1,0 +1,202 @@
+//! A file with the state of a cluster, in any format that can be restored: a snapshot of Holdfast or etcd, or the
+//! `db` of an etcd member.
+
+use std::fs::{File, TryLockError};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+
+use super::etcd::{EtcdError, EtcdFile};
+use super::format::{HASH_BYTES, Header, MAGIC, may_have_hash};
+use super::reader::{ReadError, Reader};
+use holdfast_state::machine::Pair;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ArchiveError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Snapshot(#[from] ReadError),
+    #[error(transparent)]
+    Etcd(#[from] EtcdError),
+    #[error("the content does not match the trailing hash: the file is damaged; use another copy")]
+    WrongHash,
+    #[error(
+        "the hash at the end is missing: the file is truncated or has extra bytes; use another copy, or restore it unchecked with --skip-hash-check"
+    )]
+    MissingHash,
+    #[error("a running etcd has this file open: stop it first, or use `etcdctl snapshot save`")]
+    InUse,
+}
+
+/// An open file, which can be read any number of times.
+pub struct Archive {
+    format: Format,
+    hash_checked: bool,
+    /// The SHA-256 of the file without its trailing hash.
+    content_hash: [u8; HASH_BYTES],
+}
+
+enum Format {
+    /// The format of release 0.1, and of clusters that still have members of that release.
+    Snapshot {
+        file: File,
+        header: Header,
+    },
+    Etcd(Box<EtcdFile<File>>),
+}
+
+impl Archive {
+    /// Opens `path` and checks its hash, unless `check_hash` is false.
+    ///
+    /// # Errors
+    ///
+    /// If the file is damaged or has an unknown format.
+    pub fn open(path: &Path, check_hash: bool) -> Result<Archive, ArchiveError> {
+        let mut file = super::unpack::open(path)?;
+        // etcd locks its db. Other errors mean a file system without locks, on which etcd cannot run.
+        if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
+            return Err(ArchiveError::InUse);
+        }
+        let bytes = file.metadata()?.len();
+        let mut magic = Vec::new();
+        (&mut file).take(MAGIC.len() as u64).read_to_end(&mut magic)?;
+        file.rewind()?;
+        if magic == MAGIC {
+            // With `check_hash`, this refuses a file that has no hash.
+            let header = Reader::new(&mut file, check_hash)?.header().clone();
+            let content_bytes =
+                if may_have_hash(bytes) { bytes - HASH_BYTES as u64 } else { bytes };
+            let (content_hash, stored_hash) = hash(&mut file, content_bytes)?;
+            if check_hash && content_hash != stored_hash {
+                // The block checksums may locate the damage, which gives a better error.
+                read_snapshot(&mut file, check_hash, |_| Ok::<(), ArchiveError>(()))?;
+                return Err(ArchiveError::WrongHash);
+            }
+            let format = Format::Snapshot { file, header };
+            return Ok(Archive { format, hash_checked: check_hash, content_hash });
+        }
+        let has_hash = may_have_hash(bytes);
+        let content_bytes = if has_hash { bytes - HASH_BYTES as u64 } else { bytes };
+        let (content_hash, stored_hash) = hash(&mut file, content_bytes)?;
+        let hash_checked = has_hash && check_hash;
+        if hash_checked && stored_hash != content_hash {
+            return Err(ArchiveError::WrongHash);
+        }
+        let file = EtcdFile::open(file, content_bytes)?;
+        // Only the db of an etcd member comes without a hash.
+        if check_hash && !has_hash && !file.is_member_db() {
+            return Err(ArchiveError::MissingHash);
+        }
+        Ok(Archive { format: Format::Etcd(Box::new(file)), hash_checked, content_hash })
+    }
+
+    pub fn header(&self) -> &Header {
+        match &self.format {
+            Format::Snapshot { header, .. } => header,
+            Format::Etcd(file) => file.header(),
+        }
+    }
+
+    /// What all snapshots of one cluster have in common: its id and its incarnation. etcd's files have neither.
+    pub fn origin(path: &Path) -> Result<(String, Option<Vec<u8>>), ArchiveError> {
+        use holdfast_state::machine::schema::{RECORD_PREFIX, member_key};
+        let (mut archive, mut incarnation) = (Archive::open(path, true)?, None);
+        let read = archive.read(|(key, value)| {
+            if key == member_key(holdfast_state::types::MemberId(0)) {
+                incarnation = Some(value);
+            }
+            if key.first() == Some(&RECORD_PREFIX) { Err(None) } else { Ok(()) }
+        });
+        read.err().flatten().map_or(Ok((archive.header().cluster_id.clone(), incarnation)), Err)
+    }
+
+    pub fn content_hash(&self) -> &[u8; HASH_BYTES] {
+        &self.content_hash
+    }
+
+    pub fn is_hash_checked(&self) -> bool {
+        self.hash_checked
+    }
+
+    /// Whether etcd has written the file, or has changed it.
+    pub fn is_from_etcd(&self) -> bool {
+        matches!(&self.format, Format::Etcd(file) if !file.is_from_holdfast())
+    }
+
+    /// How many keys refer to a lease that does not exist. They are read as keys without a lease.
+    pub fn orphans(&self) -> usize {
+        match &self.format {
+            Format::Snapshot { .. } => 0,
+            Format::Etcd(file) => file.orphans(),
+        }
+    }
+
+    /// Calls `visit` with each key-value pair of the state, and stops at the first error. The tables come first,
+    /// then the records in revision order. The metadata pair (`StateMeta`) may be the last of the tables.
+    ///
+    /// # Errors
+    ///
+    /// If `visit` fails or the file is damaged.
+    pub fn read<E: From<ArchiveError>>(
+        &mut self,
+        mut visit: impl FnMut(Pair) -> Result<(), E>,
+    ) -> Result<(), E> {
+        match &mut self.format {
+            Format::Snapshot { file, .. } => read_snapshot(file, false, visit),
+            Format::Etcd(file) => {
+                let read = file.read(|pair| visit(pair).map_err(EarlyExit::Visit));
+                read.map_err(|stop| match stop {
+                    EarlyExit::Visit(error) => error,
+                    EarlyExit::Read(error) => ArchiveError::from(error).into(),
+                })
+            }
+        }
+    }
+}
+
+/// Why reading has ended early.
+enum EarlyExit<E> {
+    Visit(E),
+    Read(EtcdError),
+}
+
+impl<E> From<EtcdError> for EarlyExit<E> {
+    fn from(error: EtcdError) -> EarlyExit<E> {
+        EarlyExit::Read(error)
+    }
+}
+
+fn read_snapshot<E: From<ArchiveError>>(
+    file: &mut File,
+    check_hash: bool,
+    mut visit: impl FnMut(Pair) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut reader = Reader::new(file, check_hash).map_err(ArchiveError::from)?;
+    while let Some(block) = reader.next_block().map_err(ArchiveError::from)? {
+        block.into_iter().try_for_each(&mut visit)?;
+    }
+    reader.finish().map_err(ArchiveError::from)?;
+    Ok(())
+}
+
+/// Returns the SHA-256 of the first `bytes`, and the hash stored after them, padded with zeros.
+fn hash(file: &mut File, bytes: u64) -> io::Result<([u8; HASH_BYTES], [u8; HASH_BYTES])> {
+    file.rewind()?;
+    let mut hash = Sha256::new();
+    let mut content = BufReader::with_capacity(1 << 16, &mut *file).take(bytes);
+    let mut buffer = vec![0; 1 << 16];
+    loop {
+        match content.read(&mut buffer)? {
+            0 => break,
+            read => hash.update(&buffer[..read]),
+        }
+    }
+    file.seek(SeekFrom::Start(bytes))?;
+    let mut rest = Vec::new();
+    file.take(HASH_BYTES as u64).read_to_end(&mut rest)?;
+    let mut stored_hash = [0; HASH_BYTES];
+    stored_hash[..rest.len()].copy_from_slice(&rest);
+    Ok((hash.finalize().into(), stored_hash))
+}

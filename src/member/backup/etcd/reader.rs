@@ -1,0 +1,409 @@
+//! Reads a file of etcd as the pairs of a state. A file that Holdfast has written in this format gives back exactly
+//! the state that was saved.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read, Seek};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::super::bolt::{Bolt, BoltError};
+use super::super::format::{Header, decode_pairs};
+use super::{
+    AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED_COMPACTION, HOLDFAST,
+    HOLDFAST_NEWER, HOLDFAST_PLACES, INITIAL_TRANSACTION_ID, KEYS, LEASES, META, ROLES,
+    SCHEDULED_COMPACTION, StoredKeyValue, StoredLease, StoredPermission, StoredRole, StoredUser,
+    TERM, USERS, parse_revision,
+};
+use holdfast_state::machine::{
+    ClusterVersion, NEVER_COMPACTED, Pair, PasswordHash, Permission, PermissionKind, Record,
+    RecordParts, StateMeta, StatePart, names_request,
+};
+use holdfast_state::types::text::escaped;
+use holdfast_state::types::{KeyRange, LeaseId, Revision, Timestamp};
+
+/// The metadata field with the version of the storage, since etcd 3.6.
+const STORAGE_VERSION: &[u8] = b"storageVersion";
+
+#[derive(Debug, thiserror::Error)]
+pub enum EtcdError {
+    #[error(transparent)]
+    Bolt(#[from] BoltError),
+    #[error("damaged at revision {revision}: {what}")]
+    Record { revision: i64, what: &'static str },
+    #[error("damaged in bucket {bucket}: {what}")]
+    Bucket { bucket: &'static str, what: &'static str },
+    #[error("not an etcd database: the buckets \"key\" and \"meta\" are missing or empty")]
+    NoState,
+    #[error(
+        "the file is sound, but Holdfast cannot name a {kind} \"{name}\": names must be UTF-8 and not empty; \
+         delete that {kind} in etcd, and save a new snapshot"
+    )]
+    Name { kind: &'static str, name: String },
+}
+
+/// An open file. Everything except the records is in memory.
+pub struct EtcdFile<R> {
+    file: R,
+    bytes: u64,
+    header: Header,
+    /// Whether Holdfast has written it, and etcd has not changed it since.
+    is_from_holdfast: bool,
+    is_member_db: bool,
+    /// All pairs except the records.
+    tables: Vec<Pair>,
+    leases: BTreeSet<LeaseId>,
+    /// Keys that refer to a lease that does not exist. They are read as keys without a lease.
+    orphans: BTreeSet<Bytes>,
+}
+
+impl<R: Read + Seek> EtcdFile<R> {
+    /// Opens the first `bytes` of `file`. All records of a file that etcd has written are read once.
+    ///
+    /// # Errors
+    ///
+    /// If the file has content that neither etcd nor Holdfast writes.
+    pub fn open(mut file: R, bytes: u64) -> Result<EtcdFile<R>, EtcdError> {
+        let mut bolt = Bolt::open(&mut file, bytes)?;
+        let is_from_holdfast =
+            bolt.transaction() == INITIAL_TRANSACTION_ID && bolt.has_bucket(HOLDFAST.as_bytes());
+        let is_member_db = !is_from_holdfast && bolt.is_whole_database();
+        let (tables, orphans, leases) = Default::default();
+        if is_from_holdfast {
+            let (header, tables) = read_holdfast_tables(&mut bolt)?;
+            return Ok(EtcdFile {
+                file,
+                bytes,
+                header,
+                is_from_holdfast,
+                is_member_db,
+                tables,
+                leases,
+                orphans,
+            });
+        }
+        let mut found = ImportedTables { header: default_etcd_header(), tables, leases, orphans };
+        found.read(&mut bolt)?;
+        let ImportedTables { header, tables, leases, orphans } = found;
+        Ok(EtcdFile {
+            file,
+            bytes,
+            header,
+            is_from_holdfast,
+            is_member_db,
+            tables,
+            leases,
+            orphans,
+        })
+    }
+
+    pub fn header(&self) -> &Header {
+        &self.header
+    }
+
+    pub fn is_from_holdfast(&self) -> bool {
+        self.is_from_holdfast
+    }
+
+    /// Whether it is the complete `db` of an etcd member, the only kind of file that has no hash.
+    pub(in crate::backup) fn is_member_db(&self) -> bool {
+        self.is_member_db
+    }
+
+    /// How many keys named a lease that does not exist.
+    pub fn orphans(&self) -> usize {
+        self.orphans.len()
+    }
+
+    /// Calls `visit` with each pair of the state until it fails: first the tables, then the records in the order of
+    /// their revisions.
+    ///
+    /// # Errors
+    ///
+    /// If `visit` fails or the file is damaged.
+    pub fn read<E: From<EtcdError>>(
+        &mut self,
+        mut visit: impl FnMut(Pair) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.tables.iter().cloned().try_for_each(&mut visit)?;
+        let mut bolt = Bolt::open(&mut self.file, self.bytes).map_err(EtcdError::from)?;
+        read_records(&mut bolt, |_, record| {
+            let Some(mut record) = record else { return Ok(()) };
+            let lease = record.lease();
+            if !self.orphans.is_empty()
+                && !self.leases.contains(&lease)
+                && self.orphans.contains(record.key())
+            {
+                record = Record::new(RecordParts { lease: LeaseId::NONE, ..record.parts() });
+            }
+            visit(StatePart::Record(record).encode().expect("records are stored"))
+                .map_err(EarlyExit::Visit)
+        })
+        .map_err(|stop| match stop {
+            EarlyExit::Visit(error) => error,
+            EarlyExit::Read(error) => error.into(),
+        })
+    }
+}
+
+/// Why reading has ended early.
+enum EarlyExit<E> {
+    Visit(E),
+    Read(EtcdError),
+}
+
+impl<E> From<BoltError> for EarlyExit<E> {
+    fn from(error: BoltError) -> EarlyExit<E> {
+        EarlyExit::Read(error.into())
+    }
+}
+
+impl<E> From<EtcdError> for EarlyExit<E> {
+    fn from(error: EtcdError) -> EarlyExit<E> {
+        EarlyExit::Read(error)
+    }
+}
+
+fn read_holdfast_tables<R: Read + Seek>(
+    bolt: &mut Bolt<R>,
+) -> Result<(Header, Vec<Pair>), EtcdError> {
+    let damaged = |what| EtcdError::Bucket { bucket: HOLDFAST, what };
+    let (mut header, mut tables) = (None, Vec::new());
+    bolt.read_bucket(HOLDFAST.as_bytes(), |_, value| {
+        if header.is_none() {
+            let found = serde_json::from_slice(value);
+            header = Some(found.map_err(|_| damaged("the header is malformed"))?);
+            return Ok(());
+        }
+        tables.extend(decode_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
+        Ok::<(), EtcdError>(())
+    })?;
+    let mut newer = BTreeMap::new();
+    for layer in HOLDFAST_NEWER {
+        bolt.read_bucket(layer.as_bytes(), |_, value| {
+            newer.extend(decode_pairs(value).ok_or(damaged("an entry is not made of pairs"))?);
+            Ok::<(), EtcdError>(())
+        })?;
+    }
+    for (key, value) in &mut tables {
+        if let Some(replacement) = newer.remove(key) {
+            *value = replacement;
+        }
+    }
+    Ok((header.ok_or(damaged("there is no header"))?, tables))
+}
+
+/// Calls `visit` with each change, in order. A change without a record only raises the revision.
+fn read_records<R: Read + Seek, E: From<EtcdError> + From<BoltError>>(
+    bolt: &mut Bolt<R>,
+    mut visit: impl FnMut(Revision, Option<Record>) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut last = None;
+    bolt.read_bucket(KEYS.as_bytes(), |key, value| {
+        let what = "a malformed revision";
+        let (revision, is_tombstone) =
+            parse_revision(key).ok_or(EtcdError::Bucket { bucket: KEYS, what })?;
+        let damaged = |what| EtcdError::Record { revision: revision.main, what };
+        if last.is_some_and(|last| last >= revision) {
+            return Err(damaged("revisions out of order").into());
+        }
+        last = Some(revision);
+        if value.is_empty() {
+            return visit(revision, None);
+        }
+        let stored = StoredKeyValue::decode(value).map_err(|_| damaged("not a key and a value"))?;
+        if is_tombstone {
+            return visit(revision, Some(Record::tombstone(&stored.key, revision)));
+        }
+        let record =
+            record(revision, stored).ok_or_else(|| damaged("invalid key, revision or version"))?;
+        visit(revision, Some(record))
+    })
+}
+
+/// Converts etcd's `KeyValue` to a record. `None` if the key is empty, or its revisions or version are invalid.
+fn record(revision: Revision, stored: StoredKeyValue) -> Option<Record> {
+    let StoredKeyValue { key, create_revision, mod_revision, version, value, lease } = stored;
+    let is_valid = mod_revision == revision.main
+        && (1..=mod_revision).contains(&create_revision)
+        && version >= 1
+        && !key.is_empty();
+    is_valid.then(|| {
+        Record::new(RecordParts {
+            key: &key,
+            value: &value,
+            create_revision,
+            mod_revision: revision,
+            version,
+            lease: LeaseId(lease),
+        })
+    })
+}
+
+/// The tables collected from a file that etcd wrote.
+struct ImportedTables {
+    header: Header,
+    tables: Vec<Pair>,
+    leases: BTreeSet<LeaseId>,
+    orphans: BTreeSet<Bytes>,
+}
+
+fn default_etcd_header() -> Header {
+    Header {
+        release: "etcd".to_owned(),
+        cluster_id: String::new(),
+        revision: 0,
+        applied_index: 0,
+        term: 0,
+        members: Vec::new(),
+    }
+}
+
+impl ImportedTables {
+    fn read<R: Read + Seek>(&mut self, bolt: &mut Bolt<R>) -> Result<(), EtcdError> {
+        if !bolt.has_bucket(KEYS.as_bytes()) {
+            return Err(EtcdError::NoState);
+        }
+        let (compacted, has_metadata) = self.read_metadata(bolt)?;
+        self.read_leases(bolt)?;
+        self.read_auth(bolt)?;
+        let mut newest = 0;
+        // etcd keeps the bucket of a file that came from Holdfast. The keys of its sessions must still block their locks.
+        let (had_sessions, mut places) =
+            (bolt.has_bucket(HOLDFAST_PLACES.as_bytes()), BTreeSet::new());
+        read_records(bolt, |revision, record| {
+            newest = revision.main;
+            let Some(record) = record else { return Ok(()) };
+            if had_sessions
+                && self.leases.contains(&record.lease())
+                && names_request(record.key(), record.lease())
+            {
+                places.insert(record.key().to_vec());
+            } else {
+                places.remove(record.key());
+            }
+            if record.lease().is_none() || self.leases.contains(&record.lease()) {
+                self.orphans.remove(record.key());
+            } else {
+                self.orphans.insert(Bytes::copy_from_slice(record.key()));
+            }
+            Ok::<(), EtcdError>(())
+        })?;
+        if newest == 0 && !has_metadata {
+            return Err(EtcdError::NoState);
+        }
+        self.tables.extend(places.iter().map(|key| StatePart::imported_place(key)));
+        // An etcd without a write is at revision 1.
+        let revision = newest.max(compacted).max(1);
+        self.header.revision = revision;
+        let (now, version) = (Timestamp(0), ClusterVersion::FIRST);
+        self.add(StatePart::Meta(StateMeta { revision, compacted, now, version }));
+        Ok(())
+    }
+
+    fn add(&mut self, part: StatePart) {
+        self.tables.extend(part.encode());
+    }
+
+    /// The compacted revision, and whether there is any metadata.
+    fn read_metadata<R: Read + Seek>(
+        &mut self,
+        bolt: &mut Bolt<R>,
+    ) -> Result<(i64, bool), EtcdError> {
+        let (mut compacted, mut fields) = (NEVER_COMPACTED, 0);
+        bolt.read_bucket(META.as_bytes(), |key, value| {
+            fields += 1;
+            let number = || value.first_chunk().map_or(0, |number| u64::from_be_bytes(*number));
+            if key == SCHEDULED_COMPACTION.as_bytes() || key == FINISHED_COMPACTION.as_bytes() {
+                let what = "a malformed compacted revision";
+                let (revision, _) =
+                    parse_revision(value).ok_or(EtcdError::Bucket { bucket: META, what })?;
+                compacted = compacted.max(revision.main);
+            } else if key == CONSISTENT_INDEX.as_bytes() {
+                self.header.applied_index = number();
+            } else if key == TERM.as_bytes() {
+                self.header.term = number();
+            } else if key == STORAGE_VERSION {
+                self.header.release = format!("etcd {}", escaped(value));
+            }
+            Ok::<(), EtcdError>(())
+        })?;
+        // etcd writes zero before the first compaction.
+        let compacted = if compacted == 0 { NEVER_COMPACTED } else { compacted };
+        Ok((compacted, fields > 0))
+    }
+
+    fn read_leases<R: Read + Seek>(&mut self, bolt: &mut Bolt<R>) -> Result<(), EtcdError> {
+        let damaged = |what| EtcdError::Bucket { bucket: LEASES, what };
+        bolt.read_bucket(LEASES.as_bytes(), |_, value| {
+            let stored = StoredLease::decode(value).map_err(|_| damaged("not a lease"))?;
+            let StoredLease { id, ttl_seconds, remaining_seconds } = stored;
+            if id == 0 || ttl_seconds < 1 || remaining_seconds < 0 {
+                return Err(damaged("a lease with an invalid id or TTL"));
+            }
+            let remaining = if remaining_seconds > 0 { remaining_seconds } else { ttl_seconds };
+            let deadline = Timestamp(0).plus(Duration::from_secs(remaining.unsigned_abs()));
+            let id = LeaseId(id);
+            self.leases.insert(id);
+            self.add(StatePart::Lease { id, ttl_seconds, deadline });
+            Ok(())
+        })
+    }
+
+    fn read_auth<R: Read + Seek>(&mut self, bolt: &mut Bolt<R>) -> Result<(), EtcdError> {
+        let (mut enabled, mut revision) = (false, 0);
+        bolt.read_bucket(AUTH.as_bytes(), |key, value| {
+            if key == AUTH_ENABLED.as_bytes() {
+                enabled = value == [1];
+            } else if key == AUTH_REVISION.as_bytes() {
+                revision = value.first_chunk().map_or(0, |number| u64::from_be_bytes(*number));
+            }
+            Ok::<(), EtcdError>(())
+        })?;
+        if enabled || revision > 0 {
+            self.add(StatePart::AuthMeta { enabled, revision: revision.max(1) });
+        }
+        bolt.read_bucket(USERS.as_bytes(), |key, value| {
+            let stored = StoredUser::decode(value).ok().filter(|user| user.name == key);
+            let what = "not a user";
+            let StoredUser { name, password, roles, options } =
+                stored.ok_or(EtcdError::Bucket { bucket: USERS, what })?;
+            let name = checked_name("user", name)?;
+            let roles = roles
+                .into_iter()
+                .map(|role| checked_name("role", role))
+                .collect::<Result<_, _>>()?;
+            let has_password = !options.is_some_and(|options| options.no_password);
+            let hash = String::from_utf8_lossy(&password).into_owned();
+            let password_hash = has_password.then_some(PasswordHash(hash));
+            self.add(StatePart::User { name, password_hash, roles });
+            Ok::<(), EtcdError>(())
+        })?;
+        bolt.read_bucket(ROLES.as_bytes(), |key, value| {
+            let stored = StoredRole::decode(value).ok().filter(|role| role.name == key);
+            let what = "not a role";
+            let StoredRole { name, permissions } =
+                stored.ok_or(EtcdError::Bucket { bucket: ROLES, what })?;
+            let permissions = permissions.into_iter().map(permission).collect();
+            self.add(StatePart::Role { name: checked_name("role", name)?, permissions });
+            Ok::<(), EtcdError>(())
+        })
+    }
+}
+
+/// etcd does not check the encoding of names.
+fn checked_name(kind: &'static str, name: Vec<u8>) -> Result<String, EtcdError> {
+    let text = str::from_utf8(&name).ok().filter(|text| !text.is_empty());
+    text.map(str::to_owned).ok_or_else(|| EtcdError::Name { kind, name: escaped(&name) })
+}
+
+fn permission(StoredPermission { kind, key, range_end }: StoredPermission) -> Permission {
+    let kind = match kind {
+        0 => PermissionKind::Read,
+        1 => PermissionKind::Write,
+        2 => PermissionKind::ReadWrite,
+        kind => PermissionKind::Unknown(kind),
+    };
+    Permission { range: KeyRange::from_wire(key, range_end), kind }
+}

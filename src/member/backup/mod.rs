@@ -1,0 +1,29 @@
+//! Saves the state of a cluster to a file, and restores a cluster from such a file.
+//!
+//! ```text
+//! running member --save--> file --restore--> data directory of each member of a new cluster
+//! stopped member --offline-^
+//! ```
+//!
+//! Clusters write files in etcd's format ([`etcd`], [`bolt`]), so that etcd's tools work on them. Files of release 0.1,
+//! and of clusters that still have members of it, are in a format of their own ([`format`], [`reader`]). An
+//! [`archive::Archive`] reads all of them as the pairs of a state.
+
+pub mod archive;
+pub mod bolt;
+pub mod compare;
+mod dropped_runs;
+pub mod etcd;
+pub mod force_new_cluster;
+pub mod format;
+pub mod new_cluster;
+pub mod offline;
+pub mod reader;
+pub mod restore;
+pub mod save;
+pub mod scratch;
+pub mod summary;
+mod unpack;
+
+#[cfg(test)]
+mod tests;

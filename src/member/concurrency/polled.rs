@@ -1,0 +1,404 @@
+//! A session with one request and no stream: its caller acquires, renews and releases by separate calls, at any member.
+//!
+//! The ids of the lease and the request are hashes of the caller's secret. So the cluster stores nothing else, a listing
+//! does not reveal the secret, and a repeated call finds its place.
+//!
+//! Each call of acquire is an *attempt* with an epoch of its own. It removes its place with a Close in that epoch, which
+//! the state machine refuses once a later attempt has attached. Two rules keep such a clean-up from ending a hold:
+//!
+//! 1. An attempt owns its epoch only after it has received the success of its own Open or Attach. The stored epoch is
+//!    no proof of that.
+//! 2. An attempt that finds the lock granted never closes the session, because an earlier one may have reported that
+//!    grant.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::locks::NotGranted;
+use crate::node::{Caller, Credentials, Failure, Node, until_true};
+use holdfast_state::machine::{
+    AuthRejection, Command, Enter, HeldPlace, Rejection, ReleaseRequest, Reply, RequestStanding,
+    RequestState, Right, SessionAction, SessionCommand, SessionRejection, Want,
+};
+use holdfast_state::mutant;
+use holdfast_state::types::LeaseId;
+
+/// A waiter reads its state this often, because an installed snapshot sends no notification.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a member tries to remove an abandoned place during an outage. Afterwards it ends with its lease.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(300);
+const CLOSE_PAUSE: Duration = Duration::from_millis(200);
+/// How often an attempt tries to open or attach, if the session ends between these two steps.
+const MAX_OPENS: usize = 3;
+/// Members of release 0.4.0 open sessions with random epochs below this.
+const FIRST_EPOCH: u64 = 1 << 63;
+/// The random part of an epoch, which leaves 45 bits for the log index.
+const EPOCH_RANDOM_BITS: u32 = 18;
+
+/// Whether a session with this epoch has no stream. Streams count their epochs from 1.
+pub(super) fn is_polled_epoch(epoch: u64) -> bool {
+    epoch >= FIRST_EPOCH
+}
+
+/// The ids of the lease and of the request that belong to `secret`.
+pub fn ids(secret: u128) -> (LeaseId, u64) {
+    let hash = Sha256::digest(secret.to_be_bytes());
+    let number =
+        |at: usize| (u64::from_be_bytes(hash[at..at + 8].try_into().expect("8 bytes")) >> 1).max(1);
+    (LeaseId(number(0).cast_signed()), number(8))
+}
+
+/// A caller, and the token with which it was authenticated.
+pub struct Login {
+    pub caller: Caller,
+    pub token: Option<String>,
+}
+
+/// The session of one caller.
+#[derive(Clone)]
+pub struct Polled {
+    node: Arc<Node>,
+    caller: Caller,
+    login_token: Option<String>,
+    lease: LeaseId,
+    id: u64,
+}
+
+pub struct Wish {
+    pub want: Want,
+    pub owner: String,
+    pub client: String,
+    pub ttl_seconds: i64,
+    pub wait: Duration,
+    /// How long the place stays after a call that was not granted.
+    pub keep: Duration,
+}
+
+pub struct Grant {
+    pub token: i64,
+    pub place: HeldPlace,
+    pub ttl_seconds: i64,
+    /// The lease lasts for its TTL from this time at least.
+    pub renewed_at: Instant,
+    pub asked: Option<ReleaseRequest>,
+}
+
+pub type Acquired = Result<Grant, Box<NotGranted>>;
+
+/// The way to the caller of an attempt, who gets only the first answer.
+struct Answer(Option<oneshot::Sender<Result<Acquired, Failure>>>);
+
+impl Answer {
+    /// Returns whether the caller may receive it.
+    fn send(&mut self, answer: Result<Acquired, Failure>) -> bool {
+        self.0.take().is_some_and(|sender| sender.send(answer).is_ok())
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.0.as_ref().is_some_and(|sender| !sender.is_closed())
+    }
+
+    /// Returns when the caller has hung up or has been answered.
+    async fn closed(&mut self) {
+        if let Some(sender) = &mut self.0 {
+            sender.closed().await;
+        }
+    }
+}
+
+impl Polled {
+    pub fn new(node: Arc<Node>, login: Login, secret: u128) -> Polled {
+        let (lease, id) = ids(secret);
+        Polled { node, caller: login.caller, login_token: login.token, lease, id }
+    }
+
+    /// Whether an earlier attempt has opened the session, in the state of this member.
+    pub fn exists(&self) -> bool {
+        self.node.session_epoch(self.lease).is_some()
+    }
+
+    /// Takes the lock or waits for it. Its task keeps `permit`, and removes the place even if this future is dropped.
+    pub async fn acquire(
+        self,
+        wish: Wish,
+        permit: impl Send + 'static,
+    ) -> Result<Acquired, Failure> {
+        let (answer, answered) = oneshot::channel();
+        self.node.clone().spawn(async move {
+            self.serve(&wish, Answer(Some(answer))).await;
+            drop(permit);
+        });
+        answered.await.unwrap_or(Err(Failure::Stopping))
+    }
+
+    async fn serve(&self, wish: &Wish, mut answer: Answer) {
+        let deadline = Instant::now() + wish.wait;
+        let epoch = match self.open(wish, &mut answer).await {
+            Ok(epoch) => epoch,
+            Err(failure) => {
+                answer.send(Err(failure));
+                return;
+            }
+        };
+        let may_close = self.granted().is_none();
+        let mut stopping = self.node.stopping();
+        let acquired = tokio::select! {
+            biased;
+            () = until_true(&mut stopping) => Err(Failure::Stopping),
+            () = answer.closed() => Err(Failure::Unknown),
+            acquired = self.wait(wish, epoch, deadline) => acquired,
+        };
+        let is_granted = matches!(acquired, Ok(Ok(_)));
+        // Before the answer, so that the caller's next try does not find this place ahead of it.
+        let is_closed = may_close
+            && wish.keep.is_zero()
+            && matches!(acquired, Ok(Err(_)))
+            && self.propose(epoch, SessionAction::Close).await.is_ok();
+        let is_delivered = answer.send(acquired);
+        if may_close && !is_closed && !(is_granted && is_delivered) {
+            self.close_after(wish.keep, epoch).await;
+        }
+    }
+
+    /// Opens the session, or takes it over from an earlier attempt. Returns the epoch that this attempt owns.
+    async fn open(&self, wish: &Wish, answer: &mut Answer) -> Result<u64, Failure> {
+        let ttl_seconds = wish.ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
+        let (owner, client) = (wish.owner.clone(), wish.client.clone());
+        let open = SessionAction::Open { ttl_seconds, owner, client };
+        let ended = Failure::Rejected(SessionRejection::Ended.into());
+        for _ in 0..MAX_OPENS {
+            let epoch = self.new_epoch();
+            let refusal = match self.propose(epoch, open.clone()).await {
+                Err(Failure::Rejected(refusal)) => refusal,
+                opened => return opened.map(|_| epoch),
+            };
+            // A caller that has hung up may have repeated its request, and must not be superseded by this one.
+            if !answer.is_awaited() {
+                break;
+            }
+            match self.node.session_epoch(self.lease) {
+                Some(stored) => match self.attach(wish, stored, answer).await {
+                    Err(failure) if failure == ended && answer.is_awaited() => {}
+                    attached => return attached,
+                },
+                None if matches!(refusal, Rejection::LeaseExists(_)) => {}
+                None => return Err(refusal.into()),
+            }
+        }
+        Err(ended)
+    }
+
+    /// Takes over the session, whose epoch is `stored`.
+    ///
+    /// During an outage this answers the caller in time, and continues to wait for the outcome. If the Attach succeeds
+    /// after all, the earlier attempt can no longer remove the place, so this one has to.
+    async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<u64, Failure> {
+        self.node.check_lease(&self.caller, Right::Write, self.lease)?;
+        // A member of release 0.4.0 takes the stored epoch plus one for its own, even if its Attach was lost.
+        let mut epoch = self.new_epoch().max(stored.saturating_add(2));
+        if mutant::is("lost-attach-owns-epoch") {
+            epoch = stored + 1;
+        }
+        let attach = self.command(epoch, SessionAction::Attach { client: wish.client.clone() });
+        let mut attaching = Box::pin(self.node.propose_untimed_for(&self.caller, attach));
+        tokio::select! {
+            biased;
+            attached = &mut attaching => return attached.map(|_| epoch),
+            () = self.node.call_timeout() => answer.send(Err(Failure::TimedOut)),
+        };
+        let attached = timeout(CLOSE_TIMEOUT, attaching).await.map_err(|_| Failure::TimedOut)?;
+        if mutant::is("lost-attach-owns-epoch") {
+            return Ok(epoch);
+        }
+        attached.map(|_| epoch)
+    }
+
+    /// Epochs grow with the log, also from one session of a secret to the next. So the state machine refuses a delayed
+    /// Attach once the caller has repeated its request.
+    fn new_epoch(&self) -> u64 {
+        let random = self.node.new_claim() >> (u64::BITS - EPOCH_RANDOM_BITS);
+        FIRST_EPOCH | self.node.applied_index() << EPOCH_RANDOM_BITS | random
+    }
+
+    async fn wait(&self, wish: &Wish, epoch: u64, deadline: Instant) -> Result<Acquired, Failure> {
+        let (node, changes) = (&self.node, self.node.changed_requests(self.lease));
+        let busy = |token| Ok(Err(Box::new(NotGranted::read_local(node, &wish.want.name, token))));
+        if self.state().is_none() {
+            let (wants, only_if_free) =
+                (vec![wish.want.clone()], (wish.wait + wish.keep).is_zero());
+            let enter = Enter { id: self.id, wants, only_if_free, plain_keys: false };
+            if let Reply::Busy = self.propose(epoch, SessionAction::Enter(enter)).await? {
+                return busy(None);
+            }
+        }
+        self.remember_login(epoch).await?;
+        let interval = Duration::from_secs(wish.ttl_seconds.unsigned_abs()) / 3;
+        let (mut renew_at, mut leaderless) = (Instant::now() + interval, node.watch_leaderless());
+        loop {
+            let is_over = Instant::now() >= deadline;
+            if is_over || Instant::now() >= renew_at {
+                renew_at = Instant::now() + interval;
+                self.renew_lease().await?;
+            }
+            let state = self.state().ok_or(Rejection::from(SessionRejection::Ended))?;
+            if state.standing != RequestStanding::Waiting {
+                let grant = self.confirm(state.token).await?;
+                self.check_epoch(epoch)?;
+                return Ok(Ok(grant.ok_or(Rejection::from(SessionRejection::Ended))?));
+            }
+            self.check_epoch(epoch)?;
+            if is_over {
+                return busy(Some(state.token));
+            }
+            tokio::select! {
+                biased;
+                () = until_true(&mut leaderless) => return Err(Failure::NoLeader),
+                () = changes.any() => {}
+                () = changes.session_changed() => {}
+                () = sleep_until(deadline.min(renew_at).min(Instant::now() + POLL_INTERVAL)) => {}
+            }
+        }
+    }
+
+    /// Ends the session after `keep`, unless a later attempt has taken it over. If this member stops earlier, the place
+    /// stays for the caller's next poll, or until its lease ends.
+    async fn close_after(&self, keep: Duration, epoch: u64) {
+        let due = Instant::now() + keep;
+        let mut stopping = self.node.stopping();
+        let changes = self.node.changed_requests(self.lease);
+        while self.check_epoch(epoch).is_ok() && Instant::now() < due {
+            tokio::select! {
+                biased;
+                () = changes.session_changed() => {}
+                () = sleep_until(due) => {}
+                () = until_true(&mut stopping) => return,
+            }
+        }
+        if timeout(CLOSE_TIMEOUT, Box::pin(self.close(epoch))).await.is_err() {
+            tracing::warn!("a queue key could not be removed and stays until its lease ends");
+        }
+    }
+
+    /// Tries until `epoch` is over. Its proposals are untimed, because only those work while this member stops.
+    async fn close(&self, epoch: u64) {
+        while self.check_epoch(epoch).is_ok() {
+            let close = self.command(epoch, SessionAction::Close);
+            let mut closed = self.node.propose_untimed_for(&self.caller, close).await;
+            if let Err(Failure::InvalidToken | Failure::Rejected(Rejection::Auth(_))) = closed {
+                // The login has ended meanwhile. This needs none, and keeps a waiter from being granted.
+                let detach = self.command(epoch, SessionAction::Detach);
+                closed = self.node.propose_untimed(None, detach).await;
+            }
+            match closed {
+                Ok(_) | Err(Failure::Rejected(Rejection::Session(_)) | Failure::Stopping) => return,
+                Err(_) => sleep(CLOSE_PAUSE).await,
+            }
+        }
+    }
+
+    /// Extends the hold with this token. `None` if that has ended.
+    pub async fn renew(&self, token: i64) -> Result<Option<Grant>, Failure> {
+        if !self.holds(token).await? {
+            return Ok(None);
+        }
+        self.node.check_lease(&self.caller, Right::Write, self.lease)?;
+        let epoch = self.node.session_epoch(self.lease).filter(|epoch| is_polled_epoch(*epoch));
+        if let Some(epoch) = epoch
+            && let Err(failure) = self.remember_login(epoch).await
+        {
+            // The token is valid now, so this must not cost the lock.
+            tracing::debug!(%failure, "a hold has not stored its new login; its next renewal tries again");
+        }
+        self.confirm(token).await
+    }
+
+    /// Lets the caller's token renew and release at any member, even after it has expired there.
+    async fn remember_login(&self, epoch: u64) -> Result<(), Failure> {
+        if mutant::is("hold-forgets-token") {
+            return Ok(());
+        }
+        let credentials = Credentials { token: self.login_token.as_deref(), certified: None };
+        if let Some(action) = self.node.new_login(credentials, self.lease) {
+            self.propose(epoch, action).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the hold with this token. Returns whether it had lasted until now.
+    pub async fn release(&self, token: i64) -> Result<bool, Failure> {
+        self.node.read_barrier().await?;
+        // Before the token is checked, so that this cannot be the epoch of a later hold.
+        let epoch = self.node.session_epoch(self.lease);
+        let (Some(epoch), true) = (epoch, self.holds_here(token)?) else { return Ok(false) };
+        match self.propose(epoch, SessionAction::Close).await {
+            Err(Failure::Rejected(Rejection::Session(SessionRejection::Ended))) => Ok(false),
+            closed => closed.map(|_| true),
+        }
+    }
+
+    async fn holds(&self, token: i64) -> Result<bool, Failure> {
+        self.node.read_barrier().await?;
+        self.holds_here(token)
+    }
+
+    fn holds_here(&self, token: i64) -> Result<bool, Failure> {
+        let owner = self.node.session_user(self.lease).filter(|user| !user.is_empty());
+        if owner.zip(self.caller.user()).is_some_and(|(owner, user)| owner != user) {
+            return Err(Rejection::from(AuthRejection::PermissionDenied).into());
+        }
+        // A restore keeps places until their leases end, but no session.
+        let has_session = self.node.session_epoch(self.lease).is_some();
+        Ok(has_session && self.granted().is_some_and(|(state, _)| state.token == token))
+    }
+
+    /// Renews the lease, and returns the grant if the place still holds after that.
+    async fn confirm(&self, token: i64) -> Result<Option<Grant>, Failure> {
+        let renewed_at = Instant::now();
+        let Some(ttl_seconds) = self.renew_lease().await? else { return Ok(None) };
+        Ok(self.granted().filter(|(state, _)| state.token == token).map(|(state, place)| Grant {
+            token,
+            place,
+            ttl_seconds,
+            renewed_at,
+            asked: state.asked.map(|(_, it)| it),
+        }))
+    }
+
+    /// On return, this member has applied everything before the renewal.
+    async fn renew_lease(&self) -> Result<Option<i64>, Failure> {
+        let ttl_seconds = self.node.lease_renew(self.lease).await?;
+        self.node.read_barrier().await.map(|()| ttl_seconds)
+    }
+
+    fn state(&self) -> Option<RequestState> {
+        self.node.request_state(self.lease, self.id)
+    }
+
+    fn granted(&self) -> Option<(RequestState, HeldPlace)> {
+        let state = self.state()?;
+        let RequestStanding::Granted { places, .. } = &state.standing else { return None };
+        let place = places.first()?.clone();
+        Some((state, place))
+    }
+
+    fn check_epoch(&self, epoch: u64) -> Result<(), Rejection> {
+        match self.node.session_epoch(self.lease) {
+            Some(stored) if stored == epoch => Ok(()),
+            Some(_) => Err(SessionRejection::Superseded.into()),
+            None => Err(SessionRejection::Ended.into()),
+        }
+    }
+
+    fn command(&self, epoch: u64, action: SessionAction) -> Command {
+        Command::Session(SessionCommand { lease: self.lease, epoch, action })
+    }
+
+    async fn propose(&self, epoch: u64, action: SessionAction) -> Result<Reply, Failure> {
+        let proposed = self.node.propose_for(self.caller.clone(), self.command(epoch, action));
+        Ok(Box::pin(proposed).await?.reply)
+    }
+}

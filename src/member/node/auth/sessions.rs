@@ -1,0 +1,80 @@
+//! Using a session needs no password check.
+//!
+//! A token expires on each member that does not see it, and a restart forgets it. So after a failover all holders would
+//! have to log in at once. Instead a session stores the hash of its last token, which is good for all of its commands
+//! as long as the session lasts, and for nothing else.
+
+use super::{AuthState, Caller, Credentials, Proof, TokenHash, hash_token};
+use crate::node::{Failure, Node, locked};
+use holdfast_state::machine::{ACCOUNTS_SINCE, LASTING_SESSIONS_SINCE, Machine, SessionAction};
+use holdfast_state::mutant;
+use holdfast_state::types::LeaseId;
+
+impl Node {
+    /// As [`Node::caller_now`], for a command or a renewal of the session on `lease`.
+    pub fn session_caller(
+        &self,
+        credentials: Credentials<'_>,
+        lease: LeaseId,
+    ) -> Result<Caller, Failure> {
+        let remembered = self.token_hash(credentials).map(|token| Proof::Remembered(lease, token));
+        let caller = remembered.and_then(|proof| self.caller_with(Some(proof)).ok());
+        caller.map_or_else(|| self.caller_now(credentials), Ok)
+    }
+
+    /// What makes the session on `lease` remember the token in `credentials`, if it should and does not yet.
+    pub(crate) fn new_login(
+        &self,
+        credentials: Credentials<'_>,
+        lease: LeaseId,
+    ) -> Option<SessionAction> {
+        let token = self.token_hash(credentials).filter(|_| self.supports(LASTING_SESSIONS_SINCE));
+        let token_sha256 = token.filter(|token| self.remembered_user(lease, token).is_none())?;
+        let auth_revision = match &self.shared.auth.settings.jwt {
+            Some(jwt) => jwt.password_revision(credentials.token?, self.clock.wall_ms()),
+            None => locked(&self.shared.auth.tokens).auth_revision(&token_sha256),
+        };
+        Some(match auth_revision.filter(|_| self.supports(ACCOUNTS_SINCE)) {
+            Some(auth_revision) => SessionAction::RememberLoginAt { token_sha256, auth_revision },
+            None => SessionAction::RememberLogin { token_sha256 },
+        })
+    }
+
+    pub(super) fn remembered_user(&self, lease: LeaseId, token: &TokenHash) -> Option<String> {
+        let machine = self.machine();
+        let (remembered, user) = machine.session_login(lease)?;
+        if mutant::is("any-token-attaches") {
+            return Some(user.to_owned());
+        }
+        (remembered == token).then(|| user.to_owned())
+    }
+
+    /// For tests: forgets all tokens, as if they had expired.
+    #[doc(hidden)]
+    pub fn expire_tokens(&self) {
+        *locked(&self.shared.auth.tokens) = Default::default();
+    }
+
+    /// `None` also for a signed token that has expired.
+    fn token_hash(&self, credentials: Credentials<'_>) -> Option<TokenHash> {
+        let token = credentials.token.filter(|_| self.auth_enabled())?;
+        if mutant::is("session-outlasts-exp") {
+            return Some(hash_token(token.rsplit_once('.')?.0));
+        }
+        if let Some(jwt) = &self.shared.auth.settings.jwt {
+            jwt.bearer(token, self.clock.wall_ms())?;
+        }
+        Some(hash_token(token.rsplit_once('.')?.0))
+    }
+}
+
+impl AuthState {
+    /// Counts a request of a session as a use of its token here too, so that it stays valid for the client's other calls.
+    pub fn on_request(&self, machine: &Machine, lease: LeaseId) {
+        if self.is_enabled()
+            && let Some((token, _)) = machine.session_login(lease)
+        {
+            locked(&self.tokens).use_token(token, self.clock.monotonic(), self.settings.token_ttl);
+        }
+    }
+}

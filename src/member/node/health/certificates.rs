@@ -1,0 +1,35 @@
+//! When the certificates of this member expire. The server reads them and publishes them here.
+
+use std::sync::atomic::Ordering;
+
+use crate::node::{Node, locked};
+
+/// The end of a certificate that this member uses. Times are seconds since the Unix epoch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateExpiry {
+    pub file: String,
+    pub subject: String,
+    pub expires_at: u64,
+    /// From this time on it expires soon.
+    pub warn_at: u64,
+}
+
+impl Node {
+    /// One for each file of certificates. Empty without TLS.
+    pub fn certificates(&self) -> Vec<CertificateExpiry> {
+        locked(&self.health.certificates).clone()
+    }
+
+    /// Whether the TLS files have faults that those in use do not have.
+    pub fn has_refused_files(&self) -> bool {
+        self.health.has_refused_files.load(Ordering::Relaxed)
+    }
+
+    pub fn set_refused_files(&self, has_any: bool) {
+        self.health.has_refused_files.store(has_any, Ordering::Relaxed);
+    }
+
+    pub fn set_certificates(&self, certificates: Vec<CertificateExpiry>) {
+        *locked(&self.health.certificates) = certificates;
+    }
+}

@@ -1,0 +1,460 @@
+//! Statistics of locks and elections, and the log lines about holders that lose their locks.
+//!
+//! The ledger counts holders and waiters by their ages, so that a query takes the same time for any number of locks.
+//! It follows the changes of places, and is rebuilt from the machine when the state is replaced. In cluster version 0
+//! it misses the places of recipes, about which nothing is stored.
+//!
+//! All members have the same holders and waiters. An event is counted and logged only by the process that proposed
+//! its entry: once in the cluster, and not again when a start replays the log.
+
+use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::node::{Node, locked};
+use holdfast_state::machine::{
+    Command, CommandEntry, Machine, Origin, Outcome, PackedPlace, PlaceChange, PlaceRole, Record,
+    Rejection, Release, ReleaseFrom, Reply, queue_name,
+};
+use holdfast_state::metrics::{Counter, Histogram, LOCK_BOUNDS_US};
+use holdfast_state::types::Timestamp;
+use holdfast_state::types::text::escaped;
+
+/// An upper bound on the calls of one process, which numbers them from a random start.
+const MAX_CALLS_OF_PROCESS: u64 = 1 << 48;
+/// The losses of one entry that get a line of their own. One more line counts the others.
+const MAX_LINES_PER_ENTRY: usize = 100;
+
+/// Why a holder lost a lock that it had not released.
+///
+/// Many clients release by revoking their lease, and recipes by deleting their key. Neither is a loss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    Expired,
+    Forced,
+    ReleasedByOther,
+    /// The key of a client of our own API was deleted as an ordinary key.
+    Deleted,
+    /// The key was put again without its lease.
+    Detached,
+}
+
+/// The names of the variants of [`Loss`], in their order.
+const LOSS_NAMES: [&str; 5] = ["expired", "forced", "released_by_other", "deleted", "detached"];
+
+/// The holders and waiters of some locks, at one moment.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LockCounts {
+    pub held: u64,
+    pub waiters: u64,
+    /// In cluster time. Zero without a holder.
+    pub oldest_hold: Duration,
+    /// In cluster time. Zero without a waiter.
+    pub oldest_wait: Duration,
+}
+
+/// What has happened to the locks whose names begin with `prefix`, and with no longer one that is listed.
+pub struct LockMeters {
+    pub prefix: String,
+    pub waits: Histogram,
+    pub holds: Histogram,
+    losses: [Counter; LOSS_NAMES.len()],
+}
+
+impl LockMeters {
+    /// The number of losses for each cause.
+    pub fn losses(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        LOSS_NAMES.into_iter().zip(self.losses.iter().map(Counter::get))
+    }
+}
+
+pub(in crate::node) struct LockLedger {
+    /// The first call of this process.
+    first_call: Origin,
+    /// By descending length of the prefix. The last one is empty.
+    meters: Vec<LockMeters>,
+    refused_fences: Counter,
+    /// For each of the `meters`.
+    ages: Mutex<Vec<Ages>>,
+}
+
+#[derive(Clone, Default)]
+struct Ages {
+    holders: Times,
+    waiters: Times,
+    /// The keys of the waiters in elections, and the times of all other waiters.
+    standbys: BTreeSet<Bytes>,
+    blocked: Times,
+}
+
+/// A multiset of times.
+#[derive(Clone, Default)]
+struct Times {
+    counts: BTreeMap<Timestamp, u64>,
+    total: u64,
+}
+
+impl Times {
+    fn add(&mut self, at: Timestamp) {
+        *self.counts.entry(at).or_default() += 1;
+        self.total += 1;
+    }
+
+    fn remove(&mut self, at: Timestamp) {
+        let btree_map::Entry::Occupied(mut count) = self.counts.entry(at) else { return };
+        self.total -= 1;
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+        }
+    }
+
+    fn oldest(&self, now: Timestamp) -> Duration {
+        self.counts.first_key_value().map_or(Duration::ZERO, |(at, _)| now.since(*at))
+    }
+}
+
+impl Ages {
+    fn add(&mut self, machine: &Machine, key: &Bytes, (role, since): (PlaceRole, Timestamp)) {
+        self.of(role).add(since);
+        match role {
+            PlaceRole::Waits if machine.is_candidate(key) => _ = self.standbys.insert(key.clone()),
+            PlaceRole::Waits => self.blocked.add(since),
+            PlaceRole::Holds => {}
+        }
+    }
+
+    fn remove(&mut self, key: &Bytes, (role, since): (PlaceRole, Timestamp)) {
+        self.of(role).remove(since);
+        if role == PlaceRole::Waits && !self.standbys.remove(key) {
+            self.blocked.remove(since);
+        }
+    }
+
+    fn of(&mut self, role: PlaceRole) -> &mut Times {
+        match role {
+            PlaceRole::Holds => &mut self.holders,
+            PlaceRole::Waits => &mut self.waiters,
+        }
+    }
+}
+
+impl LockLedger {
+    /// `prefixes`: the beginnings of names whose locks are counted separately.
+    pub fn new(first_call: Origin, prefixes: &[String], machine: &Machine) -> LockLedger {
+        let mut prefixes = [prefixes, &[String::new()]].concat();
+        prefixes.sort_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
+        prefixes.dedup();
+        let meters = prefixes.into_iter().map(|prefix| LockMeters {
+            prefix,
+            waits: Histogram::new(LOCK_BOUNDS_US),
+            holds: Histogram::new(LOCK_BOUNDS_US),
+            losses: Default::default(),
+        });
+        let (refused_fences, ages) = Default::default();
+        let ledger = LockLedger { first_call, meters: meters.collect(), refused_fences, ages };
+        ledger.rebuild(machine);
+        ledger
+    }
+
+    /// Reads all holders and waiters from `machine`.
+    pub fn rebuild(&self, machine: &Machine) {
+        let mut ages = vec![Ages::default(); self.meters.len()];
+        for (key, place) in machine.packed_places() {
+            if let Some(role) = place.role() {
+                ages[self.group(key)].add(machine, key, role);
+            }
+        }
+        *locked(&self.ages) = ages;
+    }
+
+    /// The index of the prefix of a place.
+    fn group(&self, key: &[u8]) -> usize {
+        let listed = &self.meters[..self.meters.len() - 1];
+        let matches = |it: &LockMeters| {
+            queue_name(key).is_some_and(|name| name.starts_with(it.prefix.as_bytes()))
+        };
+        listed.iter().position(matches).unwrap_or(listed.len())
+    }
+
+    /// Follows an entry that `machine` has just applied.
+    pub fn on_entry(&self, machine: &Machine, entry: &CommandEntry, outcome: &Outcome) {
+        let is_own = entry.origin.member == self.first_call.member
+            && entry.origin.call.wrapping_sub(self.first_call.call) < MAX_CALLS_OF_PROCESS;
+        if is_own && matches!(outcome.reply, Err(Rejection::StaleFence { .. })) {
+            self.refused_fences.increment();
+        }
+        // A new cluster version registers places that exist already.
+        let counts_events = is_own && !matches!(entry.command, Command::RaiseVersion(_));
+        // The events have the order of the changes.
+        let (mut losses, mut replaced) = (0, outcome.events.iter().flat_map(|event| &event.prev));
+        for change in machine.place_changes() {
+            let Some(held_for) = self.follow(change, machine, counts_events) else {
+                continue;
+            };
+            let (Some(holder), after) = change else { continue };
+            let Some(loss) = loss(entry, outcome, &holder.1, after.is_some()) else { continue };
+            self.meters[self.group(&holder.0)].losses[loss as usize].increment();
+            // The call that releases another client's lock logs that itself, with its caller.
+            if !matches!(loss, Loss::Forced | Loss::ReleasedByOther) {
+                losses += 1;
+                if losses <= MAX_LINES_PER_ENTRY {
+                    let record = replaced.find(|record| record.key() == holder.0);
+                    log_loss(machine, holder, record.map(Record::create_revision), held_for, loss);
+                }
+            }
+        }
+        if losses > MAX_LINES_PER_ENTRY {
+            let (holders, at_revision) = (losses - MAX_LINES_PER_ENTRY, outcome.revision);
+            tracing::warn!(holders, at_revision, "more holders lost their locks at once");
+        }
+    }
+
+    /// Counts one change. If `counts_events` and it ends a hold, returns how long that has lasted.
+    fn follow(
+        &self,
+        change: &PlaceChange,
+        machine: &Machine,
+        counts_events: bool,
+    ) -> Option<Duration> {
+        let now = machine.now();
+        let [before, after] = [&change.0, &change.1].map(|row| row.as_ref()?.1.role());
+        let row = change.0.as_ref().or(change.1.as_ref()).filter(|_| before != after)?;
+        let group = self.group(&row.0);
+        let (ages, meters) = (&mut locked(&self.ages)[group], &self.meters[group]);
+        before.inspect(|role| ages.remove(&row.0, *role));
+        after.inspect(|role| ages.add(machine, &row.0, *role));
+        match (before, after) {
+            _ if !counts_events => {}
+            (Some((PlaceRole::Holds, since)), None) => {
+                meters.holds.observe(now.since(since));
+                return Some(now.since(since));
+            }
+            (Some((PlaceRole::Waits, since)), Some((PlaceRole::Holds, _))) => {
+                meters.waits.observe(now.since(since));
+            }
+            // A key that is attached to its lease again has an earlier grant.
+            (None, Some((PlaceRole::Holds, _))) if change.0.is_none() => {
+                meters.waits.observe(Duration::ZERO);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// The counts for each prefix, in the order of `meters`.
+    fn counts(&self, now: Timestamp) -> Vec<LockCounts> {
+        let counts = |ages: &Ages| LockCounts {
+            held: ages.holders.total,
+            waiters: ages.waiters.total,
+            oldest_hold: ages.holders.oldest(now),
+            oldest_wait: ages.waiters.oldest(now),
+        };
+        locked(&self.ages).iter().map(counts).collect()
+    }
+}
+
+/// Why `entry` has taken the lock from `holder`. `None` if that was a release.
+fn loss(
+    entry: &CommandEntry,
+    outcome: &Outcome,
+    holder: &PackedPlace,
+    is_queued: bool,
+) -> Option<Loss> {
+    match &entry.command {
+        Command::LeaseExpire { .. } | Command::ExpireRequests(_) => Some(Loss::Expired),
+        Command::Release(Release { forced: Some(_), .. })
+        | Command::ReleaseFrom(ReleaseFrom { release: Release { forced: Some(_), .. }, .. }) => {
+            Some(Loss::Forced)
+        }
+        _ if outcome.reply == Ok(Reply::ReleasedByOther) => Some(Loss::ReleasedByOther),
+        Command::Put(_)
+        | Command::DeleteRange(_)
+        | Command::Txn(_)
+        | Command::Fenced(_)
+        | Command::FencedShared { .. }
+        | Command::WriteFrom(_) => match is_queued {
+            true => Some(Loss::Detached),
+            false => holder.uses_own_api().then_some(Loss::Deleted),
+        },
+        _ => None,
+    }
+}
+
+fn log_loss(
+    machine: &Machine,
+    (key, holder): &(Bytes, PackedPlace),
+    fence: Option<i64>,
+    held_for: Duration,
+    loss: Loss,
+) {
+    let (name, names) = (queue_name(key).unwrap_or_default(), &holder.names);
+    let (_, length) = machine.queue(name, 0);
+    tracing::warn!(
+        lock = escaped(name),
+        cause = LOSS_NAMES[loss as usize],
+        owner = escaped(names.owner.as_bytes()),
+        client = names.client,
+        // The log hides fields that are called tokens.
+        fence,
+        held_ms = held_for.as_millis() as u64,
+        waiters = length.saturating_sub(usize::from(loss == Loss::Detached)),
+        "a holder lost its lock"
+    );
+}
+
+impl Node {
+    /// The holders and waiters of all locks and elections, as of the newest entry applied here.
+    pub fn lock_counts(&self) -> LockCounts {
+        let all = self.health.locks.counts(self.cluster_time()).into_iter();
+        all.fold(LockCounts::default(), |sum, counts| LockCounts {
+            held: sum.held + counts.held,
+            waiters: sum.waiters + counts.waiters,
+            oldest_hold: sum.oldest_hold.max(counts.oldest_hold),
+            oldest_wait: sum.oldest_wait.max(counts.oldest_wait),
+        })
+    }
+
+    /// The statistics for each listed prefix, and for all other locks under the empty one.
+    pub fn locks_by_prefix(&self) -> Vec<(&LockMeters, LockCounts)> {
+        let ledger = &self.health.locks;
+        ledger.meters.iter().zip(ledger.counts(self.cluster_time())).collect()
+    }
+
+    /// For each prefix, the longest wait of a client that is no standby of an election.
+    pub fn longest_blocked(&self) -> Vec<Duration> {
+        let now = self.cluster_time();
+        locked(&self.health.locks.ages).iter().map(|ages| ages.blocked.oldest(now)).collect()
+    }
+
+    /// The writes through this member that were refused because of a stale fencing token.
+    pub fn refused_fences(&self) -> u64 {
+        self.health.locks.refused_fences.get()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Bound;
+
+    use super::*;
+    use holdfast_state::machine::testing::{
+        Member, Random, delete, grant, one, put, put_on, random_command, sessions,
+    };
+    use holdfast_state::machine::{ClusterVersion, Enqueue, Join};
+    use holdfast_state::types::{LeaseId, MemberId};
+
+    const FIRST_CALL: Origin = Origin { member: MemberId(1), call: u64::MAX - 1 };
+
+    struct Followed {
+        member: Member,
+        ledger: LockLedger,
+    }
+
+    impl Followed {
+        fn new() -> Followed {
+            let member = Member::new();
+            let ledger = LockLedger::new(FIRST_CALL, &["a".to_owned()], &member.machine);
+            Followed { member, ledger }
+        }
+
+        fn apply_from(&mut self, origin: Origin, command: Command) {
+            let at = self.member.machine.now().plus(Duration::from_millis(100));
+            let entry = CommandEntry { at, origin, command, principal: None };
+            let outcome = self.member.apply_entry(&entry);
+            self.ledger.on_entry(&self.member.machine, &entry, &outcome);
+        }
+
+        fn apply(&mut self, command: Command) {
+            self.apply_from(Origin { call: 5, ..FIRST_CALL }, command);
+        }
+
+        fn hold(&mut self, name: &'static str, owner: &str) {
+            let (name, lease) = (name.into(), LeaseId(7));
+            let enqueue = Enqueue { name, lease, value: Bytes::new(), rewrite: false };
+            let (owner, client) = (owner.to_owned(), String::new());
+            self.apply(Command::Join(Join {
+                enqueue,
+                owner,
+                client,
+                session: false,
+                only_if_free: false,
+            }));
+        }
+
+        fn losses(&self) -> Vec<(&'static str, u64)> {
+            let all = self.ledger.meters.iter().flat_map(LockMeters::losses);
+            all.filter(|(_, count)| *count > 0).collect()
+        }
+    }
+
+    /// The holders and waiters by the rules of the queues, without the recipes of cluster version 0.
+    fn counted_in_queues(machine: &Machine) -> (u64, u64) {
+        let names = machine.queue_sizes(Bound::Unbounded).map(|(name, _)| name);
+        let places = names.flat_map(|name| machine.queue(name, usize::MAX).0);
+        let (held, waiting): (Vec<_>, Vec<_>) = places
+            .filter(|place| place.attached && place.info.is_some())
+            .partition(|place| place.holds);
+        (held.len() as u64, waiting.len() as u64)
+    }
+
+    #[test]
+    fn after_any_entries_the_ledger_has_the_places_of_the_queues_as_after_a_restart() {
+        let mut most = (0, 0);
+        for seed in 0..20 {
+            let (mut random, mut followed) = (Random::new(seed), Followed::new());
+            for step in 0..600 {
+                followed.apply(match step {
+                    200 => Command::RaiseVersion(ClusterVersion::SUPPORTED),
+                    201.. if random.one_in(2) => {
+                        sessions::random_command(&mut random, &followed.member.machine, step)
+                    }
+                    _ => random_command(&mut random),
+                });
+                if step % 10 == 0 {
+                    followed.member.restart();
+                }
+                let machine = &followed.member.machine;
+                let read = LockLedger::new(FIRST_CALL, &["a".to_owned()], machine);
+                let [kept, read] = [&followed.ledger, &read].map(|it| it.counts(machine.now()));
+                assert_eq!(kept, read, "{seed} {step}");
+                let sums = (kept[0].held + kept[1].held, kept[0].waiters + kept[1].waiters);
+                assert_eq!(sums, counted_in_queues(machine), "{seed} {step}");
+                most = (most.0.max(sums.0), most.1.max(sums.1));
+            }
+        }
+        assert!(most.0 > 0 && most.1 > 0, "the entries make holders and waiters");
+    }
+
+    #[test]
+    fn a_write_to_the_key_of_a_holder_is_a_loss_unless_recipes_release_that_way() {
+        let mut followed = Followed::new();
+        followed.apply(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+        followed.apply(grant(7, 60));
+        followed.apply(Command::Put(put_on("recipe/7", "", 7)));
+        followed.apply(Command::DeleteRange(delete(one("recipe/7"))));
+        assert_eq!(followed.losses(), []);
+        for name in ["x", "y", "z"] {
+            followed.hold(name, "alice");
+        }
+        followed.apply(Command::DeleteRange(delete(one("x/7"))));
+        followed.apply(Command::Put(put("y/7", "")));
+        followed.apply(Command::LeaseRevoke { id: LeaseId(7) });
+        assert_eq!(followed.losses(), [("deleted", 1), ("detached", 1)]);
+    }
+
+    #[test]
+    fn losses_by_entries_of_other_members_and_earlier_processes_are_not_counted() {
+        let mut followed = Followed::new();
+        followed.apply(grant(7, 60));
+        let others =
+            [Origin { member: MemberId(2), ..FIRST_CALL }, Origin { call: 1 << 60, ..FIRST_CALL }];
+        for origin in others {
+            followed.hold("x", "alice");
+            followed.apply_from(origin, Command::DeleteRange(delete(one("x/7"))));
+        }
+        assert_eq!(followed.losses(), []);
+    }
+}

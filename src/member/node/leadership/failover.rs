@@ -1,0 +1,69 @@
+//! Elects a new leader as soon as the old one's process has died, before the election timeout.
+//!
+//! `raft/failover.rs` detects the dead leader and collects pre-votes. This module decides when a member asks
+//! for them. The voters take turns in the order of their ids, so that they do not compete. A member asks
+//! immediately if a member with a shorter log has asked it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::node::Node;
+use holdfast_replication::raft::failover::PreVotes;
+
+/// The length of a turn, as a fraction of the election timeout. It allows for a few messages, but no sync.
+const TURNS_PER_ELECTION_TIMEOUT: u32 = 50;
+/// The turns that a member leaves to less reluctant ones.
+const RELUCTANT_TURNS: usize = 20;
+
+impl Node {
+    /// Starts an election whenever the leader is found dead. Runs as long as the member.
+    pub(in crate::node) async fn run_fast_failover(self: Arc<Self>) {
+        loop {
+            self.leadership.failover.suspicion().await;
+            // With a stalled disk, this member could not persist its own vote.
+            if self.disk_stalled() {
+                continue;
+            }
+            if let Some(rank) = self.leadership.failover.rank_if_leader_dead().await {
+                let rank = rank + if self.keener_voters().is_empty() { 0 } else { RELUCTANT_TURNS };
+                let timeout = self.limits.election_timeout;
+                if tokio::time::timeout(timeout, self.try_election(rank)).await.is_err() {
+                    // openraft's own timeouts take over.
+                    tracing::debug!(
+                        "no majority for an early election; waiting for the election timeout"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Asks for pre-votes after `rank` turns, and repeats that until an election starts or is not needed any
+    /// more.
+    async fn try_election(&self, rank: usize) {
+        let turn = self.limits.election_timeout / TURNS_PER_ELECTION_TIMEOUT;
+        let rank = u32::try_from(rank).unwrap_or(u32::MAX);
+        let mut pause = turn.saturating_mul(rank);
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                () = self.leadership.failover.shorter_log_seen() => {}
+            }
+            if self.leadership.failover.granted_to_another() {
+                pause = turn;
+                continue;
+            }
+            match self.leadership.failover.request_pre_votes().await {
+                PreVotes::ElectionStarted | PreVotes::NotNeeded => return,
+                // The random part avoids repeated collisions with another candidate.
+                PreVotes::Refused => {
+                    pause = turn.saturating_mul(rank.saturating_add(1)) + self.jitter(turn);
+                }
+            }
+        }
+    }
+
+    /// A random time up to `turn`.
+    fn jitter(&self, turn: Duration) -> Duration {
+        turn.mul_f64(self.entropy.random_u64() as f64 / u64::MAX as f64)
+    }
+}

@@ -1,0 +1,81 @@
+//! Which members would rather not lead.
+//!
+//! A member's *reluctance* is its election timeout, or [`AVOIDS`] with `--holdfast-avoid-leading`. It is in the metadata
+//! of each answer to a ping. Members with less go first in a failover, and are preferred in a hand-over.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use tonic::metadata::MetadataMap;
+
+use crate::node::{Node, Settings, locked};
+use holdfast_state::types::MemberId;
+
+const METADATA: &str = "holdfast-reluctance";
+const AVOIDS: u64 = u64::MAX;
+/// A hand-over pauses writes, so one that fails is repeated only after this many election timeouts.
+const RETRY_AFTER_TIMEOUTS: u32 = 30;
+
+pub(in crate::node) struct Reluctance {
+    own: u64,
+    /// That of a member of an earlier release.
+    assumed: u64,
+    others: Mutex<BTreeMap<MemberId, u64>>,
+}
+
+impl Reluctance {
+    pub fn new(settings: &Settings) -> Reluctance {
+        let assumed = settings.limits.election_timeout.as_millis() as u64;
+        Reluctance {
+            own: if settings.avoids_leading { AVOIDS } else { assumed },
+            assumed,
+            others: Mutex::default(),
+        }
+    }
+
+    pub fn announce(&self, answer: &mut MetadataMap) {
+        answer.insert(METADATA, self.own.into());
+    }
+
+    pub fn record(&self, member: MemberId, answer: &MetadataMap) {
+        let announced = answer.get(METADATA).and_then(|it| it.to_str().ok()?.parse().ok());
+        locked(&self.others).insert(member, announced.unwrap_or(self.assumed));
+    }
+
+    pub fn of(&self, member: u64) -> u64 {
+        locked(&self.others).get(&MemberId(member)).copied().unwrap_or(self.assumed)
+    }
+}
+
+impl Node {
+    /// The other voters that answer, and are less reluctant than this member.
+    pub(super) fn keener_voters(&self) -> Vec<u64> {
+        let reluctance = &self.leadership.reluctance;
+        let voters = self.other_voters().into_iter().map(|(id, _)| id);
+        voters
+            .filter(|id| {
+                reluctance.of(*id) < reluctance.own
+                    && self.shared.contacts.since(MemberId(*id)).is_some()
+            })
+            .collect()
+    }
+
+    /// Passes the leadership on whenever this member has it. Runs as long as the member.
+    pub(in crate::node) async fn avoid_leading(self: Arc<Self>) {
+        let (mut role, timeout) = (self.watch_role(), self.limits.election_timeout);
+        while role.wait_for(|role| role.leading.is_some()).await.is_ok() {
+            self.ping_reachable(None).await;
+            let mut pause = timeout / 4;
+            for target in self.keener_voters() {
+                if self.move_leader(MemberId(target)).await.is_ok() {
+                    tracing::info!(
+                        "handed the leadership over, because of --holdfast-avoid-leading"
+                    );
+                    break;
+                }
+                pause = timeout * RETRY_AFTER_TIMEOUTS;
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+}

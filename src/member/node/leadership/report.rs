@@ -1,0 +1,131 @@
+//! Logs who leads, when the quorum is lost and regained, and when the leader commits nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::clock::CommitStall;
+use crate::node::{Node, until_true};
+use holdfast_replication::raft::peer_service::LeaderContact;
+use holdfast_state::types::{CHANGE, MemberId};
+
+/// How long a member without a leader waits for pings to show which members are missing, and how often it looks. A
+/// member that hangs is found only by a timeout.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(5);
+const MISSING_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Node {
+    /// Logs each change of the leader that a quorum follows. Runs as long as the member.
+    pub(in crate::node) async fn report_leaders(self: Arc<Self>, contact: Arc<LeaderContact>) {
+        let me = self.identity.member_id;
+        // A new member knows the names of the others once it has applied the entry that adds it.
+        let mut membership = self.shared.membership.subscribe();
+        _ = membership.wait_for(|it| it.membership().get_node(&me.0).is_some()).await.map(drop);
+        let (mut has_leader, mut leaderless) = (self.has_leader(), self.watch_leaderless());
+        // The name is kept, because a leader may be removed from the cluster.
+        let mut previous: Option<(MemberId, u64, String)> = None;
+        let mut lost_at = None;
+        while has_leader.wait_for(|has| *has).await.is_ok() {
+            let role = self.role();
+            let Some(id) = role.leader else {
+                self.other_leader_than(role).await;
+                continue;
+            };
+            let (leader, term) = (self.member_name(id), crate::node::client_term(role.term));
+            if let Some(lost_at) = lost_at.take() {
+                let after_s = self.clock.monotonic().saturating_sub(lost_at).as_secs();
+                tracing::info!(target: CHANGE, leader, term, after_s, "quorum regained");
+            } else if previous.as_ref().map_or(id == me, |it| (it.0, it.1) != (id, role.term)) {
+                // Only the successor is sure to have received a request to take over.
+                let followed = previous.as_ref().filter(|(before, ..)| id == me && *before != me);
+                let cause = followed.map(|(_, term, _)| match contact.was_handed_over(*term) {
+                    true => "handed over",
+                    false => "the previous leader failed",
+                });
+                let previous = previous.as_ref().map(|(.., name)| name);
+                tracing::info!(leader, term, previous, cause, "the cluster has a new leader");
+            }
+            previous = Some((id, role.term, leader));
+            tokio::select! {
+                biased;
+                () = self.other_leader_than(role) => {}
+                _ = async { has_leader.wait_for(|has| !has).await.map(drop) } => {}
+            }
+            let since = self.clock.monotonic();
+            tokio::select! {
+                biased;
+                () = until_true(&mut has_leader) => {}
+                () = async {
+                    until_true(&mut leaderless).await;
+                    self.report_lost_quorum().await;
+                } => lost_at = Some(since),
+            }
+            if has_leader.has_changed().is_err() {
+                // Raft has stopped.
+                return;
+            }
+        }
+    }
+
+    /// Whether this member leads a quorum, but has committed none of its waiting entries for so long that calls time out.
+    pub fn commits_nothing(&self) -> bool {
+        self.leadership.commits_nothing.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`Node::commits_nothing`], and logs its changes.
+    pub(super) fn report_commits(&self, stall: &mut CommitStall, leads_quorum: bool) {
+        let state = &self.leadership.commits_nothing;
+        if !leads_quorum {
+            *stall = CommitStall::default();
+            return state.store(false, Ordering::Relaxed);
+        }
+        let (committed, last_index) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (
+                metrics.cluster_committed.map_or(0, |it| it.index),
+                metrics.last_log_index.unwrap_or(0),
+            )
+        };
+        let waited = stall.observe(committed, last_index, self.clock.monotonic());
+        let is_stalled = waited >= self.limits.call_timeout;
+        match (state.swap(is_stalled, Ordering::Relaxed), is_stalled) {
+            (false, true) => tracing::error!(
+                target: CHANGE,
+                waited_s = waited.as_secs(),
+                "this member leads, but commits nothing: a majority answers and does not store its entries; unless a \
+                 member is catching up or has a failing disk, stop this member and check its network"
+            ),
+            (true, false) => tracing::info!(target: CHANGE, "entries are committed again"),
+            _ => {}
+        }
+    }
+
+    async fn report_lost_quorum(&self) {
+        let started_at = self.clock.monotonic();
+        loop {
+            let voters = self.voters_in_log();
+            let needed = voters.len() / 2 + 1;
+            let is_missing = |id: &&MemberId| {
+                **id != self.identity.member_id && self.shared.contacts.since(**id).is_none()
+            };
+            let mut missing: Vec<_> =
+                voters.iter().filter(is_missing).map(|id| self.member_name(*id)).collect();
+            if voters.len() - missing.len() < needed
+                || self.clock.monotonic().saturating_sub(started_at) >= MISSING_TIMEOUT
+            {
+                missing.sort();
+                return tracing::error!(
+                    target: CHANGE,
+                    missing = missing.join(","),
+                    voters = voters.len(),
+                    needed,
+                    "quorum lost: no lock can be taken and no write succeeds"
+                );
+            }
+            tokio::time::sleep(MISSING_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Tracks which peers are reachable, and since when.
+//!
+//! Every member pings all others every one or two seconds, and immediately when a connection closes. Pings
+//! between the leader and a follower are skipped while other traffic shows that they are connected. A removed
+//! member never receives the entry that removes it, so it finds out from the response to a ping.
+
+use std::collections::BTreeMap;
+use std::error::Error as _;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use openraft::Instant;
+use openraft::async_runtime::watch::WatchReceiver;
+use tonic::Status;
+
+use crate::node::{Node, locked, until_true};
+use holdfast_replication::raft::frame;
+use holdfast_replication::raft::incarnation::other_incarnation;
+use holdfast_replication::raft::links::is_removed_error;
+use holdfast_replication::raft::types::PeerNode;
+use holdfast_state::clock::time_to_aligned_tick;
+use holdfast_state::types::{CHANGE, Incarnation, MemberId};
+
+/// The interval of the leader's pings. Its decisions depend on them.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of the other members' pings. They cause much of the work of an idle member, and detect only members
+/// that hang or are cut off: a process that dies closes its connections.
+const FOLLOWER_INTERVAL: Duration = Duration::from_secs(2);
+/// The ping interval while any peer is unreachable.
+const UNREACHABLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum time from one round of pings to the next, if the next one is caused by the end of a connection.
+const MIN_PAUSE: Duration = Duration::from_millis(250);
+/// A peer that does not respond to a ping within this time counts as unreachable.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// A peer that has never answered is reported after this time, because members do not start at the same moment.
+const START_GRACE: Duration = Duration::from_secs(5);
+
+/// The results of the pings.
+#[derive(Default)]
+pub struct Contacts {
+    /// Since when each member has answered every ping, on the monotonic clock. `None`: it does not answer.
+    since: Mutex<BTreeMap<MemberId, Option<Duration>>>,
+    /// For each member that does not answer, when to report that. `None`: it is reported.
+    report_at: Mutex<BTreeMap<MemberId, Option<Duration>>>,
+    changes: AtomicU64,
+    /// The members that have the data of another cluster, with its incarnation.
+    other_incarnations: Mutex<BTreeMap<MemberId, Incarnation>>,
+}
+
+impl Contacts {
+    /// Since when `member` has answered every ping, on the monotonic clock. `None`: it does not answer.
+    pub fn since(&self, member: MemberId) -> Option<Duration> {
+        locked(&self.since).get(&member).copied().flatten()
+    }
+
+    /// Increases when a connection to a member ends, and when a member starts or stops answering.
+    pub fn changes(&self) -> u64 {
+        self.changes.load(Ordering::Relaxed)
+    }
+
+    /// Records the results of pings that ended at `now`, and returns those to report: each change once. `members`:
+    /// the other members, pinged or not. The results of former members are removed.
+    fn record<'r>(
+        &self,
+        members: &[MemberId],
+        results: &'r [(MemberId, Result<(), Status>)],
+        now: Duration,
+    ) -> Vec<&'r (MemberId, Result<(), Status>)> {
+        let (mut since, mut report_at) = (locked(&self.since), locked(&self.report_at));
+        since.retain(|known, _| members.contains(known));
+        report_at.retain(|known, _| members.contains(known));
+        let is_news = |(member, result): &&(MemberId, Result<(), Status>)| {
+            let answered = since.get(member).map(Option::is_some);
+            if answered != Some(result.is_ok()) {
+                since.insert(*member, result.is_ok().then_some(now));
+                self.changes.fetch_add(1, Ordering::Relaxed);
+            }
+            if result.is_ok() {
+                return report_at.remove(member) == Some(None);
+            }
+            let due = if answered.is_some() { now } else { now + START_GRACE };
+            report_at.entry(*member).or_insert(Some(due)).take_if(|due| *due <= now).is_some()
+        };
+        results.iter().filter(is_news).collect()
+    }
+
+    /// Whether any member did not answer the last time.
+    fn any_unreachable(&self) -> bool {
+        locked(&self.since).values().any(Option::is_none)
+    }
+
+    /// Records that `member` refuses this one, because it has the data of another cluster. Returns whether that is new.
+    fn record_other_incarnation(&self, member: MemberId, theirs: Incarnation) -> bool {
+        locked(&self.other_incarnations).insert(member, theirs) != Some(theirs)
+    }
+}
+
+impl Node {
+    /// Pings the other members, round by round. Runs as long as the member.
+    pub(in crate::node) async fn run_contact_check(self: Arc<Self>) {
+        let mut stopping = self.stopping.subscribe();
+        let mut known_changes = None;
+        loop {
+            let changes = Some(self.shared.contacts.changes());
+            let is_stable = changes == known_changes;
+            self.ping_others(|member| !is_stable || !self.is_known_reachable(member)).await;
+            known_changes = changes;
+            let pinged_at = tokio::time::Instant::now();
+            let lost = async {
+                self.links.connection_lost().await;
+                self.shared.contacts.changes.fetch_add(1, Ordering::Relaxed);
+                tokio::time::sleep_until(pinged_at + MIN_PAUSE).await;
+            };
+            let leads = self.role().leading.is_some();
+            let interval = match () {
+                () if self.shared.contacts.any_unreachable() => UNREACHABLE_INTERVAL,
+                () if leads => INTERVAL,
+                () => FOLLOWER_INTERVAL,
+            };
+            tokio::select! {
+                () = tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), interval)) => {}
+                () = lost => {}
+                () = until_true(&mut stopping) => return,
+            }
+        }
+    }
+
+    /// Refreshes [`Contacts`] by pinging the peers that were last reachable, plus `also`. Unreachable peers are
+    /// skipped, so that the caller does not wait for their timeouts.
+    pub(in crate::node) async fn ping_reachable(&self, also: Option<MemberId>) {
+        let answered = |member| self.shared.contacts.since(member).is_some();
+        self.ping_others(|member| also == Some(member) || answered(member)).await;
+    }
+
+    /// Whether other messages show that `member` answers: a follower has answered a heartbeat in the last interval, or
+    /// the leader keeps the stream for proposals open.
+    fn is_known_reachable(&self, member: MemberId) -> bool {
+        let role = self.role();
+        if self.shared.contacts.since(member).is_none() {
+            return false;
+        }
+        if role.leader == Some(member) {
+            return self.leader().is_some() && self.proposals.forwarder.stream(role.term).is_some();
+        }
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let answered = metrics.heartbeat.as_ref().and_then(|answered| *answered.get(&member.0)?);
+        role.leading.is_some() && answered.is_some_and(|at| at.elapsed() <= INTERVAL)
+    }
+
+    async fn ping_others(&self, is_pinged: impl Fn(MemberId) -> bool) {
+        let membership = {
+            let metrics = self.raft.server_metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.membership_config.clone()
+        };
+        let others = membership.nodes().filter(|(id, _)| **id != self.identity.member_id.0);
+        let others: Vec<(MemberId, &PeerNode)> =
+            others.map(|(id, node)| (MemberId(*id), node)).collect();
+        let pinged: Vec<_> = others.iter().filter(|(member, _)| is_pinged(*member)).collect();
+        let calls = pinged
+            .iter()
+            .map(|(member, node)| async { (*member, self.ping(member.0, node).await) });
+        let results: Vec<_> = futures::future::join_all(calls).await;
+        if results.iter().any(|(_, result)| result.as_ref().is_err_and(is_removed_error)) {
+            self.shared.removed.send_replace(true);
+        }
+        for ((member, result), (_, node)) in results.iter().zip(&pinged) {
+            if let Err(status) = result
+                && let Some(theirs) = other_incarnation(status)
+                && self.shared.contacts.record_other_incarnation(*member, theirs)
+            {
+                self.report_other_incarnation(*member, node, theirs);
+            }
+        }
+        let members: Vec<MemberId> = others.iter().map(|(member, _)| *member).collect();
+        for (id, result) in self.shared.contacts.record(&members, &results, self.clock.monotonic())
+        {
+            let member = self.member_name(*id);
+            match result {
+                Ok(()) => tracing::info!(target: CHANGE, member, "a member answers again"),
+                // This member is about to report its removal.
+                Err(status) if is_removed_error(status) => {}
+                Err(status) => tracing::warn!(
+                    target: CHANGE,
+                    member,
+                    member_id = %id,
+                    peer_urls = membership.membership().get_node(&id.0).map(|it| it.peer_urls.join(",")),
+                    reason = failure_text(status),
+                    "a member does not answer"
+                ),
+            }
+        }
+    }
+
+    fn report_other_incarnation(&self, member: MemberId, node: &PeerNode, theirs: Incarnation) {
+        let own = self.shared.incarnation.applied();
+        tracing::error!(
+            own_member = self.identity.name,
+            own_incarnation = own.map(tracing::field::display),
+            other_member = self.member_name(member),
+            other_urls = node.peer_urls.join(","),
+            other_incarnation = %theirs,
+            "two clusters have begun with the same flags, and this member and other_member belong to \
+             different ones. They refuse each other, and no data is changed. Decide which data to keep, \
+             and replace the members that have the other data: see \"Two clusters with the same flags\" \
+             in docs/recovery.md"
+        );
+    }
+
+    pub(super) async fn ping(&self, id: u64, node: &PeerNode) -> Result<(), Status> {
+        let mut client = self.links.peer(id, node)?.membership();
+        let call = client.ping(self.ping_request(frame::encode(&())?));
+        match tokio::time::timeout(PING_TIMEOUT, call).await {
+            Ok(result) => result
+                .map(|answer| self.leadership.reluctance.record(MemberId(id), answer.metadata())),
+            Err(_) => Err(Status::deadline_exceeded("no answer within the deadline")),
+        }
+    }
+}
+
+/// Why a call failed. The message of a transport error does not say it.
+fn failure_text(status: &Status) -> String {
+    let causes = std::iter::successors(status.source(), |error| (*error).source());
+    causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_change_is_reported_once_and_a_late_start_is_not() {
+        let contacts = Contacts::default();
+        let reports = |id, second, answers: bool| {
+            let results =
+                [(MemberId(id), if answers { Ok(()) } else { Err(Status::unavailable("")) })];
+            let members = [MemberId(1), MemberId(2)];
+            !contacts.record(&members, &results, Duration::from_secs(second)).is_empty()
+        };
+        let late =
+            [(0, false), (4, false), (6, true), (7, false), (20, false), (21, true), (22, true)];
+        let reported = late.map(|(second, answers)| reports(1, second, answers));
+        assert_eq!(reported, [false, false, false, true, false, true, false]);
+        assert_eq!([0, 5, 6].map(|second| reports(2, second, false)), [false, true, false]);
+    }
+
+    #[test]
+    fn a_missed_ping_restarts_the_time_of_contact() {
+        let contacts = Contacts::default();
+        let (one, two) = (MemberId(1), MemberId(2));
+        let at = Duration::from_secs;
+        let silent = || Err(Status::deadline_exceeded("no answer"));
+        contacts.record(&[one, two], &[(one, Ok(())), (two, Ok(()))], at(1));
+        contacts.record(&[one, two], &[(one, Ok(())), (two, silent())], at(2));
+        assert_eq!((contacts.since(one), contacts.since(two)), (Some(at(1)), None));
+        // Member 2 was not pinged.
+        contacts.record(&[one, two], &[(one, Ok(()))], at(3));
+        assert_eq!((contacts.since(one), contacts.since(two)), (Some(at(1)), None));
+        contacts.record(&[one, two], &[(one, Ok(())), (two, Ok(()))], at(4));
+        assert_eq!((contacts.since(one), contacts.since(two)), (Some(at(1)), Some(at(4))));
+        // Member 1 was removed.
+        contacts.record(&[two], &[(two, Ok(()))], at(5));
+        assert_eq!((contacts.since(one), contacts.since(two)), (None, Some(at(4))));
+    }
+}

@@ -1,0 +1,69 @@
+//! The membership calls that this member answers: for other members, and for new members that want to join.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+
+use super::joining::Introduction;
+use crate::node::Change;
+use crate::node::Node;
+use holdfast_replication::raft::frame;
+use holdfast_rpc::pb::peer::{Frame, introduction_server, membership_server};
+
+pub struct MembersService {
+    pub node: Arc<Node>,
+}
+
+#[tonic::async_trait]
+impl membership_server::Membership for MembersService {
+    async fn ping(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        frame::decode::<()>(request.get_ref())?;
+        let mut answer = Response::new(frame::encode(&())?);
+        self.node.leadership.reluctance.announce(answer.metadata_mut());
+        Ok(answer)
+    }
+
+    async fn meet(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        let verdict = self.node.classify_founder(frame::decode(request.get_ref())?).await?;
+        frame::encode(&verdict).map(Response::new)
+    }
+
+    async fn change(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        let change: Change = frame::decode(request.get_ref())?;
+        let node = self.node.clone();
+        // Runs in its own task, because a change must not be interrupted if the calling member stops waiting.
+        let made = tokio::spawn(async move { node.change_as_leader(&change).await });
+        let verdict = made.await.map_err(|_| Status::unavailable("stopping"))?;
+        frame::encode(&verdict).map(Response::new)
+    }
+
+    async fn support(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        frame::decode::<()>(request.get_ref())?;
+        frame::encode(&self.node.support()).map(Response::new)
+    }
+
+    async fn confirmed(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        let member = frame::decode(request.get_ref())?;
+        frame::encode(&self.node.confirmed_by(member)).map(Response::new)
+    }
+}
+
+/// Callable by any process that can connect to the peer port. Returns nothing that the calls between members
+/// would not.
+pub struct IntroductionService {
+    pub node: Arc<Node>,
+}
+
+#[tonic::async_trait]
+impl introduction_server::Introduction for IntroductionService {
+    async fn introduce(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        frame::decode::<()>(request.get_ref())?;
+        let at = self.node.shared.membership.borrow().log_id().map(|log_id| log_id.index);
+        let Some(at) = at else {
+            return Err(Status::unavailable("this member has not received the membership yet"));
+        };
+        let (cluster, members) = (self.node.identity.cluster_id, self.node.members());
+        let voters = self.node.voters_in_log();
+        frame::encode(&Introduction { cluster, at, members, voters }).map(Response::new)
+    }
+}

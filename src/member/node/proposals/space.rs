@@ -1,0 +1,207 @@
+//! Checks commands against the alarms, the quota and the memory of this member before they are proposed.
+//!
+//! A command that exceeds the quota or the memory waits for a compaction, or raises alarm NOSPACE
+//! (`health/no_space.rs`). Each member has its own limits, so the replicated state must not depend on them, except for the alarm.
+//!
+//! The state machine itself enforces the alarms, at the same entry on every member. The check here only keeps commands
+//! that it would reject out of the log. Commands that are in flight when the alarm is raised can still exceed the
+//! limits: at most the calls that may be open (`calls.rs`).
+//!
+//! Locks pass the alarm within their reserve (`machine/reserve.rs`), and wait for a compaction when history fills that.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::node::health::no_space::Pressure;
+use crate::node::{Failure, Node};
+use holdfast_state::machine::{AlarmKinds, Command, Machine, Principal, Rejection};
+
+/// The size and the alarms of the state machine, readable without locking it.
+#[derive(Debug, Default)]
+pub struct Space {
+    used_bytes: AtomicU64,
+    added_bytes: AtomicU64,
+    no_space: AtomicBool,
+    corrupt: AtomicBool,
+    pub(in crate::node) pressure: tokio::sync::Mutex<Pressure>,
+}
+
+impl Space {
+    /// Copies the values of `machine`. Called after each applied entry.
+    pub fn record(&self, machine: &Machine) {
+        let AlarmKinds { no_space, corrupt } = machine.alarm_kinds();
+        self.used_bytes.store(machine.used_bytes(), Ordering::Relaxed);
+        self.added_bytes.store(machine.turnover().added_bytes, Ordering::Relaxed);
+        self.no_space.store(no_space, Ordering::Relaxed);
+        self.corrupt.store(corrupt, Ordering::Relaxed);
+    }
+
+    /// The size of keys, history and leases, as of the newest entry applied here.
+    pub fn used_bytes(&self) -> u64 {
+        self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The size of all records that were added since the state was loaded, including compacted ones.
+    pub(in crate::node) fn added_bytes(&self) -> u64 {
+        self.added_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether the alarm NOSPACE is raised.
+    pub fn is_alarmed(&self) -> bool {
+        self.no_space.load(Ordering::Relaxed)
+    }
+
+    fn alarm_kinds(&self) -> AlarmKinds {
+        AlarmKinds {
+            no_space: self.no_space.load(Ordering::Relaxed),
+            corrupt: self.corrupt.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Why `command` must not be proposed, or `None`. The store may grow to `limit_bytes`.
+    fn obstacle(&self, command: &Command, limit_bytes: Option<u64>) -> Option<Obstacle> {
+        if let Some(rejection) = self.alarm_kinds().refusal(command) {
+            return Some(Obstacle::Alarm(rejection));
+        }
+        let limit_bytes = limit_bytes?;
+        let growth_bytes = command.growth_bytes();
+        let full = growth_bytes > 0 && self.used_bytes() + growth_bytes > limit_bytes;
+        full.then_some(Obstacle::Quota { limit_bytes })
+    }
+}
+
+/// Why a command is not proposed.
+#[derive(Debug, PartialEq, Eq)]
+enum Obstacle {
+    Alarm(Rejection),
+    /// The quota, or the memory of this member.
+    Quota {
+        limit_bytes: u64,
+    },
+}
+
+impl Node {
+    /// Whether [`Node::check_space`] accepts `command` at once.
+    pub(super) fn has_space(&self, command: &Command) -> bool {
+        self.shared.space.obstacle(command, self.store_limit_bytes()).is_none()
+    }
+
+    /// Refuses `command` if an alarm forbids it, or if it exceeds the quota or the memory of this member
+    /// and no compaction makes room. The latter raises alarm NOSPACE. A lock may then use the reserve.
+    pub(super) async fn check_space(
+        &self,
+        principal: Option<&Principal>,
+        command: &Command,
+    ) -> Result<(), Failure> {
+        if self.has_space(command) {
+            return Ok(());
+        }
+        // Boxed, so that the future of every write stays small.
+        Box::pin(async {
+            if self.fits_reserve(principal, command).await? {
+                return Ok(());
+            }
+            let checked = self.check_limits(command).await;
+            // That may have raised the alarm, or caught up with it.
+            let is_full = checked == Err(Rejection::NoSpace.into());
+            if is_full && self.fits_reserve(principal, command).await? { Ok(()) } else { checked }
+        })
+        .await
+    }
+
+    /// Whether the reserve is open and has room for `command`, after a compaction if one is due and allowed.
+    async fn fits_reserve(
+        &self,
+        principal: Option<&Principal>,
+        command: &Command,
+    ) -> Result<bool, Failure> {
+        if !command.may_use_reserve() || !self.machine().is_reserve_open() {
+            return Ok(false);
+        }
+        let is_due = self.machine().compaction_for_reserve().is_some();
+        if is_due && self.store_size().compacts {
+            self.with_timeout(self.compact_for_reserve()).await?;
+        }
+        let user = match principal {
+            Some(Principal::User { name, .. }) => name,
+            Some(Principal::Server) | None => "",
+        };
+        Ok(self.machine().reserve_admits(user, command))
+    }
+
+    async fn compact_for_reserve(&self) -> Result<(), Failure> {
+        let _pressure = self.shared.space.pressure.lock().await;
+        let Some(revision) = self.machine().compaction_for_reserve() else { return Ok(()) };
+        match self.call_as_server(Command::Compact { revision }).await {
+            Ok(_) => {
+                self.meters().space_compactions.increment();
+                tracing::info!(revision, "compacted the oldest history to make room for locks");
+                Ok(())
+            }
+            // A client or another member was faster.
+            Err(Failure::Rejected(Rejection::Compacted { .. })) => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// [`Node::check_space`] without the reserve, for a command that is not accepted at once.
+    async fn check_limits(&self, command: &Command) -> Result<(), Failure> {
+        let (space, limit_bytes) = (&self.shared.space, self.store_limit_bytes());
+        // The local state may be stale: the client may already have cleared the alarm or compacted through
+        // another member. Catch up before refusing it.
+        self.read_barrier().await?;
+        match space.obstacle(command, limit_bytes) {
+            None => Ok(()),
+            // The state machine decides: it refuses this in earlier cluster versions while the alarm is raised.
+            Some(Obstacle::Alarm(Rejection::NoSpace) | Obstacle::Quota { .. })
+                if self.needs_no_space(command) =>
+            {
+                Ok(())
+            }
+            Some(Obstacle::Alarm(rejection)) => Err(rejection.into()),
+            Some(Obstacle::Quota { limit_bytes }) => {
+                self.make_room(command.growth_bytes(), limit_bytes).await
+            }
+        }
+    }
+
+    /// [`Command::repeats_place`] or [`Command::is_downgrade`], in the state of this member.
+    pub(super) fn needs_no_space(&self, command: &Command) -> bool {
+        let get = |key: &[u8]| self.view().get(key);
+        command.repeats_place(get) || command.is_downgrade(get)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use holdfast_state::machine::Put;
+    use holdfast_state::types::LeaseId;
+
+    fn put(value_bytes: usize) -> Command {
+        Command::Put(Put {
+            key: Bytes::from_static(b"k"),
+            value: Some(vec![0; value_bytes].into()),
+            lease: Some(LeaseId::NONE),
+            prev_kv: false,
+        })
+    }
+
+    #[test]
+    fn the_quota_refuses_growth_beyond_it_and_allows_freeing_space() {
+        let space = Space::default();
+        let quota_bytes = put(100).growth_bytes() + 1_000;
+        space.used_bytes.store(1_000, Ordering::Relaxed);
+        let quota = Some(quota_bytes);
+        assert_eq!(space.obstacle(&put(100), quota), None);
+        assert_eq!(
+            space.obstacle(&put(101), quota),
+            Some(Obstacle::Quota { limit_bytes: quota_bytes })
+        );
+        assert_eq!(space.obstacle(&put(101), None), None);
+        space.used_bytes.store(u64::MAX / 2, Ordering::Relaxed);
+        assert_eq!(space.obstacle(&Command::Compact { revision: 5 }, quota), None);
+        assert_eq!(space.obstacle(&Command::LeaseRevoke { id: LeaseId(1) }, quota), None);
+    }
+}

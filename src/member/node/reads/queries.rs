@@ -1,0 +1,205 @@
+//! What the layers above read from the state machine besides keys: queues, alarms and cluster time.
+//!
+//! The applier locks the machine for each command, and by default shares one thread with all calls. So a long
+//! read would delay applies, with or without the lock. Each query here copies a bounded amount under the lock.
+//! What one query returns belongs to one state of the machine.
+
+use crate::node::{Failure, Node};
+use holdfast_replication::fair::{self, Resource};
+use holdfast_state::machine::{
+    Alarm, Candidacy, ForcedRelease, HashKv, Machine, PastJob, PastPlace, QueueKey, Record,
+    ReleaseRequest, RequestState, RequestSummary, View, Want,
+};
+use holdfast_state::types::{LeaseId, Timestamp};
+
+/// The beginning of a queue.
+pub struct QueueFront {
+    pub keys: Vec<QueueKey>,
+    /// The length of the whole queue.
+    pub length: usize,
+    /// How many places have their turn, and the sum of their weights.
+    pub turns: (usize, u64),
+    /// Cluster time.
+    pub now: Timestamp,
+}
+
+impl QueueFront {
+    pub(super) fn read(machine: &Machine, name: &[u8], limit: usize) -> QueueFront {
+        let (keys, length) = machine.queue(name, limit);
+        QueueFront { keys, length, turns: machine.turns_taken(name), now: machine.now() }
+    }
+}
+
+/// The position of a fencing token in a queue.
+pub struct QueuePosition {
+    pub first: Option<QueueKey>,
+    /// The place that has the token.
+    pub own: Option<QueueKey>,
+    /// The number of places before the token's. `None` if no place has it.
+    pub ahead: Option<usize>,
+    pub length: usize,
+    /// Cluster time.
+    pub now: Timestamp,
+    pub view: View,
+}
+
+/// The state of a key that has joined a queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlaceState {
+    Deleted,
+    /// The key exists but has left the queue: an application had put it without its lease, which has ended.
+    Dequeued,
+    Waiting,
+    First {
+        has_lease: bool,
+    },
+}
+
+impl Node {
+    pub fn alarms(&self) -> Vec<Alarm> {
+        self.machine().alarms().collect()
+    }
+
+    /// Whether locks are granted from the reserve of a full store.
+    pub fn has_open_reserve(&self) -> bool {
+        self.machine().is_reserve_open()
+    }
+
+    /// The time of the newest entry applied here.
+    pub fn cluster_time(&self) -> Timestamp {
+        self.machine().now()
+    }
+
+    /// The hash of the history up to `revision` on this member. Zero or less: up to the present revision.
+    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Failure> {
+        let (view, version) = (self.view(), self.cluster_version());
+        // Runs on a blocking thread, because it reads the whole store.
+        let hashed =
+            fair::on_thread(Resource::Reading, move || view.hash_kv(revision, version)).await;
+        Ok(hashed.map_err(|_| Failure::Stopping)??)
+    }
+
+    pub fn has_lease(&self, id: LeaseId) -> bool {
+        self.machine().leases().contains(id)
+    }
+
+    /// The first `limit` keys of the queue `name`.
+    pub fn queue_front(&self, name: &[u8], limit: usize) -> QueueFront {
+        QueueFront::read(&self.machine(), name, limit)
+    }
+
+    pub fn first_in_queue(&self, name: &[u8]) -> Option<QueueKey> {
+        self.queue_front(name, 1).keys.pop()
+    }
+
+    /// Whether the place `key` of the queue `name` waits, or would have to if it joined now.
+    pub(crate) fn would_wait(&self, name: &[u8], key: &[u8]) -> bool {
+        self.machine().holders(name).would_wait(key)
+    }
+
+    pub fn queue_position(&self, name: &[u8], token: Option<i64>) -> QueuePosition {
+        let machine = self.machine();
+        let (mut keys, length) = machine.queue(name, 1);
+        let ahead = token.and_then(|token| machine.queue_ahead(name, token));
+        let own = token.and_then(|token| machine.place_at(name, token));
+        QueuePosition {
+            first: keys.pop(),
+            own,
+            ahead,
+            length,
+            now: machine.now(),
+            view: self.view(),
+        }
+    }
+
+    /// The state of the `key` that was created at `create_revision`, with the present revision and its index in the log.
+    pub fn place_state(&self, key: &[u8], create_revision: i64) -> (PlaceState, i64, u64) {
+        let machine = self.machine();
+        let view = self.view();
+        let record = view.get(key).filter(|it| it.create_revision() == create_revision);
+        let state = match (record, machine.holders_beside(key).filter(|it| it.has_turn(key))) {
+            (None, _) => PlaceState::Deleted,
+            (Some(record), _) if !machine.is_place(&record) => PlaceState::Dequeued,
+            (Some(_), None) => PlaceState::Waiting,
+            (Some(record), Some(holders)) => {
+                PlaceState::First { has_lease: holders.holds(&record) }
+            }
+        };
+        (state, view.revision(), self.shared.visible_index())
+    }
+
+    /// Whether `record` is a place in a queue, or was one before it was deleted.
+    pub fn is_place(&self, record: &Record) -> bool {
+        self.machine().is_place(record)
+    }
+
+    /// See [`Machine::candidacy`].
+    pub(crate) fn candidacy(&self, record: &Record) -> Option<Candidacy> {
+        self.machine().candidacy(record)
+    }
+
+    /// `None` if the lease has no session.
+    pub(crate) fn session_epoch(&self, lease: LeaseId) -> Option<u64> {
+        self.machine().session(lease).map(|session| session.epoch)
+    }
+
+    /// `None` if the lease has no session.
+    pub fn session_user(&self, lease: LeaseId) -> Option<String> {
+        self.machine().session(lease).map(|session| session.user.clone())
+    }
+
+    pub(crate) fn requests(&self, lease: LeaseId) -> Vec<RequestSummary> {
+        self.machine().requests(lease).collect()
+    }
+
+    pub(crate) fn request_state(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
+        self.machine().request(lease, id)
+    }
+
+    pub(crate) fn request_names(&self, lease: LeaseId, id: u64) -> Vec<bytes::Bytes> {
+        self.machine().request_names(lease, id)
+    }
+
+    pub(crate) fn is_busy_for(&self, want: &Want) -> bool {
+        self.machine().is_busy_for(want)
+    }
+
+    /// The newest release of a place with this token by another client.
+    pub(crate) fn forced_release_of(&self, token: i64) -> Option<ForcedRelease> {
+        self.machine().forced_releases().find(|it| it.token == token).cloned()
+    }
+
+    /// The request to release the lock that `key` holds.
+    pub fn release_request(&self, key: &[u8]) -> Option<ReleaseRequest> {
+        self.machine().place_info(key)?.release_request
+    }
+
+    /// The places that have left the queue `name`, newest first.
+    pub fn past_places(&self, name: &[u8]) -> Vec<PastPlace> {
+        self.machine().past_places(name)
+    }
+
+    pub fn past_jobs(&self, name: &[u8]) -> Vec<PastJob> {
+        self.machine().past_jobs(name)
+    }
+
+    pub fn recent_jobs(
+        &self,
+        limit: usize,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Vec<(Vec<u8>, PastJob)> {
+        self.machine().recent_jobs(limit, is_wanted)
+    }
+
+    /// The newest `limit` releases of the lock `name` by other clients than its holder, or only those of `token`.
+    pub fn forced_releases(
+        &self,
+        name: &[u8],
+        token: Option<i64>,
+        limit: usize,
+    ) -> Vec<ForcedRelease> {
+        let matches =
+            |it: &&ForcedRelease| it.name == name && token.is_none_or(|token| it.token == token);
+        self.machine().forced_releases().filter(matches).take(limit).cloned().collect()
+    }
+}

@@ -1,0 +1,235 @@
+//! Linearizable reads: obtains the index that must be applied before a read is answered.
+//!
+//! All reads that wait on this member share one confirmation of leadership. Reads that arrive during a round
+//! wait for the next one, because a confirmation that was requested before a read began proves nothing for
+//! that read.
+//!
+//! A confirmation proves that a majority had not voted in a later term when the reads began. A follower's read
+//! index request counts as its own acknowledgement, so with three voters, follower reads need no heartbeats.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use openraft::LinearizerOption;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::{Notify, oneshot};
+
+use crate::node::proposals::forward::ReadPoint;
+use crate::node::{Failure, Node, locked};
+use holdfast_replication::raft::confirmations::{Confirmations, RequestNumber};
+use holdfast_replication::raft::consistency::ConsistencyCheck;
+use holdfast_replication::raft::peer_service::read_raft_state;
+use holdfast_replication::raft::types::{Vote, has_majority};
+use holdfast_state::mutant;
+use holdfast_state::types::{MemberId, Timestamp};
+
+/// The pause between two rounds that found no leader, unless a leader is elected earlier.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Rounds that take this long count as slow. etcd repeats its request after this time.
+const SLOW_ROUND: Duration = Duration::from_millis(500);
+
+type PendingRead = oneshot::Sender<Result<ReadPoint, Failure>>;
+
+/// The reads that wait for the next round. Their number is limited by the calls that make them, and each call
+/// has a deadline.
+pub struct Reader {
+    waiting: Mutex<Vec<PendingRead>>,
+    arrived: Notify,
+    pub confirmations: Arc<Confirmations>,
+    consistency: Arc<ConsistencyCheck>,
+}
+
+impl Reader {
+    pub fn new(confirmations: Arc<Confirmations>, consistency: Arc<ConsistencyCheck>) -> Reader {
+        Reader { waiting: Mutex::default(), arrived: Notify::new(), confirmations, consistency }
+    }
+}
+
+impl Node {
+    /// Returns when everything that any member acknowledged before this call is applied here.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::ReadTimedOut`] if no leader was confirmed in time.
+    pub async fn read_barrier(&self) -> Result<(), Failure> {
+        self.read_point().await.map(drop)
+    }
+
+    /// Like [`Node::read_barrier`]. Returns the present cluster time.
+    pub async fn read_time(&self) -> Result<Timestamp, Failure> {
+        let point = self.read_point().await?;
+        Ok(point.now.max(self.machine().now()))
+    }
+
+    pub(in crate::node) async fn read_point(&self) -> Result<ReadPoint, Failure> {
+        if *self.stopping.borrow() {
+            return Err(Failure::Stopping);
+        }
+        let (sender, receiver) = oneshot::channel();
+        locked(&self.reader.waiting).push(sender);
+        self.reader.arrived.notify_one();
+        match self.with_timeout(async { receiver.await.map_err(|_| Failure::Stopping)? }).await {
+            Err(Failure::TimedOut) => {
+                self.meters().reads_failed.increment();
+                Err(Failure::ReadTimedOut)
+            }
+            other => other,
+        }
+    }
+
+    /// Answers the waiting reads, round by round. Runs as long as the member.
+    pub(in crate::node) async fn run_read_index(self: Arc<Self>) {
+        loop {
+            self.reader.arrived.notified().await;
+            let mut waiting = std::mem::take(&mut *locked(&self.reader.waiting));
+            waiting.retain(|read| !read.is_closed());
+            if waiting.is_empty() {
+                continue;
+            }
+            let started_at = self.clock.monotonic();
+            let result = self.with_timeout(self.round()).await;
+            if self.clock.monotonic().saturating_sub(started_at) >= SLOW_ROUND {
+                self.meters().slow_reads.increment();
+            }
+            match result {
+                Ok(point) => {
+                    for read in waiting {
+                        // Fails if the caller has stopped waiting.
+                        let _ = read.send(Ok(point));
+                    }
+                }
+                Err(_) => {
+                    // The reads wait for the next round. Each has its own deadline.
+                    locked(&self.reader.waiting).append(&mut waiting);
+                    let mut role = self.shared.role.subscribe();
+                    role.mark_unchanged();
+                    tokio::select! {
+                        _ = role.changed() => {}
+                        () = tokio::time::sleep(RETRY_PAUSE) => {}
+                    }
+                    self.reader.arrived.notify_one();
+                }
+            }
+        }
+    }
+
+    async fn round(&self) -> Result<ReadPoint, Failure> {
+        let role = self.role();
+        let leader = role.leader.ok_or(Failure::NoLeader)?;
+        let point = if leader == self.identity.member_id {
+            self.confirm_leadership().await?
+        } else {
+            // A dead leader never answers, so stop waiting as soon as leadership changes.
+            tokio::select! {
+                point = self.request_read_point(leader, self.follows_term(leader, role.term)) => point?,
+                () = self.other_leader_than(role) => return Err(Failure::NoLeader),
+            }
+        };
+        if mutant::is("read-before-apply") {
+            return Ok(point);
+        }
+        self.wait_applied(point.index).await?;
+        Ok(point)
+    }
+
+    /// Returns `term` if this member currently accepts `leader` as the leader of that term, otherwise zero.
+    fn follows_term(&self, leader: MemberId, term: u64) -> u64 {
+        // A member that may have lost votes accepts no heartbeats, and so has no leader.
+        let follows = self.leader() == Some(leader)
+            && self.reader.consistency.follows(&Vote::new_committed(term, leader.0));
+        if follows { term } else { 0 }
+    }
+
+    /// Returns the read point for `follower`, whose request acknowledges this member as the leader of `term`.
+    /// Other members are contacted only if that term is not current, or the two do not form a majority.
+    pub async fn confirm_for_follower(
+        &self,
+        follower: MemberId,
+        term: u64,
+    ) -> Result<ReadPoint, Failure> {
+        let role = self.role();
+        let Some(leading) = role.leading.filter(|_| role.term == term) else {
+            return self.confirm_leadership().await;
+        };
+        let (me, now) = (self.identity.member_id.0, leading.now(self.clock.as_ref()));
+        // openraft's metrics may lag behind its vote, its membership and its commits.
+        let committed = read_raft_state(&self.raft, move |state| {
+            let voters = state.membership_state.effective().membership().get_joint_config();
+            let mut is_majority = has_majority(voters, &[me, follower.0].into());
+            if mutant::is("read-on-a-minority") {
+                is_majority = true;
+            }
+            let is_confirmed = *state.vote_ref() == Vote::new_committed(term, me) && is_majority;
+            // The commit index covers all earlier terms, because `leading` implies that an entry of this term
+            // was applied.
+            let committed = state.cluster_committed().max(state.local_committed());
+            committed.filter(|_| is_confirmed).map(|committed| committed.index)
+        });
+        match committed.await.ok_or(Failure::Stopping)? {
+            Some(index) => Ok(ReadPoint { index, now }),
+            None => self.confirm_leadership().await,
+        }
+    }
+
+    /// Confirms with a quorum that this member leads.
+    async fn confirm_leadership(&self) -> Result<ReadPoint, Failure> {
+        let role = self.role();
+        let leading = role.leading.ok_or(Failure::NoLeader)?;
+        let now = leading.now(self.clock.as_ref());
+        if mutant::is("read-unconfirmed") {
+            return Ok(ReadPoint { index: self.applied_index(), now });
+        }
+        let before = self.reader.confirmations.newest();
+        // openraft returns the read index (the commit index, or the term's first entry if that is later) and
+        // sends heartbeats. Its own quorum check may count stale responses, so the quorum is checked again
+        // below.
+        let fresh_quorum = LinearizerOption::new(Some(Duration::ZERO), true);
+        let linearizer = self.raft.get_read_linearizer(fresh_quorum).await;
+        let linearizer = linearizer.map_err(|_| Failure::NoLeader)?;
+        let point = linearizer.read_log_id();
+        if mutant::is("read-on-late-answers") {
+            return Ok(ReadPoint { index: point.index(), now });
+        }
+        self.wait_for_quorum_since(before, point.committed_leader_id().term).await?;
+        Ok(ReadPoint { index: point.index(), now })
+    }
+
+    /// Waits until a majority has acknowledged a request of `term` numbered after `since`.
+    async fn wait_for_quorum_since(&self, since: RequestNumber, term: u64) -> Result<(), Failure> {
+        let me = self.identity.member_id;
+        // openraft's membership can be at most one change newer. The majorities before and after one change
+        // have a member in common.
+        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let voters = membership.membership().get_joint_config();
+        let mut role = self.shared.role.subscribe();
+        tokio::select! {
+            biased;
+            () = self.reader.confirmations.wait_for_majority(me.0, term, since, voters) => Ok(()),
+            _ = role.wait_for(|now| now.term != term || now.leader != Some(me)) => {
+                Err(Failure::NoLeader)
+            }
+            () = tokio::time::sleep(self.limits.election_timeout) => Err(Failure::NoLeader),
+        }
+    }
+
+    /// Waits until entry `index` is applied here.
+    pub(in crate::node) async fn wait_applied(&self, index: u64) -> Result<(), Failure> {
+        if *self.shared.applied.borrow() >= index {
+            return Ok(());
+        }
+        let mut applied = self.shared.applied.subscribe();
+        applied.wait_for(|applied| *applied >= index).await.map_err(|_| Failure::Stopping)?;
+        Ok(())
+    }
+
+    /// The index of the newest entry applied here.
+    pub fn applied_index(&self) -> u64 {
+        *self.shared.applied.borrow()
+    }
+
+    /// Like [`Node::wait_applied`], with the call timeout.
+    pub async fn wait_applied_with_timeout(&self, index: u64) -> Result<(), Failure> {
+        self.with_timeout(self.wait_applied(index)).await
+    }
+}

@@ -1,0 +1,268 @@
+//! The child process: a member's data directory, log, applier and engine on real files.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use holdfast_harness::wait::{SOON, eventually_blocking};
+use openraft::EntryPayload;
+use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
+use serde::{Deserialize, Serialize};
+
+use super::{Scenario, Step};
+use crate::node::crash_tests::{Confirmed, OpenMember, abandoned, entries};
+use holdfast_replication::raft::applier::{ScrubProgress, replay};
+use holdfast_replication::raft::snapshot::RaftState;
+use holdfast_replication::raft::types::{LogEntry, Payload, Vote};
+use holdfast_state::machine::{CommandEntry, Machine, Origin};
+use holdfast_state::storage::{Batch, Engine, Engines, Memory, NextSledEngines, Sled};
+use holdfast_state::types::Timestamp;
+use holdfast_state::vfs::{MemVfs, OsVfs};
+
+pub const TASK_VARIABLE: &str = "HOLDFAST_TEST_RECOVERY";
+/// Each write to this file is a [`Confirmed`]. That orders it among the recorded operations without a clock. The first
+/// one marks the end of the preparation.
+pub const CONFIRMATIONS_FILE: &str = "confirmations";
+/// The exit code of a completed task. A program that runs no test would exit with 0.
+pub const DONE: i32 = 42;
+
+/// More entries than any scenario and its recoveries write.
+const ENTRIES: u64 = 90;
+/// sled can loop forever on damaged files.
+const TIME_LIMIT_SECONDS: u32 = 300;
+
+static KILLS_AFTER_STEP: AtomicBool = AtomicBool::new(false);
+
+/// What a child process does.
+#[derive(Serialize, Deserialize)]
+pub struct Task {
+    pub dir: PathBuf,
+    /// What was confirmed before the crash to recover from. `None` runs the scenario's steps instead.
+    pub recovers: Option<Confirmed>,
+    /// See [`Scenario::hashes`].
+    pub hashes: Vec<u64>,
+}
+
+impl Task {
+    pub fn of_this_process() -> Option<Task> {
+        Some(serde_json::from_str(&std::env::var(TASK_VARIABLE).ok()?).expect("a task"))
+    }
+
+    pub fn run(&self, scenario: &Scenario) -> ! {
+        // SAFETY: sets a timer of this process, and touches no memory.
+        unsafe { libc::alarm(TIME_LIMIT_SECONDS) };
+        let confirmed = self.recovers.unwrap_or_default();
+        let mut member =
+            Member { scenario, task: self, open: None, confirmed, confirmations: None };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let ended = runtime.expect("a runtime").block_on(async {
+            if self.recovers.is_some() { member.recover().await } else { member.live().await }
+        });
+        ended.unwrap_or_else(|error| panic!("{error}"));
+        drop(member);
+        std::process::exit(DONE)
+    }
+}
+
+impl Scenario {
+    fn entry(&self, index: u64) -> LogEntry {
+        let usual = entries(index..=index).remove(0);
+        let Some(command) = (self.command)(index) else { return usual };
+        let (at, origin) = (Timestamp(index), Origin::default());
+        let encoded = CommandEntry { at, origin, command, principal: None }.encode();
+        LogEntry { payload: EntryPayload::Normal(Payload(encoded)), ..usual }
+    }
+
+    /// The hash of the state after each entry, from a machine without storage.
+    pub(super) fn hashes(&self) -> Vec<u64> {
+        let mut machine = Machine::load(&Memory::new()).expect("an empty state");
+        let hash_after = |index| {
+            replay(&mut machine, &mut RaftState::default(), &self.entry(index)).expect("applied");
+            machine.hash()
+        };
+        (0..ENTRIES).map(hash_after).collect()
+    }
+}
+
+struct Member<'a> {
+    scenario: &'a Scenario,
+    task: &'a Task,
+    open: Option<OpenMember>,
+    confirmed: Confirmed,
+    confirmations: Option<File>,
+}
+
+impl Member<'_> {
+    async fn live(&mut self) -> io::Result<()> {
+        self.take_all(self.scenario.preparation).await?;
+        self.allow_crashes()?;
+        self.take_all(self.scenario.steps).await
+    }
+
+    /// The purge keeps the log from making up for a state that the first start has damaged.
+    async fn recover(&mut self) -> io::Result<()> {
+        let migrates = self.scenario.steps.contains(&Step::Migrate);
+        let start = if migrates { Step::Migrate } else { Step::Start };
+        self.allow_crashes()?;
+        self.take(start).await?;
+        let next = self.next_index().await?;
+        self.take_all(&[Step::Vote, Step::Write(next), Step::Purge, Step::Write(next + 1), start])
+            .await
+    }
+
+    fn allow_crashes(&mut self) -> io::Result<()> {
+        self.confirmations = Some(File::create(self.task.dir.join(CONFIRMATIONS_FILE))?);
+        self.confirm(self.confirmed)
+    }
+
+    fn confirm(&mut self, confirmed: Confirmed) -> io::Result<()> {
+        self.confirmed = confirmed;
+        let Some(file) = &mut self.confirmations else { return Ok(()) };
+        file.write_all(&serde_json::to_vec(&confirmed)?)
+    }
+
+    async fn take_all(&mut self, steps: &[Step]) -> io::Result<()> {
+        for step in steps {
+            self.take(*step)
+                .await
+                .map_err(|error| io::Error::other(format!("{step:?}: {error}")))?;
+        }
+        Ok(())
+    }
+
+    async fn take(&mut self, step: Step) -> io::Result<()> {
+        let cache_bytes = self.scenario.cache_bytes;
+        match step {
+            Step::Start => self.start(Arc::new(SteppingEngines { cache_bytes })).await?,
+            Step::Migrate => self.start(Arc::new(NextSledEngines { cache_bytes })).await?,
+            Step::Vote => {
+                // No entry has a later term than 3.
+                let vote = self.confirmed.vote.max(3) + 1;
+                self.open().log.save_vote(&Vote::new(vote, 7)).await?;
+                self.confirm(Confirmed { vote, ..self.confirmed })?;
+            }
+            Step::Conflict => {
+                let next = self.next_index().await?;
+                self.open().append((next..next + 3).map(|it| abandoned(2, it)).collect()).await?;
+                self.truncate_unapplied().await?;
+            }
+            Step::Write(last) => self.write(last).await?,
+            Step::WriteEach(last) => {
+                for index in self.next_index().await?..=last {
+                    self.write(index).await?;
+                }
+            }
+            Step::Scrub => while self.open().applier.scrub(20).await? == ScrubProgress::Some {},
+            Step::Purge => {
+                let mut builder = self.open().applier.get_snapshot_builder().await;
+                let flushed = builder.build_snapshot().await?.meta.last_log_id;
+                self.open().log.purge(flushed.expect("an entry was applied")).await?;
+            }
+            Step::AwaitMerge => {
+                let first =
+                    self.task.dir.join("data/state/state-1/metadata/snapshot_0000000000000000");
+                eventually_blocking(SOON, "sled merges", || (!first.exists()).then_some(()));
+            }
+            Step::Install(index) => self.install(index).await?,
+            Step::Kill => std::process::exit(DONE),
+            Step::KillInDelete(index) => {
+                KILLS_AFTER_STEP.store(true, Ordering::Relaxed);
+                self.write(index).await?;
+                panic!("the delete had no steps");
+            }
+        }
+        Ok(())
+    }
+
+    fn open(&mut self) -> &mut OpenMember {
+        self.open.as_mut().expect("the first step is a start")
+    }
+
+    /// Every start compares the member's data with what it has confirmed.
+    async fn start(&mut self, engines: Arc<dyn Engines>) -> io::Result<()> {
+        self.open = None;
+        let started =
+            OpenMember::start_in(Arc::new(OsVfs), &self.task.dir.join("data"), engines).await;
+        let open = self.open.insert(started.map_err(io::Error::other)?);
+        let checked = open.check(self.confirmed, &self.task.hashes, |it| self.scenario.entry(it));
+        checked.await.map_err(io::Error::other)?;
+        self.truncate_unapplied().await
+    }
+
+    async fn truncate_unapplied(&mut self) -> io::Result<()> {
+        let (applied, _) = self.open().applier.applied_state().await?;
+        self.open().log.truncate_after(applied).await
+    }
+
+    async fn next_index(&mut self) -> io::Result<u64> {
+        let (applied, _) = self.open().applier.applied_state().await?;
+        Ok(applied.map_or(0, |applied| applied.index + 1))
+    }
+
+    async fn write(&mut self, last: u64) -> io::Result<()> {
+        let indices = self.next_index().await?..=last;
+        let entries = indices.clone().map(|it| self.scenario.entry(it)).collect();
+        self.open().append(entries).await?;
+        self.confirm(Confirmed { stored: last, ..self.confirmed })?;
+        self.open().apply(indices).await
+    }
+
+    async fn install(&mut self, index: u64) -> io::Result<()> {
+        let mut donor = OpenMember::start(&MemVfs::default()).await.map_err(io::Error::other)?;
+        donor.append((0..=index).map(|it| self.scenario.entry(it)).collect()).await?;
+        donor.apply(0..=index).await?;
+        let state = donor.applier.get_current_snapshot().await?.expect("a state");
+        self.open().applier.install_snapshot(&state.meta, state.snapshot).await?;
+        self.confirm(Confirmed { stored: index, ..self.confirmed })?;
+        self.open().log.purge(state.meta.last_log_id.expect("an entry was applied")).await
+    }
+}
+
+struct SteppingEngines {
+    cache_bytes: usize,
+}
+
+impl Engines for SteppingEngines {
+    fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>> {
+        Ok(Box::new(Stepping(Sled::open(dir, self.cache_bytes)?)))
+    }
+}
+
+/// The real engine, as in a member that is short of memory and therefore writes large deletes in steps.
+struct Stepping(Sled);
+
+impl Engine for Stepping {
+    fn lacks_memory_for(&self, _: usize) -> bool {
+        true
+    }
+
+    fn relieve_memory(&mut self) -> io::Result<()> {
+        self.0.flush()?;
+        if KILLS_AFTER_STEP.load(Ordering::Relaxed) {
+            std::process::exit(DONE);
+        }
+        Ok(())
+    }
+
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
+        self.0.write_batch(batch)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        self.0.get(key)
+    }
+
+    fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
+        self.0.scan(prefix, visit)
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
+}

@@ -1,0 +1,11 @@
+//! Raft with its log and network, the fan-out of events to watchers, and the sharing of time and memory among clients.
+//!
+//! This crate is internal. `docs/internals/architecture.md` shows its place among the others.
+
+pub mod blocking;
+pub mod budget;
+pub mod dial;
+pub mod fair;
+pub mod payer;
+pub mod raft;
+pub mod watch;

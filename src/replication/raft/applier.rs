@@ -1,0 +1,554 @@
+//! openraft's state machine: applies committed entries to the [`Machine`], in log order.
+//!
+//! Outcomes are computed in memory. Changes go to the state writer in batches, each with its applied index, so
+//! the engine always holds a state that this member actually passed through. Building a snapshot only flushes
+//! the engine; the log up to that index can then be purged.
+//!
+//! While sessions are busy, a batch stays open, so that most of their places end before they are stored. If the member
+//! stops meanwhile, its next start applies those entries again. No timer is needed: while a lease exists,
+//! the leader appends an entry each second.
+//!
+//! A *long entry* deletes so many keys that its member may miss heartbeats. The leader sends the commit index before it
+//! begins. So the followers apply the entry at the same time, and wait for the leader ([`ApplyTimes::explains_silence`]).
+
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::{Stream, StreamExt};
+use openraft::EntryPayload;
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use tokio::sync::watch;
+
+use super::apply_times::ApplyTimes;
+use super::log_retention::LogRetention;
+use super::log_store::LogStore;
+use super::notices;
+use super::snapshot::{RaftState, SnapshotData, stage};
+use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
+use super::wire;
+use crate::blocking::blocking;
+use holdfast_state::clock::Clock;
+use holdfast_state::machine::{
+    Command, CommandEntry, Fault, Machine, Outcome, Position, SessionAction, SessionCommand,
+};
+use holdfast_state::metrics::{Counter, Gauge, return_unused_memory};
+use holdfast_state::mutant;
+use holdfast_state::storage::{Batch, Engine, FlatBatch, StateDir, StateWriter};
+use holdfast_state::types::MemberId;
+
+/// The engine key of [`RaftState`]. The machine uses other keys.
+pub(super) const RAFT_STATE_KEY: &[u8] = b"a";
+
+/// The work after which the applier yields to other tasks. A command counts as its events, and at least as one.
+const WORK_PER_YIELD: usize = 256;
+
+/// An entry that deletes this many keys is long. With a tenth of a core, it takes a third of the default election timeout.
+const LONG_ENTRY_KEYS: usize = 10_000;
+/// The pauses before a long entry. Followers do not acknowledge a commit index, so there is no event to wait for. It passes
+/// several tasks on its way to the socket, and each pause lets at least one of them run, even in a throttled process.
+const COMMIT_PAUSES: [Duration; 10] = [Duration::from_millis(1); 10];
+
+/// A batch stays open until it has this size. That is several thousand locks.
+const MAX_OPEN_BYTES: usize = 768 << 10;
+
+/// About what a small command stores.
+const USUAL_CHANGE_BYTES: usize = 320;
+
+/// What the observer receives for each applied entry.
+pub enum Observed<'a> {
+    Entry {
+        position: Position,
+        entry: &'a CommandEntry,
+        outcome: Outcome,
+        /// False while more commands of the same log entry follow.
+        is_last: bool,
+    },
+    /// The first entry of a term, or a change of membership.
+    Other { position: Position, membership: Option<Membership> },
+    /// A snapshot has replaced the state. The outcomes of the entries that it covers are unknown.
+    Installed { position: Position, membership: Membership },
+}
+
+/// Called in log order, on the task that applies entries, so it must neither block nor await. The machine is
+/// in the state after the entry.
+pub type Observer = Box<dyn FnMut(&Machine, Observed<'_>) + Send + Sync>;
+
+/// The machine, shared between the applier and readers of its small tables.
+pub type SharedMachine = Arc<Mutex<Machine>>;
+
+/// Measures how long entries take to apply. No outcome depends on it.
+pub struct ApplyTiming {
+    pub clock: Arc<dyn Clock>,
+    pub slow_after: Duration,
+    /// Entries that took longer than `slow_after`.
+    pub slow: Arc<Counter>,
+    pub times: Arc<ApplyTimes>,
+    /// The number of snapshots being installed.
+    pub installing: Arc<Gauge>,
+}
+
+/// Handles a received snapshot that does not fit in memory alongside the current state.
+///
+/// Such a snapshot is activated on disk only, and the process must restart to load it.
+pub struct MemoryLimit {
+    /// Whether a state with this many bytes of keys and values can be loaded now.
+    pub fits_in_memory: Arc<dyn Fn(u64) -> bool + Send + Sync>,
+    /// Set once this process must be replaced. It applies no more entries.
+    pub restart: watch::Sender<bool>,
+}
+
+/// The result of removing compacted records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScrubProgress {
+    All,
+    Some,
+    /// A snapshot, a backup or a long read needs the history, so nothing can be removed now.
+    Blocked,
+}
+
+pub struct Applier {
+    machine: SharedMachine,
+    writer: Arc<StateWriter>,
+    home: Arc<StateDir>,
+    state: RaftState,
+    /// The changes that precede those of the present batch.
+    unsent: FlatBatch,
+    /// Whether the last entry lets them wait, and they have not been sent since.
+    stays_open: bool,
+    observer: Observer,
+    timing: ApplyTiming,
+    log_retention: Arc<LogRetention>,
+    /// `None` where memory is not limited.
+    memory_limit: Option<MemoryLimit>,
+    /// Needed if large entries arrive as stubs.
+    log: Option<LogStore>,
+}
+
+impl Applier {
+    /// Loads the state from `engine`.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be read. The member must not start then.
+    pub fn load(engine: &dyn Engine) -> Result<(Machine, RaftState), Fault> {
+        let machine = Machine::load(engine)?;
+        let state = match engine.get(RAFT_STATE_KEY)? {
+            None => RaftState::default(),
+            Some(bytes) => decode_state(&bytes)?,
+        };
+        Ok((machine, state))
+    }
+
+    pub fn new(
+        machine: SharedMachine,
+        state: RaftState,
+        writer: Arc<StateWriter>,
+        home: Arc<StateDir>,
+        observer: Observer,
+        timing: ApplyTiming,
+    ) -> Applier {
+        let (log_retention, memory_limit, unsent, stays_open) = Default::default();
+        Applier {
+            machine,
+            writer,
+            home,
+            state,
+            unsent,
+            stays_open,
+            observer,
+            timing,
+            log_retention,
+            memory_limit,
+            log: None,
+        }
+    }
+
+    /// Adds a memory limit for received states.
+    pub fn with_memory_limit(self, memory_limit: MemoryLimit) -> Applier {
+        Applier { memory_limit: Some(memory_limit), ..self }
+    }
+
+    /// Reads the entries that arrive as stubs from `log`.
+    pub fn with_log(self, log: LogStore) -> Applier {
+        Applier { log: Some(log), ..self }
+    }
+
+    /// Tracks the log entries that must be retained for outgoing snapshots.
+    pub fn log_retention(&self) -> Arc<LogRetention> {
+        self.log_retention.clone()
+    }
+
+    /// Applies one log entry, and adds the changes to `batch`. Returns its work.
+    async fn apply_one(&mut self, entry: &LogEntry, batch: &mut Batch) -> Result<usize, Fault> {
+        let commands = decode(entry)?;
+        if !self.is_long(&commands) {
+            return self.apply_commands(entry, &commands, batch);
+        }
+        // The commit index may be kept back on its way, and then passes the remaining tasks.
+        for pause in [&COMMIT_PAUSES[..], &[notices::MAX_DELAY], &COMMIT_PAUSES].concat() {
+            tokio::time::sleep(pause).await;
+        }
+        let began_at = self.timing.clock.monotonic();
+        self.timing.times.record_long_entry(began_at, None);
+        // After a start, the allocator still has the memory that loading the state has freed.
+        return_unused_memory();
+        let work = self.apply_commands(entry, &commands, batch);
+        self.timing.times.record_long_entry(began_at, Some(self.timing.clock.monotonic()));
+        work
+    }
+
+    fn is_long(&self, commands: &[CommandEntry]) -> bool {
+        let machine = || self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let deletes = commands.iter().flat_map(|it| it.command.bulk_deletes());
+        deletes.map(|it| machine().keys_in(&it)).sum::<usize>() >= LONG_ENTRY_KEYS
+    }
+
+    fn apply_commands(
+        &mut self,
+        entry: &LogEntry,
+        commands: &[CommandEntry],
+        batch: &mut Batch,
+    ) -> Result<usize, Fault> {
+        let (position, mut work) = (position(entry.log_id), 0);
+        if self.unsent.keys() == 0 {
+            self.unsent = FlatBatch::with_capacity((1 + commands.len()) * USUAL_CHANGE_BYTES);
+        }
+        let mut started_at = self.timing.clock.monotonic();
+        for (at, command) in commands.iter().enumerate() {
+            work += self.apply_timed(
+                position,
+                command,
+                at + 1 == commands.len(),
+                batch,
+                &mut started_at,
+            )?;
+        }
+        if commands.is_empty() {
+            let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let membership = apply_membership(&mut machine, &mut self.state, entry, batch);
+            (self.observer)(&machine, Observed::Other { position, membership });
+        }
+        self.state.applied = Some(entry.log_id);
+        self.stays_open = matches!(
+            commands[..],
+            [
+                _,
+                ..,
+                CommandEntry {
+                    command: Command::Session(SessionCommand {
+                        action: SessionAction::Enter(_) | SessionAction::Leave { .. },
+                        ..
+                    }),
+                    ..
+                }
+            ]
+        );
+        Ok(work.max(1))
+    }
+
+    /// Applies one command, and logs a warning if it takes long. Returns its work, and advances `started_at`.
+    fn apply_timed(
+        &mut self,
+        position: Position,
+        entry: &CommandEntry,
+        is_last: bool,
+        batch: &mut Batch,
+        started_at: &mut Duration,
+    ) -> Result<usize, Fault> {
+        let (succeeded, work) = {
+            let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let outcome = machine.apply_into(position, entry, batch, &mut self.unsent)?;
+            let done = (outcome.reply.is_ok(), outcome.events.len().max(1));
+            (self.observer)(&machine, Observed::Entry { position, entry, outcome, is_last });
+            done
+        };
+        let took = self.timing.clock.monotonic().saturating_sub(*started_at);
+        *started_at += took;
+        if let Some(operation) = entry.command.operation() {
+            self.timing.times.for_operation(operation).observe(took, succeeded);
+        }
+        if took >= self.timing.slow_after {
+            self.timing.slow.increment();
+            let index = position.index;
+            tracing::warn!(index, took_ms = took.as_millis() as u64, "apply took too long");
+        }
+        Ok(work)
+    }
+
+    /// Sends the changes to the state writer in one batch with the applied index, unless that stays open.
+    async fn persist(&mut self, mut batch: Batch) -> io::Result<()> {
+        let Some(applied) = self.state.applied else { return Ok(()) };
+        self.unsent.append(&mut batch);
+        self.stays_open = self.stays_open
+            && self.unsent.len_bytes() < MAX_OPEN_BYTES
+            && !self.machine.lock().unwrap_or_else(PoisonError::into_inner).leases().is_empty();
+        if self.stays_open {
+            return Ok(());
+        }
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner).finish_batch(&mut batch);
+        if mutant::is("applied-index-apart") {
+            self.send(applied.index, &mut batch).await?;
+        }
+        batch.put(RAFT_STATE_KEY, encode_state(&self.state)?);
+        self.send(applied.index, &mut batch).await
+    }
+
+    async fn close_batch(&mut self) -> io::Result<()> {
+        if std::mem::take(&mut self.stays_open) {
+            self.persist(Batch::default()).await
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn send(&mut self, index: u64, batch: &mut Batch) -> io::Result<()> {
+        self.unsent.append(batch);
+        self.writer.send_flat(index, std::mem::take(&mut self.unsent)).await
+    }
+
+    /// Removes up to about `budget` compacted records.
+    pub async fn scrub(&mut self, budget: usize) -> io::Result<ScrubProgress> {
+        let mut batch = Batch::default();
+        let scrubbed = {
+            let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            match machine.scrub(budget, &mut batch) {
+                false => ScrubProgress::All,
+                true if machine.is_history_pinned() => ScrubProgress::Blocked,
+                true => ScrubProgress::Some,
+            }
+        };
+        if batch != Batch::default() {
+            // The caller paces itself by what the state writer has done.
+            self.stays_open = false;
+            self.persist(batch).await?;
+        }
+        Ok(scrubbed)
+    }
+
+    pub fn turnover(&self) -> holdfast_state::machine::Turnover {
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner).turnover()
+    }
+
+    fn meta(&self) -> SnapshotMeta {
+        SnapshotMeta {
+            last_log_id: self.state.applied,
+            last_membership: self.state.membership.clone(),
+        }
+    }
+
+    fn image(&self) -> SnapshotData {
+        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = self.state.applied.map_or(0, |applied| applied.index);
+        SnapshotData::Image(Box::new(machine.image()), self.log_retention.begin_snapshot(index))
+    }
+}
+
+/// Applies a change of membership, if `entry` contains one, and returns the new membership.
+fn apply_membership(
+    machine: &mut Machine,
+    state: &mut RaftState,
+    entry: &LogEntry,
+    batch: &mut Batch,
+) -> Option<Membership> {
+    let EntryPayload::Membership(membership) = &entry.payload else { return None };
+    let membership = Membership::new(Some(entry.log_id), membership.clone());
+    let before = std::mem::replace(&mut state.membership, membership.clone());
+    let is_member = |id: &u64| membership.membership().get_node(id).is_some();
+    let removed = before.nodes().map(|(id, _)| *id).filter(|id| !is_member(id));
+    machine.retire(removed.map(MemberId), batch);
+    Some(membership)
+}
+
+/// The commands of an entry. Empty for entries that raft makes for itself.
+fn decode(entry: &LogEntry) -> Result<Vec<CommandEntry>, Fault> {
+    match &entry.payload {
+        EntryPayload::Normal(payload) => CommandEntry::decode_all(entry.log_id.index, &payload.0),
+        EntryPayload::Blank | EntryPayload::Membership(_) => Ok(Vec::new()),
+    }
+}
+
+/// Applies one entry to the state of a stopped member, in memory only.
+///
+/// # Errors
+///
+/// If the entry cannot be decoded or does not fit the state. The state is then incomplete.
+pub fn replay(machine: &mut Machine, state: &mut RaftState, entry: &LogEntry) -> Result<(), Fault> {
+    let batch = &mut Batch::default();
+    for command in decode(entry)? {
+        machine.apply_into(position(entry.log_id), &command, batch, &mut FlatBatch::default())?;
+        machine.finish_batch(batch);
+    }
+    apply_membership(machine, state, entry, batch);
+    state.applied = Some(entry.log_id);
+    Ok(())
+}
+
+fn position(log_id: LogId) -> Position {
+    Position { term: log_id.committed_leader_id().term, index: log_id.index }
+}
+
+pub(super) fn encode_state(state: &RaftState) -> io::Result<Vec<u8>> {
+    let stored = wire::RaftState::from(state);
+    bincode::serde::encode_to_vec(stored, bincode::config::standard()).map_err(io::Error::other)
+}
+
+fn decode_state(bytes: &[u8]) -> Result<RaftState, Fault> {
+    // A membership consists of ids and URLs, far below this limit.
+    let config = bincode::config::standard().with_limit::<{ 1 << 20 }>();
+    match bincode::serde::decode_from_slice::<wire::RaftState<'_>, _>(bytes, config) {
+        Ok((state, _)) => Ok(state.into()),
+        Err(error) => {
+            Err(Fault::Corrupt { what: "raft state".to_owned(), reason: error.to_string() })
+        }
+    }
+}
+
+impl RaftStateMachine<Raft> for Applier {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), io::Error> {
+        Ok((self.state.applied, self.state.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    where
+        S: Stream<Item = Result<EntryResponder<Raft>, io::Error>> + Unpin + openraft::OptionalSend,
+    {
+        let mut batch = Batch::default();
+        let mut since_yield = 0;
+        while let Some(next) = entries.next().await {
+            let (mut entry, responder) = next?;
+            if let Some(log) = &self.log {
+                entry = log.whole(entry).await?;
+            }
+            since_yield += self.apply_one(&entry, &mut batch).await.map_err(io::Error::other)?;
+            if let Some(responder) = responder {
+                responder.send(());
+            }
+            if since_yield >= WORK_PER_YIELD {
+                since_yield = 0;
+                self.persist(std::mem::take(&mut batch)).await?;
+                tokio::task::yield_now().await;
+            }
+        }
+        if since_yield > 0 {
+            self.persist(batch).await?;
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        // After an error, the builder's flush fails with it too.
+        let _ = self.close_batch().await;
+        Builder { meta: self.meta(), writer: self.writer.clone() }
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> Result<(), io::Error> {
+        if mutant::is("batch-outlives-state") {
+            self.stays_open = false;
+        }
+        self.close_batch().await?;
+        let gauge = self.timing.installing.clone();
+        let _installing = gauge.enter();
+        let state =
+            RaftState { applied: meta.last_log_id, membership: meta.last_membership.clone() };
+        let home = self.home.clone();
+        let stored = encode_state(&state)?;
+        let simulated = home.is_simulated();
+        let fits_in_memory =
+            self.memory_limit.as_ref().map(|memory_limit| memory_limit.fits_in_memory.clone());
+        let loaded = blocking(simulated, move || {
+            let mut staged = match snapshot {
+                SnapshotData::StagedState(staged) => staged.into_inner(),
+                SnapshotData::Image(image, _) => stage(*image, &home)?,
+                SnapshotData::Durable => {
+                    return Err(io::Error::other("a member cannot install its own state"));
+                }
+            };
+            let mut batch = Batch::default();
+            batch.put(RAFT_STATE_KEY, stored);
+            staged.engine().apply(batch)?;
+            if mutant::is("snapshot-unsynced") && fits_in_memory.is_none() {
+                let machine = Machine::load(staged.engine()).map_err(io::Error::other)?;
+                return Ok(Some((home.activate(staged)?, machine)));
+            }
+            staged.engine().flush()?;
+            if fits_in_memory.is_some_and(|fits_in_memory| !fits_in_memory(staged.data_bytes)) {
+                drop(home.activate(staged)?);
+                return Ok(None);
+            }
+            let machine = Machine::load(staged.engine()).map_err(io::Error::other)?;
+            Ok(Some((home.activate(staged)?, machine)))
+        })
+        .await?;
+        let Some((engine, machine)) = loaded else {
+            // Stop here, because openraft would continue with a state that this process does not have.
+            if let Some(memory_limit) = &self.memory_limit {
+                memory_limit.restart.send_replace(true);
+            }
+            return std::future::pending().await;
+        };
+        let index = state.applied.map_or(0, |applied| applied.index);
+        let old = self.writer.replace(engine, index).await?;
+        let home = self.home.clone();
+        blocking(simulated, move || {
+            drop(old);
+            home.sweep()
+        })
+        .await?;
+
+        self.state = state;
+        let former = {
+            let mut shared = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+            let former = shared.exchange(machine);
+            if let Some(applied) = self.state.applied {
+                let membership = self.state.membership.clone();
+                let position = position(applied);
+                (self.observer)(&shared, Observed::Installed { position, membership });
+            }
+            former
+        };
+        blocking(simulated, move || {
+            drop(former);
+            Ok(())
+        })
+        .await
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf>, io::Error> {
+        if self.state.applied.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(SnapshotOf { meta: self.meta(), snapshot: self.image() }))
+    }
+}
+
+/// Builds a snapshot by flushing the state up to the entry last applied when the builder was created.
+pub struct Builder {
+    meta: SnapshotMeta,
+    writer: Arc<StateWriter>,
+}
+
+impl RaftSnapshotBuilder<Raft> for Builder {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> Result<SnapshotOf, io::Error> {
+        let wanted = self.meta.last_log_id.map_or(0, |id| id.index);
+        if mutant::is("purge-before-flush") {
+            return Ok(SnapshotOf { meta: self.meta.clone(), snapshot: SnapshotData::Durable });
+        }
+        let durable = self.writer.flush().await?;
+        if durable < wanted {
+            return Err(io::Error::other(format!(
+                "the state is durable up to entry {durable}, not {wanted}"
+            )));
+        }
+        Ok(SnapshotOf { meta: self.meta.clone(), snapshot: SnapshotData::Durable })
+    }
+}

@@ -1,0 +1,14 @@
+//! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`], [`jobs`],
+//! [`accounts`], [`usage`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
+
+pub(crate) mod accounts;
+pub(crate) mod convert;
+pub mod elections;
+pub(crate) mod inspector;
+pub(crate) mod jobs;
+pub(crate) mod journal;
+pub mod locks;
+pub mod monitor;
+pub(crate) mod session;
+pub mod upgrade;
+pub mod usage;

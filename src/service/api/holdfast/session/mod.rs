@@ -1,0 +1,318 @@
+//! `Locks/Session` on the member that receives it: connects the stream with each leader in turn, which may be this member.
+//!
+//! - [`convert`]: the messages;
+//! - [`downstream`], [`ledger`]: the client's end, which outlasts leaders;
+//! - [`forward`], [`link`], [`trunk`]: the way from a follower to the leader;
+//! - [`moves`], [`balance`], [`spares`], [`stay`], [`movable`]: asking clients to move, to prepare for that, or to stay.
+
+mod balance;
+mod convert;
+mod downstream;
+mod forward;
+mod ledger;
+mod link;
+mod movable;
+pub(crate) mod moves;
+mod spares;
+mod stay;
+mod trunk;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{FutureExt, Stream, StreamExt};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status, Streaming};
+
+pub(crate) use forward::ForwardedSessions;
+pub(super) use forward::Uplink;
+pub(crate) use movable::MovableStreams;
+
+use self::downstream::Downstream;
+use super::locks::StreamPermit;
+use crate::api::grpc::callers;
+use crate::api::grpc::connection::Connection;
+use crate::api::grpc::status::{self, LockRefusal};
+use holdfast_member::concurrency::session::messages::{Begin, FromClient, ToClient};
+use holdfast_member::concurrency::session::{self, Client, Messages};
+use holdfast_member::node::{Credentials, Node, Role, until_true};
+use holdfast_replication::budget::{CallMemory, Charge};
+use holdfast_rpc::pb::holdfastpb::{self as pb, Reason};
+use holdfast_state::machine::{LASTING_SESSIONS_SINCE, SESSIONS_SINCE};
+use holdfast_state::mutant;
+use holdfast_state::types::LeaseId;
+
+/// How long a new stream may take to send its first message.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stream waits for the next leader. A failover takes far less, even on members with a tenth of a core.
+const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Marks the end of a stream at a member that follows the next leader. The client can attach over the same connection.
+const ATTACH_HERE: &str = "holdfast-attach-here";
+/// Marks the call of a client that understands Move, KeepSpare and Stay, and has another address to move to.
+const CAN_MOVE: &str = "holdfast-can-move";
+
+/// The part of a stream that one leader serves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Leg {
+    client: SessionClient,
+    term: u64,
+    /// Its first message is no Attach of the client, but asks to resume with the present epoch.
+    is_resumed: bool,
+}
+
+/// The client of a stream, as the member that it is connected to sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct SessionClient {
+    token: Option<String>,
+    certified: Option<String>,
+    address: String,
+}
+
+impl SessionClient {
+    fn credentials(&self) -> Credentials<'_> {
+        Credentials { token: self.token.as_deref(), certified: self.certified.as_deref() }
+    }
+}
+
+/// What arrives from a client. The stream of these ends without `Gone` if nothing is known about the client.
+enum Incoming {
+    Message(pb::SessionRequest),
+    Gone,
+}
+
+type Responses = BoxStream<'static, Result<pb::SessionResponse, Status>>;
+
+/// Starts the task of a client's stream, which keeps `permit`.
+pub(super) async fn start(
+    node: Arc<Node>,
+    uplink: Arc<Uplink>,
+    movable: Arc<MovableStreams>,
+    request: Request<Streaming<pb::SessionRequest>>,
+    permit: StreamPermit,
+) -> Result<Responses, Status> {
+    if !node.supports_soon(SESSIONS_SINCE).await {
+        return Err(LockRefusal::NoSessions.into());
+    }
+    let connection = Connection::from_extensions(request.extensions());
+    connection.memory.count_as_session();
+    let address = connection.peer_address();
+    let (metadata, _, requests) = request.into_parts();
+    let Credentials { token, certified } = callers::credentials(&metadata);
+    let (token, certified) = (token.map(str::to_owned), certified.map(str::to_owned));
+    let client = SessionClient { token, certified, address };
+    let (failed, failure) = mpsc::channel(1);
+    let incoming = from_connection(requests, failed);
+
+    let (mut roles, mut leaderless, mut stopping) =
+        (node.watch_role(), node.watch_leaderless(), node.stopping());
+    let role = tokio::select! {
+        biased;
+        () = until_true(&mut stopping) => return Err(LockRefusal::Stopping.into()),
+        Ok(role) = roles.wait_for(|role| role.leader.is_some()) => *role,
+        () = until_true(&mut leaderless) => return Err(LockRefusal::NoLeader.into()),
+    };
+    // The leader decides about the login. This only counts the connection for its user at a follower too.
+    let is_user_known = role.leader == Some(node.identity().member_id)
+        || node.caller_now(client.credentials()).is_ok();
+    let (downstream, responses) = Downstream::new(incoming, connection.memory.charge());
+    let responses = responses.inspect(charge_user(node.clone(), is_user_known));
+    let memory = connection.memory.clone();
+    let responses = match metadata.get(CAN_MOVE).is_some_and(|value| value == "1") {
+        true => movable.add(responses).left_stream(),
+        false => responses.right_stream(),
+    };
+    let (ended, end) = oneshot::channel();
+    // The task outlives the client's connection.
+    node.clone().spawn(async move {
+        let _open = (permit, node.meters().sessions.enter());
+        let result = tokio::select! {
+            biased;
+            result = follow_leaders(&node, &uplink, role, client, memory, &downstream) => result,
+            () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
+        };
+        // Fails if the client no longer reads.
+        let _ = ended.send(result);
+    });
+    // If a message could not be read, the task has taken that for the client's end.
+    Ok(with_end(responses, end).chain(ReceiverStream::new(failure).take(1).map(Err)).boxed())
+}
+
+/// Connects the client with the leader of `role`, and then with its successors.
+async fn follow_leaders(
+    node: &Arc<Node>,
+    uplink: &Uplink,
+    mut role: Role,
+    client: SessionClient,
+    memory: CallMemory,
+    downstream: &Downstream,
+) -> Result<(), Status> {
+    Box::pin(check_room(node, &client, memory, downstream)).await?;
+    let (mut leg, first_term) = (Leg { client, term: role.term, is_resumed: false }, role.term);
+    loop {
+        // A leader of an earlier release may pass commands on to its successor.
+        let may_resume = node.supports(LASTING_SESSIONS_SINCE);
+        // Boxed, so that a stream keeps room for only one of them.
+        let served = match role.leader == Some(node.identity().member_id) {
+            true => serve_here(node, &leg, downstream).boxed(),
+            false => forward::to_leader(node, uplink, role, &leg, downstream).boxed(),
+        };
+        let Err(mut status) = served.await else { return Ok(()) };
+        match status::reason_of(&status) {
+            Some(Reason::NoLeader | Reason::OutcomeUnknown | Reason::Stopping) => {}
+            // The former leader may have committed the Attach that was repeated.
+            Some(Reason::Superseded) if role.term > first_term && downstream.is_beginning() => {
+                return Err(LockRefusal::OutcomeUnknown.into());
+            }
+            _ => return Err(status),
+        }
+        let Some(next) = Box::pin(next_leader(node, uplink, downstream, role.term)).await else {
+            return Err(status);
+        };
+        let Some(is_resumed) = downstream.resume().filter(|_| may_resume) else {
+            status.metadata_mut().insert(ATTACH_HERE, MetadataValue::from_static("true"));
+            return Err(status);
+        };
+        (role, leg.term, leg.is_resumed) = (next, next.term, is_resumed);
+    }
+}
+
+/// Refuses a new session of a user that has its share. One that attaches may hold locks, and gets all that is left.
+async fn check_room(
+    node: &Node,
+    client: &SessionClient,
+    memory: CallMemory,
+    downstream: &Downstream,
+) -> Result<(), Status> {
+    if !memory.is_crowded() {
+        return Ok(());
+    }
+    let mut is_returning =
+        tokio::time::timeout(BEGIN_TIMEOUT, downstream.begins_with_attach()).await == Ok(true);
+    if mutant::is("full-member-refuses-attach") {
+        is_returning = false;
+    }
+    if is_returning {
+        return Ok(());
+    }
+    // The leader reports a wrong token. This only counts the connection for its user.
+    _ = node.caller(client.credentials()).await;
+    Ok(memory.check_share()?)
+}
+
+/// Counts the connection for the user of its session. This member may not know a token that only the session remembers.
+fn charge_user(node: Arc<Node>, mut is_known: bool) -> impl FnMut(&pb::SessionResponse) {
+    let mut lease = None;
+    move |message| {
+        if let Some(pb::session_response::Response::Attached(attached)) = &message.response {
+            lease = Some(LeaseId(attached.lease));
+        }
+        // A follower may apply a new session only after its first answer.
+        is_known = is_known || lease.is_some_and(|lease| node.charge_user_of_session(lease));
+    }
+}
+
+async fn next_leader(
+    node: &Node,
+    uplink: &Uplink,
+    downstream: &Downstream,
+    term: u64,
+) -> Option<Role> {
+    let deadline = tokio::time::Instant::now() + NEXT_LEADER_TIMEOUT;
+    node.scheduler().note_displaced_session();
+    downstream.await_turn(uplink.idle_moves.clone()).await;
+    let mut roles = node.watch_role();
+    let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
+    let next = *tokio::time::timeout_at(deadline, next).await.ok()?.ok()?;
+    Some(next).filter(|_| !*node.stopping().borrow())
+}
+
+async fn serve_here(node: &Node, leg: &Leg, downstream: &Downstream) -> Result<(), Status> {
+    let (to_client, mut lists) = mpsc::channel(1);
+    let serving = serve(node, leg, downstream.requests(), to_client, downstream.memory()).boxed();
+    let delivering = async {
+        while let Some((messages, charge)) = lists.recv().await {
+            downstream
+                .deliver(messages.into_iter().map(|it| convert::to_client(node, it)), charge)
+                .await;
+        }
+    };
+    tokio::join!(biased; serving, delivering).0
+}
+
+/// The messages of a client, and then `Gone`. Sends the error of a message that cannot be read to `failed`.
+fn from_connection(
+    requests: Streaming<pb::SessionRequest>,
+    failed: mpsc::Sender<Status>,
+) -> BoxStream<'static, Incoming> {
+    let next = |state: Option<(Streaming<pb::SessionRequest>, mpsc::Sender<Status>)>| async move {
+        let (mut requests, failed) = state?;
+        Some(match requests.message().await {
+            Ok(Some(message)) => (Incoming::Message(message), Some((requests, failed))),
+            Ok(None) => (Incoming::Gone, None),
+            Err(error) => {
+                // Fails if the client no longer reads.
+                let _ = failed.try_send(status::from_stream_error(error));
+                (Incoming::Gone, None)
+            }
+        })
+    };
+    futures::stream::unfold(Some((requests, failed)), next).boxed()
+}
+
+/// Serves `leg` on the leader.
+async fn serve(
+    node: &Node,
+    leg: &Leg,
+    mut incoming: BoxStream<'_, Incoming>,
+    to_client: mpsc::Sender<Messages<ToClient>>,
+    memory: Charge,
+) -> Result<(), Status> {
+    let first = match tokio::time::timeout(BEGIN_TIMEOUT, incoming.next()).await {
+        Ok(Some(Incoming::Message(message))) => Some(message),
+        Ok(_) => None,
+        Err(_) => return Err(status::late_first_message()),
+    };
+    let begin = convert::begin(first, leg.is_resumed)?;
+    if let Begin::Attach { lease, .. } = &begin {
+        note_attach(node, leg, *lease);
+        if let Some(tick) = node.attach_tick() {
+            tokio::time::sleep_until(tick).await;
+        }
+    }
+    let mut refusal = None;
+    let from_client = incoming.map(|incoming| match incoming {
+        Incoming::Message(message) => convert::from_client(node, message),
+        Incoming::Gone => Ok(Some(FromClient::Gone)),
+    });
+    let from_client = from_client
+        .scan((), |(), message| std::future::ready(message.map_err(|it| refusal = Some(it)).ok()))
+        .filter_map(std::future::ready);
+    let (credentials, address) = (leg.client.credentials(), &leg.client.address);
+    let client = Client { credentials, address, memory: &memory, term: leg.term };
+    let served = session::serve(node, client, begin, from_client, to_client).await;
+    served.map_err(status::session_status)?;
+    refusal.map_or(Ok(()), Err)
+}
+
+/// Reports an Attach and its user to the scheduler. A caller without a login cannot begin a takeover.
+fn note_attach(node: &Node, leg: &Leg, lease: LeaseId) {
+    let caller = node.session_caller(leg.client.credentials(), lease);
+    if caller.is_ok_and(|it| it.check_user().is_ok()) {
+        node.scheduler().note_displaced_session();
+    }
+}
+
+/// `messages`, and then the error with which their task has ended, if any.
+fn with_end<T: Send + 'static>(
+    messages: impl Stream<Item = T> + Send + 'static,
+    end: oneshot::Receiver<Result<(), Status>>,
+) -> BoxStream<'static, Result<T, Status>> {
+    let error = |end: Result<Result<(), Status>, _>| {
+        std::future::ready(end.unwrap_or_else(|_| Err(LockRefusal::Stopping.into())).err().map(Err))
+    };
+    messages.map(Ok).chain(futures::stream::once(end).filter_map(error)).boxed()
+}

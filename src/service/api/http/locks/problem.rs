@@ -1,0 +1,119 @@
+//! The errors of `/v1/locks`: a status, a word for programs, and a text for people.
+
+use axum::response::{IntoResponse, Response};
+use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::{HeaderValue, StatusCode};
+use serde_json::json;
+use tonic::Status;
+
+use crate::api::grpc::status;
+use holdfast_member::node::Failure;
+use holdfast_rpc::pb::holdfastpb::Reason;
+
+pub struct Problem {
+    status: StatusCode,
+    pub(super) error: &'static str,
+    message: String,
+}
+
+impl Problem {
+    pub fn new(status: StatusCode, error: &'static str, message: impl Into<String>) -> Problem {
+        Problem { status, error, message: message.into() }
+    }
+
+    pub fn bad_request(message: impl Into<String>) -> Problem {
+        Problem::new(StatusCode::BAD_REQUEST, "bad_request", message)
+    }
+
+    pub fn unauthenticated(cause: &str) -> Problem {
+        let message = format!("{cause}: send a user and its password, or a bearer token");
+        Problem::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
+    }
+
+    pub fn unavailable(cause: &str) -> Problem {
+        let message = format!("{cause}: repeat the request, if possible at another member");
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
+    }
+
+    /// A refusal that all members make until its cause is removed.
+    fn lasting(error: &'static str, cause: &str) -> Problem {
+        let message = format!("{cause}; repeating the request does not help");
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, error, message)
+    }
+}
+
+impl From<Failure> for Problem {
+    fn from(failure: Failure) -> Problem {
+        match failure {
+            // Unlike a full store, it may concern only this member.
+            Failure::DiskFull => Problem::unavailable(&failure.to_string()),
+            _ => status::holdfast_status(failure).into(),
+        }
+    }
+}
+
+impl From<Status> for Problem {
+    fn from(status: Status) -> Problem {
+        let text = status.message().trim_start_matches("holdfast: ");
+        match status::reason_of(&status).unwrap_or_default() {
+            Reason::BadRequest => Problem::bad_request(text),
+            Reason::Unauthenticated => Problem::unauthenticated(text),
+            Reason::PermissionDenied => {
+                let needs = "the lock NAME needs readwrite on the prefix NAME/, and a handle works only for its user";
+                Problem::new(StatusCode::FORBIDDEN, "denied", format!("{text}: {needs}"))
+            }
+            Reason::TooManyRequests => {
+                Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
+            }
+            Reason::SessionEnded => Problem::unavailable("the place in the queue was removed"),
+            Reason::Superseded => Problem::unavailable("a later call has the same request_id"),
+            Reason::NoSpace => Problem::lasting("no_space", text),
+            Reason::Corrupt => Problem::lasting("corrupt", text),
+            Reason::ClusterVersion => Problem::lasting("cluster_version", text),
+            _ => Problem::unavailable(text),
+        }
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let body = json!({"error": self.error, "message": self.message});
+        let mut response = super::respond(self.status, &body);
+        let (name, value) = match self.status {
+            StatusCode::UNAUTHORIZED => {
+                (WWW_AUTHENTICATE, r#"Basic realm="holdfast", charset="UTF-8""#)
+            }
+            StatusCode::METHOD_NOT_ALLOWED => (ALLOW, "POST"),
+            _ if matches!(self.error, "overloaded" | "unavailable") => (RETRY_AFTER, "1"),
+            _ => return response,
+        };
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::http::locks::Verb;
+    use crate::api::http::locks::meters::Meters;
+    use holdfast_state::machine::Rejection;
+
+    #[test]
+    fn only_a_refusal_that_can_pass_invites_a_repetition() {
+        for (failure, error, invites) in [
+            (Rejection::NoSpace.into(), "no_space", false),
+            (Rejection::Corrupt.into(), "corrupt", false),
+            (Failure::NotYetSupported, "cluster_version", false),
+            (Failure::DiskFull, "unavailable", true),
+            (Failure::NoLeader, "unavailable", true),
+            (Failure::TooManyRequests, "overloaded", true),
+        ] {
+            let problem = Problem::from(failure);
+            assert_eq!(problem.error, error);
+            assert_eq!(problem.into_response().headers().contains_key(RETRY_AFTER), invites);
+            // It panics if the metric lacks this result.
+            Meters::new().begin(Verb::Acquire).end(error);
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! What the commands and discovery add to the crate `holdfast-client`, which has their connections and logins.
+//!
+//! [`endpoints`] explains why members do not answer, and [`tls`] has the options for encrypted connections.
+
+mod cause;
+pub mod endpoints;
+pub mod tls;
+
+use std::time::Duration;
+
+use tonic::Status;
+
+pub use self::cause::Cause;
+use crate::tls::TlsError;
+
+/// The pause between two attempts.
+pub const RETRY_PAUSE: Duration = holdfast_client::internal::Members::RETRY_PAUSE;
+
+/// Why a call failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    #[error("endpoint {0}: write http:// or https://")]
+    Scheme(String),
+    #[error("endpoint {url}: {reason}")]
+    Endpoint { url: String, reason: String },
+    #[error("TLS: {0}")]
+    Tls(#[from] TlsError),
+    #[error(
+        "no password for user {0}: give --password or --password-file, or set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
+    )]
+    NoPassword(String),
+    #[error("{0}")]
+    Password(String),
+    #[error("the cluster is out of reach: {0}")]
+    Unreachable(String),
+    #[error("{}", endpoints::rejection_message(.0))]
+    Refused(Status),
+}
+
+impl ClientError {
+    pub fn cause(&self) -> Option<Cause> {
+        match self {
+            ClientError::Refused(status) => Cause::of(status),
+            _ => None,
+        }
+    }
+
+    /// Whether the members do not provide the service.
+    pub fn is_unimplemented(&self) -> bool {
+        matches!(self, ClientError::Refused(status) if status.code() == tonic::Code::Unimplemented)
+    }
+}

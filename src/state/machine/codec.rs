@@ -1,0 +1,596 @@
+//! The encoding of entries and stored values.
+//!
+//! Each begins with a format byte; the rest is bincode with variable-length integers. Callers that store or
+//! send them add a checksum. Decoding unknown bytes returns a [`Fault`] and never panics.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+
+use bincode::config::{Configuration, Limit};
+use bincode::enc::write::SizeWriter;
+use bytes::Bytes;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::lease::LeaseTerms;
+use super::locks::{ForcedRelease, Login, MAX_HOLDERS, PlaceInfo, Registration, SessionRow, Share};
+use super::state::{Meta, PublishedMember};
+use super::version::VersionBytes;
+use super::{
+    Claim, ClusterVersion, CommandEntry, DIGEST_VERSION, Digest, Fault, OLDEST_LOGIN, Principal,
+    Record, RecordParts, Txn, schema,
+};
+use crate::types::{LeaseId, Revision, Timestamp};
+
+/// The default format. The exceptions follow.
+const FORMAT: u8 = 1;
+/// An entry with a principal, which follows the command.
+const FORMAT_WITH_PRINCIPAL: u8 = 2;
+/// An entry with a command that cluster version 0 does not have.
+const FORMAT_VERSIONED_COMMAND: u8 = 3;
+/// A [`PlaceInfo`] or [`ForcedRelease`] of cluster version 1 or later: the registration or the releaser
+/// follows the rest.
+const FORMAT_WITH_TRAILER: u8 = 2;
+/// The [`PlaceInfo`] of a session: the registration and the share follow the rest.
+const FORMAT_WITH_SHARE: u8 = 3;
+/// A tombstone as its key and former role.
+const FORMAT_WITH_ROLE: u8 = 2;
+/// A session, followed by the hash of its login.
+const FORMAT_WITH_LOGIN: u8 = 2;
+/// A session, followed by the hash and the auth revision of its login.
+const FORMAT_WITH_LOGIN_AT: u8 = 3;
+/// A lease, followed by its user.
+const FORMAT_WITH_USER: u8 = 2;
+/// The meta record with a digest.
+const FORMAT_WITH_DIGEST: u8 = 2;
+/// The meta record from cluster version 1 on. In this format and all later ones the version follows the
+/// format byte, so that a release that cannot read the rest can name the release that can.
+const FORMAT_WITH_VERSION: u8 = 3;
+
+/// The largest entry or stored value. This also limits how much memory a corrupt length can make decoding
+/// allocate.
+pub const MAX_VALUE_BYTES: usize = 64 * 1024 * 1024;
+
+/// The bytes that the decoder charges against [`MAX_VALUE_BYTES`] for each integer or length, however short
+/// its encoding.
+const NUMBER_BYTES: usize = 8;
+
+/// How deep transactions may nest in an entry; the outermost is at depth 1. Requests in protobuf or JSON
+/// cannot nest deeper than 50.
+pub const MAX_TXN_DEPTH: usize = 64;
+
+fn config()
+-> Configuration<bincode::config::LittleEndian, bincode::config::Varint, Limit<MAX_VALUE_BYTES>> {
+    bincode::config::standard().with_limit()
+}
+
+impl CommandEntry {
+    /// The entry as it is sent and stored, in a buffer of exactly its size.
+    pub fn encode(&self) -> Bytes {
+        match &self.principal {
+            principal if self.command.since() > 0 => {
+                encode_exactly(FORMAT_VERSIONED_COMMAND, &(self, principal))
+            }
+            None => encode_exactly(FORMAT, self),
+            Some(principal) => encode_exactly(FORMAT_WITH_PRINCIPAL, &(self, principal)),
+        }
+    }
+
+    /// Whether [`CommandEntry::decode`] accepts `bytes`, the result of [`CommandEntry::encode`]. An entry with very many
+    /// integers can exceed the decoder's limit although its encoding is far smaller (see `NUMBER_BYTES`).
+    /// Entries too small for that are accepted without decoding.
+    pub fn is_decodable(bytes: &[u8]) -> bool {
+        bytes.len() <= MAX_VALUE_BYTES / NUMBER_BYTES || CommandEntry::decode(0, bytes).is_ok()
+    }
+
+    /// The inverse of [`CommandEntry::encode`]. The result shares no memory with `bytes`. `index` is the log index
+    /// of the entry, for the fault.
+    ///
+    /// # Errors
+    ///
+    /// [`Fault::LaterEntry`] for an entry that only a later release can have written;
+    /// [`Fault::Undecodable`] for everything else that `encode` does not produce, and for transactions
+    /// nested deeper than [`MAX_TXN_DEPTH`].
+    pub fn decode(index: u64, bytes: &[u8]) -> Result<CommandEntry, Fault> {
+        let is_versioned = bytes.first().is_some_and(|format| *format >= FORMAT_VERSIONED_COMMAND);
+        let decoded = match bytes.first() {
+            Some(&FORMAT_WITH_PRINCIPAL) => {
+                let decoded = decode_as::<(CommandEntry, Principal)>(FORMAT_WITH_PRINCIPAL, bytes);
+                decoded
+                    .map(|(entry, principal)| CommandEntry { principal: Some(principal), ..entry })
+            }
+            Some(_) if is_versioned => {
+                let decoded =
+                    decode_as::<(CommandEntry, Option<Principal>)>(FORMAT_VERSIONED_COMMAND, bytes);
+                decoded.map(|(entry, principal)| CommandEntry { principal, ..entry })
+            }
+            _ => decode(bytes),
+        };
+        decoded.map_err(|reason| match is_versioned {
+            true => Fault::LaterEntry { index, reason },
+            false => Fault::Undecodable { index, reason },
+        })
+    }
+}
+
+/// Encodes `value` into a buffer of exactly its size.
+pub(super) fn encode_exactly(format: u8, value: &impl Serialize) -> Bytes {
+    let mut size = SizeWriter::default();
+    bincode::serde::encode_into_writer(value, &mut size, config()).expect("counting never fails");
+    encode_as(format, value, size.bytes_written).into()
+}
+
+thread_local! {
+    static TXN_DEPTH: Cell<usize> = const { Cell::new(1) };
+}
+
+/// Decodes a transaction inside a transaction. The depth is limited, because each level takes only a few
+/// bytes of input but much stack, which hostile input could overflow.
+pub(super) fn nested_txn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Txn, D::Error> {
+    struct DepthGuard;
+    impl Drop for DepthGuard {
+        fn drop(&mut self) {
+            TXN_DEPTH.set(TXN_DEPTH.get() - 1);
+        }
+    }
+    if TXN_DEPTH.get() >= MAX_TXN_DEPTH {
+        return Err(D::Error::custom("transactions are nested too deep"));
+    }
+    TXN_DEPTH.set(TXN_DEPTH.get() + 1);
+    let _guard = DepthGuard;
+    Txn::deserialize(deserializer)
+}
+
+/// A record without its modification revision, which is in its key.
+#[derive(Serialize, Deserialize)]
+struct StoredRecord<'a> {
+    #[serde(borrow, with = "serde_bytes")]
+    key: &'a [u8],
+    #[serde(borrow, with = "serde_bytes")]
+    value: &'a [u8],
+    create_revision: i64,
+    version: i64,
+    lease: LeaseId,
+}
+
+pub(super) fn encode_record(record: &Record) -> Vec<u8> {
+    if let Some(role) = record.former_role() {
+        let key = serde_bytes::Bytes::new(record.key());
+        return encode_as(FORMAT_WITH_ROLE, &(key, role), key.len() + 20);
+    }
+    let stored = StoredRecord {
+        key: record.key(),
+        value: record.value(),
+        create_revision: record.create_revision(),
+        version: record.version(),
+        lease: record.lease(),
+    };
+    // Two lengths and three numbers, at most nine bytes each.
+    encode(&stored, record.key().len() + record.value().len() + 45)
+}
+
+pub(super) fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, Fault> {
+    let corrupt = |reason| corrupt(format!("{}.{}", revision.main, revision.sub), reason);
+    if bytes.first() == Some(&FORMAT_WITH_ROLE) {
+        let (key, role): (serde_bytes::ByteBuf, _) =
+            decode_as(FORMAT_WITH_ROLE, bytes).map_err(corrupt)?;
+        return Ok(Record::tombstone_with(&key, revision, role));
+    }
+    let stored: StoredRecord<'_> = decode_borrowed(bytes).map_err(corrupt)?;
+    Ok(Record::new(RecordParts {
+        key: stored.key,
+        value: stored.value,
+        create_revision: stored.create_revision,
+        mod_revision: revision,
+        version: stored.version,
+        lease: stored.lease,
+    }))
+}
+
+pub(super) fn encode_lease(terms: &LeaseTerms) -> Vec<u8> {
+    let plain = (terms.ttl_seconds, terms.deadline, terms.renewed_at_index);
+    match terms.user() {
+        "" => encode(&plain, 27),
+        user => encode_as(FORMAT_WITH_USER, &(plain, user), 30 + user.len()),
+    }
+}
+
+pub(super) fn decode_lease(key: &[u8], bytes: &[u8]) -> Result<(LeaseId, LeaseTerms), Fault> {
+    let id = schema::lease_id(key).ok_or_else(|| bad_key("lease", key))?;
+    let decoded = match bytes.first() {
+        Some(&FORMAT_WITH_USER) => decode_as(FORMAT_WITH_USER, bytes),
+        _ => decode(bytes).map(|plain| (plain, String::new())),
+    };
+    let ((ttl_seconds, deadline, renewed_at_index), user): (_, String) =
+        decoded.map_err(|reason| corrupt(format!("lease {id}"), reason))?;
+    let user = (!user.is_empty()).then(|| user.into());
+    Ok((id, LeaseTerms { ttl_seconds, deadline, renewed_at_index, user }))
+}
+
+/// The meta record in format 1, of releases without a digest.
+#[derive(Serialize, Deserialize)]
+struct StoredMeta {
+    revision: i64,
+    compacted: i64,
+    now: Timestamp,
+}
+
+/// The meta record in format 2.
+#[derive(Serialize, Deserialize)]
+struct StoredMetaAndDigest {
+    meta: StoredMeta,
+    digest_version: u32,
+    digest: Option<Digest>,
+}
+
+impl StoredMetaAndDigest {
+    /// Returns the fields, dropping a digest of a different [`DIGEST_VERSION`].
+    fn into_parts(self) -> (StoredMeta, Option<Digest>) {
+        let comparable = self.digest_version == DIGEST_VERSION;
+        (self.meta, self.digest.filter(|_| comparable))
+    }
+}
+
+pub(super) fn encode_meta(meta: &Meta) -> Vec<u8> {
+    let &Meta { revision, compacted, now, digest, version } = meta;
+    let meta = StoredMeta { revision, compacted, now };
+    let stored = StoredMetaAndDigest { meta, digest_version: DIGEST_VERSION, digest };
+    if version == ClusterVersion::FIRST {
+        return encode_as(FORMAT_WITH_DIGEST, &stored, 51);
+    }
+    encode_as(FORMAT_WITH_VERSION, &(version.to_bytes(), stored), 61)
+}
+
+pub(super) fn decode_meta(bytes: &[u8]) -> Result<Meta, Fault> {
+    let version = version_of_meta(bytes);
+    version.check()?;
+    let decoded = match bytes.first() {
+        Some(&FORMAT) => decode::<StoredMeta>(bytes).map(|meta| (meta, None)),
+        Some(&FORMAT_WITH_VERSION) => {
+            let decoded =
+                decode_as::<(VersionBytes, StoredMetaAndDigest)>(FORMAT_WITH_VERSION, bytes);
+            decoded.map(|(_, stored)| stored.into_parts())
+        }
+        _ => decode_as::<StoredMetaAndDigest>(FORMAT_WITH_DIGEST, bytes)
+            .map(StoredMetaAndDigest::into_parts),
+    };
+    let (StoredMeta { revision, compacted, now }, digest) =
+        decoded.map_err(|reason| corrupt("meta".into(), reason))?;
+    Ok(Meta { revision, compacted, now, digest, version })
+}
+
+/// Reads the cluster version from a meta record, even one written by a later release.
+fn version_of_meta(bytes: &[u8]) -> ClusterVersion {
+    match bytes.split_first() {
+        Some((&format, rest)) if format >= FORMAT_WITH_VERSION => {
+            rest.first_chunk().map_or(ClusterVersion::FIRST, |it| ClusterVersion::from_bytes(*it))
+        }
+        _ => ClusterVersion::FIRST,
+    }
+}
+
+pub(super) fn encode_member(member: &PublishedMember) -> Vec<u8> {
+    encode(member, 64)
+}
+
+pub(super) fn decode_member(bytes: &[u8]) -> Result<PublishedMember, Fault> {
+    decode(bytes).map_err(|reason| corrupt("published member".into(), reason))
+}
+
+type SessionPlace = (PlaceInfo, Registration, Share);
+
+pub(super) fn encode_place(info: &PlaceInfo) -> Vec<u8> {
+    match (&info.registration, &info.share) {
+        (Some(registration), Some(share)) => {
+            encode_as(FORMAT_WITH_SHARE, &(info, registration, share), 128)
+        }
+        (Some(registration), None) => encode_as(FORMAT_WITH_TRAILER, &(info, registration), 96),
+        (None, _) => encode(info, 64),
+    }
+}
+
+pub(super) fn has_share(place: &[u8]) -> bool {
+    place.first() == Some(&FORMAT_WITH_SHARE)
+}
+
+pub(super) fn decode_place(bytes: &[u8]) -> Result<PlaceInfo, Fault> {
+    let decoded = match bytes.first() {
+        Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
+            .map(|(info, registration)| PlaceInfo { registration: Some(registration), ..info }),
+        Some(&FORMAT_WITH_SHARE) => decode_as(FORMAT_WITH_SHARE, bytes).and_then(with_share),
+        _ => decode(bytes),
+    };
+    decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
+}
+
+fn with_share((info, registration, share): SessionPlace) -> Result<PlaceInfo, String> {
+    match share.slot {
+        Some(MAX_HOLDERS..) => Err("its slot is too high".to_owned()),
+        _ => Ok(PlaceInfo { registration: Some(registration), share: Some(share), ..info }),
+    }
+}
+
+/// The place of a session, with its key.
+pub(super) fn encode_cell(key: &[u8], info: &PlaceInfo) -> Vec<u8> {
+    let parts = info.registration.as_ref().zip(info.share);
+    let (registration, share) = parts.expect("only the places of sessions have cells");
+    encode(&(serde_bytes::Bytes::new(key), (info, registration, share)), key.len() + 96)
+}
+
+pub(super) fn decode_cell(bytes: &[u8]) -> Result<(&[u8], PlaceInfo), Fault> {
+    let decoded = decode_borrowed::<(&serde_bytes::Bytes, SessionPlace)>(bytes);
+    let decoded = decoded.and_then(|(key, place)| Ok((&key[..], with_share(place)?)));
+    decoded.map_err(|reason| corrupt("place in a queue".into(), reason))
+}
+
+pub(super) fn encode_session(row: &SessionRow) -> Vec<u8> {
+    match &row.login {
+        Some(Login { token_sha256, auth_revision: OLDEST_LOGIN }) => {
+            encode_as(FORMAT_WITH_LOGIN, &(&row.session, token_sha256), 128)
+        }
+        Some(login) => encode_as(FORMAT_WITH_LOGIN_AT, &(&row.session, login), 128),
+        None => encode(&row.session, 96),
+    }
+}
+
+pub(super) fn decode_session(bytes: &[u8]) -> Result<SessionRow, Fault> {
+    let decoded = match bytes.first() {
+        Some(&FORMAT_WITH_LOGIN) => {
+            decode_as(FORMAT_WITH_LOGIN, bytes).map(|(session, token_sha256)| {
+                let login = Some(Login { token_sha256, auth_revision: OLDEST_LOGIN });
+                SessionRow { session, login }
+            })
+        }
+        Some(&FORMAT_WITH_LOGIN_AT) => decode_as(FORMAT_WITH_LOGIN_AT, bytes)
+            .map(|(session, login)| SessionRow { session, login: Some(login) }),
+        _ => decode(bytes).map(|session| SessionRow { session, login: None }),
+    };
+    decoded.map_err(|reason| corrupt("session".into(), reason))
+}
+
+pub(super) fn encode_claims(claims: &BTreeSet<Claim>) -> Vec<u8> {
+    encode(claims, 16 * claims.len())
+}
+
+pub(super) fn decode_claims(bytes: &[u8]) -> Result<BTreeSet<Claim>, Fault> {
+    decode(bytes).map_err(|reason| corrupt("claims on a queue key".into(), reason))
+}
+
+pub(super) fn encode_forced(forced: &ForcedRelease) -> Vec<u8> {
+    match &forced.releaser {
+        Some(releaser) => encode_as(FORMAT_WITH_TRAILER, &(forced, releaser), 160),
+        None => encode(forced, 128),
+    }
+}
+
+pub(super) fn decode_forced(bytes: &[u8]) -> Result<ForcedRelease, Fault> {
+    let decoded = match bytes.first() {
+        Some(&FORMAT_WITH_TRAILER) => decode_as(FORMAT_WITH_TRAILER, bytes)
+            .map(|(forced, releaser)| ForcedRelease { releaser: Some(releaser), ..forced }),
+        _ => decode(bytes),
+    };
+    decoded.map_err(|reason| corrupt("forced release".into(), reason))
+}
+
+pub(super) fn corrupt(what: String, reason: impl ToString) -> Fault {
+    Fault::Corrupt { what, reason: reason.to_string() }
+}
+
+pub(super) fn bad_key(kind: &str, key: &[u8]) -> Fault {
+    corrupt(format!("{kind} at {}", key.escape_ascii()), "the key has the wrong length")
+}
+
+pub(super) fn encode(value: &impl Serialize, expected_bytes: usize) -> Vec<u8> {
+    encode_as(FORMAT, value, expected_bytes)
+}
+
+pub(super) fn encode_as(format: u8, value: &impl Serialize, expected_bytes: usize) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(1 + expected_bytes);
+    append_as(format, value, &mut bytes);
+    bytes
+}
+
+pub(super) fn append(value: &impl Serialize, bytes: &mut Vec<u8>) {
+    append_as(FORMAT, value, bytes);
+}
+
+fn append_as(format: u8, value: &impl Serialize, bytes: &mut Vec<u8>) {
+    bytes.push(format);
+    bincode::serde::encode_into_std_write(value, bytes, config())
+        .expect("encoding these types into memory cannot fail");
+}
+
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    decode_borrowed(bytes)
+}
+
+pub(super) fn decode_borrowed<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
+    decode_as(FORMAT, bytes)
+}
+
+pub(super) fn decode_as<'de, T: Deserialize<'de>>(
+    format: u8,
+    bytes: &'de [u8],
+) -> Result<T, String> {
+    let body = match bytes.split_first() {
+        Some((found, body)) if *found == format => body,
+        Some((format, _)) => {
+            return Err(format!("a later release of Holdfast has written it, in format {format}"));
+        }
+        None => return Err("no bytes".into()),
+    };
+    let (value, used) = bincode::serde::borrow_decode_from_slice(body, config())
+        .map_err(|error| error.to_string())?;
+    if used == body.len() {
+        Ok(value)
+    } else {
+        Err(format!("{} bytes too many", body.len() - used))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::testing::{Random, random_entry};
+    use crate::machine::{Command, Origin, Range, TxnOp};
+    use crate::types::{KeyRange, Release};
+
+    fn entry(command: Command) -> CommandEntry {
+        CommandEntry { at: Timestamp(5), origin: Origin::default(), command, principal: None }
+    }
+
+    #[test]
+    fn a_decoded_entry_equals_the_encoded_one() {
+        let mut random = Random::new(1);
+        for _ in 0..2000 {
+            let entry = random_entry(&mut random);
+            let bytes = entry.encode();
+            assert_eq!(CommandEntry::decode(1, &bytes).unwrap(), entry);
+        }
+    }
+
+    #[test]
+    fn damaged_entries_are_refused_without_a_panic() {
+        let mut random = Random::new(2);
+        for _ in 0..20_000 {
+            let mut bytes = random_entry(&mut random).encode().to_vec();
+            for _ in 0..=random.below(4) {
+                let at = random.below(bytes.len() as u64) as usize;
+                bytes[at] = random.next() as u8;
+            }
+            bytes.truncate(random.below(bytes.len() as u64 + 1) as usize);
+            let _ = CommandEntry::decode(1, &bytes);
+            let _ = decode_record(Revision::new(2, 0), &bytes);
+            let _ = decode_lease(&schema::lease_key(LeaseId(1)), &bytes);
+            let _ = decode_meta(&bytes);
+            let _ = decode_member(&bytes);
+            let _ = decode_place(&bytes);
+            let _ = decode_cell(&bytes);
+            let _ = decode_session(&bytes);
+            let _ = decode_claims(&bytes);
+            let _ = decode_forced(&bytes);
+        }
+        for _ in 0..50_000 {
+            let length = random.below(64) as usize;
+            let mut bytes: Vec<u8> = (0..length).map(|_| random.next() as u8).collect();
+            bytes.insert(0, FORMAT);
+            let _ = CommandEntry::decode(1, &bytes);
+        }
+    }
+
+    #[test]
+    fn the_meta_of_releases_without_a_digest_is_read() {
+        let now = Timestamp(7);
+        let old = encode(&StoredMeta { revision: 5, compacted: -1, now }, 27);
+        let version = ClusterVersion::FIRST;
+        let meta = Meta { revision: 5, compacted: -1, now, digest: None, version };
+        assert_eq!(decode_meta(&old).unwrap(), meta);
+        let digest = Some(Digest { since: 3, value: u64::MAX });
+        let meta = Meta { digest, ..meta };
+        assert_eq!(decode_meta(&encode_meta(&meta)).unwrap(), meta);
+        let foreign = StoredMetaAndDigest {
+            meta: StoredMeta { revision: 5, compacted: -1, now },
+            digest_version: DIGEST_VERSION + 1,
+            digest,
+        };
+        let foreign = decode_meta(&encode_as(FORMAT_WITH_DIGEST, &foreign, 51)).unwrap();
+        assert_eq!(foreign, Meta { digest: None, ..meta }, "another function does not compare");
+        assert!(decode_meta(&[3, 0, 0, 0]).is_err());
+    }
+
+    #[test]
+    fn a_state_of_a_later_version_names_the_release_to_start() {
+        let release = Release { major: 9, minor: 1, patch: 2 };
+        let later = ClusterVersion { number: ClusterVersion::SUPPORTED.number + 1, release };
+        let (now, digest) = (Timestamp(7), None);
+        let meta =
+            Meta { revision: 5, compacted: -1, now, digest, version: ClusterVersion::SUPPORTED };
+        assert_eq!(decode_meta(&encode_meta(&meta)).unwrap(), meta);
+        let mut bytes = encode_meta(&Meta { version: later, ..meta });
+        for format in [FORMAT_WITH_VERSION, FORMAT_WITH_VERSION + 1, u8::MAX] {
+            bytes[0] = format;
+            let fault = decode_meta(&bytes).unwrap_err();
+            assert!(matches!(fault, Fault::LaterVersion(found) if found == later), "{fault}");
+        }
+    }
+
+    #[test]
+    fn an_entry_of_a_later_release_is_distinguished_from_a_damaged_one() {
+        let raise = entry(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+        let mut bytes = raise.encode().to_vec();
+        assert_eq!(CommandEntry::decode(1, &bytes).unwrap(), raise);
+        assert_eq!(bytes[0], FORMAT_VERSIONED_COMMAND, "earlier releases refuse it");
+        // The number of the command, after time and origin.
+        assert_eq!(std::mem::replace(&mut bytes[11], 250), 24);
+        assert!(matches!(CommandEntry::decode(1, &bytes), Err(Fault::LaterEntry { index: 1, .. })));
+        bytes[0] = FORMAT_VERSIONED_COMMAND + 1;
+        assert!(matches!(CommandEntry::decode(1, &bytes), Err(Fault::LaterEntry { index: 1, .. })));
+        bytes[0] = FORMAT;
+        assert!(matches!(
+            CommandEntry::decode(1, &bytes),
+            Err(Fault::Undecodable { index: 1, .. })
+        ));
+    }
+
+    #[test]
+    fn trailing_bytes_are_refused() {
+        let entry = entry(Command::Tick);
+        let mut bytes = entry.encode().to_vec();
+        bytes.push(0);
+        assert!(matches!(
+            CommandEntry::decode(9, &bytes),
+            Err(Fault::Undecodable { index: 9, .. })
+        ));
+        assert!(CommandEntry::decode(9, &[]).is_err());
+    }
+
+    #[test]
+    fn transactions_nested_too_deep_are_refused() {
+        let nested = |depth: usize| {
+            let empty = || Txn { compares: vec![], success: vec![], failure: vec![] };
+            let mut txn = empty();
+            for _ in 1..depth {
+                txn = Txn { success: vec![TxnOp::Txn(txn)], ..empty() };
+            }
+            entry(Command::Txn(txn)).encode()
+        };
+        CommandEntry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
+        CommandEntry::decode(1, &nested(MAX_TXN_DEPTH + 1)).unwrap_err();
+        // The depth starts at 1 again after the failure.
+        CommandEntry::decode(1, &nested(MAX_TXN_DEPTH)).unwrap();
+
+        let mut hostile = nested(2).to_vec();
+        let level = hostile.len();
+        hostile.truncate(level - 3);
+        let step = hostile[hostile.len() - 3..].to_vec();
+        for _ in 0..100_000 {
+            hostile.extend_from_slice(&step);
+        }
+        CommandEntry::decode(1, &hostile).unwrap_err();
+    }
+
+    #[test]
+    fn an_entry_with_too_many_numbers_is_detected_before_it_is_proposed() {
+        let ranges = |count: usize| {
+            let range = TxnOp::Range(Range::all(KeyRange::One(Bytes::from_static(b"k"))));
+            let txn = Txn { compares: vec![], success: vec![range; count], failure: vec![] };
+            entry(Command::Txn(txn)).encode()
+        };
+        // The first is larger than what is accepted without decoding it.
+        for (count, decodable) in [(700_000, true), (1_000_000, false)] {
+            let bytes = ranges(count);
+            assert!((MAX_VALUE_BYTES / NUMBER_BYTES..MAX_VALUE_BYTES).contains(&bytes.len()));
+            assert_eq!(CommandEntry::is_decodable(&bytes), decodable, "{count}");
+            assert_eq!(CommandEntry::decode(1, &bytes).is_ok(), decodable, "{count}");
+        }
+    }
+
+    #[test]
+    fn an_entry_is_encoded_without_spare_capacity() {
+        let mut random = Random::new(3);
+        for _ in 0..100 {
+            let bytes = random_entry(&mut random).encode().try_into_mut().expect("the only one");
+            assert_eq!(bytes.len(), bytes.capacity());
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The replicated state of locks and elections.
+//!
+//! A lock, a semaphore and an election are the same thing: a queue of keys `NAME/LEASE` or `NAME/LEASE.ID`, ordered
+//! by create revision. The first keys hold the lock, if they are attached to the leases that they name. The create
+//! revision is the fencing token. Each key in a queue, whether of a holder or of a waiter, is called a *place*.
+//!
+//! - [`key`]: the form of these keys;
+//! - [`registration`]: which keys are places in a queue, and when they leave it;
+//! - [`queue`]: the order of the places;
+//! - [`holders`]: which of them hold the lock;
+//! - [`places`], [`packed_place`]: what is stored about a place besides its key;
+//! - [`cells`]: where the places of sessions are stored;
+//! - [`history`], [`history_rows`], [`history_users`]: the places that have left their queues;
+//! - [`claims`]: how many calls depend on a key;
+//! - [`shares`]: the weights, limits and slots of places;
+//! - [`commands`], [`sessions`]: what entries do to queues;
+//! - [`queries`], [`requests`]: read-only queries.
+
+mod cells;
+mod claims;
+mod commands;
+mod history;
+mod history_rows;
+mod history_users;
+mod holders;
+mod key;
+mod packed_place;
+mod places;
+mod queries;
+mod queue;
+mod registration;
+mod requests;
+mod sessions;
+mod shares;
+
+pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
+pub use history::{End, HISTORY_SINCE, PastJob, PastPlace, Taker};
+pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
+pub use packed_place::{PackedPlace, PlaceRole};
+pub use places::{ForcedRelease, PlaceChange, PlaceInfo, ReleaseRequest, Releaser};
+pub use queries::{QueueKey, QueueSize};
+pub use registration::Registration;
+pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState, RequestSummary};
+pub use sessions::{
+    Enter, LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, Relax, SESSIONS_SINCE, Session,
+    SessionAction, SessionCommand, SessionRejection, Want,
+};
+pub use shares::Share;
+
+pub(super) use cells::Cell;
+pub(super) use history_rows::LockHistory;
+pub(super) use places::Places;
+pub(super) use queue::{Name, Place, Queues};
+pub(super) use registration::JoiningClient;
+pub(super) use sessions::{Login, SessionRow, Sessions};
+pub(super) use shares::MAX_HOLDERS;
+
+use packed_place::{PlaceRow, Standing};
+use registration::DetachedKeys;

@@ -1,0 +1,87 @@
+//! The replicated state machine: the same entries in the same order give the same state and the same
+//! answers on every member.
+//!
+//! It is a pure function, without clock, randomness or I/O. An entry carries its time, and changes to store
+//! are returned in a batch. One thread calls [`Machine::apply`]; any number of threads read through a
+//! [`Store`] at the same time.
+//!
+//! ```text
+//! CommandEntry ──> Machine::apply ──> Outcome   the answer, the events, the effects
+//!                       │    └──────> Batch     for the engine
+//!                       └───────────> Store     for readers: a published revision
+//! ```
+//!
+//! | modules | |
+//! | --- | --- |
+//! | [`command`], [`group`], [`properties`], [`outcome`] | what is applied, and what it yields |
+//! | [`state`], [`apply`], [`txn`] | the machine, and the rules of each command |
+//! | [`mvcc`], [`record`], [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state |
+//! | [`reserve`] | the locks that a full store still grants |
+//! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
+//! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
+
+mod command;
+mod outcome;
+mod properties;
+mod record;
+
+mod alarm;
+mod apply;
+mod auth;
+mod codec;
+mod digest;
+mod former;
+mod group;
+mod incarnation;
+mod lease;
+mod lease_keys;
+mod locks;
+mod mvcc;
+mod notes;
+mod reserve;
+pub mod schema;
+mod snapshot;
+mod state;
+mod state_part;
+mod table;
+mod tables;
+pub mod testing;
+mod txn;
+mod version;
+
+#[cfg(test)]
+mod tests;
+
+pub use alarm::{Alarm, AlarmAction, AlarmKind, AlarmKinds, SELF_CLEARING_SINCE};
+pub use auth::{
+    ACCOUNTS_SINCE, Access, Auth, AuthChange, AuthRejection, OLDEST_LOGIN, PasswordHash,
+    Permission, PermissionKind, Principal, ROOT, Right,
+};
+pub use codec::{MAX_TXN_DEPTH, MAX_VALUE_BYTES};
+pub use command::*;
+pub use digest::{DIGEST_VERSION, Digest};
+pub use group::{GROUPS_SINCE, SERIES_SINCE};
+pub use lease::{Lease, LeaseTable, OWNERS_SINCE};
+pub use lease_keys::LeaseKeys;
+pub use locks::{
+    Candidacy, Claim, End, Enter, ForcedRelease, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
+    LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, PackedPlace, PastJob, PastPlace, PlaceChange,
+    PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax, ReleaseHold, ReleaseRequest,
+    Releaser, RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session,
+    SessionAction, SessionCommand, SessionRejection, Share, Taker, Want, names_lease,
+    names_request, queue_key, queue_name, queue_range,
+};
+pub use mvcc::{
+    Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,
+    Store, Turnover, View,
+};
+pub use notes::{NOTES_SINCE, Note};
+pub use outcome::*;
+pub use properties::Operation;
+pub use record::{Record, RecordParts};
+pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase};
+pub use state::{Machine, Position, PublishedMember};
+pub use state_part::{StateMeta, StatePart};
+pub use version::ClusterVersion;
+
+use table::Table;

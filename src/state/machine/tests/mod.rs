@@ -1,0 +1,25 @@
+//! Tests of the machine as a whole.
+
+mod alarms;
+mod applied;
+mod auth;
+mod claims;
+mod concurrency;
+mod ended;
+mod fuzz;
+mod history;
+mod locks;
+mod model;
+mod owners;
+mod places;
+mod ranges;
+mod replicas;
+mod semantics;
+mod sessions;
+
+use bytes::Bytes;
+
+use super::testing::*;
+use super::*;
+use crate::storage::{Batch, Engine, Memory};
+use crate::types::{KeyRange, LeaseId, MemberId, Revision, Timestamp};

@@ -1,0 +1,121 @@
+//! Tests that do not need sled (see `../sled.rs` for the others): large leaves, and content that sled never
+//! writes.
+
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
+
+use super::leaf::slot_bytes;
+use super::metadata::split_frame;
+use super::*;
+use crate::fuzz::mutations_in;
+use crate::storage::{Batch, Engine, Sled};
+use crate::vfs::{MemVfs, OsVfs};
+
+type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+
+fn pairs(vfs: &dyn Vfs, dir: &Path) -> io::Result<Pairs> {
+    let mut found = Vec::new();
+    read(vfs, dir, &mut |key, value| {
+        found.push((key, value));
+        Ok(())
+    })?;
+    Ok(found)
+}
+
+/// A database with incompressible values of these lengths.
+fn database(lengths: &[usize]) -> (tempfile::TempDir, Pairs) {
+    let mut random = StdRng::seed_from_u64(7);
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut sled = Sled::open(directory.path(), 1 << 20).expect("a new database");
+    let (mut batch, mut written) = (Batch::default(), Vec::new());
+    for (number, length) in (0_u32..).zip(lengths) {
+        let mut value = vec![0; *length];
+        random.fill_bytes(&mut value);
+        written.push((number.to_be_bytes().to_vec(), value.clone()));
+        batch.put(number.to_be_bytes(), value);
+    }
+    sled.apply(batch).expect("written");
+    drop(sled);
+    (directory, written)
+}
+
+#[test]
+fn leaves_of_every_size_are_read() {
+    for length in [0, 9, 150, 3_000, 70_000, 100_000, 140_000, 180_000, 400_000, 3_000_000] {
+        let (directory, written) = database(&[length]);
+        let found = pairs(&OsVfs, directory.path()).expect("read");
+        assert!(found == written, "a value of {length} bytes");
+    }
+}
+
+/// A state written by the binary of release 0.1.0. Another program has computed the expected checksum.
+#[test]
+fn the_files_of_the_first_release_are_read() {
+    let state =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/data/state-0.1.0/state-1");
+    let found = pairs(&OsVfs, &state).expect("read");
+    let mut checksum = crc32fast::Hasher::new();
+    found.iter().flat_map(|(key, value)| [key, value]).for_each(|bytes| checksum.update(bytes));
+    assert_eq!((found.len(), checksum.finalize()), (49, 0x1137_5812));
+}
+
+#[test]
+fn each_sled_file_has_a_slot_size() {
+    let (directory, _) = database(&[1]);
+    let names = OsVfs.list(&directory.path().join("slabs")).expect("listed");
+    let mut sizes: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
+    sizes.sort_unstable();
+    assert_eq!(sizes, (0..=u8::MAX).map_while(slot_bytes).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_database_without_a_flush_is_empty() {
+    let vfs = MemVfs::default();
+    vfs.create_dir_all(Path::new("/new")).expect("made");
+    assert_eq!(pairs(&vfs, Path::new("/new")).expect("read"), []);
+}
+
+#[test]
+fn a_leaf_that_is_missing_is_noticed() {
+    let (directory, written) = database(&[50; 200]);
+    let locations = metadata::locations(&OsVfs, directory.path()).expect("read");
+    assert!(locations.len() > 5);
+    for missing in locations.keys() {
+        let mut left = locations.clone();
+        left.remove(missing);
+        let mut found = 0;
+        let mut count = |_, _| {
+            found += 1;
+            Ok(())
+        };
+        let error = follow(&OsVfs, directory.path(), left, &mut count).expect_err("refused");
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        assert!(found < written.len());
+    }
+}
+
+/// Checksums detect damage by the disk. Any other content may be rejected or read, but must not cause a panic.
+#[test]
+fn malformed_content_is_refused_without_a_panic() {
+    let unpack = |packed: &[u8]| zstd::decode_all(packed).expect("what sled has packed");
+    let (directory, _) = database(&[3, 40, 0, 7]);
+    let files = metadata::Files::list(&OsVfs, directory.path()).expect("listed");
+    let log = OsVfs.read(&files.log(*files.logs.last().expect("a log"))).expect("read");
+    let (frame, _) = split_frame(&log).expect("a flush");
+    let locations = metadata::locations(&OsVfs, directory.path()).expect("read");
+    let location = locations[&b""[..]];
+    let slab = location.file(directory.path());
+    let slot_bytes = slab.file_name().and_then(|name| name.to_str()?.parse().ok());
+    let slots = OsVfs.read(&slab).expect("read");
+    let slot = slots[location.offset() as usize..].chunks(slot_bytes.expect("a size")).next();
+    let leaf = leaf::content(slot.expect("a slot")).expect("a leaf");
+    let valid = [unpack(frame), unpack(leaf)];
+    let mut refused = 0;
+    mutations_in(2_000, &valid, |bytes, _| {
+        let packed = zstd::encode_all(bytes, 1).expect("packed");
+        refused += usize::from(Leaf::decode(&packed).is_err());
+        refused += usize::from(metadata::Leaves::default().replay_frame(&packed).is_err());
+        refused += usize::from(Leaf::decode(bytes).is_err());
+    });
+    assert!(refused > 0);
+}

@@ -1,0 +1,1 @@
+//! This crate has only dependencies. Its manifest gives the reason.
