@@ -30,8 +30,8 @@ pub fn print(text: impl Display) {
     _ = WRITER.get_or_init(start_writer).try_send(Task::Write(line));
 }
 
-/// Prints what the client library finds out about other clusters and the password file, and a refused record of `--once`.
-/// The commands report its other events themselves.
+/// Prints what the client library finds out about other clusters and the password file, and a refused record or a
+/// repeated crash of `--once`. The commands report its other events themselves.
 pub fn print_library_warnings() {
     struct Printer;
     impl log::Log for Printer {
@@ -44,6 +44,7 @@ pub fn print_library_warnings() {
                         | "cluster_changed"
                         | "tokens_went_back"
                         | "refused"
+                        | "crashed"
                         | "password_file"
                 )
             )

@@ -111,7 +111,9 @@ def test_a_reserve_replaces_a_killed_worker_and_duplicates_are_silent(machines: 
     assert machines.run()["state"] == "running"
     worker.send_signal(signal.SIGKILL)
     machines.let_finish(attempt=2)
-    assert [mail(it) for it in reserves] == [SILENT_SUCCESS] * 2
+    silent, (code, text) = sorted(map(mail, reserves))
+    assert (silent, code) == (SILENT_SUCCESS, 0)
+    assert "is repeated, because attempt 1" in text
     assert mail(machines.tick()) == SILENT_SUCCESS
     assert machines.starts() == [f"{TODAY}.1", f"{TODAY}.2"]
     assert machines.run().items() >= {"state": "succeeded", "attempt": 2}.items()

@@ -67,6 +67,8 @@ def test_wrong_usage_is_refused_with_its_reason(single: Cluster) -> None:
         "lock job --once 1 --retention 0 -- true": "above 0",
         "lock job --once 1 --retry-pause 0 -- true": "above 0",
         "lock job --once 'day-$(date -I)' -- true": "through `sh -c`",
+        "lock job --once '${JOB}' -- true": "through `sh -c`",
+        "lock job --once '`date -I`' -- true": "through `sh -c`",
         "lock job --retry-pause 1s -- true": "--once",
         "lock job --attempts 1 -- true": "--once",
         "lock job --retention 1h -- true": "--once",
