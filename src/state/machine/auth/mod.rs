@@ -102,7 +102,7 @@ pub enum AuthRejection {
     #[error("the permissions of the role take more than {MAX_ROLE_BYTES} bytes")]
     RoleTooLarge,
     #[error(
-        "the user's old password is still valid: wait until it ends, or set a password without keeping the old one"
+        "the user's old password is still valid: wait until it ends, or first set the old password again without --keep-old, and then rotate"
     )]
     RotationUnderWay,
     #[error("the user has no password that could be kept")]
