@@ -66,7 +66,7 @@ def record_server_paths(release: str) -> None:
     known = rust_api.imported_paths(text)
     modules: dict[str, list[str]] = {}
     paths = {path for path, _ in rust_api.Crate("holdfast").items()}
-    # The root re-exports the generated modules whole, and rustdoc does not list their contents there.
+    # The root re-exports the generated modules whole, so rustdoc omits their contents there.
     for path, _ in rust_api.Crate("holdfast-rpc").items():
         path = path.replace("holdfast_rpc", "holdfast", 1)
         if "::".join(path.split("::")[:3]) in paths:
