@@ -11,6 +11,9 @@ use crate::cell::{Cell, Fault, Workload};
 use crate::verdict::Judgement;
 use crate::{Options, nemesis, rotation};
 
+/// An invalid cell is repeated alone and for this many times as long, so that a slow machine reaches its count too.
+const RETRY_FACTOR: u64 = 4;
+
 /// The exit code of an invalid run: too little load, or a fault that had no effect.
 pub const INVALID: u8 = 3;
 
@@ -71,6 +74,8 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
     let mut waiting: VecDeque<(Cell, bool)> = cells.iter().map(|cell| (*cell, false)).collect();
     let mut running: Vec<(Cell, bool, Child)> = Vec::new();
     let mut outcomes = Vec::new();
+    let longer =
+        Options { seconds: matrix.options.seconds * RETRY_FACTOR, ..matrix.options.clone() };
     let dir = |cell: Cell, is_retry| {
         matrix.out.join(format!("{}{}", cell.file_name(), if is_retry { "-again" } else { "" }))
     };
@@ -80,7 +85,8 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
             && !running.iter().any(|(_, is_retry, _)| *is_retry)
         {
             waiting.pop_front();
-            running.push((cell, is_retry, start(cell, &dir(cell, is_retry), &matrix.options)?));
+            let options = if is_retry { &longer } else { &matrix.options };
+            running.push((cell, is_retry, start(cell, &dir(cell, is_retry), options)?));
         }
         if running.is_empty() {
             break;
