@@ -41,7 +41,17 @@ struct Confined {
     reason: &'static str,
 }
 
-const CONFINED: [Confined; 2] = [
+const CONFINED: [Confined; 4] = [
+    Confined {
+        words: &["openraft::"],
+        places: &["replication/raft/", "member/node/"],
+        reason: "openraft's API changes with nearly every release: wrap what is needed in raft/",
+    },
+    Confined {
+        words: &["sled::"],
+        places: &["state/storage/sled.rs", "state/storage/mod.rs"],
+        reason: "the engine is replaceable: use storage::Engine",
+    },
     Confined {
         words: &[
             "etcdserverpb::",

@@ -11,14 +11,13 @@ use std::path::Path;
 use crate::{Source, check_sources, first_word, lines_naming, report};
 
 /// What the replicated state machine does without, so that the same log gives the same state.
-const NOT_IN_MACHINE: [&str; 30] = [
+const NOT_IN_MACHINE: [&str; 29] = [
     "tokio::",
     "futures::",
     "tracing::",
     "tonic::",
     "prost::",
     "rand::",
-    "sled::",
     "holdfast_rpc::",
     "crate::clock",
     "crate::metrics",

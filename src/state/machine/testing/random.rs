@@ -35,7 +35,7 @@ impl Random {
 const NAMES: [&str; 12] =
     ["a", "b", "c", "ca", "d", "n/1", "n/2", "n/3", "n/x/1", "n/x/2", "/1", "n/-4"];
 
-pub fn random_key(random: &mut Random) -> Bytes {
+pub(crate) fn random_key(random: &mut Random) -> Bytes {
     key(random.pick(&NAMES))
 }
 
@@ -56,7 +56,7 @@ pub fn random_range(random: &mut Random) -> KeyRange {
     }
 }
 
-pub fn random_query(random: &mut Random) -> Range {
+pub(crate) fn random_query(random: &mut Random) -> Range {
     let mut number = |odds: u64, end: u64| match random.one_in(odds) {
         true => random.below(end) as i64 - 2,
         false => 0,
@@ -84,7 +84,7 @@ pub fn random_query(random: &mut Random) -> Range {
     query
 }
 
-pub fn random_put(random: &mut Random) -> Put {
+pub(crate) fn random_put(random: &mut Random) -> Put {
     let lease = match random.below(8) {
         0 => None,
         1 | 2 => Some(random_lease(random)),
@@ -121,7 +121,7 @@ fn random_compare(random: &mut Random) -> Compare {
 }
 
 /// A transaction that may break rules that are checked before a proposal, such as putting a key twice.
-pub fn random_txn(random: &mut Random, depth: usize) -> Txn {
+pub(crate) fn random_txn(random: &mut Random, depth: usize) -> Txn {
     let mut ops = || {
         (0..random.below(4))
             .map(|_| match random.below(if depth > 0 { 8 } else { 7 }) {
