@@ -88,7 +88,7 @@ pub async fn download(
             continue;
         }
         failures += 1;
-        if failures >= endpoints.len() + MAX_EXTRA_FAILURES {
+        if failures >= endpoints.count() + MAX_EXTRA_FAILURES {
             return Err(endpoints.unreachable_error().await.into());
         }
     }

@@ -646,7 +646,7 @@ fn a_damaged_etcd_file_never_causes_a_panic() {
             let at = (page + within) as usize;
             match random.below(3) {
                 0 => file[at] ^= 1 << random.below(8),
-                1 => file[at] = random.next() as u8,
+                1 => file[at] = random.number() as u8,
                 _ => file[at..at + 8.min(content.len() - at)].fill(random.pick(&[0, 0x7f, 0xff])),
             }
         }

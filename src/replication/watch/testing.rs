@@ -23,6 +23,12 @@ pub struct Fixture {
     pub history: Vec<Event>,
 }
 
+impl Default for Fixture {
+    fn default() -> Fixture {
+        Fixture::new()
+    }
+}
+
 impl Fixture {
     pub fn new() -> Fixture {
         let machine = Machine::new();

@@ -107,7 +107,8 @@ impl Endpoints {
         address(self.url())
     }
 
-    pub fn len(&self) -> usize {
+    /// The number of endpoints.
+    pub fn count(&self) -> usize {
         self.urls().len()
     }
 
@@ -123,7 +124,7 @@ impl Endpoints {
 
     /// As [`Endpoints::unreachable_error`], but without a failed call. `None` if no problem was found.
     pub async fn diagnose(&self) -> Option<ClientError> {
-        let diagnoses = (0..self.len()).map(async |at| {
+        let diagnoses = (0..self.count()).map(async |at| {
             let member = self.anonymous(at);
             let diagnosis = diagnose(&member).await?;
             Some(format!("{}: {diagnosis}", address(member.url())))

@@ -456,7 +456,7 @@ mod tests {
             let mut bytes = random_entry(&mut random).encode().to_vec();
             for _ in 0..=random.below(4) {
                 let at = random.below(bytes.len() as u64) as usize;
-                bytes[at] = random.next() as u8;
+                bytes[at] = random.number() as u8;
             }
             bytes.truncate(random.below(bytes.len() as u64 + 1) as usize);
             let _ = CommandEntry::decode(1, &bytes);
@@ -472,7 +472,7 @@ mod tests {
         }
         for _ in 0..50_000 {
             let length = random.below(64) as usize;
-            let mut bytes: Vec<u8> = (0..length).map(|_| random.next() as u8).collect();
+            let mut bytes: Vec<u8> = (0..length).map(|_| random.number() as u8).collect();
             bytes.insert(0, FORMAT);
             let _ = CommandEntry::decode(1, &bytes);
         }

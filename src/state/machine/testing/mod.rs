@@ -18,6 +18,12 @@ pub struct Member {
     pub at: u64,
 }
 
+impl Default for Member {
+    fn default() -> Member {
+        Member::new()
+    }
+}
+
 impl Member {
     pub fn new() -> Member {
         Member { machine: Machine::new(), engine: Memory::new(), index: 0, at: 0 }

@@ -11,7 +11,7 @@ impl Random {
         Random(seed)
     }
 
-    pub fn next(&mut self) -> u64 {
+    pub fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -20,7 +20,7 @@ impl Random {
     }
 
     pub fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
+        self.number() % end
     }
 
     pub fn one_in(&mut self, n: u64) -> bool {
@@ -271,7 +271,7 @@ pub fn random_auth_change(random: &mut Random) -> Command {
         2 => AuthChange::Disable,
         3 => AuthChange::Authenticate {
             user,
-            token_sha256: [random.next() as u8; 32],
+            token_sha256: [random.number() as u8; 32],
             auth_revision: random.below(12),
         },
         4 | 5 => AuthChange::UserAdd {
@@ -316,7 +316,7 @@ pub fn random_principal(random: &mut Random) -> Option<Principal> {
 pub fn random_entry(random: &mut Random) -> CommandEntry {
     CommandEntry {
         at: Timestamp(random.below(30_000)),
-        origin: Origin { member: MemberId(random.next()), call: random.next() },
+        origin: Origin { member: MemberId(random.number()), call: random.number() },
         command: match random.one_in(6) {
             true => random_auth_change(random),
             false => random_command(random),
