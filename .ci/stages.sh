@@ -184,7 +184,7 @@ stage_optimized() {
     ! tool_protoc || cargo build "${asserting[@]}" --workspace --bin faults
 }
 
-stage full e2e 7 rust "etcd's clients while members are killed or replaced, and our commands against etcd"
+stage full e2e 8 rust "etcd's clients while members are killed or replaced, and our commands against etcd"
 stage_e2e() {
     needs nextest protoc etcd curl optimized
     e2e "not ($e2e_of_deployments or $e2e_of_manual or $e2e_under_load)" --test helpers --test program --bin faults
@@ -200,7 +200,7 @@ stage_manual() {
     conformance -m manual
 }
 
-stage full more-clients 8 code "the libraries against real members, proxies and releases"
+stage full more-clients 6 code "the libraries against real members, proxies and releases"
 stage_more_clients() {
     needs postgres proxies node java curl namespaces optimized
     has "the libraries of the releases" releases || true
@@ -208,13 +208,13 @@ stage_more_clients() {
     .ci/clients -m 'not (quick or manual or alone)'
 }
 
-stage full more-seeds 20 rust "seeds 1 to ${SIM_SEEDS:=10} of the simulation"
+stage full more-seeds 12 rust "seeds 1 to ${SIM_SEEDS:=10} of the simulation"
 stage_more_seeds() {
     needs cc
     HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
 }
 
-stage full faults 4 code "six pairs of a workload and a real fault"
+stage full faults 3 code "six pairs of a workload and a real fault"
 stage_faults() {
     needs root
     # The holders mostly wait, so each of their cells runs beside a busy one.
@@ -222,16 +222,16 @@ stage_faults() {
     faults faults matrix --seed "${SEED:-1}" --seconds 30 --at-once 2 --cells "${FAULT_CELLS:-$cells}"
 }
 
-stage full overload 2 rust "holders on members with a tenth of a core, beside three noisy neighbours"
+stage full overload 1 rust "holders on members with a tenth of a core, beside three noisy neighbours"
 stage_overload() { overload pages deletes sessions; }
 
-stage full api 1 code "the public API of the three libraries still has all that a release had"
+stage full api 2 code "the public API of the three libraries still has all that a release had"
 stage_api() {
     needs cc python micromamba
     .ci/clients api
 }
 
-stage full more-faults 8 code "thirteen further pairs, four of them with members of a release, and the known defects of etcd"
+stage full more-faults 6 code "thirteen further pairs, four of them with members of a release, and the known defects of etcd"
 stage_more_faults() {
     needs root
     local cells="lease:follower-survives election:kill@5 command:pause lease:clock-jump libraries:pause
@@ -246,29 +246,23 @@ stage_more_faults() {
         --seed "${SEED:-1}" --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"
 }
 
-stage full more-overload 4 rust "four further neighbours, and many holders whose members are killed, frozen or restarted"
+stage full more-overload 3 rust "four further neighbours, and many holders whose members are killed, frozen or restarted"
 stage_more_overload() { overload scanning-txns logins bulk-deletes bulk-revokes failover frozen-leader rolling-restart; }
 
-stage full load 6 rust "large volumes, floods, failing disks, and upgrades from every release"
+stage full load 9 rust "large volumes, floods, failing disks, and upgrades from every release"
 stage_load() {
     needs nextest protoc etcd optimized
     e2e "$e2e_under_load"
 }
 
-stage full crashes 10 rust "the real engine and log recover from a crash at every change of their files"
-stage_crashes() {
-    needs cc strace
-    CUT_POINTS=all cargo test --locked --package holdfast-member recovery_tests -- --ignored
-}
-
-stage full page 2 code "the web page in Chromium"
+stage full page 3 code "the web page in Chromium"
 stage_page() {
     needs python micromamba protoc namespaces chromium optimized
     cargo build --locked --workspace --bin harness
     .ci/ui
 }
 
-stage full containers 5 manual "docker-compose under faults, and the packages under systemd and Docker"
+stage full containers 15 manual "docker-compose under faults, and the packages under systemd and Docker"
 stage_containers() {
     needs root docker debootstrap nftables nextest protoc etcd optimized
     e2e 'test(/^compose::/)'
@@ -284,17 +278,20 @@ stage_operations() {
     e2e 'test(/^operations::/)'
 }
 
-stage full mutants 2 rust "the tests notice thirteen deliberate defects, from all parts of the server"
-stage_mutants() {
-    mutants fence-unchecked cancelled-waiter-stays limit-ignored epoch-unchecked renewed-overtakes-loss \
-        outage-counted version-raised-early log-unsynced earlier-copy-unasked read-on-a-minority \
-        txn-compares-late watch-joins-late lost-attach-owns-epoch
-}
+# The defects that unit tests find need a further build of the server, so only all-mutants has them.
+stage full mutants 2 rust "the simulation notices two deliberate defects"
+stage_mutants() { mutants limit-ignored lost-attach-owns-epoch; }
 
 stage full advisories 1 rust "no dependency has a known vulnerability"
 stage_advisories() {
     needs advisories
     cargo deny --locked --workspace check advisories
+}
+
+stage release crashes 10 rust "the real engine and log recover from a crash at every change of their files"
+stage_crashes() {
+    needs cc strace
+    CUT_POINTS=all cargo test --locked --package holdfast-member recovery_tests -- --ignored
 }
 
 stage release sanitizers 60 rust "the unsafe code of mvcc under ThreadSanitizer and AddressSanitizer"
