@@ -272,14 +272,14 @@ stage_containers() {
     ! has "the runbooks for docker-compose" releases || tests/e2e/packages/compose
 }
 
-stage full operations 3 manual "the Helm chart with a real API server, and the alerts under a real Prometheus"
+stage full operations 4 manual "the Helm chart with a real API server, and the alerts under a real Prometheus"
 stage_operations() {
     needs nextest protoc etcd curl optimized
     e2e 'test(/^operations::/)'
 }
 
 # The defects that unit tests find need a further build of the server, so only all-mutants has them.
-stage full mutants 2 rust "the simulation notices two deliberate defects"
+stage full mutants 3 rust "the simulation notices two deliberate defects"
 stage_mutants() { mutants limit-ignored lost-attach-owns-epoch; }
 
 stage full advisories 1 rust "no dependency has a known vulnerability"
