@@ -4,7 +4,9 @@
 
 use std::path::Path;
 
-use super::files::{at, quoted, read_if_present};
+use holdfast_client::internal::quoted;
+
+use super::files::{at, read_if_present};
 use super::plan::{Member, Plan};
 use super::{ADMIN_FILE, CA_FILE, Result};
 

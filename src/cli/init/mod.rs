@@ -23,10 +23,11 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use self::files::{create_folder, lock, quoted, write, write_files};
+use self::files::{create_folder, lock, write, write_files};
 use self::plan::{Member, Plan};
 use super::cluster::ClusterOptions;
 use super::notice;
+use holdfast_client::internal::quoted;
 
 const PLAN_FILE: &str = "authority.json";
 const ADMIN_FILE: &str = "admin.env";

@@ -9,7 +9,9 @@
 
 use std::path::{Path, PathBuf};
 
-use super::files::{lock, quoted, read_if_present, write, write_files};
+use holdfast_client::internal::quoted;
+
+use super::files::{lock, read_if_present, write, write_files};
 use super::plan::{Member, Plan};
 use super::running::RunningCluster;
 use super::settings::{ROOT_PASSWORD_HASH, Settings};

@@ -157,13 +157,14 @@ async fn wait_and_hold(
     let left = deadline.map(|at| at.saturating_duration_since(Instant::now())).or(wait);
     let patience =
         outage::Patience { wait: left, outage: options.cluster.command_timeout, report_after };
+    let mut token = None;
     let acquired = tokio::select! {
         biased;
         signal = signals.next_ending() => Err(signal_code(signal)),
         Some(error) = OptionFuture::from(job.as_deref().map(Job::guard_ended)) => {
             Err(failed(format_args!("cannot supervise a command: {error}"), 1))
         }
-        acquired = once::admit(&client, wanted, deadline) => {
+        acquired = once::admit(&client, wanted, deadline, &mut token) => {
             let has_waited = wait != Some(Duration::ZERO) && deadline.is_some_and(|at| Instant::now() >= at);
             acquired.map_err(|error| not_acquired(error, wanted, options, has_waited))
         }
@@ -187,7 +188,15 @@ async fn wait_and_hold(
             Ok(End::Exit(0))
         }
         Err(code) => {
+            if token.is_some() {
+                endpoints.share_home(&client);
+                endpoints.follow(&client.status().borrow());
+            }
             place::abandon(&client).await;
+            // The page shows the latest hold. Without a code, this one would hide the job's failure.
+            if let Some(token) = token {
+                note_exits(&endpoints, wanted, token, code).await;
+            }
             Err(code)
         }
     }
@@ -250,7 +259,7 @@ async fn hold(
                 }
             }
         }
-        None => hold_without_job(&place, options, signals).await,
+        None => hold_without_job(&place, call, signals).await,
     };
     let (name, has_yielded, mut code_if_lost) =
         (wanted.text(), place.state.borrow().yields, EXIT_LOST);
@@ -311,17 +320,18 @@ async fn hold(
             return End::Exit(code_if_lost);
         }
         _ if options.command.is_empty() => {}
-        _ => {
-            let notes =
-                wanted.names.iter().map(|name| note_exit(endpoints.clone(), name, token, code));
-            // If this fails, as on etcd, the history only lacks the code.
-            _ = timeout(EXIT_DELAY, join_all(notes)).await;
-        }
+        _ => note_exits(&endpoints, wanted, token, code).await,
     }
     end
 }
 
-/// Adds the exit code to the history of a lock.
+/// Adds the exit code to the history of each lock.
+async fn note_exits(endpoints: &Endpoints, wanted: &Wanted, token: i64, code: u8) {
+    let notes = wanted.names.iter().map(|name| note_exit(endpoints.clone(), name, token, code));
+    // If this fails, as on etcd, the history only lacks the code.
+    _ = timeout(EXIT_DELAY, join_all(notes)).await;
+}
+
 async fn note_exit(
     mut endpoints: Endpoints,
     name: &str,
@@ -337,11 +347,14 @@ async fn note_exit(
 
 /// Prints what is held, and waits for a signal, a transfer or the loss of the lock.
 #[allow(clippy::disallowed_methods, reason = "commands are not simulated")]
-async fn hold_without_job(
-    place: &HeldPlace,
-    options: &HoldOptions,
-    signals: &mut Signals,
-) -> Outcome {
+async fn hold_without_job(place: &HeldPlace, call: &Call<'_>, signals: &mut Signals) -> Outcome {
+    let Call { wanted, options, .. } = *call;
+    if io::stderr().is_terminal() && !options.quiet {
+        let name = wanted.text();
+        let is_guess = matches!(name.as_str(), "list" | "ls");
+        let hint = if is_guess { "; to list the locks, run `holdfast locks`" } else { "" };
+        notice::print(format_args!("holding {name} until Ctrl-C{hint}"));
+    }
     let text = variables::output(&place.grant, options.output.is_json());
     // A full pipe or a stopped terminal must delay neither a renewal nor the report of a loss.
     let printed = tokio::task::spawn_blocking(move || {

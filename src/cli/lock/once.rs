@@ -7,10 +7,10 @@ use std::time::Duration;
 use clap::Args;
 use holdfast_client::internal::once::{self, DEFAULT_ATTEMPTS, Plan, Record, Started, Turn};
 use holdfast_client::{Client, Error, Grant, Held};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::options::{Mode, Wanted};
-use super::{Call, EXIT_UNRECORDED, End, failed, place, signal_code};
+use super::{Call, EXIT_DELAY, EXIT_UNRECORDED, End, failed, place, signal_code};
 use crate::cli::job::{Job, Signals};
 use crate::cli::locks::runs::time_text;
 use crate::cli::{duration, notice};
@@ -87,11 +87,13 @@ pub enum Admission {
     Skip,
 }
 
-/// Waits for the lock until `deadline`, and with `--once` consults the record.
+/// Waits for the lock until `deadline`, and with `--once` consults the record. If that fails or is cancelled under
+/// the lock, `token` is left with the token of that hold.
 pub async fn admit(
     client: &Client,
     wanted: &Wanted,
     deadline: Option<Instant>,
+    token: &mut Option<i64>,
 ) -> Result<Admission, Error> {
     let Mode::Once(plan) = &wanted.mode else {
         return Ok(Admission::Run(place::acquire(client, wanted, deadline).await?, None));
@@ -104,7 +106,17 @@ pub async fn admit(
     let mut unused = Vec::new();
     loop {
         let held = place::acquire(client, wanted, deadline).await?;
-        match once::begin(&held, plan, &unused).await? {
+        *token = Some(held.token());
+        let turn = match once::begin(&held, plan, &unused).await {
+            Ok(turn) => turn,
+            Err(error) => {
+                // If this fails, the end of the session frees the lock.
+                _ = timeout(EXIT_DELAY, held.release()).await;
+                return Err(error);
+            }
+        };
+        *token = None;
+        match turn {
             Turn::Started(started) => return Ok(Admission::Run(held, Some(started))),
             Turn::Succeeded(record) => return Ok(skip(plan, &record)),
             Turn::Lost if !time_left(deadline).is_zero() => unused.push(held.token()),
@@ -118,7 +130,8 @@ fn skip(plan: &Plan, success: &Record) -> Admission {
         let time = success.ended_ms.and_then(time_text);
         let when = time.map_or("earlier".to_owned(), |time| format!("at {time}"));
         notice::print(format_args!(
-            "{plan} succeeded {when}, so it is skipped; `holdfast runs NAME ID --clear` lets it run again"
+            "{plan} succeeded {when}, so it is skipped; `{}` lets it run again",
+            plan.clear_command()
         ));
     }
     Admission::Skip

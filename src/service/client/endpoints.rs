@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast_client::internal::{Channel, Login, Members};
+use holdfast_client::internal::{Channel, Login, Members, with_default_port};
 pub use holdfast_client::internal::{NO_USER, is_learner_error, is_retryable, root_cause, within};
 use http::{Request, Uri};
 use tokio::time::{Instant, sleep};
@@ -117,6 +117,7 @@ impl Endpoints {
         let reasons = self.failures.iter().map(async |(at, failure)| {
             let member = self.anonymous(*at);
             let diagnosis = diagnose(&member).await.unwrap_or_else(|| reason(failure));
+            let diagnosis = with_default_port(member.url(), diagnosis);
             format!("{}: {diagnosis}", address(member.url()))
         });
         ClientError::Unreachable(join_all(reasons).await.join("; "))
@@ -136,7 +137,7 @@ impl Endpoints {
     /// Explains why a call to the current member has failed with `status`.
     pub async fn explain(&self, status: &Status) -> String {
         let diagnosis = diagnose(&self.anonymous(self.current())).await;
-        diagnosis.unwrap_or_else(|| reason(status))
+        with_default_port(self.url(), diagnosis.unwrap_or_else(|| reason(status)))
     }
 
     /// Why `/health` of the current member fails; empty if it succeeds. `None` without such an answer.

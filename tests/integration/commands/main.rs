@@ -10,6 +10,7 @@ mod earlier;
 mod jobs;
 mod listings;
 mod modes;
+mod once;
 mod outages;
 mod saves;
 mod terminal;
@@ -319,6 +320,20 @@ async fn an_unreachable_cluster_has_its_own_exit_code() {
         assert!(text.starts_with("holdfast: the cluster is out of reach: "), "{text}");
         assert!(at.split(',').all(|address| text.contains(address)), "{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
+    }
+}
+
+/// In a network of its own, nothing serves port 80.
+#[tokio::test]
+#[ignore = "needs namespaces"]
+async fn a_failure_names_the_port_that_an_endpoint_leaves_out() {
+    for arguments in [&["lock", "a", "--try"][..], &["get", "a"], &["health"], &["status"]] {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--net"]).arg(program()).args(arguments);
+        command.args(["--endpoints=127.0.0.1", "--command-timeout=1s"]);
+        let output = command.output().await.expect("the program runs");
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("it is text");
+        assert_eq!(text.matches("has no port, so 80 was tried").count(), 1, "{text}");
     }
 }
 

@@ -160,3 +160,32 @@ async fn a_command_that_reads_in_the_background_continues_in_the_foreground() {
     terminal.shows("hello alice").await;
     assert_eq!(terminal.code().await, Some(0));
 }
+
+#[tokio::test]
+async fn a_hold_without_a_command_says_how_it_ends() {
+    let (_cluster, at) = member().await;
+    for (arguments, expected) in [
+        (
+            &["lock", "list"][..],
+            "holding list until Ctrl-C; to list the locks, run `holdfast locks`",
+        ),
+        (&["elect", "a", "value"], "holding a until Ctrl-C"),
+    ] {
+        let mut terminal = Terminal::spawn(holdfast(&at, arguments));
+        terminal.shows(expected).await;
+        assert_eq!(terminal.interrupt().await, Some(0));
+    }
+}
+
+#[tokio::test]
+async fn a_skipped_id_is_named_in_the_command_that_clears_it() {
+    if crate::is_etcd() {
+        return;
+    }
+    let (_cluster, at) = member().await;
+    let call = ["lock", "nightly", "--once=monday", "--", "true"];
+    assert_eq!(crate::code(&crate::run(&at, &call).await), Some(0));
+    let mut terminal = Terminal::spawn(holdfast(&at, &call));
+    terminal.shows("`holdfast runs nightly monday --clear`").await;
+    assert_eq!(terminal.code().await, Some(0));
+}

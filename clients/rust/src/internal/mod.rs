@@ -6,15 +6,18 @@
 mod channel;
 mod home;
 mod members;
+mod shell;
 pub mod trust;
 
 pub use self::channel::Channel;
 pub use self::home::{Clusters, Successor, conflict};
 pub use self::members::{Members, is_learner_error, is_retryable, within};
+pub use self::shell::quoted;
 pub use crate::config::TWO_PASSWORDS;
 pub use crate::error::{CLUSTER, NO_USER, root_cause};
 pub use crate::login::{Login, TOKEN};
 pub use crate::password::Password;
+pub use crate::route::with_default_port;
 
 /// The record and the steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
 pub mod once {

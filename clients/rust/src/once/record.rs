@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::defect::defect;
 use crate::error::Error;
+use crate::internal::quoted;
 
 /// The value of each caller's place. The cluster counts a waiter with a value as a standby, which raises no alert.
 pub const LOCK_VALUE: &str = "holdfast:once";
@@ -71,6 +72,15 @@ impl Plan {
         format!("{}{SEPARATOR}{}", self.name, self.id)
     }
 
+    /// The command line that lets this id run again.
+    pub fn clear_command(&self) -> String {
+        let words = format!("{} {}", quoted(&self.name), quoted(&self.id));
+        match self.name.starts_with('-') || self.id.starts_with('-') {
+            true => format!("holdfast runs --clear -- {words}"),
+            false => format!("holdfast runs {words} --clear"),
+        }
+    }
+
     /// A wait in which each attempt can take `max_time`, pause, and then lose its machine.
     pub fn default_wait(&self, max_time: Option<Duration>, ttl: Duration) -> Duration {
         let each = max_time.unwrap_or(ASSUMED_WORK).saturating_add(ttl.saturating_mul(2));
@@ -91,7 +101,7 @@ impl Plan {
     /// `value` is that of the record, if it exists. This call has lost the holds with the `unused` tokens before any work.
     pub(super) fn decide(&self, value: Option<&[u8]>, unused: &[i64]) -> Result<Decision, Error> {
         let Some(value) = value else { return Ok(Decision::Start { attempt: 1 }) };
-        let cure = "to run it again, use `holdfast runs NAME ID --clear`";
+        let cure = format!("to run it again, use `{}`", self.clear_command());
         let record = Record::parse(value).map_err(|cause| {
             Error::Invalid(format!("the record {:?} cannot be read: {cause}; {cure}", self.key()))
         })?;
@@ -245,6 +255,20 @@ mod tests {
         ] {
             let error = plan("a", "1").decide(Some(value.as_bytes()), &[]).unwrap_err();
             assert!(matches!(error, Error::Invalid(text) if text.contains("a.once/1")), "{value}");
+        }
+    }
+
+    #[test]
+    fn the_advice_can_be_pasted_into_a_shell() {
+        for (name, id, command) in [
+            ("a/b", "2030-01-31", "`holdfast runs a/b 2030-01-31 --clear`"),
+            ("a b", "it's $1", r"`holdfast runs 'a b' 'it'\''s $1' --clear`"),
+            ("a", "-1", "`holdfast runs --clear -- a -1`"),
+        ] {
+            for value in [r#"{"state":"failed","attempt":3}"#, "unreadable"] {
+                let error = plan(name, id).decide(Some(value.as_bytes()), &[]).unwrap_err();
+                assert!(error.to_string().ends_with(command), "{error}");
+            }
         }
     }
 

@@ -38,6 +38,13 @@ fn host_and_port(url: &Uri) -> (String, u16) {
     (host.to_owned(), url.port_u16().unwrap_or(if is_secure(url) { 443 } else { 80 }))
 }
 
+/// Adds to `failure` which port was tried, if `url` has none and `failure` does not say so yet.
+pub fn with_default_port(url: &Uri, failure: String) -> String {
+    let (_, port) = host_and_port(url);
+    let note = format!("the endpoint has no port, so {port} was tried: ");
+    if url.port().is_some() || failure.contains(&note) { failure } else { note + &failure }
+}
+
 impl Addresses {
     pub fn new(has_listed_order: bool) -> Addresses {
         Addresses { order: (!has_listed_order).then(RandomState::new), ..Addresses::default() }

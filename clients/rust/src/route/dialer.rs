@@ -10,7 +10,7 @@ use http::Uri;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::addresses::{Addresses, UNRESOLVED};
+use super::addresses::{Addresses, UNRESOLVED, with_default_port};
 use super::silent;
 use crate::dial::{Connector, Io};
 use crate::error::root_cause;
@@ -32,7 +32,11 @@ impl Dialer {
 
     pub async fn dial(&self, url: &Uri, address: SocketAddr) -> Result<Box<dyn Io>, Status> {
         let stream = (self.connector.dial)(url.clone(), address).await;
-        stream.map_err(|error| Status::unavailable(root_cause(&error)))
+        stream.map_err(|error| match self.connector.takes_address {
+            true => Status::unavailable(with_default_port(url, root_cause(&error))),
+            // The application's connector chooses the port.
+            false => Status::unavailable(root_cause(&error)),
+        })
     }
 
     pub async fn look_up(&self, url: &Uri) -> Result<Vec<SocketAddr>, Status> {
@@ -81,6 +85,29 @@ impl Dialer {
                 },
                 () = sleep(STAGGER), if joining.is_some() => next = joining.unwrap_or(0),
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failure_names_the_port_that_the_endpoint_leaves_out() {
+        let refuse = |_, _| async { Err::<tokio::net::TcpStream, _>(io::Error::other("refused")) };
+        let dialer = Dialer::new(Connector::new(refuse));
+        for (url, expected) in [
+            ("http://a", "the endpoint has no port, so 80 was tried: refused"),
+            ("https://[::1]", "the endpoint has no port, so 443 was tried: refused"),
+            ("http://a:80", "refused"),
+        ] {
+            let url = Uri::from_static(url);
+            let failure = dialer.dial(&url, UNRESOLVED).await.err().expect("it is refused");
+            assert_eq!(failure.message(), expected);
+            assert_eq!(with_default_port(&url, expected.to_owned()), expected);
         }
     }
 }

@@ -19,6 +19,7 @@ use tonic::Status;
 
 use self::addresses::Addresses;
 pub(crate) use self::addresses::UNRESOLVED;
+pub use self::addresses::with_default_port;
 pub(crate) use self::census::Census;
 use self::census::first_failure;
 pub use self::census::is_same;
