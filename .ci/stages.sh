@@ -157,6 +157,8 @@ stage_integration() {
     nextest "test(/^server::tests::/) or $(ignored_as needs src) or package(/-(harness|workloads)\$/)" \
         --package=holdfast{,-rpc,-state,-replication,-member,-service,-harness,-workloads} --lib
     nextest "not $differential" --test commands --test deployments --test semantics
+    # The guard of other systems than Linux.
+    HOLDFAST_TEST_GUARD=portable nextest 'test(/^(jobs::|terminal::|a_command_)/)' --test commands
 }
 
 stage change upgrade 2 rust "a rolling upgrade from the latest release under load, and back"
@@ -319,7 +321,13 @@ stage_fuzz() {
 }
 
 stage release shipped 60 rust "builds the program that deploy/package ships, for the following stages"
-stage_shipped() { needs optimized; }
+stage_shipped() {
+    needs optimized
+    if grep -q HOLDFAST_TEST_GUARD "$HOLDFAST_BIN"; then
+        echo "a variable can give this program the portable guard" >&2
+        return 1
+    fi
+}
 
 stage release shipped-e2e 60 manual "the tests of e2e and load on that program, with a new seed"
 stage_shipped_e2e() {

@@ -4,26 +4,19 @@
 use std::ops::Add;
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use holdfast_client::internal::boot_time;
 use serde::{Deserialize, Serialize};
 
 /// How late [`BootTime::reached`] can return after a suspension, during which tokio's timers stop.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-#[cfg(target_os = "linux")]
-const CLOCK: ClockId = ClockId::Boottime;
-/// On macOS this one counts suspension. The client library reads the same clock.
-#[cfg(not(target_os = "linux"))]
-const CLOCK: ClockId = ClockId::Monotonic;
-
-/// The time since the machine has started.
+/// The time since the machine has started, by the clock with which the client library dates its renewals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BootTime(Duration);
 
 impl BootTime {
     pub fn now() -> BootTime {
-        let now = clock_gettime(CLOCK);
-        BootTime(now.try_into().expect("the time since the start is not negative"))
+        BootTime(boot_time())
     }
 
     /// The time from now until this time; zero if it has passed.
@@ -45,7 +38,7 @@ impl BootTime {
 }
 
 impl From<Duration> for BootTime {
-    /// From a reading of `CLOCK_BOOTTIME`.
+    /// From a time of the client library.
     fn from(since_start: Duration) -> BootTime {
         BootTime(since_start)
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub fn boot_time() -> Duration {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let clock = rustix::time::ClockId::Boottime;
-    // On macOS this one counts suspension.
+    // On macOS this one counts sleep, says clock_gettime(3). That of `Instant`, `CLOCK_UPTIME_RAW`, does not.
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
     let clock = rustix::time::ClockId::Monotonic;
     rustix::time::clock_gettime(clock).try_into().expect("the time since boot is not negative")

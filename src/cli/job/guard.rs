@@ -1,32 +1,23 @@
 //! The guard: the process between the wrapper and the job.
 //!
-//! It starts the command, adopts its orphans, and stops them all as [`Stop`] decides. It needs the wrapper only to
+//! It starts the command, and stops all processes of the job as [`Stop`] decides. It needs the wrapper only to
 //! postpone the deadlines. It has its own process group, blocks all signals and writes no output, so what ends or
 //! stalls the wrapper does not affect it. After a failed attempt it waits for the next, because a wrapper that has
 //! threads cannot fork another guard.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::process::{Pid, Signal, getpid, set_child_subreaper, setpgid};
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
-    timerfd_settime,
-};
+use rustix::process::{Pid, Signal, getpid, setpgid};
 use serde::{Deserialize, Serialize};
 
 use super::sentinel::Sentinel;
 use super::stop::{Action, Deadlines, Stop, StopPolicy};
-use super::{Kind, signals, spawn, tree};
+use super::system::{Events, System};
+use super::{Kind, processes, signals, spawn};
 use crate::cli::boot_time::BootTime;
-
-/// The name in process lists. It does not contain "holdfast", so that `killall holdfast` spares the guard.
-const NAME: &std::ffi::CStr = c"lock-guard";
 
 /// The signals with which the system stops a process that uses a terminal. Any other one was sent on purpose.
 const STOP_SIGNALS: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
@@ -50,7 +41,8 @@ pub enum Order {
 /// A message to the wrapper.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
-    /// The command runs with this process id.
+    /// The command's process has this id. It sends this itself, so that the wrapper can kill the job whenever the
+    /// guard ends.
     Started(i32),
     /// The system has stopped the command because of the terminal.
     WantsTerminal,
@@ -62,6 +54,8 @@ pub enum Report {
     Lost,
     /// This process of the job may not be signalled.
     Protected(i32),
+    /// The processes that are left in this group may not be signalled.
+    ProtectedGroup(i32),
     /// The last message of a job: the command could not be started.
     NotStarted { reason: String, is_missing: bool },
     /// The last message of a job: it has ended. The wait status is that of the command, if it was started.
@@ -78,16 +72,15 @@ pub fn line(message: &impl Serialize) -> Vec<u8> {
 ///
 /// If a system call fails. The wrapper then notices the end of the guard, and kills the job.
 pub fn run(
+    system: &'static dyn System,
     wrapper: UnixStream,
     command: &[OsString],
     policy: StopPolicy,
     kind: Kind,
 ) -> io::Result<()> {
-    let (signals, mask) = block_signals()?;
+    let mask = signals::set_blocked(&signals::full_set());
     setpgid(None, None)?;
-    set_child_subreaper(Some(getpid()))?;
-    rustix::thread::set_name(NAME)?;
-    let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
+    let events = system.prepare_guard()?;
     let mut wrapper = Wrapper { socket: BufReader::new(wrapper), line: Vec::new(), is_gone: false };
     while let Some(order) = wrapper.receive() {
         // Other orders were meant for the previous job.
@@ -100,14 +93,19 @@ pub fn run(
         }
         set_variables(variables);
         // Earlier signals say nothing about this job.
-        while next_signal(&signals).is_some() {}
-        match spawn::spawn(command, mask) {
+        while events.next_signal().is_some() {}
+        let socket = wrapper.socket.get_ref().try_clone()?;
+        let prepare = move || {
+            system.prepare_command()?;
+            send(&socket, &Report::Started(getpid().as_raw_pid()));
+            Ok(())
+        };
+        match spawn::spawn(command, mask, prepare) {
             Ok(command) => {
-                wrapper.send(&Report::Started(command.as_raw_pid()));
                 let mut guard = Guard {
                     wrapper: &mut wrapper,
-                    signals: &signals,
-                    timer: &timer,
+                    system,
+                    events: &*events,
                     kind,
                     command,
                     group: Some(command),
@@ -150,8 +148,8 @@ fn set_variables(variables: Vec<(String, Option<String>)>) {
 
 struct Guard<'a> {
     wrapper: &'a mut Wrapper,
-    signals: &'a File,
-    timer: &'a OwnedFd,
+    system: &'a dyn System,
+    events: &'a dyn Events,
     kind: Kind,
     command: Pid,
     /// The command's process group, as long as that exists.
@@ -186,6 +184,11 @@ impl Guard<'_> {
             }
             due.into_iter().for_each(|action| self.perform(action));
             if due == Some(Action::Kill) {
+                // By now, the processes that were killed have been collected.
+                if kill_pause == longest_kill_pause {
+                    let group = self.group.filter(|group| processes::is_protected(*group));
+                    self.report_protected(group.map(|it| Report::ProtectedGroup(it.as_raw_pid())));
+                }
                 self.wait(now + kill_pause)?;
                 kill_pause = longest_kill_pause.min(kill_pause * 2);
             } else {
@@ -197,7 +200,7 @@ impl Guard<'_> {
     /// Collects the processes that have ended. Returns whether the job has ended.
     fn handle_children(&mut self, now: BootTime) -> io::Result<bool> {
         let mut changes = Vec::new();
-        tree::reap(|child, status| match child {
+        processes::reap(|child, status| match child {
             // After the command's end, another process may get its id.
             _ if child == self.command && self.status.is_none() => changes.push(status),
             _ => drop(self.sentinel.take_if(|it| it.process() == child && !status.stopped())),
@@ -231,8 +234,8 @@ impl Guard<'_> {
                 return Ok(true);
             }
         }
-        self.group = self.group.filter(|group| tree::has_processes(*group));
-        Ok(self.status.is_some() && !tree::reap(|_, _| {}))
+        self.group = self.group.filter(|group| processes::has_processes(*group));
+        Ok(self.status.is_some() && !self.system.has_leftovers(self.group))
     }
 
     fn handle_orders(&mut self) {
@@ -252,14 +255,14 @@ impl Guard<'_> {
     /// Passes on what the job sends to its parent. Signals from outside are only noted, because whatever signals the
     /// guard also signals the wrapper.
     fn handle_signals(&mut self) {
-        while let Some((signal, sender)) = next_signal(self.signals) {
+        while let Some((signal, sender)) = self.events.next_signal() {
             if !signals::passed().any(|passed| passed == signal) {
                 continue;
             }
             if signals::ENDING.contains(&signal) {
                 self.ending_signal = Some(signal);
             }
-            if tree::descendants(&[]).iter().any(|process| process.as_raw_pid() == sender) {
+            if sender.is_some_and(|sender| self.system.is_in_job(sender, self.group)) {
                 self.pass(signal);
             }
         }
@@ -283,26 +286,24 @@ impl Guard<'_> {
             Action::Terminate => &[Signal::TERM, Signal::CONT],
             Action::Kill => &[Signal::KILL],
         };
-        if let Some(process) = tree::signal(&tree::descendants(&[]), self.group, signals)
-            && !std::mem::replace(&mut self.has_reported_protected, true)
-        {
-            self.wrapper.send(&Report::Protected(process.as_raw_pid()));
+        let found = self.system.descendants(Some(self.command), &[]);
+        let protected = processes::signal(&found, self.group, signals);
+        self.report_protected(protected.map(|process| Report::Protected(process.as_raw_pid())));
+    }
+
+    /// Sends only the first such report of a job.
+    fn report_protected(&mut self, report: Option<Report>) {
+        if let Some(report) = report.filter(|_| !self.has_reported_protected) {
+            self.has_reported_protected = true;
+            self.wrapper.send(&report);
         }
     }
 
-    /// Waits for an order, a signal, or `time`. The timer also expires while the machine is suspended.
+    /// Waits for an order, a signal, or `time`.
     fn wait(&self, time: BootTime) -> io::Result<()> {
-        let once = Itimerspec { it_interval: Timespec::default(), it_value: time.timespec() };
-        timerfd_settime(self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
-        let mut sources = [
-            PollFd::new(self.timer, PollFlags::IN),
-            PollFd::new(self.signals, PollFlags::IN),
-            PollFd::new(self.wrapper.socket.get_ref(), PollFlags::IN),
-        ];
         // A closed socket is always readable.
-        let sources = &mut sources[..if self.wrapper.is_gone { 2 } else { 3 }];
-        rustix::io::retry_on_intr(|| poll(sources, None))?;
-        Ok(())
+        let socket = (!self.wrapper.is_gone).then(|| self.wrapper.socket.get_ref());
+        self.events.wait(socket, time)
     }
 }
 
@@ -326,31 +327,12 @@ impl Wrapper {
         order
     }
 
-    /// Never blocks. It fails only if the wrapper has ended or stalls, and the deadlines cover both.
     fn send(&mut self, report: &Report) {
-        _ = self.socket.get_ref().write_all(&line(report));
+        send(self.socket.get_ref(), report);
     }
 }
 
-/// Takes a pending signal, with the process id of its sender.
-fn next_signal(mut signals: &File) -> Option<(i32, i32)> {
-    let mut bytes = [0; size_of::<libc::signalfd_siginfo>()];
-    signals.read_exact(&mut bytes).ok()?;
-    // SAFETY: the kernel has written this structure, which consists of integers.
-    let info: libc::signalfd_siginfo = unsafe { std::mem::transmute(bytes) };
-    Some((info.ssi_signo.cast_signed(), info.ssi_pid.cast_signed()))
-}
-
-/// Blocks all signals. Returns a file from which they can be read, and the signals that were blocked before.
-fn block_signals() -> io::Result<(File, libc::sigset_t)> {
-    // SAFETY: all zeros are a valid set, and the new descriptor has no other owner.
-    unsafe {
-        let (mut all, mut before) = std::mem::zeroed();
-        libc::sigfillset(&mut all);
-        libc::sigprocmask(libc::SIG_SETMASK, &all, &mut before);
-        match libc::signalfd(-1, &all, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) {
-            -1 => Err(io::Error::last_os_error()),
-            descriptor => Ok((File::from_raw_fd(descriptor), before)),
-        }
-    }
+/// Never blocks. It fails only if the wrapper has ended or stalls, and the deadlines cover both.
+fn send(mut socket: &UnixStream, report: &Report) {
+    _ = socket.write_all(&line(report));
 }

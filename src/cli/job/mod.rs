@@ -3,31 +3,30 @@
 //! ```text
 //! wrapper               holds the lock, receives signals, prints messages          wrapper.rs
 //!   guard               enforces the deadlines that the wrapper sends              guard.rs, stop.rs
-//!     command ...       the job; its orphans become children of the guard          spawn.rs, tree.rs
+//!     command ...       the job                                                    spawn.rs, processes.rs
 //! ```
 //!
 //! Invariant: the job ends before the lease can expire as long as one of wrapper and guard runs. The guard stops the
 //! job when the wrapper ends or stalls. The wrapper kills it when the guard ends or misses the last deadline.
 //!
-//! Only Linux lets a process adopt the orphans among its descendants, so other systems run no job (`unsupported.rs`).
+//! Only Linux lets a process adopt the orphans among its descendants (`linux.rs`). Elsewhere the job is only the
+//! command's process group (`portable.rs`). `system.rs` lists all that differs between the two.
 
-#![cfg_attr(
-    not(target_os = "linux"),
-    allow(dead_code, reason = "only a running job needs all of this")
-)]
-
-#[cfg(target_os = "linux")]
 mod guard;
 #[cfg(target_os = "linux")]
+mod linux;
+#[cfg(any(not(target_os = "linux"), debug_assertions))]
+mod portable;
+mod processes;
 mod sentinel;
 mod signals;
-#[cfg(target_os = "linux")]
 mod spawn;
 mod state;
 mod stop;
+mod system;
 mod terminal;
+#[cfg(target_os = "linux")]
 mod tree;
-#[cfg_attr(not(target_os = "linux"), path = "unsupported.rs")]
 mod wrapper;
 
 use std::os::unix::process::ExitStatusExt;

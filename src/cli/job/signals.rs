@@ -12,7 +12,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 /// The signals that end a wait, or a hold without a job.
 pub const ENDING: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
-/// The numbers of all signals on Linux.
+/// The numbers of all signals on Linux. Other systems refuse those that they lack.
 pub const ALL: std::ops::RangeInclusive<i32> = 1..=64;
 
 /// Bit `N - 1` is set if signal `N` was ignored when the process started.
@@ -103,7 +103,6 @@ impl Signals {
     }
 
     /// Records that `signal` has interrupted the job, but maybe not this process.
-    #[cfg(target_os = "linux")]
     pub fn note_interruption(&mut self, signal: i32) {
         self.last_ending.get_or_insert(signal);
     }
@@ -111,5 +110,25 @@ impl Signals {
     /// Whether any signal so far has asked this process to end.
     pub fn has_received_ending(&self) -> bool {
         self.has_received_ending
+    }
+}
+
+/// Blocks `signals` and no others in this process, which must have one thread. Returns those that were blocked before.
+pub fn set_blocked(signals: &libc::sigset_t) -> libc::sigset_t {
+    // SAFETY: all zeros are a valid set.
+    unsafe {
+        let mut before = std::mem::zeroed();
+        libc::sigprocmask(libc::SIG_SETMASK, signals, &mut before);
+        before
+    }
+}
+
+/// The set of all signals.
+pub fn full_set() -> libc::sigset_t {
+    // SAFETY: all zeros are a valid set.
+    unsafe {
+        let mut all = std::mem::zeroed();
+        libc::sigfillset(&mut all);
+        all
     }
 }

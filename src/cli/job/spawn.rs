@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::fs::{Access, access};
-use rustix::process::{Pid, Signal, set_parent_process_death_signal};
+use rustix::process::Pid;
 
 use super::signals;
 
@@ -17,8 +17,12 @@ use super::signals;
 const HEAD_BYTES: usize = 128;
 
 /// Starts `words` with the environment of this process, which must have one thread. The command blocks the signals
-/// in `mask`, and ignores those that were ignored when the wrapper started.
-pub fn spawn(words: &[OsString], mask: libc::sigset_t) -> io::Result<Pid> {
+/// in `mask`, and ignores those that were ignored when the wrapper started. Its process calls `prepare` first.
+pub fn spawn(
+    words: &[OsString],
+    mask: libc::sigset_t,
+    prepare: impl Fn() -> io::Result<()> + Send + Sync + 'static,
+) -> io::Result<Pid> {
     let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let c_string = |word: &OsStr| CString::new(word.as_bytes()).map_err(io::Error::from);
     // `execvp` gives a file that the kernel cannot run to the shell. That is right only for a script without `#!`.
@@ -27,12 +31,10 @@ pub fn spawn(words: &[OsString], mask: libc::sigset_t) -> io::Result<Pid> {
         .map(|path| c_string(path.as_os_str()))
         .transpose()?;
     let c_words = words.iter().map(|word| c_string(word)).collect::<io::Result<Vec<_>>>()?;
-    let prepare = move || {
-        // This ends at least the command if the wrapper and the guard are killed together.
-        set_parent_process_death_signal(Some(Signal::KILL))?;
+    let before_exec = move || {
+        prepare()?;
         signals::ALL.for_each(|signal| signals::set_ignored(signal, signals::was_ignored(signal)));
-        // SAFETY: the set is initialized.
-        unsafe { libc::sigprocmask(libc::SIG_SETMASK, &mask, std::ptr::null_mut()) };
+        signals::set_blocked(&mask);
         let Some(binary) = &binary else { return Ok(()) };
         let pointers = c_words.iter().map(|word| word.as_ptr()).chain([std::ptr::null()]);
         // SAFETY: all strings end with a zero byte, and their list with a null pointer.
@@ -41,7 +43,7 @@ pub fn spawn(words: &[OsString], mask: libc::sigset_t) -> io::Result<Pid> {
     };
     let mut command = Command::new(program);
     // SAFETY: the parent has one thread, so the child may do anything, also allocate.
-    unsafe { command.args(arguments).process_group(0).pre_exec(prepare) };
+    unsafe { command.args(arguments).process_group(0).pre_exec(before_exec) };
     Ok(Pid::from_child(&command.spawn()?))
 }
 

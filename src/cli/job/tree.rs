@@ -1,4 +1,4 @@
-//! Finds and signals the descendants of this process, whichever process group or session they are in.
+//! Finds the descendants of this process, whichever process group or session they are in.
 //!
 //! A process that is a *subreaper* adopts the orphans among its descendants, so none of them can leave its tree.
 //!
@@ -8,10 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use rustix::io::Errno;
-use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, kill_process, kill_process_group, wait,
-};
+use rustix::process::Pid;
 
 /// Whether descendants can be found. Without `/proc` only the command's process group is signalled.
 pub fn is_visible() -> bool {
@@ -53,66 +50,6 @@ pub fn descendants(excluded: &[Pid]) -> Vec<Pid> {
         }
     }
     found
-}
-
-/// Sends `signals` once to each of `processes`, and to the job's own process group `command`. Returns a process that
-/// may not be signalled, if there is one.
-///
-/// A group that the job has for itself is signalled as a whole, which also reaches a process that is just being
-/// started. Other groups of this session may have processes that do not belong to the job.
-pub fn signal(processes: &[Pid], command: Option<Pid>, signals: &[Signal]) -> Option<Pid> {
-    let (mut groups, mut singles) = (BTreeSet::from_iter(command.map(Pid::as_raw_pid)), Vec::new());
-    let session = session_of(None);
-    for process in processes {
-        match group_of(*process) {
-            Some(group) if Some(group) == command || session_of(Some(*process)) != session => {
-                groups.insert(group.as_raw_pid());
-            }
-            _ => singles.push(*process),
-        }
-    }
-    // A process may have ended meanwhile. Missing permissions are looked for below.
-    for signal in signals {
-        for group in groups.iter().copied().filter_map(Pid::from_raw) {
-            _ = kill_process_group(group, *signal);
-        }
-        for process in &singles {
-            _ = kill_process(*process, *signal);
-        }
-    }
-    let is_protected =
-        |process: &&Pid| rustix::process::test_kill_process(**process) == Err(Errno::PERM);
-    processes.iter().find(is_protected).copied()
-}
-
-/// Whether `group` has any process. Once it has none, another process may get its id.
-pub fn has_processes(group: Pid) -> bool {
-    rustix::process::test_kill_process_group(group) != Err(Errno::SRCH)
-}
-
-/// Collects the children that have ended or stopped, and passes each to `changed`. Returns whether any child is
-/// left.
-pub fn reap(mut changed: impl FnMut(Pid, WaitStatus)) -> bool {
-    loop {
-        match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
-            Ok(Some((child, status))) => changed(child, status),
-            Ok(None) => return true,
-            Err(Errno::INTR) => {}
-            Err(_) => return false,
-        }
-    }
-}
-
-/// `None` if the process has ended, or its group began in an outer namespace.
-fn group_of(process: Pid) -> Option<Pid> {
-    // SAFETY: the call takes and returns a number. rustix cannot return 0, which means an outer namespace.
-    Pid::from_raw(unsafe { libc::getpgid(process.as_raw_pid()) }.max(0))
-}
-
-/// As [`group_of`]; `None` means this process.
-fn session_of(process: Option<Pid>) -> Option<Pid> {
-    // SAFETY: as in `group_of`.
-    Pid::from_raw(unsafe { libc::getsid(Pid::as_raw(process)) }.max(0))
 }
 
 /// The number of this process in `/proc`.

@@ -8,9 +8,7 @@ use std::panic::AssertUnwindSafe;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::{
-    Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid,
-};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{ReadHalf, WriteHalf};
@@ -18,8 +16,9 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::watch;
 
 use super::guard::{self, KILL_PAUSES, Order, Report};
+use super::system::{self, System};
 use super::terminal::Terminal;
-use super::{HoldState, Kind, Outcome, Signals, StopPolicy, signals, tree, wait_until};
+use super::{HoldState, Kind, Outcome, Signals, StopPolicy, processes, signals, wait_until};
 use crate::cli::notice;
 
 /// A job that can be started. If this is dropped, the guard ends.
@@ -27,9 +26,12 @@ pub struct Job {
     socket: std::os::unix::net::UnixStream,
     /// Dropped after the socket.
     guard: GuardProcess,
+    system: &'static dyn System,
     policy: StopPolicy,
     /// The processes that the wrapper has inherited from its caller, such as the logger in `2> >(logger)`.
     inherited: Vec<Pid>,
+    /// The process group of the command, if that has ended by itself.
+    detached: Option<Pid>,
     is_guarded: bool,
 }
 
@@ -38,10 +40,10 @@ impl Job {
     pub fn prepare(command: &[OsString], policy: StopPolicy, kind: Kind) -> io::Result<Job> {
         // If it is ignored, the end of a child is not reported.
         signals::set_ignored(libc::SIGCHLD, false);
-        // If the guard is killed, the job's processes become children of this one.
-        set_child_subreaper(Some(getpid()))?;
-        let has_children = tree::reap(|_, _| {});
-        let inherited = if has_children { tree::descendants(&[]) } else { Vec::new() };
+        let system = system::current();
+        system.prepare_wrapper()?;
+        let has_children = processes::reap(|_, _| {});
+        let inherited = if has_children { system.descendants(None, &[]) } else { Vec::new() };
         let (socket, guards_socket) = std::os::unix::net::UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         // SAFETY: the process has one thread, so the child may do anything.
@@ -49,14 +51,23 @@ impl Job {
             -1 => Err(io::Error::last_os_error()),
             0 => {
                 drop(socket);
-                let run = AssertUnwindSafe(|| guard::run(guards_socket, command, policy, kind));
+                let run =
+                    AssertUnwindSafe(|| guard::run(system, guards_socket, command, policy, kind));
                 let has_failed = !matches!(std::panic::catch_unwind(run), Ok(Ok(())));
                 // SAFETY: the child must not return into the wrapper's code.
                 unsafe { libc::_exit(has_failed.into()) }
             }
             id => {
                 let guard = GuardProcess(Pid::from_raw(id).expect("it is positive"));
-                Ok(Job { socket, guard, policy, inherited, is_guarded: true })
+                Ok(Job {
+                    socket,
+                    guard,
+                    system,
+                    policy,
+                    inherited,
+                    detached: None,
+                    is_guarded: true,
+                })
             }
         }
     }
@@ -67,7 +78,7 @@ impl Job {
         let (guard, mut changes) = (self.guard.0, unix::signal(SignalKind::child())?);
         Ok(async move {
             loop {
-                tree::reap(|child, status| {
+                processes::reap(|child, status| {
                     if child == guard && status.stopped() {
                         // This fails only if it has ended meanwhile.
                         _ = kill_process(guard, Signal::CONT);
@@ -100,10 +111,8 @@ impl Job {
                 return Outcome::NotStarted { reason: error.to_string(), is_missing: false };
             }
         };
-        if !tree::is_visible() {
-            notice::print(
-                "/proc is not mounted: only the command's own process group can be stopped",
-            );
+        if let Some(warning) = self.system.warning() {
+            notice::print(warning);
         }
         let (reports, orders) = socket.split();
         let mut progress = Progress {
@@ -123,13 +132,14 @@ impl Job {
             }
         };
         self.is_guarded = reported.is_some() && !progress.is_detached;
+        self.detached = progress.command.filter(|_| progress.is_detached);
         let outcome = match reported {
             Some(outcome) => outcome,
             None => {
                 if !progress.is_lost {
                     notice::print("the process lock-guard has ended, so the job is killed");
                 }
-                kill_all(progress.command, &self.inherited).await;
+                self.kill_all(progress.command).await;
                 Outcome::Exited(ExitStatus::from_raw(libc::SIGKILL))
             }
         };
@@ -145,9 +155,24 @@ impl Job {
     /// has stopped them all, unless it took the attempt for a success before it received the order to stop.
     pub async fn clear_failed(&self) -> bool {
         if !self.is_guarded {
-            kill_all(None, &self.inherited).await;
+            self.kill_all(self.detached).await;
         }
         self.is_guarded
+    }
+
+    /// Kills the guard and the job, whose `command` leads a process group, and waits until they are gone.
+    async fn kill_all(&self, mut command: Option<Pid>) {
+        let [mut pause, longest_pause] = KILL_PAUSES;
+        loop {
+            let found = self.system.descendants(Some(self.guard.0), &self.inherited);
+            command = command.filter(|group| processes::has_processes(*group));
+            processes::signal(&found, command, &[Signal::KILL]);
+            if found.is_empty() && command.is_none() {
+                return;
+            }
+            tokio::time::sleep(pause).await;
+            pause = Duration::min(pause * 2, longest_pause);
+        }
     }
 }
 
@@ -192,6 +217,9 @@ impl Progress {
                 Report::Lost => self.report_loss(state),
                 Report::Protected(id) => notice::print(format_args!(
                     "process {id} of the job may not be signalled by this user; waiting until it ends"
+                )),
+                Report::ProtectedGroup(id) => notice::print(format_args!(
+                    "process group {id} of the job may not be signalled by this user; waiting until it ends"
                 )),
                 Report::NotStarted { reason, is_missing } => {
                     return Some(Outcome::NotStarted { reason, is_missing });
@@ -238,20 +266,5 @@ async fn send_orders(
                 if state.loss.is_some() { Order::Lost } else { Order::Renewed(deadlines(&state)) }
             }
         };
-    }
-}
-
-/// Kills the guard and the job, and waits until they are gone.
-async fn kill_all(mut command: Option<Pid>, inherited: &[Pid]) {
-    let [mut pause, longest_pause] = KILL_PAUSES;
-    loop {
-        let processes = tree::descendants(inherited);
-        command = command.filter(|group| tree::has_processes(*group));
-        tree::signal(&processes, command, &[Signal::KILL]);
-        if processes.is_empty() && command.is_none() {
-            return;
-        }
-        tokio::time::sleep(pause).await;
-        pause = Duration::min(pause * 2, longest_pause);
     }
 }

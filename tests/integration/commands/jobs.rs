@@ -1,4 +1,6 @@
 //! The job is a whole process tree, and it ends before the next holder's starts, whatever happens to the wrapper.
+//!
+//! With `HOLDFAST_TEST_GUARD=portable`, the same tests examine the portable guard, whose job is a process group.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,13 +16,17 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::{
-    Proxy, Running, WAITS, code, holdfast, is_etcd, member, program, queued, revoke, run, signal,
+    Proxy, Running, WAITS, code, holdfast, is_etcd, is_portable, member, program, queued, revoke,
+    run, signal,
 };
 
 /// Prints its key and the id of its parent, and runs the script `$1` in each place that a process can go to: the
 /// command's group, another group, another session, and a session whose parent has ended.
 const TREE: &str = r#"echo $ETCD_LOCK_KEY $PPID
     sh -c "$1" & timeout 1h sh -c "$1" & setsid sh -c "$1" & (setsid sh -c "$1" &); wait"#;
+/// As [`TREE`], but all stay in the group: two children, a grandchild and an orphan.
+const GROUP: &str = r#"echo $ETCD_LOCK_KEY $PPID
+    sh -c "$1" & sh -c "$1" & (sh -c "$1" & wait) & (sh -c "$1" &); wait"#;
 const WORKERS: usize = 4;
 
 /// Needs a moment to finish after TERM. Ends by itself if the test does not end it.
@@ -39,9 +45,13 @@ struct Holder {
     workers: Vec<String>,
 }
 
+fn widest_job() -> &'static str {
+    if is_portable() { GROUP } else { TREE }
+}
+
 fn tree(at: &str, name: &str, flags: &[&str], worker: &str) -> Command {
-    let mut command =
-        holdfast(at, &[&["lock", name], flags, &["--", "sh", "-c", TREE, "tree", worker]].concat());
+    let job = ["--", "sh", "-c", widest_job(), "tree", worker];
+    let mut command = holdfast(at, &[&["lock", name], flags, &job].concat());
     command.process_group(0);
     command
 }
@@ -64,9 +74,15 @@ impl Holder {
 
     /// Starts the next holder, whose job prints how many of the workers still exist.
     fn successor(&self, at: &str) -> Running {
+        // The portable guard cannot collect orphans, so it leaves zombies to process 1.
+        let exists = if is_portable() {
+            "grep -qs '^State:.[^ZX]' /proc/$id/status"
+        } else {
+            "[ -e /proc/$id ]"
+        };
         let count =
-            "n=0; for id; do if [ -e /proc/$id ]; then n=$((n + 1)); fi; done; echo $n left";
-        let mut command = holdfast(at, &["lock", &self.name, "--", "sh", "-c", count, "count"]);
+            format!("n=0; for id; do if {exists}; then n=$((n + 1)); fi; done; echo $n left");
+        let mut command = holdfast(at, &["lock", &self.name, "--", "sh", "-c", &count, "count"]);
         Running::start(command.args(&self.workers))
     }
 
@@ -185,6 +201,73 @@ async fn a_command_that_ends_by_itself_may_leave_a_daemon() {
     running.expect_line("survived").await;
 }
 
+/// This also shows that the tests have the guard that they ask for.
+#[tokio::test]
+async fn only_the_portable_guard_misses_a_process_that_has_left_the_group() {
+    let (_cluster, at) = member().await;
+    let script = "exec 3<&0; setsid sh -c 'echo left; read -r line; echo survived' <&3 & wait";
+    let mut running = Running::spawn(&at, &["lock", "a", "--", "sh", "-c", script]);
+    running.expect_line("left").await;
+    let input = running.child.stdin.take();
+    signal(&running.child, Signal::TERM);
+    assert_eq!(running.child.wait().await.unwrap().code(), Some(128 + libc::SIGTERM));
+    drop(input);
+    assert_eq!(running.line().await.as_deref(), is_portable().then_some("survived"));
+}
+
+/// The job's input stays open, so it does not end by itself.
+#[tokio::test]
+async fn a_job_that_kills_its_guard_at_once_is_killed() {
+    let (_cluster, at) = member().await;
+    let script = "exec 3<&0; read -r line <&3 & kill -KILL $PPID; wait";
+    let mut running = Running::spawn(&at, &["lock", "a", "--", "sh", "-c", script]);
+    assert_eq!(running.line().await, None);
+    assert_eq!(running.code().await, Some(128 + libc::SIGKILL));
+}
+
+#[tokio::test]
+async fn a_signal_from_the_job_to_its_parent_is_passed_on() {
+    let (_cluster, at) = member().await;
+    let script = "trap 'exit 7' USR1; kill -USR1 $PPID; for i in $(seq 600); do sleep 0.05; done";
+    assert_eq!(code(&run(&at, &["lock", "a", "--", "sh", "-c", script]).await), Some(7));
+}
+
+#[tokio::test]
+async fn what_a_failed_attempt_leaves_is_gone_before_the_next() {
+    if is_etcd() {
+        return;
+    }
+    let (_cluster, at) = member().await;
+    let dir = TempDir::new().unwrap();
+    let script = r#"if [ $HOLDFAST_ONCE_ATTEMPT = 2 ]; then read -r id < "$0"; [ ! -e /proc/$id ]; exit; fi
+        trap '' TERM; sleep 50 & echo $! > "$0"; exit 3"#;
+    let flags = ["--once=1", "--attempts=2", "--retry-pause=1ms", "--grace=300ms"];
+    let mut command =
+        holdfast(&at, &[&["lock", "a"][..], &flags, &["--", "sh", "-c", script]].concat());
+    assert_eq!(Running::start(command.arg(dir.path().join("id"))).code().await, Some(0));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_process_that_may_not_be_signalled_is_reported_and_awaited() {
+    let (_cluster, at) = member().await;
+    let job =
+        "exec 3<&0; setpriv --reuid 65534 sh -c 'echo works; read -r line; echo done' <&3 & wait";
+    let script = r#"exec setpriv --bounding-set -kill --inh-caps -kill \
+        "$0" lock a --endpoints "$1" --grace=100ms -- sh -c "$2" 2>&1"#;
+    let mut command = Command::new("sh");
+    command.args(["-c", script]).arg(program()).args([&at, job]).kill_on_drop(true);
+    let mut running = Running::start(&mut command);
+    running.expect_line("works").await;
+    signal(&running.child, Signal::TERM);
+    let report = running.line().await.expect("a report");
+    assert!(report.contains("may not be signalled"), "{report}");
+    assert_eq!(code(&run(&at, &["lock", "a", "--try", "--", "true"]).await), Some(75));
+    running.unblock().await;
+    running.expect_line("done").await;
+    assert_eq!(running.code().await, Some(128 + libc::SIGTERM));
+}
+
 #[tokio::test]
 async fn a_process_that_the_wrapper_has_inherited_is_not_part_of_the_job() {
     let (_cluster, at) = member().await;
@@ -253,7 +336,7 @@ async fn as_process_1_it_collects_orphans_and_stops_the_whole_job() {
     let apart = ["--pid", "--fork", "--kill-child", "--map-root-user"];
     let (cluster, at) = member().await;
     let orphan = r#"orphan=$(sleep 0.1 > /dev/null & echo $!); while kill -0 $orphan 2> /dev/null; do sleep 0.05; done"#;
-    let job = format!("{orphan}; {TREE}");
+    let job = format!("{orphan}; {}", widest_job());
     let mut command = Command::new("unshare");
     command.args(apart).arg(program()).args([
         "lock",

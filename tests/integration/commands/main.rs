@@ -61,6 +61,12 @@ fn is_etcd() -> bool {
     std::env::var("HOLDFAST_LOCK_CLUSTER").is_ok_and(|program| program == "etcd")
 }
 
+/// Whether jobs have the guard for other systems than Linux. The commands inherit this variable.
+fn is_portable() -> bool {
+    let is_asked = std::env::var("HOLDFAST_TEST_GUARD").is_ok_and(|name| name == "portable");
+    is_asked || !cfg!(target_os = "linux")
+}
+
 fn holdfast(endpoints: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program());
     let split = arguments.iter().position(|argument| *argument == "--");

@@ -18,6 +18,7 @@ pub use crate::error::{CLUSTER, NO_USER, root_cause};
 pub use crate::login::{Login, TOKEN};
 pub use crate::password::Password;
 pub use crate::route::with_default_port;
+pub use crate::system::boot_time;
 
 /// The record and the steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
 pub mod once {

@@ -1,0 +1,98 @@
+//! The job on Linux: all descendants of the guard, which adopts their orphans.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, Signal, getpid, set_child_subreaper, set_parent_process_death_signal};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
+
+use super::system::{Events, System};
+use super::{processes, signals, tree};
+use crate::cli::boot_time::BootTime;
+
+/// The guard's name in process lists. It does not contain "holdfast", so that `killall holdfast` spares the guard.
+const GUARD_NAME: &std::ffi::CStr = c"lock-guard";
+
+pub struct Linux;
+
+impl System for Linux {
+    /// If the guard is killed, the job's processes become children of the wrapper.
+    fn prepare_wrapper(&self) -> io::Result<()> {
+        Ok(set_child_subreaper(Some(getpid()))?)
+    }
+
+    fn prepare_guard(&self) -> io::Result<Box<dyn Events>> {
+        set_child_subreaper(Some(getpid()))?;
+        rustix::thread::set_name(GUARD_NAME)?;
+        let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
+        Ok(Box::new(Descriptors { signals: open_signals()?, timer }))
+    }
+
+    /// This ends at least the command if the wrapper and the guard are killed together.
+    fn prepare_command(&self) -> io::Result<()> {
+        Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
+    }
+
+    fn warning(&self) -> Option<&'static str> {
+        let text = "/proc is not mounted: only the command's own process group can be stopped";
+        (!tree::is_visible()).then_some(text)
+    }
+
+    fn descendants(&self, _: Option<Pid>, excluded: &[Pid]) -> Vec<Pid> {
+        tree::descendants(excluded)
+    }
+
+    fn is_in_job(&self, process: Pid, _: Option<Pid>) -> bool {
+        tree::descendants(&[]).contains(&process)
+    }
+
+    fn has_leftovers(&self, _: Option<Pid>) -> bool {
+        processes::reap(|_, _| {})
+    }
+}
+
+struct Descriptors {
+    signals: File,
+    /// It also expires while the machine is suspended.
+    timer: OwnedFd,
+}
+
+impl Events for Descriptors {
+    fn next_signal(&self) -> Option<(i32, Option<Pid>)> {
+        let mut bytes = [0; size_of::<libc::signalfd_siginfo>()];
+        (&self.signals).read_exact(&mut bytes).ok()?;
+        // SAFETY: the kernel has written this structure, which consists of integers.
+        let info: libc::signalfd_siginfo = unsafe { std::mem::transmute(bytes) };
+        let sender = Pid::from_raw(info.ssi_pid.cast_signed().max(0));
+        Some((info.ssi_signo.cast_signed(), sender))
+    }
+
+    fn wait(&self, socket: Option<&UnixStream>, time: BootTime) -> io::Result<()> {
+        let once = Itimerspec { it_interval: Timespec::default(), it_value: time.timespec() };
+        timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
+        let mut sources = vec![
+            PollFd::new(&self.timer, PollFlags::IN),
+            PollFd::new(&self.signals, PollFlags::IN),
+        ];
+        sources.extend(socket.map(|socket| PollFd::new(socket, PollFlags::IN)));
+        rustix::io::retry_on_intr(|| poll(&mut sources, None))?;
+        Ok(())
+    }
+}
+
+/// A file from which all blocked signals can be read.
+fn open_signals() -> io::Result<File> {
+    // SAFETY: the set is initialized, and the new descriptor has no other owner.
+    unsafe {
+        match libc::signalfd(-1, &signals::full_set(), libc::SFD_CLOEXEC | libc::SFD_NONBLOCK) {
+            -1 => Err(io::Error::last_os_error()),
+            descriptor => Ok(File::from_raw_fd(descriptor)),
+        }
+    }
+}
