@@ -35,12 +35,7 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	select {
-	case err = <-c.session.opened:
-	case <-ctx.Done():
-		err = errors.Join(ctx.Err(), c.session.outage())
-	}
-	if err != nil {
+	if err := c.session.awaitOpening(ctx); err != nil {
 		c.session.halt()
 		redirect.Forget(c)
 		return nil, err
@@ -81,6 +76,7 @@ func (c *Client) SetEndpoints(endpoints ...string) error {
 		return invalid("%w", err)
 	}
 	c.session.keep()
+	c.session.retry()
 	return nil
 }
 
@@ -92,6 +88,7 @@ func (c *Client) SetLogin(user, password string) error {
 	}
 	c.cluster.SetLogin(user, password)
 	c.session.keep()
+	c.session.retry()
 	return nil
 }
 
@@ -134,7 +131,7 @@ func (c *Client) shutDown() error {
 	var err error
 	select {
 	case err = <-ended:
-	case <-time.After(c.config.Grace + c.config.Timeout):
+	case <-time.After(s.grace() + c.config.Timeout):
 		err = cmp.Or(s.outage(), ErrUnavailable)
 	}
 	if err == nil {

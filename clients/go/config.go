@@ -18,7 +18,9 @@ import (
 
 const (
 	maxOwnerBytes = 256
-	maxTTL        = 365 * 24 * time.Hour
+	// defaultTTL is asked for if the Config has none. The cluster may grant more.
+	defaultTTL = 10 * time.Second
+	maxTTL     = 365 * 24 * time.Hour
 )
 
 // A Config describes a cluster and a client's session. Every field is optional.
@@ -26,8 +28,8 @@ type Config struct {
 	// Endpoints are HOST:PORT, http://HOST:PORT or https://HOST:PORT. List every member. The default is
 	// 127.0.0.1:2379. Without a scheme, https is used if one of the four TLS fields is set.
 	Endpoints []string
-	// ListedOrder tries the endpoints and their addresses in their order, and ignores requests to move for balance.
-	// By default the order is random, so that clients spread over the members.
+	// ListedOrder tries the endpoints and their addresses in their order. By default the order is random, so that
+	// clients spread over the members.
 	ListedOrder bool
 
 	// CACert, Cert and Key are the paths of PEM files: the authorities to trust instead of the system's, and this
@@ -46,10 +48,11 @@ type Config struct {
 	// Owner is shown to other clients and to operators. The default is PROGRAM[PID]@HOST.
 	Owner string
 	// TTL is how long the locks of a crashed process stay taken. A shorter one loses locks in shorter outages.
-	// It is rounded up to seconds, and to the cluster's minimum. The default is 10 s.
+	// It is rounded up to seconds, and to the cluster's minimum. By default the cluster chooses it: 10 s, or the
+	// --holdfast-default-session-ttl of its members.
 	TTL time.Duration
 	// Grace is how long before the lease can expire the work is cancelled. It is at most half of the TTL, and by
-	// default a fifth.
+	// default a fifth of the one that the cluster has granted.
 	Grace time.Duration
 	// Watchdog, if set, is how long work under a lock may run without calling [Held.Progress]. While any work is
 	// overdue, the lease is not renewed, so that a stuck process loses all its locks.
@@ -124,7 +127,7 @@ func (c Config) Format(state fmt.State, verb rune) {
 	fmt.Fprintf(state, fmt.FormatString(state, verb), fields(c))
 }
 
-// completed returns the Config with its defaults.
+// completed returns the Config with its defaults, except for TTL and Grace, which depend on the cluster.
 func (c Config) completed() (Config, error) {
 	switch {
 	case c.err != nil:
@@ -146,21 +149,24 @@ func (c Config) completed() (Config, error) {
 		c.Endpoints = []string{"127.0.0.1:2379"}
 	}
 	c.Owner = cmp.Or(c.Owner, defaultOwner())
-	c.TTL = (cmp.Or(c.TTL, 10*time.Second) + time.Second - 1).Truncate(time.Second)
-	c.Grace = cmp.Or(c.Grace, c.TTL/5)
+	c.TTL = (c.TTL + time.Second - 1).Truncate(time.Second)
 	c.DialTimeout = cmp.Or(c.DialTimeout, 2*time.Second)
 	c.Timeout = cmp.Or(c.Timeout, 5*time.Second)
-	if c.Grace > c.TTL/2 {
-		return c, fmt.Errorf("a grace of %v needs a TTL of at least twice as much, not %v", c.Grace, c.TTL)
+	if c.Grace > c.askedTTL()/2 {
+		return c, fmt.Errorf("a grace of %v needs a TTL of at least twice as much, not %v", c.Grace, c.askedTTL())
 	}
 	return c, nil
+}
+
+func (c Config) askedTTL() time.Duration {
+	return cmp.Or(c.TTL, defaultTTL)
 }
 
 func (c Config) passwords() (*password.Source, error) {
 	if c.User == "" || c.PasswordFile == "" {
 		return password.Fixed(c.Password), nil
 	}
-	return password.FromFile(c.PasswordFile, c.TTL)
+	return password.FromFile(c.PasswordFile)
 }
 
 // patience is how long one member may take, so that a call has time to try another.

@@ -144,7 +144,7 @@ func (g Group) share(ctx context.Context, count int, work func(ctx context.Conte
 					select {
 					case <-returned:
 					case <-ctx.Done():
-					case <-time.After(max(c.config.Grace, time.Second)):
+					case <-time.After(max(c.session.grace(), time.Second)):
 						c.session.events.report(slog.LevelError, "hung", errHung.Error(), "lock", h.name())
 						offer(failed, errHung)
 						stop()

@@ -74,7 +74,7 @@ func (c *Client) Once(name, id string) Once {
 	return Once{
 		lock:  c.describe(wire.Want{Name: name, Weight: 1, Limit: 1, Value: onceValue}),
 		id:    id,
-		terms: ledger.Terms{Key: key, Owner: c.config.Owner, Attempts: defaultAttempts, TTL: c.config.TTL},
+		terms: ledger.Terms{Key: key, Owner: c.config.Owner, Attempts: defaultAttempts},
 		err:   err,
 	}
 }
@@ -136,7 +136,7 @@ func (o Once) Do(ctx context.Context, work func(ctx context.Context, a *Attempt)
 		return Done{}, err
 	}
 	if !o.hasWait {
-		o.lock.wait = o.defaultWait()
+		o.lock.wait = o.defaultWait(o.lock.client.session.ttl())
 	}
 	call := onceCall{Once: o, deadline: deadlineIn(o.lock.wait)}
 	var failure error
@@ -251,6 +251,7 @@ func (o *onceCall) start(ctx context.Context) (*recorder, error) {
 	if err != nil {
 		return nil, err
 	}
+	o.terms.TTL = o.lock.client.session.ttl()
 	r := &recorder{held: held, ledger: ledger.New(o.terms, held.Token), events: &o.lock.client.session.events}
 	err = r.settle(held.Context(), maxRefusal)
 	if err == nil && !r.ledger.HasStarted {
@@ -269,8 +270,8 @@ func (o *onceCall) start(ctx context.Context) (*recorder, error) {
 	return r, nil
 }
 
-func (o Once) defaultWait() time.Duration {
-	attempts, each := o.terms.Attempts, assumedWork+2*o.terms.TTL+o.retryPause
+func (o Once) defaultWait(ttl time.Duration) time.Duration {
+	attempts, each := o.terms.Attempts, assumedWork+2*ttl+o.retryPause
 	if o.isUnlimited {
 		attempts = defaultAttempts
 	}

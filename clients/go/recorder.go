@@ -66,8 +66,8 @@ func (r *recorder) finish(ctx context.Context, wait time.Duration, failure error
 	defer giveUp()
 	go func(deadline time.Duration) {
 		defer giveUp()
-		config := &r.held.lock.client.config
-		r.idle(ctx, deadline, config.Grace+config.Timeout)
+		c := r.held.lock.client
+		r.idle(ctx, deadline, c.session.grace()+c.config.Timeout)
 	}(deadlineIn(limit))
 	if err := r.settle(ctx, limit); errors.Is(err, context.Canceled) {
 		return cmp.Or(r.trouble, ErrUnavailable)

@@ -10,6 +10,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"holdfast.invalid/holdfast/internal/protocol"
@@ -30,16 +31,17 @@ type session struct {
 	// opened gets the result of Connect.
 	opened  chan error
 	started time.Time
-	streams sync.WaitGroup
+	running sync.WaitGroup
+	// latestTTL and latestGrace are those of the machine, for readers without mu.
+	latestTTL, latestGrace atomic.Int64
 
 	mu      sync.Mutex
 	machine *protocol.Machine
 	// holds has the acquisitions that wait or are not released yet.
 	holds      map[protocol.Handle]*Held
 	lastHandle protocol.Handle
-	// stream is nil between two streams. found is the attempt that was last offered to the machine.
-	stream, found *stream
-	search        search
+	// streams has the running attempts, and the session's stream.
+	streams map[protocol.StreamID]*stream
 	// member has the next turn.
 	member   int
 	endpoint string
@@ -66,37 +68,37 @@ func startSession(config Config) (*session, error) {
 		opened:   make(chan error, 1),
 		started:  time.Now(),
 		holds:    map[protocol.Handle]*Held{},
+		streams:  map[protocol.StreamID]*stream{},
 		stepped:  map[protocol.Handle]chan struct{}{},
 		failures: map[string]*rpc.Error{},
 	}
 	s.logsAll = config.Logger != nil && config.Logger.Enabled(context.Background(), slog.LevelDebug)
-	s.machine = protocol.New(protocol.Settings{
-		Owner: config.Owner, TTL: config.TTL, Grace: config.Grace, Watchdog: config.Watchdog,
-		Endpoints: len(config.Endpoints), Patience: config.patience(), Jitter: rand.Float64(),
-		ListedOrder: config.ListedOrder,
-	})
 	passwords, err := config.passwords()
 	if err != nil {
 		return nil, err
 	}
 	s.cluster, err = rpc.New(rpc.Options{
-		Endpoints:   config.Endpoints,
-		TLS:         rpc.TLS{Base: config.TLS, CACert: config.CACert, Cert: config.Cert, Key: config.Key},
-		User:        config.User,
-		Passwords:   passwords,
-		DialTimeout: config.DialTimeout,
-		Timeout:     config.Timeout,
-		Patience:    config.patience(),
-		ListedOrder: config.ListedOrder,
-		LoginWait:   config.TTL / 20,
-		AttemptTime: config.TTL / 2,
-		CopyPause:   config.TTL / 50,
-		GiveUp:      s.giveUp,
-		Warn:        s.events.warn,
+		Endpoints:     config.Endpoints,
+		TLS:           rpc.TLS{Base: config.TLS, CACert: config.CACert, Cert: config.Cert, Key: config.Key},
+		User:          config.User,
+		Passwords:     passwords,
+		DialTimeout:   config.DialTimeout,
+		Timeout:       config.Timeout,
+		Patience:      config.patience(),
+		ListedOrder:   config.ListedOrder,
+		HasDefaultTTL: config.TTL == 0,
+		TTL:           s.ttl,
+		GiveUp:        s.giveUp,
+		Warn:          s.events.warn,
 	})
 	if err != nil {
 		return nil, err
 	}
+	s.machine = protocol.New(libraryTime(), protocol.Settings{
+		Owner: config.Owner, TTL: config.askedTTL(), Grace: config.Grace, Watchdog: config.Watchdog,
+		Patience: config.patience(), Addresses: s.cluster.AddressCount, Jitter: rand.Float64,
+	})
+	s.shareTimes()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.alarm = startAlarm(func() {
@@ -108,6 +110,15 @@ func startSession(config Config) (*session, error) {
 	go s.cluster.FollowPasswordFile(s.checkPassword)
 	return s, nil
 }
+
+func (s *session) shareTimes() {
+	s.latestTTL.Store(int64(s.machine.TTL()))
+	s.latestGrace.Store(int64(s.machine.Grace()))
+}
+
+func (s *session) ttl() time.Duration { return time.Duration(s.latestTTL.Load()) }
+
+func (s *session) grace() time.Duration { return time.Duration(s.latestGrace.Load()) }
 
 func (s *session) checkPassword() {
 	s.mu.Lock()
@@ -121,16 +132,24 @@ func (s *session) giveUp(isReplaced func() bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if isReplaced() {
-		s.endSearch()
 		s.step(protocol.Replaced{})
 	}
 }
 
 // keep opens a session, and another whenever it ends.
 func (s *session) keep() {
+	s.lockAndStep(protocol.Keep{})
+}
+
+// retry ends the pause of a search.
+func (s *session) retry() {
+	s.lockAndStep(protocol.Retry{})
+}
+
+func (s *session) lockAndStep(event protocol.Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.step(protocol.Keep{Endpoints: s.cluster.Size()})
+	s.step(event)
 }
 
 // await waits for a condition, which it tests with mu after each step that touches the handle. It fails with the error
@@ -178,10 +197,11 @@ func (s *session) step(event protocol.Event) {
 	if s.halted {
 		return
 	}
-	for _, action := range s.machine.Step(libraryTime(), event) {
+	actions := s.machine.Step(libraryTime(), event)
+	s.cluster.NoteAttached(s.machine.Attached())
+	for _, action := range actions {
 		s.perform(action)
 	}
-	s.steer()
 	s.wakeAwaiting()
 	if next := s.machine.NextTick(); !s.halted && (s.tickAt == 0 || next < s.tickAt) {
 		s.tickAt = next
@@ -191,31 +211,27 @@ func (s *session) step(event protocol.Event) {
 
 func (s *session) perform(action protocol.Action) {
 	switch action := action.(type) {
-	case protocol.Dial:
-		s.stream = s.found
-		delete(s.search.attempts, s.stream)
+	case protocol.Begin:
+		s.begin(action)
+	case protocol.Drop:
+		s.drop(action)
+	case protocol.EndSearch:
 		s.endSearch()
-		s.member, s.endpoint = s.stream.member+1, s.stream.endpoint
-		if _, opens := action.First.(wire.Open); opens {
+	case protocol.Late:
+		endpoint := s.streams[action.Stream].endpoint
+		s.record(endpoint, rpc.Silence(endpoint))
+	case protocol.Send:
+		if _, opens := action.Request.(wire.Open); opens {
 			s.highestBefore = s.highest
 		}
-		s.stream.line.Outbox.Send(action.First.Encode())
-	case protocol.Overdue:
-		s.cluster.NoteAttached(false)
-		s.record(s.endpoint, rpc.Silence(s.endpoint))
-	case protocol.Hangup:
-		s.cluster.NoteAttached(false)
-		if action.Silent {
-			s.stream.cancel(rpc.ErrSilent)
-		}
-		s.stream.cancel(nil)
-		s.stream = nil
-	case protocol.Send:
-		s.stream.line.Outbox.Send(action.Request.Encode())
+		own := s.streams[action.Stream]
+		s.endpoint = own.endpoint
+		own.line.Outbox.Send(action.Request.Encode())
 	case protocol.Ready:
-		s.cluster.NoteAttached(true)
-		s.cluster.Adopt(s.stream.line)
-		s.member = s.stream.member + 1
+		own := s.streams[action.Stream]
+		s.cluster.Adopt(own.line)
+		s.member, s.endpoint = own.member+1, own.endpoint
+		s.shareTimes()
 		clear(s.failures)
 		s.events.note(slog.LevelInfo, "connected", "the session is attached", "endpoint", s.endpoint)
 		offer(s.opened, nil)
@@ -228,7 +244,7 @@ func (s *session) perform(action protocol.Action) {
 		held := s.holds[action.Handle]
 		held.end(fromLost(held.name(), action.Lost))
 		if held.writesUntil = time.Now(); action.Lost.Cause == wire.CauseUnconfirmed {
-			held.writesUntil = held.writesUntil.Add(s.config.Grace)
+			held.writesUntil = held.writesUntil.Add(s.grace())
 			held.isUnconfirmed = true
 		}
 		s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), "token", held.Token, "reason", action.Lost.Reason)
@@ -257,10 +273,12 @@ func (s *session) granted(held *Held, granted wire.Granted) {
 
 // brokenBy returns the event for the machine.
 func brokenBy(failure *rpc.Error) protocol.Broken {
-	broken := protocol.Broken{Err: fromCall(failure), Stays: failure.Stays}
+	broken := protocol.Broken{Err: fromCall(failure)}
 	switch {
 	case failure.Reason == "SESSION_ENDED":
 		broken.Fault = protocol.SessionEnded
+	case failure.Reason == "SUPERSEDED":
+		broken.Fault = protocol.Superseded
 	case errors.Is(broken.Err, ErrUnauthenticated), errors.Is(broken.Err, ErrDenied), errors.Is(broken.Err, ErrInvalid):
 		broken.Fault = protocol.Rejected
 	}
@@ -275,10 +293,34 @@ func (s *session) record(endpoint string, failure *rpc.Error) {
 	if broken := brokenBy(failure); broken.Fault == protocol.Rejected {
 		offer(s.opened, broken.Err)
 	}
+	s.checkOpening()
+}
+
+// checkOpening ends Connect if each endpoint has failed, and for good or for too long. It needs mu.
+func (s *session) checkOpening() {
 	mayRecover := func(failure *rpc.Error) bool { return !failure.Misconfigured() }
 	if s.failureCount >= s.cluster.Size() &&
 		(time.Since(s.started) >= s.config.Timeout || !slices.ContainsFunc(slices.Collect(maps.Values(s.failures)), mayRecover)) {
 		offer(s.opened, s.describeOutage())
+	}
+}
+
+// awaitOpening returns the result of Connect. After the timeout, a last attempt waits for no pause.
+func (s *session) awaitOpening(ctx context.Context) error {
+	lastAttempt, end := time.After(s.config.Timeout), time.After(s.config.Timeout+s.config.patience())
+	for {
+		select {
+		case err := <-s.opened:
+			return err
+		case <-ctx.Done():
+			return errors.Join(ctx.Err(), s.outage())
+		case <-lastAttempt:
+			s.retry()
+		case <-end:
+			s.mu.Lock()
+			s.checkOpening()
+			s.mu.Unlock()
+		}
 	}
 }
 
@@ -323,15 +365,13 @@ func (s *session) halt() {
 	s.mu.Lock()
 	s.halted = true
 	s.alarm.stop()
-	s.endSearch()
 	s.wakeAwaiting()
-	if s.stream != nil {
-		s.stream.cancel(nil)
-		s.stream = nil
+	for id := range s.streams {
+		s.drop(protocol.Drop{Stream: id})
 	}
 	s.mu.Unlock()
 	s.cluster.Close()
-	s.streams.Wait()
+	s.running.Wait()
 }
 
 // offer sends a value unless the channel is full.

@@ -27,8 +27,7 @@ const (
 type Source struct {
 	isFromFile bool
 	// path is empty unless the file can be read again.
-	path     string
-	patience time.Duration
+	path string
 
 	mu sync.Mutex
 	// newest is the last line that the file had, and isRefused whether the cluster has refused it.
@@ -51,8 +50,8 @@ func Fixed(password string) *Source {
 	return &Source{newest: password, working: password}
 }
 
-// FromFile reads a file for the first time. It may later lag behind the cluster for the time of patience.
-func FromFile(path string, patience time.Duration) (*Source, error) {
+// FromFile reads a file for the first time.
+func FromFile(path string) (*Source, error) {
 	var line string
 	lasting, err := lastingPath(path)
 	if err == nil {
@@ -61,7 +60,7 @@ func FromFile(path string, patience time.Duration) (*Source, error) {
 	if err != nil {
 		return nil, fmt.Errorf("the password file %q: %w", path, err)
 	}
-	return &Source{isFromFile: true, path: lasting, patience: patience, newest: line, working: line}, nil
+	return &Source{isFromFile: true, path: lasting, newest: line, working: line}, nil
 }
 
 // CanChange reports whether Refresh reads a file.
@@ -149,8 +148,8 @@ func (s *Source) NoteRefused(line string) {
 	}
 }
 
-// NoteLockout records that the cluster refuses all lines.
-func (s *Source) NoteLockout() (mayPass bool) {
+// NoteLockout records that the cluster refuses all lines. A file may lag behind it for the time of patience.
+func (s *Source) NoteLockout(patience time.Duration) (mayPass bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.CanChange() || !s.hasWorked {
@@ -159,7 +158,7 @@ func (s *Source) NoteLockout() (mayPass bool) {
 	if s.lockedOutAt.IsZero() {
 		s.lockedOutAt, s.backoff = time.Now(), backoff{}
 	}
-	return time.Since(s.lockedOutAt) < s.patience
+	return time.Since(s.lockedOutAt) < patience
 }
 
 // Trouble returns why the client does not use what is in the file, or "".

@@ -6,6 +6,9 @@ import "holdfast.invalid/holdfast/internal/wire"
 // which change when a waiter has to enter again.
 type Handle uint64
 
+// A StreamID names one call of Session, from its attempt on. The machine chooses it.
+type StreamID uint64
+
 // An Event is an input of the machine.
 type Event interface{ event() }
 
@@ -31,28 +34,33 @@ type (
 	Progress struct{ Handle Handle }
 	// Stale reports that the cluster has refused the fence of a hold.
 	Stale struct{ Handle Handle }
-	// Found offers a stream for the machine's Need. Dial takes it.
-	Found struct {
+	// NewPassword asks for one attempt to replace the token of an attached stream.
+	NewPassword struct{}
+	// Connected reports that an attempt has its connection and its token.
+	Connected struct {
+		Stream StreamID
 		// OnlyKeeps means that its token cannot enter requests.
 		OnlyKeeps bool
 	}
-	// LoginFailed is the end of an attempt for NeedLogin.
-	LoginFailed Broken
-	// NewPassword asks for one attempt to replace the token of an attached stream.
-	NewPassword struct{}
-	// Received is a message of the latest stream.
-	Received struct{ Response wire.Response }
-	// Broken is the end of the latest stream, or a refusal of the next one.
-	Broken struct {
-		Fault Fault
-		Err   error
-		// Stays means that the next stream uses the same connection.
-		Stays bool
+	// Accepted reports the headers of the response.
+	Accepted struct{ Stream StreamID }
+	// Received is a message of an attempt or of the session's stream.
+	Received struct {
+		Stream   StreamID
+		Response wire.Response
 	}
+	// Broken is the end of an attempt or of the session's stream.
+	Broken struct {
+		Stream StreamID
+		Fault  Fault
+		Err    error
+	}
+	// Retry ends the pause of a search, because the next attempt has a better chance or is the last.
+	Retry struct{}
 	// Replaced reports that another cluster has replaced that of the session, and may grant its locks.
 	Replaced struct{}
-	// Keep opens a session, and another whenever it ends. It also has the present number of endpoints.
-	Keep struct{ Endpoints int }
+	// Keep opens a session, and another whenever it ends.
+	Keep struct{}
 	// Close ends the session as soon as all holds are released. It is answered by Stop.
 	Close struct{}
 )
@@ -67,25 +75,37 @@ const (
 	SessionEnded
 	// Rejected means that the same request would fail again, like a wrong password.
 	Rejected
+	// Superseded means that the session was attached with this epoch or a higher one.
+	Superseded
 )
 
 // An Action is an output of the machine.
 type Action interface{ action() }
 
 type (
-	// Dial starts the stream that was found. There is no other at that time.
-	Dial struct{ First wire.Request }
-	// Hangup ends the stream. No further event may come from it.
-	Hangup struct {
-		// Silent means that the member has not answered in time.
-		Silent bool
+	// Begin starts an attempt.
+	Begin struct {
+		Stream StreamID
+		Need   Need
+		// Present is the stream that it would replace, or 0.
+		Present StreamID
 	}
-	// Send appends a message to the stream.
-	Send struct{ Request wire.Request }
-	// Overdue reports that an answer is late. The stream stays.
-	Overdue struct{}
+	// Drop ends an attempt or the session's stream, also one that has broken.
+	Drop struct {
+		Stream StreamID
+		IsLate bool
+	}
+	// Send appends a message to a stream.
+	Send struct {
+		Stream  StreamID
+		Request wire.Request
+	}
+	// Late reports that an attempt or the session's stream has not answered in time. It continues.
+	Late struct{ Stream StreamID }
 	// Ready reports that the stream is attached, or that the late answer has come.
-	Ready struct{}
+	Ready struct{ Stream StreamID }
+	// EndSearch reports that no connection is needed for further attempts.
+	EndSearch struct{}
 	// Grant starts the work.
 	Grant struct {
 		Handle  Handle
@@ -115,8 +135,9 @@ type (
 	Stop struct{ Err error }
 )
 
-func (Found) event()       {}
-func (LoginFailed) event() {}
+func (Connected) event()   {}
+func (Accepted) event()    {}
+func (Retry) event()       {}
 func (NewPassword) event() {}
 func (Tick) event()        {}
 func (Acquire) event()     {}
@@ -130,10 +151,11 @@ func (Replaced) event()    {}
 func (Keep) event()        {}
 func (Close) event()       {}
 
-func (Dial) action()       {}
-func (Hangup) action()     {}
+func (Begin) action()      {}
+func (Drop) action()       {}
 func (Send) action()       {}
-func (Overdue) action()    {}
+func (EndSearch) action()  {}
+func (Late) action()       {}
 func (Ready) action()      {}
 func (Grant) action()      {}
 func (Fail) action()       {}

@@ -5,50 +5,30 @@
 //   - Work is granted and stays uncancelled only while now < until - grace, where until is the sending time of the
 //     last answered renewal plus 95 % of the TTL.
 //   - A loss is final, and Leave follows only Release.
-//   - An id is sent in one Enter only, and each Attach has a higher epoch than the one before.
+//   - An id is sent in one Enter only, and each race of Attaches has a higher epoch than the one before.
+//   - Messages count from only one stream of a race.
 //   - After Attached, every place of the session belongs to an acquisition, or a Leave for it was sent.
 package protocol
 
 import (
 	"time"
 
-	"holdfast.invalid/holdfast/internal/defect"
 	"holdfast.invalid/holdfast/internal/wire"
-)
-
-const (
-	// The delay between attempts to attach doubles from minBackoff to maxBackoff. The first has none.
-	minBackoff = 20 * time.Millisecond
-	maxBackoff = 500 * time.Millisecond
-	// A stream that has worked for stableAfter resets the delay.
-	stableAfter = time.Second
-	// These bound the longer time that an Attach gets after an error. Waiters are removed if their client stays away
-	// for 3 s.
-	maxCrowded            = 4 * time.Second
-	maxCrowdedWithWaiters = 2500 * time.Millisecond
-	// The time for an answer doubles after each round of silent members, at most maxDoublings times.
-	maxDoublings = 2
-	// While the application waits, a long TTL is renewed as often as the default one.
-	waitingPing = 10 * time.Second / 3
-	// A machine that is not quiet takes a step this often, for the watchdog and the end of a move or a close.
-	maxSleep = 250 * time.Millisecond
 )
 
 // Settings describe a session.
 type Settings struct {
 	Owner string
-	// TTL is a whole number of seconds.
-	TTL, Grace time.Duration
-	// Watchdog is 0 if there is none.
-	Watchdog time.Duration
-	// Endpoints is the number of members that streams go to in turn.
-	Endpoints int
-	// ListedOrder ignores moves for balance.
-	ListedOrder bool
-	// Patience, if set, is how long a member may be silent while the application waits, however long the TTL is.
+	// TTL is the whole number of seconds that Open asks for.
+	TTL time.Duration
+	// Grace is 0 for a fifth of the granted TTL, and Watchdog is 0 if there is none.
+	Grace, Watchdog time.Duration
+	// Patience is how long a member may be silent while a request has had no answer, however long the TTL is.
 	Patience time.Duration
-	// Jitter, from 0 to 1, spreads the attempts of different clients.
-	Jitter float64
+	// Addresses returns how many the endpoints have at present.
+	Addresses func() int
+	// Jitter returns a random number from 0 to 1.
+	Jitter func() float64
 }
 
 type link int
@@ -56,9 +36,9 @@ type link int
 const (
 	// idle has no stream and starts none until there is a new acquisition.
 	idle link = iota
-	// down needs a stream from retryAt.
+	// down searches for a stream.
 	down
-	// attaching has sent Open or Attach.
+	// attaching has a stream that has sent Open or won a race.
 	attaching
 	up
 	stopped
@@ -77,26 +57,21 @@ type Machine struct {
 	ttl   time.Duration
 	until time.Duration
 
-	link       link
-	failures   int
-	retryAt    time.Duration
-	attachedAt time.Duration
-	// renewalAt is the sending time of the latest Open, Attach or Ping.
-	renewalAt  time.Duration
-	unanswered bool
-	lastPing   uint64
-	// overdue means that its answer is late, and onlyKeeps that the stream's token cannot enter requests.
-	overdue, onlyKeeps bool
-	// hasOldPassword means that one attempt to replace that token is due.
-	hasOldPassword bool
-	// Until moveUntil, the client looks for another member. From movesRefilledAt, it has all its moves again.
-	moveUntil, movesRefilledAt time.Duration
-	// If the stream breaks, the clients of its member attach over the time spread. This one does so at restUntil.
-	spread, restUntil time.Duration
-	// stays means that the cluster has no quorum without the stream's member.
-	stays bool
-	// silences counts the late answers since the last prompt answer.
-	silences int
+	link link
+	// stream is 0 unless the link is attaching or up.
+	stream, lastStream StreamID
+	attachedAt         time.Duration
+	search             search
+	// renewalAt is the first sending time of the latest Open, Attach or Ping. The stream's time for its answer counts from
+	// sentAt, and took is how long the previous answer has taken.
+	renewalAt, sentAt, took time.Duration
+	unanswered, isLate      bool
+	lastPing                uint64
+	// onlyKeeps means that the stream's token cannot enter requests, and hasOldPassword that one attempt to replace it
+	// is due.
+	onlyKeeps, hasOldPassword bool
+	// Until moveUntil, the client looks for another member.
+	moveUntil time.Duration
 	// named has the ids that the server has reported in answer to the current Attach.
 	named  map[uint64]bool
 	window window
@@ -112,7 +87,7 @@ type Machine struct {
 	isLeaving map[Handle]bool
 	// started counts the requests whose work has started.
 	started int
-	// expecting means that the application has been waiting since expectingSince, without any message.
+	// expecting means that a request has no answer, and that no message has come since expectingSince.
 	expecting      bool
 	expectingSince time.Duration
 
@@ -120,11 +95,12 @@ type Machine struct {
 }
 
 // New returns a machine that opens a session at its first step.
-func New(settings Settings) *Machine {
+func New(now time.Duration, settings Settings) *Machine {
 	return &Machine{
 		settings:  settings,
 		ttl:       settings.TTL,
 		link:      down,
+		search:    search{beganAt: now},
 		requests:  map[Handle]*request{},
 		byID:      map[uint64]*request{},
 		leaving:   map[uint64]Handle{},
@@ -141,10 +117,6 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 	m.now, m.actions, m.touched = now, nil, nil
 	// Before the event, so that a late renewal cannot revive a hold.
 	m.expire()
-	switch event.(type) {
-	case Acquire, Release, Downgrade, Keep, Close:
-		m.restUntil = 0
-	}
 	switch event := event.(type) {
 	case Acquire:
 		m.acquire(event)
@@ -160,50 +132,53 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 		if r := m.requests[event.Handle]; r != nil {
 			m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "the cluster has refused its fencing token"})
 		}
-	case Found:
-		m.found(event)
-	case LoginFailed:
-		m.loginFailed(event)
 	case NewPassword:
 		m.hasOldPassword = m.link == up
+	case Connected:
+		if a := m.attempt(event.Stream); a != nil {
+			a.isConnected, a.onlyKeeps = true, event.OnlyKeeps
+		}
+	case Accepted:
+		if a := m.attempt(event.Stream); a != nil {
+			a.isAccepted = true
+		}
 	case Received:
-		m.expecting = false
-		m.window.answered(event.Response)
-		m.receive(event.Response)
-		m.sendEnters()
-	case Replaced:
-		m.giveUp()
+		m.received(event)
 	case Broken:
 		m.broken(event)
+	case Replaced:
+		m.giveUp()
+	case Retry:
+		m.restartSearch()
 	case Keep:
-		m.kept, m.settings.Endpoints = true, event.Endpoints
+		m.kept = true
 		m.wake()
 	case Close:
 		m.closing = true
 		m.wake()
+		m.restartSearch()
 	}
-	waits := m.waits()
-	if waits && !m.expecting && m.settings.Patience > 0 {
-		m.expecting, m.expectingSince = true, now
-	}
-	m.expecting = m.expecting && waits
 	m.finishClosing()
+	m.noteExpectation()
 	m.keepAlive()
+	m.steer()
 	return m.actions
-}
-
-// waits reports whether the application expects an answer.
-func (m *Machine) waits() bool {
-	return len(m.requests) > m.started || len(m.leaving) > 0 || m.lease == 0 || m.closing
 }
 
 // NextTick returns the time at which the machine needs a step, at the latest.
 func (m *Machine) NextTick() time.Duration {
-	next := m.now + maxSleep
-	if m.isQuiet() {
-		next = m.now + m.ttl
+	deadlines := []time.Duration{m.pingAt(), m.cancelAt(), m.until, m.moveUntil}
+	if m.unanswered {
+		deadlines = append(deadlines, m.lateAt())
 	}
-	for _, at := range [...]time.Duration{m.retryAt, m.restUntil, m.silentAt(), m.pingAt(), m.cancelAt()} {
+	if m.search.need != needNothing {
+		deadlines = append(deadlines, m.search.nextAt)
+	}
+	for _, a := range m.search.attempts {
+		deadlines = append(deadlines, a.slowAt, a.abandonAt)
+	}
+	next := m.now + m.ttl
+	for _, at := range deadlines {
 		if at > m.now {
 			next = min(next, at)
 		}
@@ -211,19 +186,14 @@ func (m *Machine) NextTick() time.Duration {
 	return next
 }
 
-// isQuiet reports whether the session only renews its lease.
-func (m *Machine) isQuiet() bool {
-	return m.Attached() && !m.expired && !m.waits() && m.needUnlessStuck() == NeedNothing
-}
-
 // Attached reports whether the session has a working stream.
 func (m *Machine) Attached() bool {
-	return m.link == up && !m.overdue
+	return m.link == up && !m.isLate
 }
 
-// IsFresh reports whether the holds last for another quarter of the TTL, even without a renewal.
-func (m *Machine) IsFresh() bool {
-	return m.cancelAt()-m.now >= m.ttl/4
+// Stream returns that of the session, or 0 while it has only attempts.
+func (m *Machine) Stream() StreamID {
+	return m.stream
 }
 
 // Lease returns that of the session while it is attached and confirmed, and otherwise 0.
@@ -238,192 +208,86 @@ func (m *Machine) emit(action Action) {
 	m.actions = append(m.actions, action)
 }
 
-func (m *Machine) cancelAt() time.Duration {
-	return m.until - min(m.settings.Grace, m.ttl/2)
+func (m *Machine) send(request wire.Request) {
+	m.emit(Send{m.stream, request})
 }
 
-func (m *Machine) pingAt() time.Duration {
-	usual := m.renewalAt + m.ttl/3
-	if !m.expecting {
-		return usual
-	}
-	return min(usual, max(m.renewalAt+waitingPing, m.expectingSince+m.settings.Patience/2))
-}
-
-// silentAt returns when the search for another member begins. A long TTL must not keep a caller at a silent one.
-func (m *Machine) silentAt() time.Duration {
-	if !m.expecting || m.ttl/6 <= m.settings.Patience {
-		return m.stayUntil(m.overdueAt())
-	}
-	rounds := min(m.silences/max(m.settings.Endpoints, 1), 8)
-	return m.stayUntil(min(m.overdueAt(), max(m.renewalAt, m.expectingSince)+m.settings.Patience<<rounds))
-}
-
-// overdueAt returns when the latest renewal is overdue. After an error, all clients of a lost member attach at once, and
-// if they gave up early, their next attempts would keep the cluster overloaded. So such an Attach gets longer, as long
-// as enough time remains to pass a silent minority.
-func (m *Machine) overdueAt() time.Duration {
-	usual := m.renewalAt + m.ttl/6
-	if m.expired {
-		// No hold is at risk, and a cluster that is always slower must still be reached.
-		usual = m.renewalAt + m.ttl/6<<min(m.silences/max(m.settings.Endpoints, 1), maxDoublings)
-	}
-	if m.link != attaching || m.lease == 0 || m.closing {
-		return usual
-	}
-	if m.silences > 0 {
-		// The whole cluster is probably slow, and would not answer another Attach in less time.
-		if m.holds() && m.cancelAt()-usual < min(m.ttl/6, maxCrowded) {
-			return max(usual, m.cancelAt())
-		}
-		return usual
-	}
-	reserve := m.ttl / 6 * time.Duration(max(m.settings.Endpoints/2, 1))
-	longest := maxCrowded
-	for _, r := range m.requests {
-		if r.state == waiting {
-			longest = maxCrowdedWithWaiters
-			break
-		}
-	}
-	return max(usual, min(m.renewalAt+longest, m.cancelAt()-reserve))
-}
-
-func (m *Machine) expire() {
-	if m.expired || m.now < m.cancelAt() {
+func (m *Machine) received(event Received) {
+	switch response := event.Response.(type) {
+	case nil:
 		return
-	}
-	m.expired = true
-	reason := "the cluster has not confirmed the lease in time"
-	if m.stuck() {
-		reason = "the watchdog has stopped the renewals, because work under a lock reported no progress"
-	}
-	for _, r := range m.inOrder() {
-		m.lose(r, wire.Lost{Cause: wire.CauseUnconfirmed, Reason: reason})
-	}
-}
-
-// keepAlive notices a silent stream and sends the renewal that is due.
-func (m *Machine) keepAlive() {
-	silent := m.unanswered && m.now >= m.silentAt()
-	if defect.On(defect.IgnoreSilence) {
-		silent = false
-	}
-	if silent && !m.overdue {
-		m.silences++
-		m.overdue, m.movesRefilledAt = true, 0
-		m.emit(Overdue{})
-	}
-	pingDue := m.link == up && !m.unanswered && m.now >= m.pingAt()
-	if !pingDue && m.needUnlessStuck() == NeedNothing {
-		return
-	}
-	if m.stuck() {
-		// Stuck work never releases, so its lease must expire. Waiters continue in a new session.
-		if m.now >= m.until {
-			m.endSession()
+	case wire.Move:
+		if response.Stopping && event.Stream == m.stream {
+			m.moveUntil = m.now + moveTime
 		}
 		return
 	}
-	if pingDue {
-		m.renewalAt, m.unanswered = m.now, true
-		m.lastPing++
-		m.emit(Send{wire.Ping{ID: m.lastPing}})
+	if a := m.attempt(event.Stream); a != nil && a.hasSent {
+		m.took = m.now - a.sentAt
+		m.choose(a)
 	}
-}
-
-// stuck reports whether work with a place in this session is overdue with its Progress.
-func (m *Machine) stuck() bool {
-	if defect.On(defect.IgnoreWatchdog) {
-		return false
-	}
-	if m.settings.Watchdog == 0 {
-		return false
-	}
-	for _, r := range m.byID {
-		if r.Watched && r.state != waiting && m.now-r.progressAt >= m.settings.Watchdog {
-			return true
-		}
-	}
-	return false
-}
-
-// renewed handles the answer to the latest renewal, and delivers the grants that have waited for it.
-func (m *Machine) renewed() {
-	from := m.renewalAt
-	if defect.On(defect.UntilFromAnswer) {
-		from = m.now
-	}
-	m.until, m.unanswered = from+m.ttl/20*19, false
-	m.overdue = false
-	if m.now < m.renewalAt+m.ttl/6 {
-		m.silences = 0
-	}
-	m.expired = m.now >= m.cancelAt()
-	for _, r := range m.inOrder() {
-		m.deliver(r)
+	if event.Stream == m.stream {
+		m.expecting = false
+		m.window.answered(event.Response)
+		m.receive(event.Response)
+		m.sendEnters()
 	}
 }
 
 func (m *Machine) attached(attached wire.Attached) {
+	if m.lease == 0 {
+		m.took = m.now - m.sentAt
+	}
 	m.lease, m.ttl = attached.Lease, time.Duration(max(attached.TTLSeconds, 1))*time.Second
 	m.link, m.attachedAt = up, m.now
 	m.window = window{unanswered: map[uint64]int{}}
-	m.emit(Ready{})
+	m.emit(Ready{m.stream})
 	m.reconcile()
 	m.renewed()
 }
 
 func (m *Machine) broken(broken Broken) {
-	if broken.Fault == SessionEnded {
-		m.endSession()
+	if a := m.attempt(broken.Stream); a != nil {
+		m.attemptFailed(a, broken)
+		return
+	}
+	if broken.Stream != m.stream {
 		return
 	}
 	wasUp := m.link == up
-	if broken.Fault == Doubt && !broken.Stays {
-		m.restUntil = m.now + m.rest()
+	m.breakStream(broken.Fault == Rejected)
+	switch broken.Fault {
+	case SessionEnded:
+		m.endSession()
+	case Rejected:
+		m.rejected(broken.Err, wasUp)
 	}
-	m.retry()
-	if broken.Fault != Rejected {
-		return
-	}
+}
+
+// rejected fails the waiters after a refusal that all members would give.
+func (m *Machine) rejected(err error, wasUp bool) {
 	for _, r := range m.inOrder() {
 		if r.state == waiting {
-			m.fail(r, broken.Err)
+			m.fail(r, err)
 		}
 	}
 	// On a stream that was attached, the cause may have been one of those waiters. Holders try the next member.
 	if !wasUp && m.started == 0 {
 		m.link = idle
 		if m.closing {
-			m.stop(broken.Err)
+			m.stop(err)
 		}
 	}
 }
 
 func (m *Machine) hangUp() {
-	if m.link == up || m.link == attaching {
-		m.emit(Hangup{Silent: m.overdue})
+	if m.stream == 0 {
+		return
 	}
-	m.unanswered, m.overdue, m.moveUntil = false, false, 0
-	m.hasOldPassword = false
-	m.spread, m.stays = 0, false
-	m.window = window{}
-}
-
-// retry ends the stream and schedules the next one.
-func (m *Machine) retry() {
-	m.hangUp()
-	m.movesRefilledAt = 0
-	if m.link == up && m.now-m.attachedAt >= stableAfter {
-		m.failures = 0
-	}
-	m.link, m.retryAt = down, m.now
-	if m.failures > 0 {
-		pause := min(minBackoff<<min(m.failures-1, 10), maxBackoff, m.ttl/10)
-		m.retryAt += pause - time.Duration(float64(pause/2)*m.settings.Jitter)
-	}
-	m.failures++
+	m.emit(Drop{m.stream, m.isLate})
+	m.link, m.stream, m.window = down, 0, window{}
+	m.unanswered, m.isLate, m.moveUntil = false, false, 0
+	m.hasOldPassword, m.closeSent = false, false
 }
 
 func (m *Machine) giveUp() {
@@ -431,51 +295,52 @@ func (m *Machine) giveUp() {
 		m.lose(r, wire.Lost{Cause: wire.CauseLeaseEnded, Reason: "another cluster has replaced its own"})
 	}
 	// A late answer of the old cluster must not attach a client that has followed the new one.
-	if m.link == attaching || m.overdue {
-		m.retry()
-	}
+	m.hangUp()
+	m.dropAttempts()
+	m.restartSearch()
 }
 
-// endSession forgets the lease. Holds are lost, and waiters enter again in a new session.
+// endSession forgets the lease, after its stream has ended. Holds are lost, and waiters enter again in a new session.
 func (m *Machine) endSession() {
-	m.retry()
-	m.lease, m.link, m.expired = 0, idle, true
+	m.lease, m.expired = 0, true
 	for id := range m.leaving {
 		m.left(id)
 	}
-	if m.kept {
-		m.wake()
-	}
+	isWanted := m.kept
 	for _, r := range m.inOrder() {
 		m.forgetID(r)
 		m.lose(r, wire.Lost{Cause: wire.CauseLeaseEnded, Reason: "its lease has expired or was revoked"})
-		if r.state == waiting {
-			m.wake()
-		}
+		isWanted = isWanted || r.state == waiting
+	}
+	if !isWanted {
+		m.link = idle
 	}
 }
 
+// wake starts a search. A caller that repeats a rejected request in a loop still gets the shortest pause.
 func (m *Machine) wake() {
 	if m.link == idle {
 		m.link = down
+		m.search.beganAt, m.search.nextAt = m.now, min(m.search.nextAt, m.now+minDelay)
 	}
 }
 
 func (m *Machine) finishClosing() {
 	switch {
 	case !m.closing || len(m.requests) > 0 || m.link == stopped:
-	case m.lease == 0 && m.link == attaching && !m.overdue && m.now < m.silentAt():
+	case m.lease == 0 && m.link == attaching && m.now < m.lateAt():
 		// The Open creates a lease, which would otherwise stay for its TTL.
 	case m.lease == 0:
 		m.stop(nil)
 	case m.link == up && !m.closeSent:
 		m.closeSent = true
-		m.emit(Send{wire.Close{}})
+		m.send(wire.Close{})
 	}
 }
 
 func (m *Machine) stop(err error) {
-	m.retry()
+	m.hangUp()
+	m.dropAttempts()
 	m.link = stopped
 	m.emit(Stop{err})
 }

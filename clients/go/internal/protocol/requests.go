@@ -86,7 +86,7 @@ func (m *Machine) enter(r *request) {
 // leave gives up the places of a request. Without a stream, reconcile does that later.
 func (m *Machine) leave(r *request) {
 	if r.id != 0 && m.link == up {
-		m.emit(Send{wire.Leave{ID: r.id}})
+		m.send(wire.Leave{ID: r.id})
 	}
 	m.forgetID(r)
 }
@@ -159,21 +159,13 @@ func (m *Machine) downgrade(handle Handle) {
 	m.relax(r)
 }
 
-func (m *Machine) isDowngrading() bool {
-	for _, r := range m.requests {
-		if len(r.relaxing) > 0 {
-			return true
-		}
-	}
-	return false
-}
-
 func (m *Machine) relax(r *request) {
 	if m.link != up {
 		return
 	}
 	for _, name := range r.relaxing {
-		m.emit(Send{wire.Relax{ID: r.id, Name: name, Weight: 1, Limit: wire.ReadLimit}})
+		m.window.relaxes++
+		m.send(wire.Relax{ID: r.id, Name: name, Weight: 1, Limit: wire.ReadLimit})
 	}
 }
 
@@ -190,7 +182,7 @@ func (m *Machine) relaxed(r *request, name string) {
 func (m *Machine) reconcile() {
 	for _, id := range slices.Sorted(maps.Keys(m.named)) {
 		if m.byID[id] == nil {
-			m.emit(Send{wire.Leave{ID: id}})
+			m.send(wire.Leave{ID: id})
 		}
 	}
 	for _, r := range m.inOrder() {
@@ -228,9 +220,10 @@ func (m *Machine) receive(response wire.Response) {
 		}
 	case wire.Renewed:
 		if m.link == up && m.unanswered && response.PingID == m.lastPing {
-			if m.overdue {
-				m.emit(Ready{})
+			if m.isLate {
+				m.emit(Ready{m.stream})
 			}
+			m.took = m.now - m.sentAt
 			m.renewed()
 		}
 	case wire.Queued:
@@ -262,13 +255,8 @@ func (m *Machine) receive(response wire.Response) {
 		if r := m.find(response.ID); r != nil {
 			m.removed(r, response)
 		}
-	case wire.Move:
-		m.askedToMove(response)
-	case wire.KeepSpare:
-		m.askedForSpare(response)
-	case wire.Stay:
-		m.stays = response.Needed
 	case wire.Closed:
+		m.breakStream(false)
 		m.endSession()
 	}
 }
@@ -290,10 +278,11 @@ func (m *Machine) refused(refused wire.Refused) {
 	r := m.byID[refused.ID]
 	switch {
 	case refused.Reason == wire.ReasonSessionEnded:
+		m.breakStream(false)
 		m.endSession()
 	case refused.Command == wire.CommandLeave && refused.Reason != wire.ReasonUnknownID:
 		// The place would block its queue for as long as the session lives. The next Attach names it.
-		m.retry()
+		m.breakStream(false)
 	case refused.Command == wire.CommandLeave:
 		m.left(refused.ID)
 	case r == nil:

@@ -19,6 +19,8 @@ type window struct {
 	// unanswered has the size of each Enter by its id, and bytes is their sum.
 	unanswered map[uint64]int
 	bytes      int
+	// relaxes counts the unanswered Relax messages.
+	relaxes int
 }
 
 func (w *window) withdraw(r *request) {
@@ -39,6 +41,11 @@ func (w *window) answered(response wire.Response) {
 		id = response.ID
 	case wire.Refused:
 		id = response.ID
+		if response.Command == wire.CommandRelax {
+			w.relaxes--
+		}
+	case wire.Relaxed:
+		w.relaxes--
 	case wire.Lost:
 		id = response.ID
 	case wire.Left:
@@ -63,6 +70,6 @@ func (m *Machine) sendEnters() {
 		}
 		w.unanswered[r.id] = size
 		w.bytes += size
-		m.emit(Send{wire.Enter{ID: r.id, Wants: r.Wants, OnlyIfFree: r.Try}})
+		m.send(wire.Enter{ID: r.id, Wants: r.Wants, OnlyIfFree: r.Try})
 	}
 }

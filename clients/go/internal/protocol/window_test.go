@@ -14,7 +14,7 @@ func TestRequestsBeyondTheWindowWaitAndCanBeWithdrawn(t *testing.T) {
 	}
 	s.at(0, Acquire{Handle: 1000, Wants: []wire.Want{{Name: "withdrawn"}}})
 	s.at(0, Acquire{Handle: 1001, Wants: wants})
-	s.at(4*second, Release{1000}, Send{wire.Ping{ID: 1}})
+	s.at(4*second, Release{1000}, ping(1))
 	s.at(4*second, wire.Queued{ID: 2}, enter(maxUnanswered+2))
 	s.at(4*second, wire.Queued{ID: 3})
 	if touched := s.Touched(); !slices.Equal(touched, []Handle{3}) {

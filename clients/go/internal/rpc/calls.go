@@ -6,15 +6,16 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net/http"
-	"net/netip"
 	"strings"
 	"time"
 )
 
 const (
-	// The pause between attempts doubles from minPause to maxPause.
+	// The pause between the attempts of a call doubles from minPause to maxPause.
 	minPause = 10 * time.Millisecond
 	maxPause = 500 * time.Millisecond
+	// Streams are repeated for the whole of an outage, so their pause grows further, until one has lasted as long.
+	maxStreamPause = 3 * time.Second
 	// A member sends a heartbeat after 2 s.
 	maxSilence = 5 * time.Second
 )
@@ -86,14 +87,14 @@ func (c *Cluster) Stream(ctx context.Context, generation int, method string, req
 
 // Repeat runs once again and again, until ctx ends or once returns an error that does not pass.
 func (c *Cluster) Repeat(ctx context.Context, once func(generation int) error) error {
-	for pause := minPause; ; pause = min(2*pause, maxPause) {
+	for pause := minPause; ; pause = min(2*pause, maxStreamPause) {
 		started := time.Now()
 		_, generation := c.Home()
 		var failure *Error
 		if err := once(generation); err != nil && !(errors.As(err, &failure) && (failure.Transient() || failure.Code == DataLoss)) {
 			return err
 		}
-		if time.Since(started) > maxPause {
+		if time.Since(started) >= maxStreamPause {
 			pause = minPause
 		}
 		if !sleep(ctx, pause) {
@@ -166,7 +167,7 @@ func (c *Cluster) connection(ctx context.Context) (*conn, *Error) {
 	c.connecting = c.connecting.orStart(func() (*conn, *Error) {
 		ctx, cancel := context.WithTimeoutCause(c.closed, max(c.options.Patience, c.options.DialTimeout), ErrSilent)
 		defer cancel()
-		conn, failure := c.connect(context.WithValue(ctx, soleAttempt{}, true), member, netip.AddrPort{})
+		conn, failure := c.connect(context.WithValue(ctx, soleAttempt{}, true), member)
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if c.shared = conn; failure != nil {
@@ -179,10 +180,10 @@ func (c *Cluster) connection(ctx context.Context) (*conn, *Error) {
 	return running.wait(ctx, member.String())
 }
 
-// sleep reports whether a random part of the pause, at least half, has passed before ctx ended.
+// sleep reports whether the pause, less a jitter of up to a quarter, has passed before ctx ended.
 func sleep(ctx context.Context, pause time.Duration) bool {
 	select {
-	case <-time.After(pause - rand.N(pause/2)):
+	case <-time.After(pause - rand.N(pause/4)):
 		return ctx.Err() == nil
 	case <-ctx.Done():
 		return false

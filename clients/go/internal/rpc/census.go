@@ -60,11 +60,15 @@ func (c *Cluster) startCensus(ctx context.Context, limit time.Duration, sole int
 }
 
 func (c *Cluster) ask(ctx context.Context, member *url.URL, address netip.AddrPort, dispose func(*conn)) answer {
-	conn, failure := c.identify(ctx, member, []netip.AddrPort{address}, 1)
-	if failure != nil {
+	conn, err := c.open(ctx, member, []netip.AddrPort{address})
+	if err != nil {
+		return answer{failure: unsent(member.String(), err)}
+	}
+	if failure := c.identify(ctx, conn); failure != nil {
+		conn.retire()
 		return answer{failure: failure}
 	}
-	dispose(conn)
+	defer dispose(conn)
 	return answer{cluster: conn.cluster}
 }
 

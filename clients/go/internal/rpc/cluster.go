@@ -25,13 +25,9 @@ type Options struct {
 	Passwords *password.Source
 	// DialTimeout limits a TCP connection, Timeout a Call, and Patience one attempt of a read.
 	DialTimeout, Timeout, Patience time.Duration
-	// LoginWait is how long a session waits for a new token before it attaches with its old one.
-	LoginWait time.Duration
-	// AttemptTime is how long a holder may take to connect. When a member fails, its clients queue at the others, and
-	// must keep their turns.
-	AttemptTime time.Duration
-	// CopyPause is the time between two copies of an Attach.
-	CopyPause time.Duration
+	// TTL returns that of the session. HasDefaultTTL lets the cluster choose it.
+	TTL           func() time.Duration
+	HasDefaultTTL bool
 	// ListedOrder keeps the order of endpoints and addresses, which is otherwise random.
 	ListedOrder bool
 	// GiveUp ends all holds if isReplaced returns true. The session must not attach between the two.
@@ -59,9 +55,10 @@ type Cluster struct {
 
 	// kept is the connection of a Session stream whose failure Stays, or nil. The next stream uses it.
 	kept *conn
-	// unused has the connections of the first census, until one of them is taken.
-	unused []*conn
-	spare  spare
+	// idle has the connections that wait for an attempt: those of the first census, and at most one without a leader.
+	idle []*conn
+	// busy has the addresses of each running attempt.
+	busy map[*Line][]netip.AddrPort
 
 	// resolved has the latest addresses of each host, and failed those that have failed, the latest last.
 	resolved map[string][]netip.AddrPort
@@ -80,10 +77,11 @@ type Cluster struct {
 // New checks the endpoints and the TLS files. It does not connect.
 func New(options Options) (*Cluster, error) {
 	c := &Cluster{options: options, resolved: map[string][]netip.AddrPort{}, strays: map[string]string{}}
+	c.busy = map[*Line][]netip.AddrPort{}
 	if err := c.SetEndpoints(options.Endpoints); err != nil {
 		return nil, err
 	}
-	c.login = newLogin(options.User, options.Passwords)
+	c.login = newLogin(options.User, options.Passwords, options.TTL)
 	c.session.login = c.login
 	c.closed, c.Close = context.WithCancel(context.Background())
 	return c, nil
@@ -122,7 +120,7 @@ func (c *Cluster) SetLogin(user, text string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.login.user != user {
-		c.login = newLogin(user, passwords)
+		c.login = newLogin(user, passwords, c.options.TTL)
 	}
 	c.login.mu.Lock()
 	defer c.login.mu.Unlock()

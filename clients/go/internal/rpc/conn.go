@@ -39,13 +39,17 @@ type conn struct {
 	// cluster is what its calls are meant for, and generation is that of the Cluster at its start.
 	cluster    string
 	generation int
+	// isIdentified means that its member has confirmed that cluster. Until then, no password is sent.
+	isIdentified atomic.Bool
+	// lacksLeader means that it is idle after such a refusal. The Cluster's mutex guards it.
+	lacksLeader bool
 	// abandon ends its reads and streams, and close its socket.
 	abandon, close context.CancelFunc
 	abandoned      context.Context
 
 	mu    sync.Mutex
 	calls int
-	// claims counts the Session streams that use it or are about to.
+	// claims counts its owners: the first, and an attempt that shares it with the session's stream.
 	claims  int
 	retired bool
 	heardAt time.Time
@@ -56,7 +60,7 @@ type conn struct {
 // a frozen member still accepts TCP.
 type soleAttempt struct{}
 
-// open returns a connection that the caller must retire.
+// open returns a connection that the caller must retire or release.
 func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.AddrPort) (*conn, error) {
 	if ctx.Value(soleAttempt{}) != nil {
 		var cancel context.CancelFunc
@@ -86,7 +90,7 @@ func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.A
 	protocols.SetUnencryptedHTTP2(true)
 	closed, close := context.WithCancel(c.closed)
 	context.AfterFunc(closed, func() { plain.Close() })
-	conn := &conn{url: member, address: address, plain: plain, cluster: "?", close: close, heardAt: time.Now()}
+	conn := &conn{url: member, address: address, plain: plain, cluster: "?", close: close, claims: 1, heardAt: time.Now()}
 	conn.abandoned, conn.abandon = context.WithCancel(closed)
 	conn.transport = &http.Transport{
 		Protocols: &protocols, DialContext: once, DialTLSContext: once, DisableCompression: true,
@@ -128,7 +132,7 @@ func (c *conn) update(change func()) {
 func (c *conn) usable() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return !c.retired && time.Since(c.heardAt) < maxIdle
+	return !c.retired && !c.plain.isBroken.Load() && time.Since(c.heardAt) < maxIdle
 }
 
 // ask notes that a call begins, and returns how long earlier ones have had no answer.
@@ -158,8 +162,8 @@ type exchange struct {
 	receive func(message []byte) bool
 	// patience, if set, ends the call when no byte arrives for so long.
 	patience time.Duration
-	// accepted, if set, is called at the headers of the response, and returns whether the call continues.
-	accepted func() bool
+	// accepted, if set, is called at the headers of the response.
+	accepted func()
 }
 
 // A timedReader runs its timer only while it waits, so a slow consumer is not taken for a silent member.
@@ -227,13 +231,14 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	}
 	defer response.Body.Close()
 	if response.Header.Get("Grpc-Status") != "" {
+		c.update(func() { c.heardAt = time.Now() })
 		return response.Header, status(endpoint, response.Header)
 	}
 	if !strings.HasPrefix(response.Header.Get("Content-Type"), "application/grpc") {
 		return nil, notGRPC(endpoint, response.StatusCode)
 	}
-	if call.accepted != nil && !call.accepted() {
-		return nil, Silence(endpoint)
+	if call.accepted != nil {
+		call.accepted()
 	}
 	// The transport does not notice the end of ctx while it waits for an outbox.
 	defer context.AfterFunc(ctx, func() { response.Body.Close() })()

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// The first call that fails cancels the others, as the copies of a question do. This also needs the race detector.
+// The first call that fails cancels the others. This also needs the race detector.
 func TestAllCallsEndWhenTheyAreCancelledAsTheirConnectionBreaks(t *testing.T) {
 	const rounds, calls = 100, 8
 	arrived := make(chan struct{})
@@ -80,7 +80,11 @@ func TestALongDialTimeoutKeepsNoCallAtASilentMember(t *testing.T) {
 	cluster := &Cluster{closed: t.Context(), options: Options{DialTimeout: time.Hour, Patience: time.Millisecond}}
 	ctx, cancel := context.WithTimeout(context.WithValue(t.Context(), soleAttempt{}, true), time.Minute)
 	defer cancel()
-	_, failure := cluster.identify(ctx, member, []netip.AddrPort{netip.MustParseAddrPort(member.Host)}, 1)
+	conn, err := cluster.open(ctx, member, []netip.AddrPort{netip.MustParseAddrPort(member.Host)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	failure := cluster.identify(ctx, conn)
 	if failure == nil || ctx.Err() != nil {
 		t.Fatalf("the attempt has ended with %v, and its caller with %v", failure, ctx.Err())
 	}

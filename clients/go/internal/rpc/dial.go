@@ -18,7 +18,7 @@ import (
 const (
 	// If DNS takes longer than refreshTimeout, its previous answer is used.
 	refreshTimeout = 250 * time.Millisecond
-	// stagger is the head start of each address over the next.
+	// stagger is the hedging delay between the addresses of a name.
 	stagger       = 250 * time.Millisecond
 	maxRemembered = 1024
 )
@@ -77,9 +77,9 @@ func shuffle[T any](list []T) {
 	rand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
 }
 
-// AddressCount returns how many addresses the endpoints have. Only one family of a name counts, because a member may
+// AddressCounts returns how many addresses each endpoint has. Only one family of a name counts, because a member may
 // have an address in each.
-func (c *Cluster) AddressCount() (count int) {
+func (c *Cluster) AddressCounts() (counts []int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, member := range c.members {
@@ -87,9 +87,17 @@ func (c *Cluster) AddressCount() (count int) {
 		for _, address := range c.resolved[member.Host] {
 			families[address.Addr().Is4()]++
 		}
-		count += max(families[true], families[false], 1)
+		counts = append(counts, max(families[true], families[false], 1))
 	}
-	return count
+	return counts
+}
+
+// AddressCount returns the sum of AddressCounts.
+func (c *Cluster) AddressCount() (sum int) {
+	for _, count := range c.AddressCounts() {
+		sum += count
+	}
+	return sum
 }
 
 // avoid makes an address the last of its name.

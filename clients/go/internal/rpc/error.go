@@ -107,6 +107,8 @@ func (e *Error) says(texts ...string) bool {
 	return slices.ContainsFunc(texts, func(text string) bool { return strings.HasSuffix(e.Message, text) })
 }
 
+func (e *Error) lacksLeader() bool { return e.Reason == "NO_LEADER" || e.says("no leader") }
+
 const wrongPassword = "authentication failed, invalid user ID or password"
 
 func (e *Error) refusesPassword() bool { return e.says(wrongPassword, "no password user") }
@@ -135,7 +137,7 @@ func status(endpoint string, trailers http.Header) *Error {
 		Reason:   trailers.Get("Holdfast-Reason"),
 		Message:  strings.TrimPrefix(message, "holdfast: "),
 	}
-	failure.NoEffect = failure.Code == ResourceExhausted || failure.Reason == "NO_LEADER" || failure.says("no leader")
+	failure.NoEffect = failure.Code == ResourceExhausted || failure.lacksLeader()
 	failure.Stays = trailers.Get("Holdfast-Attach-Here") != ""
 	failure.Cluster = trailers.Get("Holdfast-Cluster")
 	if failure.Cluster != "" || failure.says("not supported for learner") {

@@ -12,8 +12,7 @@ import (
 const (
 	inquiryRounds = 16
 	roundPause    = 500 * time.Millisecond
-	// This is longer than the session's pauses. If each of its attempts started an inquiry, a balancer could give the
-	// true member to every inquiry, and the stray one to every attempt.
+	// Each round opens a connection to every address, so a foreign member must not cause them without a pause.
 	pauseAfterFailure = 1500 * time.Millisecond
 )
 
@@ -24,6 +23,8 @@ type inquiry struct {
 	end   context.CancelFunc
 	// atHome has the addresses that have reached the client's own cluster meanwhile. The Cluster's mutex guards it.
 	atHome map[netip.AddrPort]bool
+	// hasFailed means that a round has found no majority. That mutex guards it too.
+	hasFailed bool
 }
 
 // isRunning accepts a nil receiver.
@@ -41,9 +42,22 @@ func (c *Cluster) NoteAttached(attached bool) {
 	}
 }
 
-// suspect starts an inquiry if one is due. It needs mu.
+// noteAtHome records an answer of the client's own cluster. It needs mu.
+func (c *Cluster) noteAtHome(address netip.AddrPort) {
+	if c.inquiry.isRunning() {
+		c.inquiry.atHome[address] = true
+	}
+}
+
+// suspect starts an inquiry if one is due, after a new connection has reached another cluster. It needs mu.
 func (c *Cluster) suspect(other string) {
 	if c.attached || c.inquiry.isRunning() {
+		return
+	}
+	if c.inquiry != nil && c.inquiry.hasFailed {
+		// If each attempt started an inquiry, a balancer could give the true member to every inquiry, and the foreign one
+		// to every attempt.
+		c.inquiry = nil
 		return
 	}
 	ctx, end := context.WithCancel(c.closed)
@@ -63,6 +77,9 @@ func (c *Cluster) inquire(i *inquiry) {
 		pause := roundPause
 		if !hasPassed {
 			pause = pauseAfterFailure
+			c.mu.Lock()
+			i.hasFailed = true
+			c.mu.Unlock()
 		}
 		select {
 		case <-time.After(pause):

@@ -17,8 +17,8 @@ import (
 const (
 	// A login waits behind those of a whole fleet, and a new one would go to the end of that queue.
 	loginTimeout = 2 * time.Minute
-	// Its member may also hang, so another joins it after loginHeadStart. Each further one waits four times as long.
-	loginHeadStart = 2 * time.Second
+	// Calls move to a new connection every few seconds meanwhile. Beyond maxLogins, they wait for the oldest.
+	maxLogins = 8
 )
 
 var errPassingRefusal = errors.New("the password is refused; put the new one into the password file")
@@ -26,6 +26,8 @@ var errPassingRefusal = errors.New("the password is refused; put the new one int
 // A login is a user, and the token that all its calls share.
 type login struct {
 	user string
+	// patience returns how long a password file may lag behind the cluster.
+	patience func() time.Duration
 
 	mu        sync.Mutex
 	passwords *password.Source
@@ -33,21 +35,21 @@ type login struct {
 	token *string
 	// hasSwitched means that the password has changed, and the session may still have a token of the former one.
 	hasSwitched bool
-	// running has the unanswered logins from the oldest on. ended is closed and replaced when one ends.
+	// running has the unanswered logins from the oldest on, at most one for each connection.
 	running []*check
-	ended   chan struct{}
 }
 
 // A check is one call of Authenticate. It outlasts its callers, until any has succeeded.
 type check struct {
-	conn    *conn
-	beganAt time.Time
-	cancel  context.CancelFunc
+	conn   *conn
+	cancel context.CancelFunc
+	// failure is set before done is closed.
+	done    chan struct{}
 	failure *Error
 }
 
-func newLogin(user string, passwords *password.Source) *login {
-	return &login{user: user, passwords: passwords, ended: make(chan struct{})}
+func newLogin(user string, passwords *password.Source, patience func() time.Duration) *login {
+	return &login{user: user, patience: patience, passwords: passwords}
 }
 
 func (l *login) source() *password.Source {
@@ -91,6 +93,7 @@ func (l *login) runWith(ctx context.Context, conn *conn, call exchange, used *st
 	return metadata, failure
 }
 
+// loggedIn returns the token. Without one, it logs in on conn, which must have named the client's cluster.
 func (l *login) loggedIn(ctx context.Context, conn *conn) (*string, *Error) {
 	if l.user == "" {
 		return new(string), nil
@@ -101,57 +104,50 @@ func (l *login) loggedIn(ctx context.Context, conn *conn) (*string, *Error) {
 		if ctx.Err() != nil {
 			return nil, unsent(conn.url.String(), ErrSilent)
 		}
-		if l.untilNext(conn) <= 0 {
-			l.begin(conn)
-		}
-		awaited, ended, pause := slices.Clone(l.running), l.ended, l.untilNext(conn)
+		awaited := l.joinOrBegin(conn)
 		l.mu.Unlock()
 		select {
-		case <-ended:
-		case <-time.After(pause):
+		case <-awaited.done:
 		case <-ctx.Done():
 		}
 		l.mu.Lock()
-		for _, it := range awaited {
-			if l.token == nil && it.conn == conn && it.failure != nil {
-				return nil, it.failure.before()
-			}
+		if l.token == nil && awaited.conn == conn && awaited.failure != nil {
+			return nil, awaited.failure.before()
 		}
 	}
 	return l.token, nil
 }
 
-// untilNext returns the time until another login may begin on conn. Other connections go first. It needs mu.
-func (l *login) untilNext(conn *conn) time.Duration {
-	last := len(l.running) - 1
-	if last < 0 {
-		return 0
+// joinOrBegin returns the login that a caller on conn waits for. It needs mu.
+func (l *login) joinOrBegin(conn *conn) *check {
+	if at := slices.IndexFunc(l.running, func(it *check) bool { return it.conn == conn }); at >= 0 {
+		return l.running[at]
 	}
-	headStart := loginHeadStart << (2 * last)
-	if slices.ContainsFunc(l.running, func(it *check) bool { return it.conn == conn }) {
-		headStart *= 2
+	if len(l.running) >= maxLogins {
+		return l.running[0]
 	}
-	return headStart - time.Since(l.running[last].beganAt)
-}
-
-// begin needs mu.
-func (l *login) begin(conn *conn) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), loginTimeout, ErrSilent)
-	own := &check{conn: conn, beganAt: time.Now(), cancel: cancel}
+	own := &check{conn: conn, cancel: cancel, done: make(chan struct{})}
 	l.running = append(l.running, own)
 	go func() {
 		defer cancel()
-		if failure := l.logIn(ctx, conn); failure != nil {
-			l.fail(own, failure)
+		failure := l.logIn(ctx, conn)
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if at := slices.Index(l.running, own); at >= 0 {
+			own.failure = failure
+			close(own.done)
+			l.running = slices.Delete(l.running, at, at+1)
 		}
 	}()
+	return own
 }
 
 func (l *login) logIn(ctx context.Context, conn *conn) *Error {
 	passwords := l.source()
 	passwords.Refresh()
 	failure := l.tryLines(ctx, conn, passwords, passwords.ForLogin()...)
-	if failure != nil && failure.refusesPassword() && passwords.NoteLockout() {
+	if failure != nil && failure.refusesPassword() && passwords.NoteLockout(l.patience()) {
 		return unsent(failure.Endpoint, errPassingRefusal)
 	}
 	return failure
@@ -185,23 +181,9 @@ func (l *login) adopt(token *string, passwords *password.Source, line string) {
 	}
 	for _, check := range l.running {
 		check.cancel()
+		close(check.done)
 	}
 	l.token, l.running = token, nil
-	l.wake()
-}
-
-func (l *login) fail(own *check, failure *Error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	own.failure = failure
-	l.running = slices.DeleteFunc(l.running, func(it *check) bool { return it == own })
-	l.wake()
-}
-
-// wake needs mu.
-func (l *login) wake() {
-	close(l.ended)
-	l.ended = make(chan struct{})
 }
 
 func authenticate(ctx context.Context, conn *conn, request []byte) (*string, *Error) {

@@ -27,15 +27,6 @@ func NewOutbox() *Outbox {
 	return outbox
 }
 
-// clone returns another outbox with the same unsent messages.
-func (o *Outbox) clone() *Outbox {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	other := NewOutbox()
-	other.unsent.Write(o.unsent.Bytes())
-	return other
-}
-
 // Send appends a message. It is dropped if the stream has failed.
 func (o *Outbox) Send(message []byte) {
 	o.mu.Lock()

@@ -1,22 +1,19 @@
 package rpc
 
-// Each new connection first asks for the member's cluster, before any password is sent. A census asks all addresses:
-// at the start, and in each round of an inquiry.
+// A new connection asks for the member's cluster, unless it only attaches the session. A census asks all addresses: at
+// the start, and in each round of an inquiry.
 
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net/netip"
 	"net/url"
 	"slices"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
-	"holdfast.invalid/holdfast/internal/protocol"
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
@@ -27,16 +24,27 @@ const (
 	majority = 5
 	// A sole address may be a proxy. The start asks it so often, and needs most of the answers.
 	soleQuestions = 5
-	// A proxy may give the question of a new connection to a member that hangs. So it is asked up to proxyQuestions
-	// times, after a questionPause each. More would multiply the load of overlapping attempts.
-	proxyQuestions = 2
-	questionPause  = 200 * time.Millisecond
-	// The connections of the first census serve the attempts of a slow start for so long, or until the session is attached.
-	unusedTime = 5 * time.Second
 )
 
-// connect opens a connection to a member of the client's own cluster, at any address except one.
-func (c *Cluster) connect(ctx context.Context, member *url.URL, except netip.AddrPort) (*conn, *Error) {
+// connect opens a connection to a member of the client's own cluster.
+func (c *Cluster) connect(ctx context.Context, member *url.URL) (*conn, *Error) {
+	addresses, failure := c.locate(ctx, member)
+	if failure != nil {
+		return nil, failure
+	}
+	conn, failure := c.idleOrNew(ctx, member, addresses)
+	if failure != nil {
+		return nil, failure
+	}
+	if failure := c.verify(ctx, conn); failure != nil {
+		conn.retire()
+		return nil, failure
+	}
+	return conn, nil
+}
+
+// locate returns the addresses of a member, once the client has its cluster.
+func (c *Cluster) locate(ctx context.Context, member *url.URL) ([]netip.AddrPort, *Error) {
 	if failure := c.awaitHome(ctx, member); failure != nil {
 		return nil, failure.before()
 	}
@@ -44,94 +52,88 @@ func (c *Cluster) connect(ctx context.Context, member *url.URL, except netip.Add
 	if err != nil {
 		return nil, unsent(member.String(), err)
 	}
-	addresses = slices.DeleteFunc(addresses, func(it netip.AddrPort) bool { return it == except })
-	if len(addresses) == 0 {
-		return nil, unsent(member.String(), errors.New("it has no other address"))
-	}
+	return addresses, nil
+}
+
+// idleOrNew saves a handshake if one of the addresses has an idle connection.
+func (c *Cluster) idleOrNew(ctx context.Context, member *url.URL, addresses []netip.AddrPort) (*conn, *Error) {
 	// Now, because the next attempt may start before this one has ended.
 	c.avoid(addresses[0])
-	conn, failure := c.unusedOrNew(ctx, member, addresses)
-	if failure != nil {
-		if failure.Code == Unimplemented {
-			return nil, c.stray(member, "etcd")
+	conn := c.takeIdle(member, addresses)
+	if conn == nil {
+		var err error
+		if conn, err = c.open(ctx, member, addresses); err != nil {
+			return nil, unsent(member.String(), err)
 		}
-		// No member refuses the question, and the refusal of a proxy may pass.
-		failure.Code = Unavailable
-		return nil, failure.before()
 	}
 	c.avoid(conn.address)
-	c.mu.Lock()
-	home := c.home
-	if sameCluster(home, conn.cluster) {
-		c.home, c.absent, conn.generation = max(home, conn.cluster), nil, c.generation
-		c.mu.Unlock()
-		return conn, nil
-	}
-	c.suspect(conn.cluster)
-	c.mu.Unlock()
-	conn.retire()
-	return nil, c.stray(member, conn.cluster)
+	return conn, nil
 }
 
-// unusedOrNew saves a handshake, if the census has reached the same address.
-func (c *Cluster) unusedOrNew(ctx context.Context, member *url.URL, addresses []netip.AddrPort) (*conn, *Error) {
-	if unused := c.takeUnused(member, addresses[0]); unused != nil {
-		return unused, nil
-	}
-	if c.AddressCount() < protocol.FewestMembers {
-		return c.identify(ctx, member, addresses, proxyQuestions)
-	}
-	return c.identify(ctx, member, addresses, 1)
-}
-
-func (c *Cluster) keepUnused(conn *conn) {
+func (c *Cluster) keepIdle(conn *conn) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.unused = append(c.unused, conn)
+	c.idle = append(c.idle, conn)
 }
 
-func (c *Cluster) takeUnused(member *url.URL, address netip.AddrPort) *conn {
+func (c *Cluster) takeIdle(member *url.URL, addresses []netip.AddrPort) *conn {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for index, conn := range c.unused {
-		if conn.url == member && conn.address == address {
-			c.unused = slices.Delete(c.unused, index, index+1)
-			return conn
+	for _, address := range addresses {
+		at := slices.IndexFunc(c.idle, func(it *conn) bool { return it.url == member && it.address == address })
+		if at < 0 {
+			continue
 		}
+		taken := c.idle[at]
+		c.idle = slices.Delete(c.idle, at, at+1)
+		if taken.usable() {
+			return taken
+		}
+		taken.release()
 	}
 	return nil
 }
 
-func (c *Cluster) closeUnused() {
+// CloseIdle closes the connections that wait for an attempt.
+func (c *Cluster) CloseIdle() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, conn := range c.unused {
-		conn.retire()
+	for _, conn := range c.idle {
+		conn.release()
 	}
-	c.unused = nil
+	c.idle = nil
 }
 
-// question returns the first answer to the question for the cluster, which it asks at most so many times.
-func (c *conn) question(ctx context.Context, times int) *Error {
-	ctx, cancel := context.WithCancel(ctx)
-	answers := make(chan *Error, times)
-	var running sync.WaitGroup
-	defer running.Wait()
-	defer cancel()
-	for range times {
-		running.Add(1)
-		go func() {
-			defer running.Done()
-			_, failure := c.unary(ctx, wire.GetLockMethod, nil)
-			answers <- failure
-		}()
-		select {
-		case answer := <-answers:
-			return answer
-		case <-time.After(questionPause):
+// verify fails unless the connection reaches the client's own cluster. It asks the member at most once.
+func (c *Cluster) verify(ctx context.Context, conn *conn) *Error {
+	if failure := c.identify(ctx, conn); failure != nil {
+		if failure.Code == Unimplemented {
+			return c.stray(conn.url, "etcd")
 		}
+		// No member refuses the question, and the refusal of a proxy may pass.
+		failure.Code = Unavailable
+		return failure.before()
 	}
-	return <-answers
+	c.mu.Lock()
+	if sameCluster(c.home, conn.cluster) {
+		c.home, c.absent, conn.generation = max(c.home, conn.cluster), nil, c.generation
+		c.mu.Unlock()
+		return nil
+	}
+	c.suspect(conn.cluster)
+	c.mu.Unlock()
+	return c.stray(conn.url, conn.cluster)
+}
+
+// presume saves the question for calls without a password. They name the cluster, so a foreign member refuses them.
+// Releases without incarnations do not check the name.
+func (c *Cluster) presume(ctx context.Context, conn *conn) *Error {
+	home, generation := c.Home()
+	if conn.isIdentified.Load() || !strings.Contains(home, "-") {
+		return c.verify(ctx, conn)
+	}
+	conn.cluster, conn.generation = home, generation
+	return nil
 }
 
 // Home returns the name of the client's cluster, and how often that has changed.
@@ -141,11 +143,10 @@ func (c *Cluster) Home() (name string, generation int) {
 	return c.home, c.generation
 }
 
-// identify opens a connection whose cluster is set. etcd fails with Unimplemented.
-func (c *Cluster) identify(ctx context.Context, member *url.URL, addresses []netip.AddrPort, questions int) (*conn, *Error) {
-	conn, err := c.open(ctx, member, addresses)
-	if err != nil {
-		return nil, unsent(member.String(), err)
+// identify sets the cluster of a connection, unless that is identified. etcd fails with Unimplemented.
+func (c *Cluster) identify(ctx context.Context, conn *conn) *Error {
+	if conn.isIdentified.Load() {
+		return nil
 	}
 	if ctx.Value(soleAttempt{}) != nil {
 		// A long DialTimeout must not keep all calls at a member that has accepted the connection and is silent.
@@ -153,7 +154,9 @@ func (c *Cluster) identify(ctx context.Context, member *url.URL, addresses []net
 		ctx, cancel = context.WithTimeoutCause(ctx, c.options.Patience, ErrSilent)
 		defer cancel()
 	}
-	failure := conn.question(ctx, questions)
+	presumed := conn.cluster
+	conn.cluster = "?"
+	_, failure := conn.unary(ctx, wire.GetLockMethod, nil)
 	if failure == nil || failure.Code == InvalidArgument {
 		// Before release 0.4.0, only this call has the id and needs no login.
 		var response []byte
@@ -165,16 +168,17 @@ func (c *Cluster) identify(ctx context.Context, member *url.URL, addresses []net
 		conn.cluster = failure.Cluster
 	}
 	if conn.cluster == "" {
-		conn.retire()
+		conn.cluster = presumed
 		c.avoid(conn.address)
-		return nil, failure
+		return failure
 	}
+	conn.isIdentified.Store(true)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.inquiry.isRunning() && sameCluster(c.home, conn.cluster) {
-		c.inquiry.atHome[conn.address] = true
+	if sameCluster(c.home, conn.cluster) {
+		c.noteAtHome(conn.address)
 	}
-	return conn, nil
+	return nil
 }
 
 // awaitHome waits for the first census, and fails once for a member that has not answered in it.
@@ -199,11 +203,11 @@ func (c *Cluster) awaitHome(ctx context.Context, member *url.URL) *Error {
 
 func (c *Cluster) findHome() *Error {
 	// The answers of a census that has failed do not count.
-	c.closeUnused()
+	c.CloseIdle()
 	ctx, cancel := context.WithCancel(c.closed)
 	defer cancel()
 	began, timeout := time.Now(), c.options.Timeout
-	first := c.startCensus(ctx, timeout, soleQuestions, c.keepUnused)
+	first := c.startCensus(ctx, timeout, soleQuestions, c.keepIdle)
 	first.await(nil, func() bool { return len(first.named) > 0 })
 	patience := max(time.Since(began), timeout/stragglers)
 	first.await(time.After(c.options.Patience), first.hasEnough)
@@ -212,7 +216,6 @@ func (c *Cluster) findHome() *Error {
 	// The silent addresses become the last of their names when their questions end.
 	cancel()
 	first.await(nil, first.isComplete)
-	time.AfterFunc(unusedTime, c.closeUnused)
 
 	var home string
 	var found []string

@@ -8,21 +8,12 @@ import (
 	"errors"
 	"net/http"
 	"net/netip"
+	"slices"
 	"time"
 
 	"holdfast.invalid/holdfast/internal/protocol"
 	"holdfast.invalid/holdfast/internal/wire"
 )
-
-// minAttemptTime is the least time for connecting, and for a member to accept the call. Other attempts run meanwhile.
-const minAttemptTime = 5 * time.Second
-
-// maxAttemptTime limits Options.AttemptTime.
-const maxAttemptTime = 20 * time.Second
-
-// patientAttemptTime is the time for connecting without holds. After an outage, a whole fleet waits in the members'
-// queues. If each client gave up before its turn, the members would serve only connections that are about to close.
-const patientAttemptTime = time.Minute
 
 var errStreamEnded = errors.New("the member has ended the stream")
 
@@ -30,13 +21,14 @@ var errStreamEnded = errors.New("the member has ended the stream")
 type Attempt struct {
 	Member int
 	Need   protocol.Need
-	// IsPatient allows the patientAttemptTime.
-	IsPatient bool
+	// LoginWait is how long the session waits for a new token before it attaches with its old one.
+	LoginWait time.Duration
 	// Present is the stream that it would replace, or nil.
 	Present *Line
-	// Ready is called at most once, and returns whether the session takes the stream.
-	Ready   func(*Line) bool
-	Receive func([]byte) error
+	// Connected is called before the call begins, and Accepted at the headers of its response.
+	Connected func(*Line)
+	Accepted  func()
+	Receive   func([]byte) error
 }
 
 // A Line is a stream that is ready for its first message.
@@ -49,7 +41,9 @@ type Line struct {
 	member int
 	login  *login
 	token  *string
-	// wasAttached is used only by the stream's goroutine.
+	// isRetry means that the connection is kept from a failure that Stays.
+	isRetry bool
+	// The Cluster's mutex guards wasAttached.
 	wasAttached bool
 }
 
@@ -64,46 +58,33 @@ type sessionLogin struct {
 
 // Session runs a Session stream until it fails, ctx ends or Receive returns an error. It never returns nil.
 func (c *Cluster) Session(ctx context.Context, attempt Attempt) *Error {
-	conn, isFresh, failure := c.connectSession(ctx, attempt)
+	line := &Line{Outbox: NewOutbox(), member: attempt.Member}
+	defer line.Outbox.Close()
+	defer c.vacate(line)
+	failure := c.connectLine(ctx, attempt, line)
 	if failure != nil {
 		return failure
 	}
-	line := &Line{Outbox: NewOutbox(), conn: conn, member: attempt.Member}
-	defer line.Outbox.Close()
-	if failure = c.chooseToken(ctx, attempt.Need, line); failure == nil {
+	if attempt.Need == protocol.NeedOpen || attempt.Need == protocol.NeedLogin {
+		failure = c.verify(ctx, line.conn)
+	} else {
+		failure = c.presume(ctx, line.conn)
+	}
+	if failure == nil {
+		failure = c.chooseToken(ctx, attempt, line)
+	}
+	if failure == nil {
 		failure = c.converse(ctx, attempt, line)
 	}
-
-	c.mu.Lock()
-	shared, isFormer := c.shared, line.login != c.login
-	if failure.Relogin && line.token == c.session.token {
-		c.session.refusedAt = time.Now()
-		if !line.wasAttached {
-			c.session.token = nil
-		}
-	}
-	// A proxy that balances calls may give a stray member the first of each connection.
-	mayStay := failure.Stays || failure.Relogin || failure.Cluster != ""
-	failure.Stays = mayStay && (isFresh || line.wasAttached) && ctx.Err() == nil && c.kept == nil
-	if failure.Stays {
-		c.kept = conn
-	} else {
-		conn.release()
-	}
-	c.mu.Unlock()
-	if context.Cause(ctx) == ErrSilent && shared != nil && shared.address == conn.address {
-		c.leave(shared)
-		shared.abandon()
-	}
-	if isFormer && (failure.Code == Unauthenticated || failure.Code == PermissionDenied) {
-		failure.Reason = "SESSION_ENDED"
-	}
+	c.noteRefusal(line, failure)
+	c.dispose(ctx, line, failure)
 	return failure
 }
 
 // Adopt records that the session is attached on this line.
 func (c *Cluster) Adopt(line *Line) {
-	c.closeUnused()
+	c.vacate(line)
+	line.conn.isIdentified.Store(true)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	line.wasAttached = true
@@ -113,97 +94,181 @@ func (c *Cluster) Adopt(line *Line) {
 	}
 }
 
-func (c *Cluster) attemptTime() time.Duration {
-	return max(minAttemptTime, min(c.options.AttemptTime, maxAttemptTime), c.options.Patience, c.options.DialTimeout)
-}
-
-// connectSession returns a connection that the caller must release.
-func (c *Cluster) connectSession(ctx context.Context, attempt Attempt) (_ *conn, isFresh bool, _ *Error) {
+// connectLine gives the line a connection, which the caller must dispose of.
+func (c *Cluster) connectLine(ctx context.Context, attempt Attempt, line *Line) (failure *Error) {
 	if attempt.Need == protocol.NeedLogin && attempt.Present.conn.claim() {
-		return attempt.Present.conn, true, nil
+		line.conn = attempt.Present.conn
+		return nil
 	}
-	var except netip.AddrPort
-	if attempt.Need == protocol.NeedMove {
-		except = attempt.Present.conn.address
+	if attempt.Present != nil {
+		c.avoid(attempt.Present.conn.address)
+	}
+	isExcluded := func(address netip.AddrPort) bool {
+		return attempt.Need == protocol.NeedMove && address == attempt.Present.conn.address
 	}
 	member := c.member(attempt.Member)
 	c.mu.Lock()
-	kept, generation := c.kept, c.generation
+	kept := c.kept
+	isCurrent := kept != nil && kept.generation == c.generation
 	c.kept = nil
 	c.mu.Unlock()
 	if kept != nil {
-		if kept.url == member && kept.generation == generation && kept.address != except && kept.usable() {
-			return kept, false, nil
+		if isCurrent && kept.url == member && !isExcluded(kept.address) && kept.usable() {
+			line.conn, line.isRetry = kept, true
+			return nil
 		}
 		kept.release()
 	}
-	limit := c.attemptTime()
-	if attempt.IsPatient {
-		limit = max(limit, patientAttemptTime)
+	addresses, failure := c.locate(ctx, member)
+	if failure != nil {
+		return failure
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, limit, ErrSilent)
-	defer cancel()
-	fresh, failure := c.spareOrNew(ctx, member, except)
-	if failure == nil {
-		fresh.claim()
+	if addresses = slices.DeleteFunc(addresses, isExcluded); len(addresses) == 0 {
+		return unsent(member.String(), errors.New("it has no other address"))
 	}
-	return fresh, true, failure
+	line.conn, failure = c.idleOrNew(ctx, member, c.occupy(line, addresses))
+	return failure
+}
+
+// occupy chooses the first address of each family that has no running attempt. Otherwise all attempts at a name would
+// end up at the one member that hangs instead of refusing.
+func (c *Cluster) occupy(line *Line, addresses []netip.AddrPort) []netip.AddrPort {
+	if c.AddressCount() < protocol.FewestMembers {
+		return addresses
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var busy, chosen []netip.AddrPort
+	for _, others := range c.busy {
+		busy = append(busy, others...)
+	}
+	for _, address := range addresses {
+		isSameFamily := func(it netip.AddrPort) bool { return it.Addr().Is4() == address.Addr().Is4() }
+		if !slices.Contains(busy, address) && !slices.ContainsFunc(chosen, isSameFamily) {
+			chosen = append(chosen, address)
+		}
+	}
+	if chosen == nil {
+		return addresses
+	}
+	c.busy[line] = chosen
+	return chosen
+}
+
+func (c *Cluster) vacate(line *Line) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.busy, line)
 }
 
 // chooseToken prefers the session's own token. After its refusal, a renewal waits only briefly for a new one.
-func (c *Cluster) chooseToken(ctx context.Context, need protocol.Need, line *Line) (failure *Error) {
+func (c *Cluster) chooseToken(ctx context.Context, attempt Attempt, line *Line) (failure *Error) {
 	c.mu.Lock()
 	own := c.session
-	if need == protocol.NeedOpen || own.login.user == "" {
+	if attempt.Need == protocol.NeedOpen || own.login.user == "" {
 		own = sessionLogin{login: c.login}
 	}
 	c.mu.Unlock()
 	line.login = own.login
-	if need == protocol.NeedLogin {
+	if attempt.Need == protocol.NeedLogin {
 		if failure = own.login.switchPassword(ctx, line.conn); failure != nil {
 			return failure
 		}
 	}
-	if own.token == nil || need == protocol.NeedLogin {
-		line.token, failure = own.login.loggedIn(ctx, line.conn)
+	if own.token == nil || attempt.Need == protocol.NeedLogin {
+		line.token, failure = c.logIn(ctx, line)
 		return failure
 	}
 	line.token, line.OnlyKeeps = own.token, !own.refusedAt.IsZero()
-	briefly, cancel := context.WithDeadline(ctx, own.refusedAt.Add(c.options.LoginWait))
+	briefly, cancel := context.WithDeadline(ctx, own.refusedAt.Add(attempt.LoginWait))
 	defer cancel()
-	if briefly.Err() == nil {
-		// If this fails, the requests that need a login repeat it, and get its error.
-		if token, failure := own.login.loggedIn(briefly, line.conn); failure == nil {
-			line.token, line.OnlyKeeps = token, false
+	if briefly.Err() != nil {
+		return nil
+	}
+	if token, failure := c.logIn(briefly, line); failure == nil {
+		line.token, line.OnlyKeeps = token, false
+		return nil
+	}
+	// The requests that need a login repeat it, and get its error. Only a foreign member ends this attempt.
+	return c.presume(ctx, line.conn)
+}
+
+func (c *Cluster) logIn(ctx context.Context, line *Line) (*string, *Error) {
+	if line.login.user != "" {
+		if failure := c.verify(ctx, line.conn); failure != nil {
+			return nil, failure
 		}
 	}
-	return nil
+	return line.login.loggedIn(ctx, line.conn)
 }
 
 func (c *Cluster) converse(ctx context.Context, attempt Attempt, line *Line) *Error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
 	var err error
-	call := exchange{method: wire.SessionMethod, body: line.Outbox, receive: func(message []byte) bool {
+	call := exchange{method: wire.SessionMethod, metadata: http.Header{}, body: line.Outbox, accepted: attempt.Accepted}
+	call.receive = func(message []byte) bool {
 		err = attempt.Receive(message)
 		return err == nil
-	}}
+	}
 	if c.AddressCount() > 1 {
-		call.metadata = http.Header{"Holdfast-Can-Move": {"1"}}
+		call.metadata.Set("Holdfast-Can-Move", "1")
 	}
-	if attempt.Need == protocol.NeedMove {
-		// A stream that works is left only for a member that has a leader and room.
-		late := time.AfterFunc(c.attemptTime(), func() { cancel(ErrSilent) })
-		defer late.Stop()
-		call.accepted = func() bool { return late.Stop() && attempt.Ready(line) }
-	} else if !attempt.Ready(line) {
-		return Silence(line.conn.url.String())
+	if c.options.HasDefaultTTL {
+		call.metadata.Set("Holdfast-Default-Ttl", "1")
 	}
-	var failure *Error
-	if call.accepted == nil && attempt.Need != protocol.NeedOpen && c.AddressCount() < protocol.FewestMembers {
-		failure = c.runCopies(ctx, line, call)
-	} else {
-		_, failure = line.login.runWith(ctx, line.conn, call, line.token)
-	}
+	attempt.Connected(line)
+	_, failure := line.login.runWith(ctx, line.conn, call, line.token)
 	return cmp.Or(failure, broken(line.conn.url.String(), cmp.Or(err, errStreamEnded)))
 }
+
+// noteRefusal records what a failure shows about the session's token and the member's cluster.
+func (c *Cluster) noteRefusal(line *Line, failure *Error) {
+	if failure.Cluster != "" {
+		failure.Message = c.stray(line.conn.url, failure.Cluster).Message
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch {
+	case failure.Cluster != "" && !line.isRetry && !sameCluster(c.home, failure.Cluster):
+		c.suspect(failure.Cluster)
+	case failure.Cluster == "" && (failure.Reason != "" || failure.lacksLeader()):
+		c.noteAtHome(line.conn.address)
+	}
+	if failure.Relogin && line.token == c.session.token {
+		c.session.refusedAt = time.Now()
+		if !line.wasAttached {
+			c.session.token = nil
+		}
+	}
+	isFormer := line.login != nil && line.login != c.login
+	if isFormer && (failure.Code == Unauthenticated || failure.Code == PermissionDenied) {
+		failure.Reason = "SESSION_ENDED"
+	}
+}
+
+// dispose keeps the connection of a failed line for a later attempt, or releases it. It sets Stays.
+func (c *Cluster) dispose(ctx context.Context, line *Line, failure *Error) {
+	conn, isWanted := line.conn, ctx.Err() == nil
+	// A proxy may choose another member for a new connection, but a member's own answer would be the same.
+	mayIdle := isWanted && failure.lacksLeader() && c.AddressCount() >= protocol.FewestMembers
+	// A proxy that balances calls may give a foreign member the first of each connection.
+	mayStay := isWanted && (failure.Stays || failure.Relogin || failure.Cluster != "")
+	c.mu.Lock()
+	shared := c.shared
+	failure.Stays = mayStay && (!line.isRetry || line.wasAttached) && c.kept == nil
+	switch {
+	case failure.Stays:
+		c.kept = conn
+	case mayIdle && !slices.ContainsFunc(c.idle, lacksLeader):
+		conn.lacksLeader = true
+		c.idle = append(c.idle, conn)
+	default:
+		conn.release()
+	}
+	c.mu.Unlock()
+	if context.Cause(ctx) == ErrSilent && shared != nil && shared.address == conn.address {
+		c.leave(shared)
+		shared.abandon()
+	}
+}
+
+func lacksLeader(c *conn) bool { return c.lacksLeader }

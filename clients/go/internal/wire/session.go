@@ -123,9 +123,6 @@ type (
 	Left   struct{ ID uint64 }
 	Closed struct{}
 	Move   struct{ Stopping bool }
-
-	KeepSpare struct{ SpreadMillis uint32 }
-	Stay      struct{ Needed bool }
 )
 
 // A Command is the kind of request that was refused.
@@ -164,7 +161,7 @@ const (
 	CauseUnconfirmed Cause = 6
 )
 
-// DecodeResponse decodes a SessionResponse. A variant of a later release gives nil.
+// DecodeResponse decodes a SessionResponse. KeepSpare, Stay and the variants of later releases give nil.
 func DecodeResponse(data []byte) (Response, error) {
 	outer := decode(data)
 	var response Response
@@ -203,6 +200,4 @@ var responseVariants = map[uint64]func(decoder) Response{
 	10: func(d decoder) Response { return Left{ID: d.uint(1)} },
 	11: func(decoder) Response { return Closed{} },
 	12: func(d decoder) Response { return Move{Stopping: d.uint(1) != 0} },
-	13: func(d decoder) Response { return KeepSpare{SpreadMillis: uint32(d.uint(1))} },
-	14: func(d decoder) Response { return Stay{Needed: d.uint(1) != 0} },
 }

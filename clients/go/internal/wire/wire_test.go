@@ -74,8 +74,8 @@ func TestSessionResponsesOfTheServersCodeAreDecoded(t *testing.T) {
 		"closed":   Closed{},
 
 		"move":       Move{Stopping: true},
-		"keep_spare": KeepSpare{SpreadMillis: 4000},
-		"stay":       Stay{Needed: true},
+		"keep_spare": nil,
+		"stay":       nil,
 	} {
 		message := messages[name]
 		if got, err := DecodeResponse(message); err != nil || !reflect.DeepEqual(got, want) {

@@ -1,0 +1,145 @@
+package protocol
+
+// One clock for holders, waiters and idle sessions: when to renew, when an answer is late, and when holds end.
+
+import (
+	"cmp"
+	"time"
+
+	"holdfast.invalid/holdfast/internal/defect"
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+// A longer TTL counts as maxPeriod, so that it keeps no client at a silent member for minutes.
+const maxPeriod = time.Minute
+
+// TTL returns the latest that the cluster has granted, or else the one that is asked for.
+func (m *Machine) TTL() time.Duration {
+	return m.ttl
+}
+
+// Grace returns how long before the lease can expire the work is cancelled.
+func (m *Machine) Grace() time.Duration {
+	return min(cmp.Or(m.settings.Grace, m.ttl/5), m.ttl/2)
+}
+
+// IsFresh reports whether the holds last for another quarter of the TTL, even without a renewal.
+func (m *Machine) IsFresh() bool {
+	return m.cancelAt()-m.now >= m.ttl/4
+}
+
+func (m *Machine) period() time.Duration {
+	return min(m.ttl, maxPeriod)
+}
+
+func (m *Machine) holds() bool {
+	return m.started > 0 && !m.expired
+}
+
+func (m *Machine) cancelAt() time.Duration {
+	return m.until - m.Grace()
+}
+
+// noteExpectation tracks since when a request has had no answer at all. A queued waiter has had one.
+func (m *Machine) noteExpectation() {
+	expects := len(m.window.unanswered) > 0 || m.window.relaxes > 0 || len(m.leaving) > 0 || m.closeSent || m.lease == 0
+	if expects && !m.expecting {
+		m.expectingSince = m.now
+	}
+	m.expecting = expects
+}
+
+func (m *Machine) pingAt() time.Duration {
+	usual := m.renewalAt + m.period()/4
+	if !m.expecting {
+		return usual
+	}
+	return min(usual, max(m.renewalAt+m.settings.Patience, m.expectingSince+m.settings.Patience/2))
+}
+
+// lateAt returns when the outstanding renewal starts a search. A cluster that is always slow gets twice its last time.
+func (m *Machine) lateAt() time.Duration {
+	longest := maxPeriod
+	if m.holds() {
+		longest = m.period() / 3
+	}
+	slow := min(2*m.took, longest)
+	usual := m.sentAt + max(m.period()/6, slow)
+	if !m.expecting {
+		return usual
+	}
+	return min(usual, max(m.sentAt, m.expectingSince)+max(m.settings.Patience, slow))
+}
+
+func (m *Machine) expire() {
+	if m.expired || m.now < m.cancelAt() {
+		return
+	}
+	m.expired = true
+	reason := "the cluster has not confirmed the lease in time"
+	if m.stuck() {
+		reason = "the watchdog has stopped the renewals, because work under a lock reported no progress"
+	}
+	for _, r := range m.inOrder() {
+		m.lose(r, wire.Lost{Cause: wire.CauseUnconfirmed, Reason: reason})
+	}
+}
+
+// keepAlive notices a late answer and sends the renewal that is due.
+func (m *Machine) keepAlive() {
+	isLate := m.unanswered && m.now >= m.lateAt()
+	if defect.On(defect.IgnoreSilence) {
+		isLate = false
+	}
+	if isLate && !m.isLate {
+		m.isLate = true
+		m.emit(Late{m.stream})
+	}
+	pingDue := m.link == up && !m.unanswered && m.now >= m.pingAt()
+	if !pingDue && m.needUnlessStuck() == needNothing {
+		return
+	}
+	if m.stuck() {
+		// Stuck work never releases, so its lease must expire. Waiters continue in a new session.
+		if m.now >= m.until {
+			m.breakStream(false)
+			m.endSession()
+		}
+		return
+	}
+	if pingDue {
+		m.renewalAt, m.sentAt, m.unanswered = m.now, m.now, true
+		m.lastPing++
+		m.send(wire.Ping{ID: m.lastPing})
+	}
+}
+
+// stuck reports whether work with a place in this session is overdue with its Progress.
+func (m *Machine) stuck() bool {
+	if defect.On(defect.IgnoreWatchdog) {
+		return false
+	}
+	if m.settings.Watchdog == 0 {
+		return false
+	}
+	for _, r := range m.byID {
+		if r.Watched && r.state != waiting && m.now-r.progressAt >= m.settings.Watchdog {
+			return true
+		}
+	}
+	return false
+}
+
+// renewed handles the answer to the latest renewal, and delivers the grants that have waited for it.
+func (m *Machine) renewed() {
+	from := m.renewalAt
+	if defect.On(defect.UntilFromAnswer) {
+		from = m.now
+	}
+	m.until = from + m.ttl/20*19
+	m.unanswered, m.isLate = false, false
+	m.expired = m.now >= m.cancelAt()
+	for _, r := range m.inOrder() {
+		m.deliver(r)
+	}
+}

@@ -1,0 +1,82 @@
+package protocol
+
+import (
+	"testing"
+	"time"
+
+	"holdfast.invalid/holdfast/internal/wire"
+)
+
+func TestEachDeadlineIsExactAndHasATick(t *testing.T) {
+	s := holder(t, 0)
+	s.due(3*second, ping(1))
+	s.due(5*second, Late{})
+	s.at(9400*milli-1, Tick{}, Late{})
+	s.due(9400*milli, lost1(wire.CauseUnconfirmed))
+}
+
+func TestTheTimesFollowTheGrantedTTLAndRenewalsAtMostAMinuteOfIt(t *testing.T) {
+	for _, c := range []struct {
+		ttl                      int64
+		pingAt, lateAt, cancelAt time.Duration
+	}{
+		{30, 7500 * milli, 12500 * milli, 22500 * milli},
+		{600, 15 * second, 25 * second, 450 * second},
+	} {
+		s := opening(t, Settings{})
+		s.at(0, wire.Attached{Lease: 7, TTLSeconds: c.ttl}, Ready{})
+		s.at(0, Acquire{Handle: 1, Wants: wants}, enter(1))
+		s.at(0, wire.Queued{ID: 1})
+		s.due(c.pingAt, ping(1))
+		s.due(c.lateAt, Late{})
+		if s.cancelAt() != c.cancelAt {
+			t.Errorf("with a TTL of %d s, work ends at %v", c.ttl, s.cancelAt())
+		}
+	}
+}
+
+func TestASlowAnswerGivesTheNextTwiceItsTimeButAHolderAtMostAThirdOfTheTTL(t *testing.T) {
+	for _, c := range []struct {
+		holds       bool
+		took, limit time.Duration
+	}{
+		{true, 500 * milli, 2 * second},
+		{true, 1500 * milli, 3 * second},
+		{true, 2500 * milli, 4 * second},
+		{false, 2500 * milli, 5 * second},
+	} {
+		s := holder(t, 0)
+		if !c.holds {
+			s.at(0, Release{1}, send(wire.Leave{ID: 1}))
+			s.at(0, wire.Left{ID: 1})
+		}
+		s.due(3*second, ping(1))
+		s.Step(3*second+c.took, Received{s.stream, wire.Renewed{PingID: 1}})
+		s.due(6*second, ping(2))
+		s.due(6*second+c.limit, Late{})
+	}
+}
+
+func TestARequestWithoutAnAnswerFindsASilentMemberSoon(t *testing.T) {
+	for _, c := range []struct {
+		event  Event
+		sent   Send
+		answer wire.Response
+	}{
+		{Acquire{Handle: 2, Wants: wants}, enter(2), wire.Queued{ID: 2}},
+		{Release{1}, send(wire.Leave{ID: 1}), wire.Left{ID: 1}},
+		{Downgrade{1}, relax, wire.Relaxed{ID: 1, Name: "a"}},
+	} {
+		asking := func() script {
+			s := holder(t, 0)
+			s.ttl, s.until = 60*second, 57*second
+			s.at(500*milli, c.event, c.sent)
+			s.due(2*second, ping(1))
+			return s
+		}
+		asking().due(4*second, Late{})
+		s := asking()
+		s.Step(3*second, Received{s.stream, c.answer})
+		s.due(12*second, Late{})
+	}
+}
