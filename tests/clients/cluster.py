@@ -238,8 +238,10 @@ class RecommendedCluster(Cluster):
     def __init__(self, *prefixes: str) -> None:
         super().__init__(flags=[], init=prefixes)
 
-    def connect_with_defaults(self, client: str, via: list[Proxy] | None = None) -> Driver:
-        """Only the limit for single calls is the driver's, which allows for a busy machine."""
+    def connect_with_defaults(
+        self, client: str, via: list[Proxy] | None = None, **options: float
+    ) -> Driver:
+        """Only `options` and the driver's limit for single calls differ from the defaults."""
         driver = self.launch(client, via, **DEFAULT_TIMEOUTS)
-        driver.run("connect", owner=client)
+        driver.run("connect", owner=client, **options)
         return driver

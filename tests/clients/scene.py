@@ -1,21 +1,28 @@
 """One client before the scripted server.
 
-The TTL is so long that only `jump` moves a deadline, however slow the machine is.
+The TTL is so long that only `jump` ends a hold, however slow the machine is. Without a jump, a
+client pings after 15 s, and an answer is late after 10 s.
 """
 
+import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from drivers import Call, Driver, Want, lock
-from inbox import PATIENCE, patience
-from scripted import NO_LEADER, PROBE, Server, Status, Stream
+from inbox import PATIENCE, eventually, now, patience
+from scripted import ENDPOINTS, NO_LEADER, PROBE, Server, Status, Stream
 
 TTL = 600
 GRACE = 30
 UNTIL = TTL * 0.95
-PING_DUE = TTL / 3 + 1
-SILENCE = TTL / 6 + 1
+# Jumps after which a Ping is long due, and after which any answer is late.
+PING_DUE = TTL / 3
+SILENCE = 61
+# A stream that breaks at a lower age continues the search that has found it, with its pauses.
+STABLE = 1.1
+# A client notices a jump within a second. The rest allows for a busy machine.
+NOTICE = 8
 PASSWORD = "secret:pass word"
 # Seconds after which a client with a deliberate defect has failed to act.
 DEFECT_PATIENCE = 3
@@ -30,12 +37,15 @@ class Scene:
     # The latest stream.
     stream: Stream
 
-    def __init__(self, client: str, defect: str = "") -> None:
+    def __init__(self, client: str, defect: str = "", endpoints: int = ENDPOINTS) -> None:
         self.client = client
         self.defect = defect
-        self.server = Server()
+        self.server = Server(endpoints)
         # Further variables for the client.
         self.variables: dict[str, str] = {}
+        # The time and the length of each jump.
+        self._jumps: list[tuple[float, float]] = []
+        self._sockets = ExitStack()
 
     def __enter__(self) -> "Scene":
         return self
@@ -44,6 +54,7 @@ class Scene:
         if hasattr(self, "driver"):
             self.driver.kill()
         self.server.stop()
+        self._sockets.close()
         assert not self.server.violations
 
     def launch(self, *, login: bool = False) -> None:
@@ -54,10 +65,11 @@ class Scene:
             variables["HOLDFAST_CLIENT_DEFECT"] = self.defect
         self.driver = Driver(self.client, variables | self.variables)
 
-    def connect(self, *, login: bool = False, **options: float) -> None:
-        """Starts the client and opens its session."""
+    def connect(self, *, login: bool = False, **options: float | None) -> None:
+        """Starts the client and opens its session. None leaves an option to the client."""
         self.launch(login=login)
-        self.driver.run("connect", **{"ttl": TTL, "grace": GRACE, "owner": "tester", **options})
+        fields = {"ttl": TTL, "grace": GRACE, "owner": "tester", **options}
+        self.driver.run("connect", **{name: it for name, it in fields.items() if it is not None})
         self.settle()
         self.stream = self.server.accept("open")
 
@@ -76,12 +88,35 @@ class Scene:
             self.driver.acquire(lock(PROBE), wait=0).fails("busy")
 
     def jump(self, seconds: float) -> None:
+        self._jumps.append((now(), seconds))
         self.driver.run("jump", seconds=seconds)
 
-    def ping(self) -> Any:
+    def age(self, at: float | None = None) -> float:
+        """The time since the first message of the stream, on the client's clock."""
+        jumped = sum(seconds for began, seconds in self._jumps if began > self.stream.at)
+        return (at or now()) - self.stream.at + jumped
+
+    def jump_to(self, age: float) -> None:
+        self.jump(max(age - self.age(), 0))
+
+    def ping(self, after: float = PING_DUE) -> Any:
         """Moves the clock to the next Ping, and returns it."""
-        self.jump(PING_DUE)
-        return self.stream.expect("ping")
+        earlier = set(self.stream.renewed)
+        self.jump(after)
+        while (ping := self.stream.expect("ping")).id in earlier:
+            pass
+        return ping
+
+    def await_lateness(self) -> None:
+        """The latest jump must have made an answer late. Real time alone would take longer."""
+        with patience(NOTICE):
+            eventually("the answer is late", lambda: not self.driver.result("status"))
+
+    def strand(self) -> None:
+        """Lets all further attempts fail to connect, so that a late stream stays."""
+        closed = self._sockets.enter_context(socket.socket())
+        closed.bind(("127.0.0.1", 0))
+        self.driver.run("set_endpoints", value=f"http://127.0.0.1:{closed.getsockname()[1]}")
 
     def enter(self, *wants: Want, **options: Any) -> tuple[Call, Any]:
         """A call, and its Enter, which is not answered."""
@@ -105,5 +140,7 @@ class Scene:
 
     def interrupt(self, status: Status = NO_LEADER) -> Stream:
         """Ends the stream, and returns the next one, whose Attach is not answered."""
+        if self.stream.is_attached:
+            self.jump(STABLE)
         self.stream.end(status)
         return self.accept("attach")

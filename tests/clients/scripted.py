@@ -41,6 +41,7 @@ class Status:
 
 NO_LEADER = Status(grpc.StatusCode.UNAVAILABLE, "NO_LEADER")
 SESSION_ENDED = Status(grpc.StatusCode.FAILED_PRECONDITION, "SESSION_ENDED")
+SUPERSEDED = Status(grpc.StatusCode.FAILED_PRECONDITION, "SUPERSEDED")
 UNAUTHENTICATED = Status(
     grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED", "etcdserver: invalid auth token"
 )
@@ -61,6 +62,12 @@ class Stream:
         self.is_attached = False
         # The address of its connection at the client.
         self.peer = ""
+        # When its first message has arrived, and whether an earlier stream has had the same Attach.
+        self.at = now()
+        self.is_racer = False
+        self.has_ended = threading.Event()
+        # The ids of the Pings that the server has answered by itself.
+        self.renewed: set[int] = set()
         self.requests: Inbox[Any] = Inbox()
         self.responses: queue.SimpleQueue[bytes | Status] = queue.SimpleQueue()
 
@@ -127,7 +134,9 @@ class KeyCall:
 class Server:
     """Several endpoints of one imagined cluster."""
 
-    def __init__(self) -> None:
+    def __init__(self, endpoints: int = ENDPOINTS) -> None:
+        # Sessions that name another one are refused.
+        self.cluster = "1-1"
         self.renews = True
         # The passwords that log in. None accepts any.
         self.passwords: set[str] | None = None
@@ -136,11 +145,11 @@ class Server:
         self.answers_logins = threading.Event()
         self.names_cluster = threading.Event()
         self._answer_all()
+        # So many of the first logins never get an answer.
+        self.hanging_logins = 0
         self.unanswered_peers: set[str] = set()
-        # The peer of each question for the cluster. Every new connection asks it.
+        # The peer of each question for the cluster.
         self.askers: list[str] = []
-        # If not, the headers of a session wait for its first answer, as in nginx with TLS.
-        self.sends_headers = True
         # The endpoint of each Session call, before its first message.
         self.session_calls: Inbox[int] = Inbox()
         # Overrides the TTL that Open asks for.
@@ -149,11 +158,15 @@ class Server:
         self.key_calls: Inbox[KeyCall] = Inbox()
         self.logins: list[Any] = []
         self.login_calls: list[grpc.ServicerContext] = []
+        self.login_peers: list[str] = []
         self.violations: list[str] = []
-        self.endpoints = ["http://127.0.0.1:0"] * ENDPOINTS
+        self.endpoints = ["http://127.0.0.1:0"] * endpoints
         self._leases = itertools.count(0x7000_0000_0000_0001)
         self._ttl_of: dict[int, int] = {}
-        self._servers = [self._listen(endpoint) for endpoint in range(ENDPOINTS)]
+        self._attaches: dict[tuple[int, int], Stream] = {}
+        # The connections that may carry a password.
+        self._confirmed_peers: set[str] = set()
+        self._servers = [self._listen(endpoint) for endpoint in range(endpoints)]
 
     def _listen(self, endpoint: int) -> grpc.Server:
         unary, stream = grpc.unary_unary_rpc_method_handler, grpc.stream_stream_rpc_method_handler
@@ -191,29 +204,39 @@ class Server:
         for server in self._servers:
             server.stop(None).wait()
 
-    def restart(self, endpoint: int) -> None:
-        """Closes all its connections."""
-        self._servers[endpoint].stop(None).wait()
-        self._servers[endpoint] = self._listen(endpoint)
-
     def accept(self, kind: str) -> Stream:
-        """The next stream, which must begin with `open` or `attach`."""
-        stream = self.streams.take(f"a stream with {kind}")
+        """The next stream that is no racer, which must begin with `open` or `attach`."""
+        stream = self.streams.take(f"a stream with {kind}", lambda it: not it.is_racer)
         assert stream.kind == kind, f"expected {kind}, got {stream.kind}"
         return stream
+
+    def accept_racer(self) -> Stream:
+        return self.streams.take("the same Attach on another stream", lambda it: it.is_racer)
 
     def _name_cluster(self, _: bytes, context: grpc.ServicerContext) -> None:
         self.askers.append(context.peer())
         if not self.names_cluster.is_set():
             self.unanswered_peers.add(context.peer())
         self.names_cluster.wait()
-        context.set_trailing_metadata((("holdfast-cluster", "1-1"),))
+        self._confirmed_peers.add(context.peer())
+        self._refuse_as_foreign(context)
+
+    def _refuse_as_foreign(self, context: grpc.ServicerContext) -> None:
+        context.set_trailing_metadata((("holdfast-cluster", self.cluster),))
         context.abort(grpc.StatusCode.FAILED_PRECONDITION, "another cluster")
 
     def _authenticate(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        if context.peer() not in self._confirmed_peers:
+            self.violations.append("a password was sent before the member had named its cluster")
         self.login_calls.append(context)
+        self.login_peers.append(context.peer())
         login = etcd("AuthenticateRequest").FromString(request)
         self.logins.append(login)
+        has_ended = threading.Event()
+        if context in self.login_calls[: self.hanging_logins] and context.add_callback(
+            has_ended.set
+        ):
+            has_ended.wait()
         self.answers_logins.wait()
         if self.passwords is not None and login.password not in self.passwords:
             text = "etcdserver: authentication failed, invalid user ID or password"
@@ -245,13 +268,15 @@ class Server:
     ) -> Iterator[bytes]:
         self.session_calls.put(endpoint)
         self.accepts_sessions.wait()
-        if self.sends_headers:
-            context.send_initial_metadata(())
+        metadata = dict(context.invocation_metadata())
+        if metadata["holdfast-cluster"] != self.cluster:
+            self._refuse_as_foreign(context)
+        self._confirmed_peers.add(context.peer())
+        context.send_initial_metadata(())
         requests = _decode(endpoint, encoded)
         first = next(requests, None)
         if first is None:
             return
-        metadata = dict(context.invocation_metadata())
         if first.HasField("open"):
             lease = next(self._leases)
             ttl = self._ttl_of[lease] = self.ttl or first.open.ttl_seconds
@@ -260,6 +285,8 @@ class Server:
             stream.send("attached", lease=lease, epoch=1, ttl_seconds=ttl)
         else:
             stream = Stream(endpoint, metadata, first, self._ttl_of[first.attach.lease])
+            attach = first.attach.lease, first.attach.epoch
+            stream.is_racer = self._attaches.setdefault(attach, stream) is not stream
         stream.peer = context.peer()
         threading.Thread(target=self._read, args=(stream, requests), daemon=True).start()
         self.streams.put(stream)
@@ -276,12 +303,14 @@ class Server:
                 stream.send("busy", id=request.enter.id, name=PROBE.encode(), position=1)
                 continue
             if kind == "ping" and self.renews:
+                stream.renewed.add(request.ping.id)
                 stream.send("renewed", ping_id=request.ping.id)
             stream.requests.put(request)
             if kind == "close":
                 stream.send("closed")
                 break
         stream.requests.close()
+        stream.has_ended.set()
         stream.responses.put(Status(grpc.StatusCode.OK, text=""))
 
 

@@ -10,9 +10,9 @@ from cluster import DEFAULT_TIMEOUTS, MEMBERS, RecommendedCluster
 from drivers import CLIENTS, PROGRAM, lock
 from inbox import PATIENCE, now
 
-# Seconds.
-DEFAULT_TTL = 10
-# Longer than a holder waits for a connection.
+# Seconds. A new cluster would grant more, which leaves more margin, and makes each test longer.
+TTL = 10
+# Longer than the limit for TCP, and than the first hedging delays.
 QUEUE_SECONDS = 7
 
 
@@ -32,11 +32,11 @@ def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
     proxies = cluster.proxies()
     for member, proxy in enumerate(proxies):
         proxy.refuses = member != leader
-    drivers = [cluster.connect_with_defaults(client, proxies) for client in CLIENTS]
+    drivers = [cluster.connect_with_defaults(client, proxies, ttl=TTL) for client in CLIENTS]
     holders = [driver.hold(lock(driver.client)) for driver in drivers]
     variables = {"ETCDCTL_ENDPOINTS": ",".join(it.url for it in proxies), **DEFAULT_TIMEOUTS}
     job = ("sh", "-c", "echo runs; exec sleep 600")
-    command = cluster.spawn(PROGRAM, "lock", "job", "--", *job, **variables)
+    command = cluster.spawn(PROGRAM, "lock", "job", f"--ttl={TTL}s", "--", *job, **variables)
     assert command.stdout
     assert command.stdout.readline() == "runs\n"
     observers = [driver.start("observe", name="election") for driver in drivers]
@@ -72,7 +72,7 @@ def test_holders_waiters_and_observers_outlast_the_loss_of_their_member(
         assert waiter.granted()["token"] < min(call.token for call in during)
         waiter.release().succeeds()
     # From then on, only a renewal after the fault can have kept a lock.
-    time.sleep(max(0, struck_at + DEFAULT_TTL - now()))
+    time.sleep(max(0, struck_at + TTL - now()))
     for held in holders:
         held.guard("put", key="data", value=held.driver.client).succeeds()
     assert command.poll() is None, "the command has lost its lock"
@@ -94,7 +94,7 @@ def test_a_holder_that_is_cut_off_stops_before_its_successor_starts(
 ) -> None:
     proxies = cluster.proxies()
     successor = cluster.connect_with_defaults(CLIENTS[0])
-    drivers = [cluster.connect_with_defaults(client, proxies) for client in CLIENTS]
+    drivers = [cluster.connect_with_defaults(client, proxies, ttl=TTL) for client in CLIENTS]
     holders = [driver.hold(lock(driver.client)) for driver in drivers]
     waiters = [successor.acquire(lock(client)) for client in CLIENTS]
     for proxy in proxies:
@@ -118,7 +118,7 @@ def test_clients_without_holds_keep_their_turns_at_overloaded_members(
     owner = cluster.connect_with_defaults(CLIENTS[0])
     names = [*CLIENTS, "queue"]
     gates = [owner.hold(lock(name)) for name in names]
-    drivers = [cluster.connect_with_defaults(client, proxies) for client in CLIENTS]
+    drivers = [cluster.connect_with_defaults(client, proxies, ttl=TTL) for client in CLIENTS]
     waiters = [driver.acquire(lock(driver.client)) for driver in drivers]
     variables = {"ETCDCTL_ENDPOINTS": ",".join(it.url for it in proxies), **DEFAULT_TIMEOUTS}
     command = cluster.spawn(PROGRAM, "lock", "queue", "--wait=10m", "--", "true", **variables)
@@ -140,7 +140,7 @@ def test_a_paused_holder_is_replaced_and_cannot_write(cluster: RecommendedCluste
     successor = cluster.connect_with_defaults(CLIENTS[-1])
     holders = []
     for client in CLIENTS:
-        driver = cluster.connect_with_defaults(client)
+        driver = cluster.connect_with_defaults(client, ttl=TTL)
         holders.append(driver.hold(lock(client)))
         driver.process.send_signal(signal.SIGSTOP)
     for held in holders:
@@ -159,7 +159,7 @@ def test_a_paused_holder_is_replaced_and_cannot_write(cluster: RecommendedCluste
 def test_leaders_stop_without_a_quorum_and_campaign_again_after_a_restart(
     cluster: RecommendedCluster,
 ) -> None:
-    drivers = [cluster.connect_with_defaults(client) for client in CLIENTS]
+    drivers = [cluster.connect_with_defaults(client, ttl=TTL) for client in CLIENTS]
     loops = [driver.start("lead", name=driver.client, value="v") for driver in drivers]
     tokens = [loop.granted()["token"] for loop in loops]
     leader = cluster.leader()

@@ -26,9 +26,10 @@ from test_command_safety import await_output, grant_lease
 WRITES, AT_ONCE = 1100, 50
 # Above the 128 calls that nginx allows on a connection.
 WATCHES = 150
-DEFAULT_TTL = 10
-# So many calls show that a command repeats them.
-ATTEMPTS = 8
+# Seconds. A cluster from `holdfast init` grants this.
+DEFAULT_TTL = 30
+# So many calls show that a client repeats them. They are up to 3 s apart.
+ATTEMPTS = 3
 # nginx's directives for each HTTP status. The last is UNIMPLEMENTED, from a proxy that speaks gRPC.
 PROXY_ANSWERS = {it: f"return {it};" for it in (401, 403, 404, 429, 503)} | {
     204: "add_header content-type application/grpc; add_header grpc-status 12; return 204;"
@@ -207,12 +208,17 @@ def test_no_answer_of_a_proxy_ends_a_loop_a_watch_or_a_shard(
     single.await_places("e", len(drivers))
     for watch in watches:
         watch.next("update")
+    # Each client repeats its session, its watch and the watch of its group.
+    calls = 3 * ATTEMPTS * len(drivers)
     for status in PROXY_ANSWERS:
         (tmp_path / str(status)).touch()
         member.lead_to(single.endpoints[0])
         answer = f'" {status} '
-        eventually("all have tried", lambda it=answer: log.read_text().count(it) > 8 * len(drivers))
+        eventually("all have tried", lambda it=answer: log.read_text().count(it) > calls)
         (tmp_path / str(status)).unlink()
+        # Otherwise all answers would be one outage, which outlasts the holds.
+        for driver in drivers:
+            driver.hold(lock(f"between-{driver.client}")).release().succeeds()
     single.etcdctl("put", "k", "v")
     for watch in watches:
         while not watch.next("update")["values"]:

@@ -32,7 +32,7 @@ NO_SPACE = Status(
 DENIED = Status(grpc.StatusCode.PERMISSION_DENIED, text="etcdserver: permission denied")
 GRPC_PREFIX_BYTES = 5
 # Seconds.
-DEFAULT_TTL = 10
+SHORT_TTL = 10
 TIMEOUT = 5
 LONGEST_REFUSAL = 60
 
@@ -176,7 +176,7 @@ def test_a_reserve_takes_over_after_a_crash_unless_one_attempt_is_the_limit(
 ) -> None:
     waiting = []
     for driver in drivers:
-        victim = shared.connect_with_defaults(driver.client)
+        victim = shared.connect_with_defaults(driver.client, ttl=SHORT_TTL)
         working(once(victim, "crash"))
         at_most_once = once(driver, "crash", attempts=1)
         await_waiters(driver, f"app/{driver.client}", 1)
@@ -306,7 +306,7 @@ def test_a_retention_counts_from_the_end_of_the_attempt() -> None:
         def lease_of(key: str) -> str:
             return f"{stored(cluster, key)['lease']:x}"
 
-        drivers = cluster.connect_all(ttl=DEFAULT_TTL)
+        drivers = cluster.connect_all(ttl=SHORT_TTL)
         long = [working(once(it, "long", retention=retention)) for it in drivers]
         revoked = []
         for driver in drivers:
@@ -314,7 +314,7 @@ def test_a_retention_counts_from_the_end_of_the_attempt() -> None:
             revoked.append(working(once(driver, "1", name, retention=3600)))
             cluster.etcdctl("lease", "revoke", lease_of(f"{name}.once/1"))
         for client in CLIENTS:
-            victim = cluster.connect(client, ttl=DEFAULT_TTL)
+            victim = cluster.connect(client, ttl=SHORT_TTL)
             working(once(victim, "1", f"app/crashed/{client}", retention=retention))
             assert stored(cluster, f"app/crashed/{client}.once/1")["state"] == "started"
             victim.kill()
@@ -327,7 +327,7 @@ def test_a_retention_counts_from_the_end_of_the_attempt() -> None:
         for call in revoked:
             key = f"app/revoked/{call.driver.client}.once/1"
             time_to_live = ("lease", "timetolive", lease_of(key))
-            assert f"TTL({3600 + 2 * DEFAULT_TTL}s)" in cluster.etcdctl(*time_to_live)
+            assert f"TTL({3600 + 2 * SHORT_TTL}s)" in cluster.etcdctl(*time_to_live)
             completes(call)
             assert "already expired" in cluster.etcdctl(*time_to_live)
             assert "TTL(3600s)" in cluster.etcdctl("lease", "timetolive", lease_of(key))
@@ -340,7 +340,7 @@ def test_an_outage_as_the_work_ends() -> None:
     with RecommendedCluster("app/") as cluster:
         proxies = cluster.proxies()
         patient = cluster.connect_all(proxies, ttl=120, timeout=TIMEOUT)
-        hasty = cluster.connect_all(proxies, ttl=2 * DEFAULT_TTL, timeout=TIMEOUT)
+        hasty = cluster.connect_all(proxies, ttl=2 * SHORT_TTL, timeout=TIMEOUT)
         kept = [working(once(it, "1", retention=3600)) for it in patient]
         lost = [working(once(it, "1", f"app/hasty/{it.client}")) for it in hasty]
         for proxy, endpoint in zip(proxies, cluster.endpoints, strict=True):

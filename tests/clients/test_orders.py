@@ -6,8 +6,8 @@ import pytest
 from drivers import lock, read, semaphore
 from inbox import now
 from messages import holdfast
-from scene import GRACE, SILENCE, TTL, UNTIL, Scene
-from scripted import SESSION_ENDED, STALE_TOKEN, UNAUTHENTICATED, Status
+from scene import GRACE, TTL, UNTIL, Scene
+from scripted import NO_LEADER, SESSION_ENDED, STALE_TOKEN, SUPERSEDED, UNAUTHENTICATED, Status
 
 
 def test_requests_and_grants_are_translated_exactly(scene: Scene) -> None:
@@ -129,7 +129,7 @@ def test_an_answer_to_no_ping_extends_nothing(scene: Scene) -> None:
     scene.server.renews = False
     scene.stream.send("renewed", ping_id=scene.ping().id + 1000)
     scene.settle()
-    scene.jump(UNTIL - TTL / 3)
+    scene.jump_to(UNTIL)
     assert not held.valid()
 
 
@@ -250,7 +250,7 @@ def test_half_an_answer_to_attach_decides_nothing(scene: Scene) -> None:
     assert second.valid()
 
 
-def test_every_attempt_to_attach_has_a_higher_epoch(scene: Scene) -> None:
+def test_the_attach_after_a_failed_one_has_a_higher_epoch(scene: Scene) -> None:
     scene.connect()
     held, enter = scene.hold("a", token=5)
     attempts = [
@@ -260,9 +260,8 @@ def test_every_attempt_to_attach_has_a_higher_epoch(scene: Scene) -> None:
         scene.interrupt(Status(grpc.StatusCode.INTERNAL)),
         scene.interrupt(Status(grpc.StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REQUESTS")),
         scene.interrupt(Status(grpc.StatusCode.UNAVAILABLE, "A_REASON_OF_A_LATER_RELEASE")),
+        scene.interrupt(SUPERSEDED),
     ]
-    scene.jump(SILENCE)
-    attempts.append(scene.accept("attach"))
     epochs = [1, *(attempt.first.epoch for attempt in attempts)]
     assert epochs == sorted(set(epochs))
     scene.stream.grant(enter, token=5)
@@ -275,10 +274,11 @@ def test_a_hold_that_ran_out_in_an_outage_stays_lost_and_is_left(scene: Scene) -
     scene.connect()
     held, enter = scene.hold("a", token=5)
     waiting, waiting_enter = scene.wait("b", token=6)
-    scene.interrupt()
+    unanswered = scene.interrupt()
     scene.jump(10 * TTL)
     held.fails("lost")
-    stream = scene.accept("attach")
+    unanswered.end(NO_LEADER)
+    stream = scene.server.streams.take("the next Attach")
     stream.grant(enter, token=5)
     stream.grant(waiting_enter, token=6)
     stream.attached()

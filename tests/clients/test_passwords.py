@@ -95,7 +95,8 @@ def test_a_session_renews_while_it_switches_and_switches_once(scene: Scene, file
     scene.server.answers_logins.clear()
     replace(file, "new")
     eventually("it logs in", lambda: "new" in sent(scene))
-    scene.ping()
+    # After a minute, the attempt would be abandoned.
+    scene.ping(after=15)
     scene.settle()
     scene.server.answers_logins.set()
     stream = accept_new_token(scene)

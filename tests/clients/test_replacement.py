@@ -1,5 +1,6 @@
 """A holder gives up a cluster that was replaced, but never for one stray member."""
 
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -132,14 +133,31 @@ def test_a_stray_beside_a_leaderless_member_changes_nothing(
         cluster.do("kill", member=member)
     scene.show_only_the_stray()
     before = len(scene.stray.accepted)
+    eventually("the stray is reached again", lambda: len(scene.stray.accepted) > before)
     scene.check_until(now() + BEYOND_AN_INQUIRY_SECONDS)
-    assert len(scene.stray.accepted) > before
+
+
+def test_an_inquiry_does_not_take_every_turn_of_the_true_member(
+    single: Cluster, other: Member, client: str
+) -> None:
+    true, stray = single.proxy(single.endpoints[0]), single.proxy(other.endpoint)
+    balancer = single.enter_context(closing(Balancer(true)))
+    driver = single.connect(client, [balancer], ttl=TTL)
+    held = driver.hold(lock("a"))
+    true.refuses = True
+    balancer.balance(true)
+    # The session's pauses then outlast that of the inquiry.
+    time.sleep(2 * ELECTION_SECONDS)
+    balancer.balance(stray, true)
+    true.refuses = False
+    driver.hold(lock("b"))
+    assert held.valid()
 
 
 def test_a_stray_that_gets_every_second_call_is_passed_over(
     single: Cluster, other: Member, tmp_path: Path, client: str
 ) -> None:
-    """nginx chooses for each call, so the stray gets the one after each successful question."""
+    """nginx chooses for each call, so the stray gets every second Attach."""
     true, stray = (single.proxy(single.endpoints[0]) for _ in range(2))
     url = start_proxy(single, "nginx", tmp_path, true.url, stray.url)
     front = single.proxy(url)

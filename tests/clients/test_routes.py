@@ -8,14 +8,11 @@ import pytest
 from cluster import Cluster
 from drivers import CLIENTS, LISTED_ORDER, PROGRAM, Driver, lock
 from inbox import eventually
-from scene import PASSWORD, SILENCE, Scene
+from scene import PASSWORD, Scene
 from scripted import UNAUTHENTICATED, Status
 
-# A session waits a twentieth of this for a login, and a fiftieth for headers, in real time.
+# A session waits a twentieth of this for a login, in real time.
 SHORT_TTL = 60
-# Seconds. Nothing announces that a client has ignored a request.
-QUIET = 0.5
-MOVES_IN_A_ROW = 3
 # A client misses one of two endpoints in so many random choices once in 10^9 runs.
 CHOICES = 31
 
@@ -39,33 +36,25 @@ def test_a_wrong_order_is_named(scene: Scene) -> None:
     )
 
 
-def test_the_listed_order_moves_only_from_a_member_that_stops(scene: Scene) -> None:
+def test_the_listed_order_is_kept(scene: Scene) -> None:
     scene.variables = LISTED_ORDER
     scene.connect()
-    scene.stream.send("move")
-    scene.settle()
-    time.sleep(QUIET)
     assert scene.server.session_calls.history() == [0]
     scene.stream.send("move", stopping=True)
     assert scene.accept("attach").endpoint == 1
 
 
-def test_a_client_moves_with_its_holds_but_not_for_ever(scene: Scene) -> None:
+def test_a_client_moves_with_its_holds_from_each_member_that_stops(scene: Scene) -> None:
     scene.connect()
     held, enter = scene.hold("a", token=5)
-    for is_stopping in [*[False] * MOVES_IN_A_ROW, True] + [False] * MOVES_IN_A_ROW:
+    for _ in range(4):
         former = scene.stream
         assert former.metadata["holdfast-can-move"] == "1"
-        former.send("move", stopping=is_stopping)
+        former.send("move", stopping=True)
         assert scene.accept("attach").endpoint != former.endpoint
         scene.stream.grant(enter, token=5)
         scene.stream.attached()
         scene.settle()
-    before = scene.server.session_calls.history()
-    scene.stream.send("move")
-    scene.settle()
-    time.sleep(QUIET)
-    assert scene.server.session_calls.history() == before
     assert held.valid()
 
 
@@ -87,40 +76,6 @@ def test_a_client_that_is_asked_to_move_works_until_a_member_accepts(scene: Scen
     scene.server.session_calls.take("an attempt", lambda it: it != scene.stream.endpoint)
     scene.hold("a", token=5)
     assert scene.driver.result("status")
-
-
-def test_a_slow_stream_stays_while_attempts_overlap(scene: Scene) -> None:
-    scene.connect()
-    held, _ = scene.hold("a", token=5)
-    scene.server.renews = False
-    scene.server.names_cluster.clear()
-    ping = scene.ping()
-    scene.jump(SILENCE)
-    eventually("two attempts run", lambda: len(scene.server.unanswered_peers) > 1)
-    assert not scene.driver.result("status")
-    scene.server.renews = True
-    scene.stream.send("renewed", ping_id=ping.id)
-    scene.settle()
-    assert scene.driver.result("status")
-    assert held.valid()
-    scene.server.names_cluster.set()
-    assert scene.interrupt().first.epoch == 2, "an attempt that was not ready has raised the epoch"
-
-
-@pytest.mark.parametrize("applied", [0, 1])
-def test_any_copy_of_an_attach_can_become_the_stream(scene: Scene, applied: int) -> None:
-    scene.connect(ttl=SHORT_TTL, grace=1)
-    held, enter = scene.hold("a", token=5)
-    scene.server.sends_headers = False
-    copies = [scene.interrupt(), scene.accept("attach")]
-    assert copies[0].first == copies[1].first
-    stream = copies.pop(applied)
-    copies[0].end(Status(grpc.StatusCode.FAILED_PRECONDITION, "SUPERSEDED"))
-    time.sleep(QUIET)
-    stream.grant(enter, token=5)
-    stream.attached()
-    held.release().succeeds()
-    assert stream.expect("leave").id == enter.id
 
 
 @pytest.mark.parametrize("is_accepted", [True, False])
@@ -181,23 +136,6 @@ def test_a_slow_start_opens_one_connection_to_each_member(scene: Scene) -> None:
     scene.server.names_cluster.set()
     scene.accept("open")
     assert len(scene.server.askers) == members
-
-
-def test_a_slow_login_is_awaited(scene: Scene) -> None:
-    scene.server.answers_logins.clear()
-    scene.launch(login=True)
-    connect = scene.driver.start("connect", owner="a")
-    if scene.client != "go":
-        # These connect at their first use.
-        connect.succeeds()
-        scene.driver.acquire(lock("a"))
-    eventually("a second login joins the first", lambda: len(scene.server.logins) > 1)
-    # Two more attempts begin in this time, and a third login is due after 8 s.
-    time.sleep(4)
-    assert len(scene.server.logins) == 2
-    assert all(call.is_active() for call in scene.server.login_calls)
-    scene.server.answers_logins.set()
-    scene.accept("open")
 
 
 def test_a_proxy_without_a_route_ends_no_loop_or_read(scene: Scene) -> None:

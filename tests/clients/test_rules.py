@@ -12,6 +12,7 @@ from scripted import UNAUTHENTICATED
 def validity_counts_from_the_sending_of_the_ping(scene: Scene) -> None:
     scene.connect()
     held, _ = scene.hold("a", token=5)
+    scene.strand()
     scene.server.renews = False
     ping = scene.ping()
     delay = TTL / 8
