@@ -212,14 +212,17 @@ impl Election<'_> {
             let request = request.clone();
             async move { locks_client(channel).request_release(request).await }
         });
-        let is_told = match asked.await {
+        let mut is_told = match asked.await {
             // It has just left, or is a waiter that cannot be asked.
             Err(ClientError::Refused(status)) if status.code() == Code::FailedPrecondition => false,
             asked => asked?.told,
         };
-        let limit = if is_leader && is_told { wait } else { wait.min(RESPONSE_TIMEOUT) };
         let began = Instant::now();
-        while self.ahead_of(target).await?.0.iter().any(|it| it.place.token == token) {
+        let is_asked = |it: &Candidate| it.place.token == token;
+        while let Some(asked) = self.ahead_of(target).await?.0.into_iter().find(is_asked) {
+            // A holder over HTTP receives the request only with its next renewal.
+            is_told |= asked.place.asked.is_some_and(|it| it.told);
+            let limit = if is_leader && is_told { wait } else { wait.min(RESPONSE_TIMEOUT) };
             if began.elapsed() >= limit {
                 let why = match is_told {
                     true => format!("it was asked {limit:?} ago"),

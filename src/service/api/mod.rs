@@ -163,7 +163,8 @@ impl Api {
         let mut own = Router::new();
         if self.options.json {
             let (node, services) = (self.node.clone(), services.clone());
-            let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes()));
+            let cors = self.options.cors.clone();
+            let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes(), cors));
             (http, own) = (http.merge(gateway.clone().etcd_routes()), gateway.own_routes());
             own = own.merge(http::locks::routes(&self.http_locks));
             if self.options.ui {

@@ -23,7 +23,7 @@ pub use crate::system::boot_time;
 /// The record and the steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
 pub mod once {
     pub use crate::once::record::{
-        DEFAULT_ATTEMPTS, LOCK_VALUE, Plan, Record, SEPARATOR, State, check_name, job_of,
+        DEFAULT_ATTEMPTS, Decision, LOCK_VALUE, Plan, Record, SEPARATOR, State, check_name, job_of,
     };
     pub use crate::once::turn::{
         Started, Turn, begin, find_success, lost_after_wait, pause, unix_ms,

@@ -40,7 +40,8 @@ pub struct Plan {
 
 /// What a holder does about the record that it has read.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Decision {
+#[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]
+pub enum Decision {
     Skip(Record),
     Start { attempt: u32 },
 }
@@ -99,7 +100,7 @@ impl Plan {
     }
 
     /// `value` is that of the record, if it exists. This call has lost the holds with the `unused` tokens before any work.
-    pub(super) fn decide(&self, value: Option<&[u8]>, unused: &[i64]) -> Result<Decision, Error> {
+    pub fn decide(&self, value: Option<&[u8]>, unused: &[i64]) -> Result<Decision, Error> {
         let Some(value) = value else { return Ok(Decision::Start { attempt: 1 }) };
         let cure = format!("to run it again, use `{}`", self.clear_command());
         let record = Record::parse(value).map_err(|cause| {
@@ -187,12 +188,13 @@ impl Record {
         }
     }
 
-    pub(super) fn to_bytes(&self) -> Vec<u8> {
+    /// The value of its key.
+    pub fn to_bytes(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("it has only texts and numbers")
     }
 
     /// This attempt with its result.
-    pub(super) fn ended(self, failure: Option<String>, now_ms: i64) -> Record {
+    pub fn ended(self, failure: Option<String>, now_ms: i64) -> Record {
         let state = if failure.is_some() { State::Failed } else { State::Succeeded };
         let detail = shortened(failure.unwrap_or_default());
         Record { state, ended_ms: Some(now_ms), detail: Some(detail), ..self }

@@ -309,7 +309,7 @@ fn disabled_error() -> LoginFailure {
     LoginFailure::Failed(Rejection::from(AuthRejection::Disabled).into())
 }
 
-fn random_bytes(entropy: &dyn Entropy) -> [u8; 16] {
+pub(super) fn random_bytes(entropy: &dyn Entropy) -> [u8; 16] {
     let mut bytes = [0; 16];
     for half in bytes.chunks_exact_mut(8) {
         half.copy_from_slice(&entropy.random_u64().to_le_bytes());

@@ -14,6 +14,7 @@
 //! | --- | --- |
 //! | [`login`], [`passwords`] | a right password costs one bcrypt, and each wrong one another |
 //! | [`tokens`], [`jwt`] | the two kinds of tokens |
+//! | [`vouchers`] | a call over JSON brings its password instead of a token |
 //! | [`sessions`], [`streams`] | work that outlasts its token |
 //! | [`proposals`], [`pacing`] | commands succeed while users and roles change |
 //! | [`rotation`] | an old password stays valid for a time |
@@ -29,6 +30,7 @@ mod rotation;
 mod sessions;
 mod streams;
 mod tokens;
+mod vouchers;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -82,6 +84,8 @@ pub struct AuthState {
     passwords: Mutex<Passwords>,
     /// Chosen at the first login. It never leaves this process.
     fingerprint_key: OnceLock<hmac::Key>,
+    /// Chosen for the first voucher, and as secret.
+    voucher_key: OnceLock<hmac::Key>,
     /// The latest revision at which a login may have ended. Written before `table`.
     logins_ended_at: AtomicU64,
     /// The revisions at which this process has seen the present users being added. Written before `table`.
@@ -100,6 +104,7 @@ impl AuthState {
             tokens: Mutex::default(),
             passwords: Mutex::default(),
             fingerprint_key: OnceLock::new(),
+            voucher_key: OnceLock::new(),
             logins_ended_at: AtomicU64::new(machine.auth().revision()),
             users_added_at: Mutex::default(),
             revocations: watch::Sender::new(()),
@@ -356,6 +361,9 @@ impl Node {
         }
         self.caller_with(match (token, &self.shared.auth.settings.jwt) {
             (None, _) => certificate,
+            (Some(token), _) if token.starts_with(vouchers::PREFIX) => {
+                Some(self.redeem(token).ok_or(Failure::InvalidToken)?)
+            }
             (Some(token), Some(jwt)) => {
                 let bearer = jwt.bearer(token, self.clock.wall_ms());
                 Some(Proof::Signed(bearer.ok_or(Failure::InvalidToken)?))

@@ -83,6 +83,10 @@ impl Node {
         self.machine().leases().contains(id)
     }
 
+    pub(crate) fn granted_ttl_seconds(&self, id: LeaseId) -> Option<i64> {
+        self.machine().leases().get(id).map(|lease| lease.ttl_seconds)
+    }
+
     /// The first `limit` keys of the queue `name`.
     pub fn queue_front(&self, name: &[u8], limit: usize) -> QueueFront {
         QueueFront::read(&self.machine(), name, limit)

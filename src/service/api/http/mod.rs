@@ -1,8 +1,10 @@
 //! Plain HTTP: the [`routes`] for probes and metrics, the [`gateway`] that serves the API as JSON,
 //! [`locks`] for callers without a library, and the page in [`ui`].
 //!
-//! [`cors`], [`origin`], [`hosts`], [`identity`] and [`unread_body`] are layers around them.
+//! [`cors`], [`origin`], [`hosts`], [`identity`] and [`unread_body`] are layers around them, and [`basic`] checks
+//! their passwords.
 
+mod basic;
 pub mod cors;
 pub(crate) mod gateway;
 pub(crate) mod hosts;

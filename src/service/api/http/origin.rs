@@ -2,7 +2,7 @@
 //!
 //! CORS alone only hides a response from such a script; its request would still take effect. Browsers name the site
 //! of a script in `Origin`, so these routes refuse every request with a foreign one. The default `--cors '*'`, which
-//! is etcd's, allows no site here.
+//! is etcd's, allows no site here. etcd's routes apply the same rule to requests with a password.
 
 use std::sync::Arc;
 
@@ -21,20 +21,10 @@ use crate::api::grpc::connection::Connection;
 /// Restricts `routes` to requests without an origin, from the member's own page, and from sites that `cors` lists.
 /// Browsers neither store their responses nor guess their type.
 pub fn restrict(cors: &Origins, routes: Router) -> Router {
-    let listed = match cors {
-        Origins::All => Vec::new(),
-        Origins::Listed(listed) => listed.clone(),
-    };
-    let routes = cors::allow(Origins::Listed(listed.clone()), routes);
-    let listed: Arc<[String]> = listed.into();
+    let routes = cors::allow(Origins::Listed(listed(cors).to_vec()), routes);
+    let cors = Arc::new(cors.clone());
     routes.layer(middleware::from_fn(move |request: Request, next: Next| {
-        let is_secure = Connection::from_extensions(request.extensions()).is_secure;
-        let is_allowed = |origin: &HeaderValue| {
-            listed.iter().any(|it| it.as_str() == origin)
-                || is_own(origin, authority(&request), is_secure)
-        };
-        let is_allowed =
-            is_of_page(&request) || request.headers().get_all(ORIGIN).iter().all(is_allowed);
+        let is_allowed = is_allowed(&cors, &request);
         async move {
             let mut response = if is_allowed { next.run(request).await } else { refusal() };
             let headers = response.headers_mut();
@@ -43,6 +33,23 @@ pub fn restrict(cors: &Origins, routes: Router) -> Router {
             response
         }
     }))
+}
+
+/// Whether [`restrict`] lets `request` pass.
+pub fn is_allowed(cors: &Origins, request: &Request) -> bool {
+    let is_secure = Connection::from_extensions(request.extensions()).is_secure;
+    let is_trusted = |origin: &HeaderValue| {
+        listed(cors).iter().any(|it| it.as_str() == origin)
+            || is_own(origin, authority(request), is_secure)
+    };
+    is_of_page(request) || request.headers().get_all(ORIGIN).iter().all(is_trusted)
+}
+
+fn listed(cors: &Origins) -> &[String] {
+    match cors {
+        Origins::All => &[],
+        Origins::Listed(listed) => listed,
+    }
 }
 
 /// Recognizes the page behind a proxy that changes `Host`. Its files are public. For its calls, browsers state the

@@ -13,6 +13,10 @@ pub(crate) fn misread_json(text: String) -> Status {
     own_status(Code::InvalidArgument, Reason::BadRequest, text)
 }
 
+pub(crate) fn refused_password(cause: &str) -> Status {
+    own_status(Code::Unauthenticated, Reason::Unauthenticated, cause)
+}
+
 /// Errors of Holdfast's own services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockRefusal {

@@ -3,7 +3,7 @@
 //! A request is converted into the corresponding gRPC call to this member's own services, and the response is
 //! converted back. So permissions, limits, fences and metrics are the same as for gRPC. No code here is
 //! specific to a method; [`schema`] describes them. etcd's methods have the [`paths`] that etcd gives them, and ours
-//! have those of gRPC.
+//! have those of gRPC. Unlike gRPC, a request may log in with a [`password`].
 //!
 //! ```text
 //! body -> documents -> read -> frame -> service
@@ -17,6 +17,7 @@
 mod documents;
 mod messages;
 mod misread;
+mod password;
 mod paths;
 mod read;
 mod request;
@@ -41,6 +42,7 @@ use crate::api::grpc::grant_tracker::GrantTracker;
 use crate::api::grpc::large::BlockingPool;
 use crate::api::grpc::request_head::is_grpc;
 use crate::api::grpc::{gate, status};
+use crate::api::http::cors::Origins;
 use crate::api::http::origin;
 use holdfast_member::node::{Failure, Node};
 
@@ -60,13 +62,19 @@ pub struct Gateway {
     services: Arc<dyn Services>,
     max_json_bytes: usize,
     pool: BlockingPool,
+    cors: Origins,
 }
 
 impl Gateway {
     /// Uses `services`, which accept messages of up to `receive_bytes`.
-    pub fn new(node: Arc<Node>, services: Arc<dyn Services>, receive_bytes: usize) -> Gateway {
+    pub fn new(
+        node: Arc<Node>,
+        services: Arc<dyn Services>,
+        receive_bytes: usize,
+        cors: Origins,
+    ) -> Gateway {
         let max_json_bytes = receive_bytes.saturating_mul(JSON_FACTOR);
-        Gateway { node, services, max_json_bytes, pool: BlockingPool::default() }
+        Gateway { node, services, max_json_bytes, pool: BlockingPool::default(), cors }
     }
 
     /// The routes of etcd's API.
@@ -92,10 +100,13 @@ impl Gateway {
 
     async fn serve_etcd(&self, mut request: Request<Body>) -> Result<Response, Status> {
         let deadline = request::deadline(request.headers())?;
-        // As in etcd, only a token authenticates a caller here. A client with a certificate gets an error.
+        // As in etcd, a certificate authenticates no caller here. Without a password, its client gets an error.
         let connection = request.extensions_mut().get_mut::<Connection>();
         let certificate_user = connection.and_then(|connection| connection.user.take());
-        if certificate_user.is_some_and(|user| !user.is_empty()) && self.node.auth_enabled() {
+        if certificate_user.is_some_and(|user| !user.is_empty())
+            && self.node.auth_enabled()
+            && password::presented(request.headers()).is_none()
+        {
             return Ok(response::no_login_by_certificate());
         }
         let method =
@@ -135,12 +146,27 @@ impl Gateway {
         request: Request<Body>,
         deadline: Option<Instant>,
     ) -> Result<Response, Status> {
-        let call = self.call(method, request, deadline);
+        let call = self.log_in_and_call(method, request, deadline);
         match deadline {
             None => call.await,
             Some(deadline) => {
                 timeout_at(deadline, call).await.unwrap_or_else(|_| Err(Failure::TimedOut.into()))
             }
+        }
+    }
+
+    async fn log_in_and_call(
+        &self,
+        method: &'static schema::Method,
+        mut request: Request<Body>,
+        deadline: Option<Instant>,
+    ) -> Result<Response, Status> {
+        let refusal = password::exchange(&self.node, &self.cors, method, &mut request).await?;
+        let answer = self.call(method, request, deadline).await;
+        let answer = answer.unwrap_or_else(|status| response::from_status(&status));
+        match refusal {
+            Some(refusal) if answer.status() == StatusCode::UNAUTHORIZED => Err(refusal),
+            _ => Ok(answer),
         }
     }
 

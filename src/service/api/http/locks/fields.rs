@@ -9,13 +9,19 @@ use serde::Deserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
+use super::handle::Handle;
 use super::problem::Problem;
 use crate::api::holdfast::locks::MAX_TEXT_BYTES;
+use holdfast_client::internal::once::{DEFAULT_ATTEMPTS, LOCK_VALUE, Plan};
 use holdfast_member::concurrency::polled::Wish;
 use holdfast_state::machine::Want;
 use holdfast_state::types::text::shortened;
 
-const MAX_NAME_BYTES: usize = 2048;
+pub const MAX_NAME_BYTES: usize = 2048;
+/// Listings of locks omit a longer value.
+const MAX_VALUE_BYTES: usize = 1024;
+/// So many of the longest handles fit into the body of a renewal, so a caller only has to count them.
+pub const MAX_HANDLES: usize = 256;
 /// Callers with the same id share one hold, so it must be too long for a name such as "deploy" or a counter.
 const MIN_REQUEST_ID_BYTES: usize = 16;
 const DEFAULT_TTL_SECONDS: u32 = 60;
@@ -23,16 +29,17 @@ const MAX_WAIT_SECONDS: u32 = 3600;
 const MAX_KEEP_SECONDS: u32 = 300;
 const MAX_SHOWN_CHARS: usize = 80;
 
-/// What a holder presents to renew and release.
-pub struct Handle {
-    pub secret: u128,
-    pub token: i64,
+/// What a call of renew names.
+pub enum Renewing {
+    One(Handle),
+    Many(Vec<Handle>),
 }
 
-impl fmt::Display for Handle {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:032x}-{}", self.secret, self.token)
-    }
+/// How the work of `once` has ended.
+pub struct Ending {
+    /// `None` for a success.
+    pub failure: Option<String>,
+    pub keeps_lock: bool,
 }
 
 #[derive(Default)]
@@ -68,15 +75,52 @@ impl Fields {
         })
     }
 
-    pub fn into_handle(self) -> Result<Handle, Problem> {
-        self.allow(&["handle"])?;
+    pub fn into_renewing(self) -> Result<Renewing, Problem> {
+        self.allow(&["handle", "handles"])?;
         let read = |value: &Value| {
-            let (secret, token) = value.as_str()?.split_once('-').filter(|it| it.0.len() == 32)?;
-            Some(Handle {
-                secret: u128::from_str_radix(secret, 16).ok()?,
-                token: token.parse().ok()?,
-            })
+            let texts = value.as_array().filter(|texts| texts.len() <= MAX_HANDLES)?;
+            texts.iter().map(|text| Handle::parse(text.as_str()?)).collect::<Option<Vec<_>>>()
         };
+        let expected = format!("a list of at most {MAX_HANDLES} texts that acquire has returned");
+        match self.get("handles", expected, read)? {
+            None => Ok(Renewing::One(self.handle()?)),
+            Some(_) if self.has("handle") => {
+                Err(Problem::bad_request("handle cannot be combined with handles"))
+            }
+            Some(handles) => Ok(Renewing::Many(handles)),
+        }
+    }
+
+    /// There is an ending only if the handle has a run.
+    pub fn into_release(self) -> Result<(Handle, Option<Ending>), Problem> {
+        self.allow(&["handle", "result", "detail", "keep_lock"])?;
+        let handle = self.handle()?;
+        let read = |value: &Value| match value.as_str()? {
+            "succeeded" => Some(false),
+            "failed" => Some(true),
+            _ => None,
+        };
+        let has_failed = self.get("result", r#""succeeded" or "failed""#, read)?;
+        let detail = self.get("detail", "text", |value| value.as_str().map(str::to_owned))?;
+        let keeps_lock = self.flag("keep_lock")?;
+        match has_failed {
+            Some(_) if handle.run.is_none() => {
+                Err(Problem::bad_request("result needs a handle that was acquired with once"))
+            }
+            None | Some(false) if detail.is_some() => {
+                Err(Problem::bad_request(r#"detail needs the result "failed""#))
+            }
+            None if keeps_lock => Err(Problem::bad_request("keep_lock needs a result")),
+            None => Ok((handle, None)),
+            Some(has_failed) => {
+                let failure = has_failed.then(|| detail.unwrap_or_default());
+                Ok((handle, Some(Ending { failure, keeps_lock })))
+            }
+        }
+    }
+
+    fn handle(&self) -> Result<Handle, Problem> {
+        let read = |value: &Value| Handle::parse(value.as_str()?);
         let handle = self.get("handle", "the text that acquire has returned", read)?;
         handle.ok_or_else(|| Problem::bad_request("handle is missing"))
     }
@@ -93,6 +137,10 @@ impl Fields {
             "weight",
             "request_id",
             "keep_place_seconds",
+            "value",
+            "once",
+            "attempts",
+            "retention_seconds",
         ])?;
         let name = self.text("name", 1..=MAX_NAME_BYTES)?;
         let name = name.ok_or_else(|| Problem::bad_request("name is missing"))?;
@@ -105,13 +153,49 @@ impl Fields {
             return Err(Problem::bad_request("keep_place_seconds needs a request_id"));
         }
         let (weight, limit) = self.share()?;
-        let want = Want { name: name.into(), weight, limit, value: Bytes::new() };
-        Ok((Wish { want, owner, client, ttl_seconds: ttl_seconds.into(), wait, keep }, request_id))
+        let once = self.plan(&name)?;
+        let value = self.text("value", 0..=MAX_VALUE_BYTES)?;
+        let is_candidate = value.is_some();
+        let value = match once {
+            Some(_) => Bytes::from_static(LOCK_VALUE.as_bytes()),
+            None => value.unwrap_or_default().into(),
+        };
+        let want = Want { name: name.into(), weight, limit, value };
+        let ttl_seconds = ttl_seconds.into();
+        Ok((Wish { want, owner, client, ttl_seconds, wait, keep, is_candidate, once }, request_id))
+    }
+
+    fn plan(&self, name: &str) -> Result<Option<Plan>, Problem> {
+        let given = |names: &[&'static str]| names.iter().copied().find(|name| self.has(name));
+        let Some(id) = self.get("once", "text", |value| value.as_str().map(str::to_owned))? else {
+            return given(&["attempts", "retention_seconds"]).map_or(Ok(None), |field| {
+                Err(Problem::bad_request(format!("{field} needs once")))
+            });
+        };
+        let shared = self.flag("shared")?.then_some("shared");
+        if let Some(field) = shared.or(given(&["limit", "value"])) {
+            return Err(Problem::bad_request(format!("once cannot be combined with {field}")));
+        }
+        let read = |value: &Value| match value.as_str() {
+            Some("unlimited") => Some(None),
+            _ => whole_number(value, u32::MAX).map(Some),
+        };
+        let attempts = self.get("attempts", r#"a whole number from 1, or "unlimited""#, read)?;
+        let retention_seconds = self.count("retention_seconds", u32::MAX)?;
+        let plan = Plan {
+            name: name.to_owned(),
+            id,
+            attempts: attempts.unwrap_or(Some(DEFAULT_ATTEMPTS)),
+            retention: retention_seconds.map(|seconds| Duration::from_secs(seconds.into())),
+            retry_pause: None,
+        };
+        plan.check().map_err(|error| Problem::bad_request(format!("once: {error}")))?;
+        Ok(Some(plan))
     }
 
     /// The weight and the limit.
     fn share(&self) -> Result<(u32, u32), Problem> {
-        let is_shared = self.get("shared", "true or false", Value::as_bool)?.unwrap_or_default();
+        let is_shared = self.flag("shared")?;
         let limit = self.count("limit", u32::MAX)?;
         match (is_shared, limit, self.count("weight", limit.unwrap_or(u32::MAX))?) {
             (true, None, None) => Ok((1, u32::MAX)),
@@ -128,6 +212,14 @@ impl Fields {
             let (name, known) = (shortened(name, MAX_SHOWN_CHARS), known.join(", "));
             Err(Problem::bad_request(format!("unknown field {name:?}: this call takes {known}")))
         })
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|value| !value.is_null())
+    }
+
+    fn flag(&self, name: &str) -> Result<bool, Problem> {
+        Ok(self.get(name, "true or false", Value::as_bool)?.unwrap_or_default())
     }
 
     fn get<T>(
@@ -152,8 +244,7 @@ impl Fields {
 
     fn count(&self, name: &str, max: u32) -> Result<Option<u32>, Problem> {
         self.get(name, format_args!("a whole number from 1 to {max}"), |value| {
-            let number = value.as_f64().filter(|it| (1.0..=max.into()).contains(it))?;
-            (number.fract() == 0.0).then_some(number as u32)
+            whole_number(value, max)
         })
     }
 
@@ -162,6 +253,11 @@ impl Fields {
         let seconds = self.get(name, format_args!("a number from 0 to {max}"), read)?;
         Ok(Duration::from_secs_f64(seconds.unwrap_or_default()))
     }
+}
+
+fn whole_number(value: &Value, max: u32) -> Option<u32> {
+    let number = value.as_f64().filter(|it| (1.0..=max.into()).contains(it))?;
+    (number.fract() == 0.0).then_some(number as u32)
 }
 
 #[cfg(test)]
@@ -175,7 +271,8 @@ mod tests {
     #[test]
     fn null_counts_as_absent() {
         let body = r#"{"name": "a", "ttl_seconds": null, "wait_seconds": null, "owner": null, "shared": null,
-            "limit": null, "weight": null, "request_id": null, "keep_place_seconds": null}"#;
+            "limit": null, "weight": null, "request_id": null, "keep_place_seconds": null,
+            "value": null, "once": null, "attempts": null, "retention_seconds": null}"#;
         let (terms, request_id) = wish(body).expect("only the name is required");
         assert_eq!((terms.ttl_seconds, terms.want.limit, request_id), (60, 1, None));
         assert!(wish(r#"{"name": null}"#).is_none());

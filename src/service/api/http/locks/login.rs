@@ -2,65 +2,87 @@
 
 use std::net::SocketAddr;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use http::header::AUTHORIZATION;
 use tonic::metadata::MetadataMap;
 
 use super::problem::Problem;
 use crate::api::grpc::callers;
+use crate::api::http::basic;
 use holdfast_member::concurrency::polled::Login;
-use holdfast_member::node::{Caller, Credentials, LoginFailure, Node};
+use holdfast_member::node::{Caller, Credentials, Failure, Node};
 use holdfast_state::types::LeaseId;
 
-/// Authenticates the request with these `headers`. `hold` is the lease that it renews or releases.
+/// Authenticates the request with these `headers`. `hold` is the lease that it releases.
 pub async fn authenticate(
     node: &Node,
     headers: &MetadataMap,
     client: Option<SocketAddr>,
     hold: Option<LeaseId>,
 ) -> Result<Login, Problem> {
-    let mut credentials = callers::credentials(headers);
     // With any `Authorization` too, because this member may not have applied AuthEnable yet.
-    if node.auth_enabled() || credentials.token.is_some() {
+    if node.auth_enabled() || callers::credentials(headers).token.is_some() {
         node.read_barrier().await?;
     }
-    let authorization = headers.get(AUTHORIZATION.as_str()).and_then(|it| it.to_str().ok());
-    let (scheme, value) = authorization.and_then(|it| it.split_once(' ')).unwrap_or_default();
-    if scheme.eq_ignore_ascii_case("basic") && node.auth_enabled() {
-        let caller = by_password(node, value.trim(), client, hold).await?;
-        return Ok(Login { caller, token: None });
-    }
-    if scheme.eq_ignore_ascii_case("bearer") {
-        credentials = Credentials { token: Some(value.trim()), certified: None };
-    }
-    let caller = match hold {
-        Some(lease) => {
-            // A renewal counts as a use of the token, even where the hold does not need that.
-            _ = node.caller_now(credentials);
-            node.session_caller(credentials, lease)?
-        }
-        None => node.caller_now(credentials)?,
-    };
-    caller.check_user()?;
-    // A token that was ignored is not verified, so no hold may remember it.
-    let token = credentials.token.filter(|_| caller.user().is_some()).map(str::to_owned);
-    Ok(Login { caller, token })
+    let identity = Identity::find(node, headers, client, hold.as_slice()).await?;
+    identity.login(node, hold)
 }
 
-async fn by_password(
-    node: &Node,
-    encoded: &str,
-    client: Option<SocketAddr>,
-    hold: Option<LeaseId>,
-) -> Result<Caller, Problem> {
-    let login = STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-    let Some((user, password)) = login.as_ref().and_then(|login| login.split_once(':')) else {
-        return Err(Problem::unauthenticated("the login is not USER:PASSWORD in base64"));
-    };
-    match node.caller_by_password(client, hold, user, password).await {
-        Ok(caller) => Ok(caller),
-        Err(LoginFailure::Failed(failure)) => Err(failure.into()),
-        Err(_) => Err(Problem::unauthenticated("the user or the password is wrong")),
+/// What a request has proved, whichever holds it names.
+pub struct Identity<'a> {
+    /// After an error, a hold that remembers the token may still accept it.
+    caller: Result<Caller, Failure>,
+    /// Empty after a login with a password.
+    credentials: Credentials<'a>,
+}
+
+impl<'a> Identity<'a> {
+    /// Checks the login once, as of the state applied here. `holds` are the leases of the request's handles.
+    pub async fn find(
+        node: &Node,
+        headers: &'a MetadataMap,
+        client: Option<SocketAddr>,
+        holds: &[LeaseId],
+    ) -> Result<Identity<'a>, Problem> {
+        let password = basic::authorization(headers.as_ref(), "basic");
+        if let Some(encoded) = password.filter(|_| node.auth_enabled()) {
+            let caller = basic::caller(node, encoded, client, holds).await?;
+            let caller = caller.map_err(Problem::unauthenticated)?;
+            return Ok(Identity { caller: Ok(caller), credentials: Credentials::default() });
+        }
+        let credentials = match basic::authorization(headers.as_ref(), "bearer") {
+            Some(token) => Credentials { token: Some(token), certified: None },
+            None => callers::credentials(headers),
+        };
+        // A renewal counts as a use of the token, even where the hold does not need that.
+        Ok(Identity { caller: node.caller_now(credentials), credentials })
+    }
+
+    /// The login for each of `holds`.
+    ///
+    /// # Errors
+    ///
+    /// If the request is not authenticated for any.
+    pub fn logins(
+        &self,
+        node: &Node,
+        holds: &[LeaseId],
+    ) -> Result<Vec<Result<Login, Problem>>, Problem> {
+        let logins = Vec::from_iter(holds.iter().map(|hold| self.login(node, Some(*hold))));
+        if !logins.iter().any(Result::is_ok) {
+            self.login(node, None)?;
+        }
+        Ok(logins)
+    }
+
+    fn login(&self, node: &Node, hold: Option<LeaseId>) -> Result<Login, Problem> {
+        let token = self.credentials.token;
+        // Invented handles must not make this member verify a token again.
+        let caller = match hold.filter(|it| token.is_some() && node.session_user(*it).is_some()) {
+            Some(lease) => node.session_caller(self.credentials, lease)?,
+            None => self.caller.clone()?,
+        };
+        caller.check_user()?;
+        // A token that was ignored is not verified, so no hold may remember it.
+        let token = token.filter(|_| caller.user().is_some()).map(str::to_owned);
+        Ok(Login { caller, token })
     }
 }

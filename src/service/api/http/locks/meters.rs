@@ -7,9 +7,12 @@ use holdfast_state::metrics::{Counter, Kind, Page};
 
 /// `ok`, each `error` of an answer, and `cancelled` for a caller that has hung up. All series exist from the start, so
 /// that Prometheus sees the first failure as an increase.
-const RESULTS: [&str; 12] = [
+const RESULTS: [&str; 15] = [
     "ok",
     "busy",
+    "done",
+    "exhausted",
+    "unreadable",
     "bad_request",
     "unauthenticated",
     "denied",
@@ -21,8 +24,12 @@ const RESULTS: [&str; 12] = [
     "cluster_version",
     "cancelled",
 ];
-const VERBS: [(Verb, &str); 3] =
-    [(Verb::Acquire, "acquire"), (Verb::Renew, "renew"), (Verb::Release, "release")];
+const VERBS: [(Verb, &str); 4] = [
+    (Verb::Acquire, "acquire"),
+    (Verb::Renew, "renew"),
+    (Verb::Release, "release"),
+    (Verb::Cancel, "cancel"),
+];
 
 pub struct Meters {
     by_result: BTreeMap<&'static str, [Counter; VERBS.len()]>,

@@ -1,58 +1,71 @@
-//! `/v1/locks`: acquire, renew and release over plain HTTP, as `proto/locks.openapi.json` describes them.
+//! `/v1/locks`: acquire, renew, release and cancel over plain HTTP, as `proto/locks.openapi.json` describes them.
 //!
-//! Scripts often check only the status. So acquire and renew answer 200 only while the caller holds the lock.
+//! Scripts often check only the status. So acquire, and renew with one handle, answer 200 only while the caller holds
+//! the lock. With `once`, acquire answers 200 only if the caller must also work.
 
+mod answers;
+mod body;
 mod fields;
+mod handle;
 mod login;
 mod meters;
 mod problem;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Request;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::{any, get};
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
-use self::fields::{Fields, Handle};
+use self::fields::{Ending, Fields, Renewing};
+use self::handle::Handle;
+use self::login::Identity;
 use self::meters::Meters;
 pub(super) use self::problem::Problem;
 use super::origin::is_json;
 use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status::LockRefusal;
-use crate::api::holdfast::convert::ResponseBuilder;
-use holdfast_member::concurrency::locks::NotGranted;
-use holdfast_member::concurrency::polled::{self, Grant, Login, Polled};
+use holdfast_member::concurrency::polled::{self, Acquired, Hold, Login, Pacing, Polled, Recorded};
 use holdfast_member::concurrency::returning;
 use holdfast_member::node::{Failure, Node};
-use holdfast_replication::budget::{CallKind, Exhausted};
+use holdfast_replication::budget::CallKind;
 use holdfast_state::machine::{Right, SESSIONS_SINCE};
 use holdfast_state::metrics::Page;
 
 const DESCRIPTION: &str = include_str!("../../../../../proto/locks.openapi.json");
-const MAX_BODY_BYTES: usize = 16 << 10;
-const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The part of a lease's time that a caller may rely on. The rest covers the drift of clocks.
-const TRUSTED: f64 = 0.95;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Verb {
     Acquire,
     Renew,
     Release,
+    Cancel,
 }
 
 pub struct Locks {
     node: Arc<Node>,
     meters: Meters,
+}
+
+/// What a request has besides its fields.
+struct Call {
+    headers: MetadataMap,
+    connection: Connection,
+    arrived_at: Instant,
+}
+
+impl Call {
+    fn client(&self) -> Option<SocketAddr> {
+        self.connection.peer
+    }
 }
 
 pub fn routes(locks: &Arc<Locks>) -> Router {
@@ -64,6 +77,7 @@ pub fn routes(locks: &Arc<Locks>) -> Router {
         .route("/v1/locks/acquire", route(Verb::Acquire))
         .route("/v1/locks/renew", route(Verb::Renew))
         .route("/v1/locks/release", route(Verb::Release))
+        .route("/v1/locks/cancel", route(Verb::Cancel))
         .route("/v1/openapi.json", get(([(CONTENT_TYPE, "application/json")], DESCRIPTION)))
 }
 
@@ -84,43 +98,26 @@ impl Locks {
     async fn serve_and_count(&self, verb: Verb, request: Request) -> Result<Response, Problem> {
         let counted = self.meters.begin(verb);
         let answer = self.serve(verb, request).await;
-        counted.end(match &answer {
-            Ok(response) if response.status() == StatusCode::CONFLICT => "busy",
-            Ok(_) => "ok",
-            Err(problem) => problem.error,
-        });
-        answer
+        counted.end(answer.as_ref().map_or_else(|problem| problem.error, |_| "ok"));
+        Ok(answers::respond(StatusCode::OK, &answer?))
     }
 
-    async fn serve(&self, verb: Verb, mut request: Request) -> Result<Response, Problem> {
+    async fn serve(&self, verb: Verb, mut request: Request) -> Result<Value, Problem> {
         let arrived_at = Instant::now();
         let connection = Connection::from_extensions(request.extensions());
         self.admit(verb, &request, &connection).await?;
         callers::set_certificate_user(&mut request);
         let (head, body) = request.into_parts();
-        let Ok(Ok(body)) = timeout(BODY_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES)).await
-        else {
-            let text = format!("the body is incomplete, or has more than {MAX_BODY_BYTES} bytes");
-            return Err(Problem::bad_request(text));
-        };
-        let fields = Fields::parse(&body)?;
-        let headers = MetadataMap::from_headers(head.headers);
-        if verb == Verb::Acquire {
-            let login = login::authenticate(&self.node, &headers, connection.peer, None).await?;
-            return self.acquire(fields, login, &connection, arrived_at).await;
+        let max_bytes = if verb == Verb::Renew { body::MAX_RENEWAL_BYTES } else { body::MAX_BYTES };
+        let fields = Fields::parse(&body::read(body, max_bytes, &connection.memory).await?)?;
+        let call =
+            Call { headers: MetadataMap::from_headers(head.headers), connection, arrived_at };
+        match verb {
+            Verb::Acquire => self.acquire(fields, &call).await,
+            Verb::Renew => self.renew(fields, &call).await,
+            Verb::Release => self.release(fields, &call).await,
+            Verb::Cancel => self.cancel(fields, &call).await,
         }
-        let Handle { secret, token } = fields.into_handle()?;
-        let (lease, _) = polled::ids(secret);
-        let login = login::authenticate(&self.node, &headers, connection.peer, Some(lease)).await?;
-        let session = Polled::new(self.node.clone(), login, secret);
-        let answer = match verb {
-            Verb::Renew => session.renew(token).await?.map(|it| granted(secret, &it, arrived_at)),
-            _ => session.release(token).await?.then(|| respond(StatusCode::OK, &json!({}))),
-        };
-        answer.ok_or_else(|| {
-            let text = "the lock has expired, was released, or was taken away: stop its work";
-            Problem::new(StatusCode::GONE, "lost", text)
-        })
     }
 
     // Not `async fn`, because a reference to a request is not `Send`.
@@ -161,80 +158,114 @@ impl Locks {
         }
     }
 
-    async fn acquire(
-        &self,
-        fields: Fields,
-        login: Login,
-        connection: &Connection,
-        arrived_at: Instant,
-    ) -> Result<Response, Problem> {
-        let (wish, request_id) = fields.into_wish(connection.peer_address())?;
-        let want = &wish.want;
-        login.caller.access()?.queue(Right::Read, &want.name).map_err(Failure::from)?;
+    async fn acquire(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
+        let login = login::authenticate(&self.node, &call.headers, call.client(), None).await?;
+        let (wish, request_id) = fields.into_wish(call.connection.peer_address())?;
+        let job = wish.once.as_ref().map(|plan| plan.name.clone());
+        let refusal = |failure: Failure| match &job {
+            Some(name) => Problem::from(failure).for_job(name),
+            None => failure.into(),
+        };
+        let access = login.caller.access()?;
+        access.queue(Right::Read, &wish.want.name).map_err(|it| refusal(it.into()))?;
         let secret = match request_id {
-            // With other terms, it is another request.
-            Some(id) => {
-                let terms = json!([
-                    login.caller.user(),
-                    id,
-                    wish.owner,
-                    want.name,
-                    want.weight,
-                    want.limit,
-                    wish.ttl_seconds
-                ]);
-                u128::from_be_bytes(
-                    Sha256::digest(terms.to_string())[..16].try_into().expect("16 bytes"),
-                )
-            }
+            Some(id) => handle::secret_of(login.caller.user(), &id, &wish),
             None => u128::from(self.node.new_claim()) << 64 | u128::from(self.node.new_claim()),
         };
         let permit = self.node.client_budget().begin_poll(login.caller.payer());
         let session = Polled::new(self.node.clone(), login, secret);
         // A repeated request ends the attempt before it, so repetitions do not accumulate.
-        let check_share = || connection.memory.check_share().and_then(|()| permit.check_share());
-        returning::admit(&self.node, || session.exists(), check_share).await.map_err(overloaded)?;
-        Ok(match session.acquire(wish, permit).await? {
-            Ok(grant) => granted(secret, &grant, arrived_at),
-            Err(queue) => self.busy(&queue),
-        })
+        let memory = &call.connection.memory;
+        let check_share = || memory.check_share().and_then(|()| permit.check_share());
+        returning::admit(&self.node, || session.exists(), check_share).await?;
+        let is_candidate = wish.is_candidate;
+        match session.acquire(wish, permit).await.map_err(refusal)? {
+            Acquired::Granted(grant) => {
+                let handle = Handle { secret, token: grant.token, run: None };
+                Ok(answers::granted(&handle, &grant, call.arrived_at))
+            }
+            Acquired::Started(grant, start) => {
+                Ok(answers::started(secret, &grant, *start, call.arrived_at))
+            }
+            Acquired::Settled(verdict) => Err(answers::settled(verdict)),
+            Acquired::Busy(queue, asked) if is_candidate => {
+                Err(answers::busy(&self.node, &queue).with("asked", answers::asked(asked.as_ref())))
+            }
+            Acquired::Busy(queue, _) => Err(answers::busy(&self.node, &queue)),
+        }
     }
 
-    fn busy(&self, queue: &NotGranted) -> Response {
-        let holder = queue.holder.as_ref().map(|holder| {
-            let place = ResponseBuilder { node: &self.node }.place(holder, 0, queue.now);
-            json!({"owner": place.owner, "token": place.token, "held_seconds": place.held_ms / 1000})
+    async fn cancel(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
+        let login = login::authenticate(&self.node, &call.headers, call.client(), None).await?;
+        let (wish, request_id) = fields.into_wish(String::new())?;
+        let id = request_id.ok_or_else(|| Problem::bad_request("request_id is missing"))?;
+        let secret = handle::secret_of(login.caller.user(), &id, &wish);
+        Polled::new(self.node.clone(), login, secret).cancel().await?;
+        Ok(json!({}))
+    }
+
+    async fn renew(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
+        let renewing = fields.into_renewing()?;
+        // One for the login and for all places.
+        self.node.read_barrier().await?;
+        match renewing {
+            Renewing::One(handle) => {
+                let mut answers = self.renew_all(&[handle], call, Pacing::AtOnce).await?;
+                answers.pop().expect("each handle has an answer")
+            }
+            Renewing::Many(handles) => {
+                let answers = self.renew_all(&handles, call, Pacing::Routine).await?;
+                let holds = answers.into_iter().zip(&handles).map(|(answer, handle)| {
+                    answer.unwrap_or_else(|it| it.with("handle", handle.to_string()).into_json())
+                });
+                Ok(Value::from_iter([("holds", Value::from_iter(holds))]))
+            }
+        }
+    }
+
+    /// The answer for each of `handles`, in their order. This member must be up to date.
+    async fn renew_all(
+        &self,
+        handles: &[Handle],
+        call: &Call,
+        pacing: Pacing,
+    ) -> Result<Vec<Result<Value, Problem>>, Problem> {
+        let leases = Vec::from_iter(handles.iter().map(Handle::lease));
+        let identity = Identity::find(&self.node, &call.headers, call.client(), &leases).await?;
+        let mut holds = Vec::with_capacity(handles.len());
+        let mut refusals = Vec::with_capacity(handles.len());
+        for (handle, login) in handles.iter().zip(identity.logins(&self.node, &leases)?) {
+            refusals.push(login.map(|login| holds.push(self.hold(handle, login))).err());
+        }
+        let mut renewals = polled::renew(&self.node, &holds, pacing).await?.into_iter();
+        let answers = handles.iter().zip(refusals).map(|(handle, refusal)| {
+            refusal.map_or(Ok(()), Err)?;
+            let grant = renewals.next().expect("each hold has an answer")?;
+            Ok(answers::granted(handle, &grant.ok_or_else(Problem::lost)?, call.arrived_at))
         });
-        let message = "the lock was not granted in time";
-        let body =
-            json!({"error": "busy", "message": message, "holder": holder, "ahead": queue.ahead});
-        respond(StatusCode::CONFLICT, &body)
+        Ok(answers.collect())
     }
-}
 
-fn overloaded(reason: Exhausted) -> Problem {
-    let status = tonic::Status::from(reason);
-    let text = status.message().trim_start_matches("holdfast: ");
-    Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
-}
+    async fn release(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
+        let (handle, ending) = fields.into_release()?;
+        let lease = Some(handle.lease());
+        let login = login::authenticate(&self.node, &call.headers, call.client(), lease).await?;
+        let hold = self.hold(&handle, login);
+        let Some((Ending { failure, keeps_lock }, run)) = ending.zip(handle.run) else {
+            return hold.release().await?.then(|| json!({})).ok_or_else(Problem::lost);
+        };
+        let recorded = hold.finish(&run, failure, keeps_lock).await;
+        match recorded.map_err(|failure| Problem::from(failure).for_job(&run.plan.name))? {
+            Recorded::Yes => Ok(json!({})),
+            Recorded::Lost => Err(Problem::lost()),
+            Recorded::Otherwise => {
+                Err(Problem::bad_request("this attempt has already recorded another result"))
+            }
+        }
+    }
 
-fn granted(secret: u128, grant: &Grant, arrived_at: Instant) -> Response {
-    let lasts = (grant.renewed_at - arrived_at).as_secs_f64() + grant.ttl_seconds as f64;
-    // The margin is a part of the TTL alone, or a long wait would use up the whole lease.
-    let valid_seconds = lasts - (1.0 - TRUSTED) * grant.ttl_seconds as f64;
-    let body = json!({
-        "handle": Handle { secret, token: grant.token }.to_string(),
-        "token": grant.token,
-        "slot": grant.place.slot,
-        "floor": grant.place.floor,
-        "ttl_seconds": grant.ttl_seconds,
-        "valid_seconds": (valid_seconds * 1e3).floor() / 1e3,
-        "asked": grant.asked.as_ref().map(|it| json!({"by": it.by, "reason": it.reason})),
-    });
-    respond(StatusCode::OK, &body)
-}
-
-fn respond(status: StatusCode, body: &Value) -> Response {
-    let text = holdfast_state::types::text::json(body) + "\n";
-    (status, [(CONTENT_TYPE, "application/json")], text).into_response()
+    fn hold(&self, handle: &Handle, login: Login) -> Hold {
+        let session = Polled::new(self.node.clone(), login, handle.secret);
+        Hold { session, token: handle.token, run: handle.run.clone() }
+    }
 }

@@ -3,22 +3,54 @@
 use axum::response::{IntoResponse, Response};
 use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::Status;
 
 use crate::api::grpc::status;
+use holdfast_client::internal::once::SEPARATOR;
 use holdfast_member::node::Failure;
+use holdfast_replication::budget::Exhausted;
 use holdfast_rpc::pb::holdfastpb::Reason;
 
+#[derive(Clone)]
 pub struct Problem {
     status: StatusCode,
     pub(super) error: &'static str,
     message: String,
+    /// Further fields of the answer.
+    details: Vec<(&'static str, Value)>,
 }
 
 impl Problem {
     pub fn new(status: StatusCode, error: &'static str, message: impl Into<String>) -> Problem {
-        Problem { status, error, message: message.into() }
+        Problem { status, error, message: message.into(), details: Vec::new() }
+    }
+
+    pub fn with(mut self, field: &'static str, value: impl Into<Value>) -> Problem {
+        self.details.push((field, value.into()));
+        self
+    }
+
+    /// Makes a denial name the right that the records of the job `name` need.
+    pub fn for_job(mut self, name: &str) -> Problem {
+        if self.status == StatusCode::FORBIDDEN {
+            let prefix = format!("{name}{SEPARATOR}");
+            self.message += &format!("; once also needs readwrite on the prefix {prefix:?}");
+        }
+        self
+    }
+
+    pub fn into_json(self) -> Value {
+        let mut body = json!({"error": self.error, "message": self.message});
+        for (field, value) in self.details {
+            body[field] = value;
+        }
+        body
+    }
+
+    pub fn lost() -> Problem {
+        let text = "the lock has expired, was released, or was taken away: stop its work";
+        Problem::new(StatusCode::GONE, "lost", text)
     }
 
     pub fn bad_request(message: impl Into<String>) -> Problem {
@@ -52,6 +84,14 @@ impl From<Failure> for Problem {
     }
 }
 
+impl From<Exhausted> for Problem {
+    fn from(reason: Exhausted) -> Problem {
+        let status = Status::from(reason);
+        let text = status.message().trim_start_matches("holdfast: ");
+        Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
+    }
+}
+
 impl From<Status> for Problem {
     fn from(status: Status) -> Problem {
         let text = status.message().trim_start_matches("holdfast: ");
@@ -77,14 +117,14 @@ impl From<Status> for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let body = json!({"error": self.error, "message": self.message});
-        let mut response = super::respond(self.status, &body);
-        let (name, value) = match self.status {
+        let (status, error) = (self.status, self.error);
+        let mut response = super::answers::respond(status, &self.into_json());
+        let (name, value) = match status {
             StatusCode::UNAUTHORIZED => {
                 (WWW_AUTHENTICATE, r#"Basic realm="holdfast", charset="UTF-8""#)
             }
             StatusCode::METHOD_NOT_ALLOWED => (ALLOW, "POST"),
-            _ if matches!(self.error, "overloaded" | "unavailable") => (RETRY_AFTER, "1"),
+            _ if matches!(error, "overloaded" | "unavailable") => (RETRY_AFTER, "1"),
             _ => return response,
         };
         response.headers_mut().insert(name, HeaderValue::from_static(value));

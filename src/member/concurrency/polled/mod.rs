@@ -9,7 +9,12 @@
 //! 1. An attempt owns its epoch only after it has received the success of its own Open or Attach. The stored epoch is
 //!    no proof of that.
 //! 2. An attempt that finds the lock granted never closes the session, because an earlier one may have reported that
-//!    grant.
+//!    grant. The exception is a verdict of [`once`], which shows that none has.
+//!
+//! [`renewal`] extends any number of holds together.
+
+mod once;
+mod renewal;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +23,11 @@ use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+pub use self::once::{Recorded, Run, Start, Verdict};
+pub use self::renewal::{Pacing, Renewed, renew};
 use super::locks::NotGranted;
 use crate::node::{Caller, Credentials, Failure, Node, until_true};
+use holdfast_client::internal::once::Plan;
 use holdfast_state::machine::{
     AuthRejection, Command, Enter, HeldPlace, Rejection, ReleaseRequest, Reply, RequestStanding,
     RequestState, Right, SessionAction, SessionCommand, SessionRejection, Want,
@@ -47,12 +55,16 @@ pub(super) fn is_polled_epoch(epoch: u64) -> bool {
 /// The ids of the lease and of the request that belong to `secret`.
 pub fn ids(secret: u128) -> (LeaseId, u64) {
     let hash = Sha256::digest(secret.to_be_bytes());
-    let number =
-        |at: usize| (u64::from_be_bytes(hash[at..at + 8].try_into().expect("8 bytes")) >> 1).max(1);
-    (LeaseId(number(0).cast_signed()), number(8))
+    (LeaseId(id_from(&hash).cast_signed()), id_from(&hash[8..]))
+}
+
+/// A positive number of 63 bits from the beginning of `hash`.
+fn id_from(hash: &[u8]) -> u64 {
+    (u64::from_be_bytes(hash[..8].try_into().expect("8 bytes")) >> 1).max(1)
 }
 
 /// A caller, and the token with which it was authenticated.
+#[derive(Clone)]
 pub struct Login {
     pub caller: Caller,
     pub token: Option<String>,
@@ -64,8 +76,16 @@ pub struct Polled {
     node: Arc<Node>,
     caller: Caller,
     login_token: Option<String>,
+    secret: u128,
     lease: LeaseId,
     id: u64,
+}
+
+/// A hold, as its caller names it. It may have ended.
+pub struct Hold {
+    pub session: Polled,
+    pub token: i64,
+    pub run: Option<Run>,
 }
 
 pub struct Wish {
@@ -76,6 +96,9 @@ pub struct Wish {
     pub wait: Duration,
     /// How long the place stays after a call that was not granted.
     pub keep: Duration,
+    /// Whether the call ends when its place, which is kept, is asked to leave the queue.
+    pub is_candidate: bool,
+    pub once: Option<Plan>,
 }
 
 pub struct Grant {
@@ -87,7 +110,15 @@ pub struct Grant {
     pub asked: Option<ReleaseRequest>,
 }
 
-pub type Acquired = Result<Grant, Box<NotGranted>>;
+pub enum Acquired {
+    Granted(Grant),
+    /// The grant of a call with [`Wish::once`], whose caller must work.
+    Started(Grant, Box<Start>),
+    /// Such a caller must not work.
+    Settled(Verdict),
+    /// The queue, and a request to the caller to leave it.
+    Busy(Box<NotGranted>, Option<ReleaseRequest>),
+}
 
 /// The way to the caller of an attempt, who gets only the first answer.
 struct Answer(Option<oneshot::Sender<Result<Acquired, Failure>>>);
@@ -113,7 +144,7 @@ impl Answer {
 impl Polled {
     pub fn new(node: Arc<Node>, login: Login, secret: u128) -> Polled {
         let (lease, id) = ids(secret);
-        Polled { node, caller: login.caller, login_token: login.token, lease, id }
+        Polled { node, caller: login.caller, login_token: login.token, secret, lease, id }
     }
 
     /// Whether an earlier attempt has opened the session, in the state of this member.
@@ -127,6 +158,11 @@ impl Polled {
         wish: Wish,
         permit: impl Send + 'static,
     ) -> Result<Acquired, Failure> {
+        if let Some(plan) = &wish.once
+            && let Some(verdict) = self.find_success(plan).await?
+        {
+            return Ok(Acquired::Settled(verdict));
+        }
         let (answer, answered) = oneshot::channel();
         self.node.clone().spawn(async move {
             self.serve(&wish, Answer(Some(answer))).await;
@@ -144,23 +180,32 @@ impl Polled {
                 return;
             }
         };
-        let may_close = self.granted().is_none();
+        // How long the place stays unless the caller receives a grant. With `None`, this attempt must not remove it.
+        let mut keep = self.granted().is_none().then_some(wish.keep);
         let mut stopping = self.node.stopping();
-        let acquired = tokio::select! {
+        let waited = tokio::select! {
             biased;
             () = until_true(&mut stopping) => Err(Failure::Stopping),
             () = answer.closed() => Err(Failure::Unknown),
-            acquired = self.wait(wish, epoch, deadline) => acquired,
+            waited = self.wait(wish, epoch, deadline) => waited,
         };
-        let is_granted = matches!(acquired, Ok(Ok(_)));
+        let acquired = match (waited, &wish.once) {
+            (Ok(Acquired::Granted(grant)), Some(plan)) if answer.is_awaited() => {
+                let begun = Box::pin(self.begin(plan, grant, epoch)).await;
+                keep = once::keep_after(&begun, keep);
+                begun
+            }
+            (waited, _) => waited,
+        };
+        let is_granted = matches!(acquired, Ok(Acquired::Granted(_)));
         // Before the answer, so that the caller's next try does not find this place ahead of it.
-        let is_closed = may_close
-            && wish.keep.is_zero()
-            && matches!(acquired, Ok(Err(_)))
+        let is_closed = keep.is_some_and(|keep| keep.is_zero())
+            && matches!(acquired, Ok(Acquired::Busy(..) | Acquired::Settled(_)))
             && self.propose(epoch, SessionAction::Close).await.is_ok();
         let is_delivered = answer.send(acquired);
-        if may_close && !is_closed && !(is_granted && is_delivered) {
-            self.close_after(wish.keep, epoch).await;
+        let is_finished = is_closed || is_granted && is_delivered;
+        if let Some(keep) = keep.filter(|_| !is_finished) {
+            self.close_after(keep, epoch).await;
         }
     }
 
@@ -226,13 +271,16 @@ impl Polled {
 
     async fn wait(&self, wish: &Wish, epoch: u64, deadline: Instant) -> Result<Acquired, Failure> {
         let (node, changes) = (&self.node, self.node.changed_requests(self.lease));
-        let busy = |token| Ok(Err(Box::new(NotGranted::read_local(node, &wish.want.name, token))));
+        let busy = |token, asked| {
+            let queue = NotGranted::read_local(node, &wish.want.name, token);
+            Ok(Acquired::Busy(Box::new(queue), asked))
+        };
         if self.state().is_none() {
             let (wants, only_if_free) =
                 (vec![wish.want.clone()], (wish.wait + wish.keep).is_zero());
             let enter = Enter { id: self.id, wants, only_if_free, plain_keys: false };
             if let Reply::Busy = self.propose(epoch, SessionAction::Enter(enter)).await? {
-                return busy(None);
+                return busy(None, None);
             }
         }
         self.remember_login(epoch).await?;
@@ -248,11 +296,14 @@ impl Polled {
             if state.standing != RequestStanding::Waiting {
                 let grant = self.confirm(state.token).await?;
                 self.check_epoch(epoch)?;
-                return Ok(Ok(grant.ok_or(Rejection::from(SessionRejection::Ended))?));
+                let grant = grant.ok_or(Rejection::from(SessionRejection::Ended))?;
+                return Ok(Acquired::Granted(grant));
             }
             self.check_epoch(epoch)?;
-            if is_over {
-                return busy(Some(state.token));
+            let is_asked =
+                wish.is_candidate && !wish.keep.is_zero() && self.acknowledge(&state).await?;
+            if is_over || is_asked {
+                return busy(Some(state.token), state.asked.map(|(_, it)| it));
             }
             tokio::select! {
                 biased;
@@ -300,20 +351,31 @@ impl Polled {
         }
     }
 
-    /// Extends the hold with this token. `None` if that has ended.
-    pub async fn renew(&self, token: i64) -> Result<Option<Grant>, Failure> {
-        if !self.holds(token).await? {
-            return Ok(None);
+    /// Removes the place, whether it waits or holds, if there is one.
+    pub async fn cancel(&self) -> Result<(), Failure> {
+        self.node.read_barrier().await?;
+        if let Some(epoch) = self.node.session_epoch(self.lease) {
+            self.close_once(epoch).await?;
         }
-        self.node.check_lease(&self.caller, Right::Write, self.lease)?;
-        let epoch = self.node.session_epoch(self.lease).filter(|epoch| is_polled_epoch(*epoch));
-        if let Some(epoch) = epoch
-            && let Err(failure) = self.remember_login(epoch).await
-        {
-            // The token is valid now, so this must not cost the lock.
-            tracing::debug!(%failure, "a hold has not stored its new login; its next renewal tries again");
+        Ok(())
+    }
+
+    /// Returns whether the session had lasted until now.
+    async fn close_once(&self, epoch: u64) -> Result<bool, Failure> {
+        match self.propose(epoch, SessionAction::Close).await {
+            Err(Failure::Rejected(Rejection::Session(SessionRejection::Ended))) => Ok(false),
+            closed => closed.map(|_| true),
         }
-        self.confirm(token).await
+    }
+
+    /// Records that the caller receives the request to release in `state`. Returns whether that request is new.
+    async fn acknowledge(&self, state: &RequestState) -> Result<bool, Failure> {
+        let Some((key, _)) = state.asked.as_ref().filter(|(_, it)| !it.delivered) else {
+            return Ok(false);
+        };
+        let command = Command::AckReleaseRequest { key: key.clone(), create_revision: state.token };
+        Box::pin(self.node.propose(None, command)).await?;
+        Ok(true)
     }
 
     /// Lets the caller's token renew and release at any member, even after it has expired there.
@@ -326,23 +388,6 @@ impl Polled {
             self.propose(epoch, action).await?;
         }
         Ok(())
-    }
-
-    /// Ends the hold with this token. Returns whether it had lasted until now.
-    pub async fn release(&self, token: i64) -> Result<bool, Failure> {
-        self.node.read_barrier().await?;
-        // Before the token is checked, so that this cannot be the epoch of a later hold.
-        let epoch = self.node.session_epoch(self.lease);
-        let (Some(epoch), true) = (epoch, self.holds_here(token)?) else { return Ok(false) };
-        match self.propose(epoch, SessionAction::Close).await {
-            Err(Failure::Rejected(Rejection::Session(SessionRejection::Ended))) => Ok(false),
-            closed => closed.map(|_| true),
-        }
-    }
-
-    async fn holds(&self, token: i64) -> Result<bool, Failure> {
-        self.node.read_barrier().await?;
-        self.holds_here(token)
     }
 
     fn holds_here(&self, token: i64) -> Result<bool, Failure> {
@@ -359,13 +404,13 @@ impl Polled {
     async fn confirm(&self, token: i64) -> Result<Option<Grant>, Failure> {
         let renewed_at = Instant::now();
         let Some(ttl_seconds) = self.renew_lease().await? else { return Ok(None) };
-        Ok(self.granted().filter(|(state, _)| state.token == token).map(|(state, place)| Grant {
-            token,
-            place,
-            ttl_seconds,
-            renewed_at,
-            asked: state.asked.map(|(_, it)| it),
-        }))
+        Ok(self.grant(token, ttl_seconds, renewed_at))
+    }
+
+    /// The grant after a renewal, if the place with this token holds in the state of this member.
+    fn grant(&self, token: i64, ttl_seconds: i64, renewed_at: Instant) -> Option<Grant> {
+        let (state, place) = self.granted().filter(|(state, _)| state.token == token)?;
+        Some(Grant { token, place, ttl_seconds, renewed_at, asked: state.asked.map(|(_, it)| it) })
     }
 
     /// On return, this member has applied everything before the renewal.
@@ -400,5 +445,26 @@ impl Polled {
     async fn propose(&self, epoch: u64, action: SessionAction) -> Result<Reply, Failure> {
         let proposed = self.node.propose_for(self.caller.clone(), self.command(epoch, action));
         Ok(Box::pin(proposed).await?.reply)
+    }
+}
+
+impl Hold {
+    /// Ends the hold. Returns whether it had lasted until now.
+    pub async fn release(&self) -> Result<bool, Failure> {
+        self.session.node.read_barrier().await?;
+        self.release_here().await
+    }
+
+    /// As [`Hold::release`], for a member that is up to date.
+    async fn release_here(&self) -> Result<bool, Failure> {
+        let Hold { session, token, run } = self;
+        // Before the token is checked, so that this cannot be the epoch of a later hold.
+        let epoch = session.node.session_epoch(session.lease);
+        let (Some(epoch), true) = (epoch, session.holds_here(*token)?) else { return Ok(false) };
+        let has_lasted = session.close_once(epoch).await?;
+        if let Some(run) = run.as_ref().filter(|_| has_lasted) {
+            session.revoke_empty_lease(&run.plan, *token);
+        }
+        Ok(has_lasted)
     }
 }

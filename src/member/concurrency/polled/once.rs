@@ -1,0 +1,316 @@
+//! Keeps the record of `once` for a caller that polls, by the rules of `docs/reference/once.md`.
+//!
+//! No member remembers anything between two calls. The record has the token of its attempt, so a repeated call finds
+//! its own start or result. The caller brings all else as a [`Run`], and the ids of the record's leases are hashes of
+//! its secret. Each write is made in the caller's name, is fenced, and compares the record's revision.
+//!
+//! Invariants:
+//!
+//! 1. A grant is reported only while the record has a start with its token, and that place starts no second attempt.
+//! 2. Once a start may be in the log, only the caller or the end of the lease removes its place.
+//! 3. The first result of an attempt stays, and it is applied before the release is proposed.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use super::{Acquired, Grant, Hold, Polled, id_from};
+use crate::node::{Applied, Failure};
+use holdfast_client::Error;
+use holdfast_client::internal::once::{Decision, Plan, Record, State};
+use holdfast_state::machine::{
+    Command, Compare, CompareResult, CompareTarget, Fence, Fenced, KvWrite, Put, Rejection, Reply,
+    Right, SessionRejection, Txn, TxnOp,
+};
+use holdfast_state::types::{KeyRange, LeaseId};
+
+/// How often one call reads the record and tries to write it. Only a copy of the call or an operator can interfere.
+const MAX_WRITES: usize = 3;
+
+/// An attempt at an id.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Run {
+    /// Its number of attempts does not matter any more.
+    pub plan: Plan,
+    pub attempt: u32,
+}
+
+/// An attempt whose start is recorded.
+pub struct Start {
+    pub run: Run,
+    /// The attempt before, if this call has found it without a result.
+    pub crashed: Option<Record>,
+}
+
+/// Why a caller must not work.
+pub enum Verdict {
+    Done {
+        attempt: u32,
+    },
+    Exhausted(String),
+    Unreadable(String),
+    /// The caller's own place has recorded a result, and still holds the lock.
+    Finished,
+}
+
+/// Whether the record has the result that a caller has offered.
+pub enum Recorded {
+    Yes,
+    /// The attempt has recorded the other result before.
+    Otherwise,
+    /// The hold has ended without it.
+    Lost,
+}
+
+/// The key of a record, in the state of this member.
+#[derive(Default)]
+struct Stored {
+    value: Option<Bytes>,
+    /// Zero if it is absent.
+    revision: i64,
+    lease: Option<LeaseId>,
+}
+
+impl Stored {
+    fn record(&self) -> Option<Record> {
+        Record::parse(self.value.as_ref()?).ok()
+    }
+
+    fn record_of(&self, token: i64) -> Option<Record> {
+        self.record().filter(|record| record.token == token)
+    }
+}
+
+/// How long the place stays after [`Polled::begin`], if it would otherwise stay for `keep`. `None` is until its end.
+pub(super) fn keep_after(
+    begun: &Result<Acquired, Failure>,
+    keep: Option<Duration>,
+) -> Option<Duration> {
+    match begun {
+        Ok(Acquired::Settled(Verdict::Finished)) => None,
+        Ok(Acquired::Settled(_)) => Some(Duration::ZERO),
+        Err(Failure::Rejected(_) | Failure::DiskFull) => keep,
+        // A repetition of the call must find the place that the start belongs to.
+        Ok(_) | Err(_) => None,
+    }
+}
+
+impl Polled {
+    /// Checks the rights to the record, and spares the queue to a caller without a place if its id has succeeded.
+    pub(super) async fn find_success(&self, plan: &Plan) -> Result<Option<Verdict>, Failure> {
+        self.check_rights(plan)?;
+        self.node.read_barrier().await?;
+        let record = self.read(plan).record();
+        let success = record.filter(|record| record.state == State::Succeeded && !self.exists());
+        Ok(success.map(|record| Verdict::Done { attempt: record.attempt }))
+    }
+
+    /// Records a start for `grant`, which is confirmed, unless it has one or `plan` allows none.
+    pub(super) async fn begin(
+        &self,
+        plan: &Plan,
+        grant: Grant,
+        epoch: u64,
+    ) -> Result<Acquired, Failure> {
+        let token = grant.token;
+        for _ in 0..MAX_WRITES {
+            let stored = self.read(plan);
+            let (attempt, crashed) = match stored.record_of(token) {
+                Some(own) if own.state == State::Started => {
+                    if let Some(lease) = self.lease_of_start(plan, token) {
+                        self.node.lease_renew(lease).await?;
+                    }
+                    (own.attempt, None)
+                }
+                Some(_) => return Ok(Acquired::Settled(Verdict::Finished)),
+                None => {
+                    let attempt = match next_attempt(plan, &stored) {
+                        Ok(attempt) => attempt,
+                        Err(verdict) => return Ok(Acquired::Settled(verdict)),
+                    };
+                    let start = self.new_start(plan, attempt, token);
+                    if !self.write(plan, &start, &stored).await? {
+                        continue;
+                    }
+                    (attempt, stored.record().filter(|last| last.state == State::Started))
+                }
+            };
+            // A later attempt of this call that has not seen the start may remove the place.
+            self.check_epoch(epoch)?;
+            let run = Run { plan: plan.clone(), attempt };
+            return Ok(Acquired::Started(grant, Box::new(Start { run, crashed })));
+        }
+        Err(Failure::Unknown)
+    }
+
+    /// Writes the start of `run` again, if it has disappeared with its lease.
+    pub(super) async fn restore_start(&self, run: &Run, token: i64) -> Result<(), Failure> {
+        let stored = self.read(&run.plan);
+        if stored.value.is_none() {
+            self.write(&run.plan, &self.new_start(&run.plan, run.attempt, token), &stored).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the lease of the start after a release, unless the record still needs it. It also expires by itself.
+    pub(super) fn revoke_empty_lease(&self, plan: &Plan, token: i64) {
+        let lease = self.lease_of_start(plan, token);
+        let Some(id) = lease.filter(|_| self.read(plan).lease != lease) else { return };
+        let (node, caller) = (self.node.clone(), self.caller.clone());
+        self.node.spawn(async move {
+            if let Err(failure) = node.propose_for(caller, Command::LeaseRevoke { id }).await {
+                tracing::debug!(%failure, "the empty lease of a record stays until it expires");
+            }
+        });
+    }
+
+    /// The lease that each renewal of the hold with this token extends too. `None` without a retention.
+    pub(super) fn lease_of_start(&self, plan: &Plan, token: i64) -> Option<LeaseId> {
+        plan.retention.map(|_| self.record_lease(token, true))
+    }
+
+    fn record_lease(&self, token: i64, is_start: bool) -> LeaseId {
+        let hash = Sha256::new()
+            .chain_update(self.secret.to_be_bytes())
+            .chain_update(token.to_be_bytes())
+            .chain_update([u8::from(is_start)])
+            .finalize();
+        LeaseId(id_from(&hash).cast_signed())
+    }
+
+    fn check_rights(&self, plan: &Plan) -> Result<(), Failure> {
+        let (access, key) = (self.caller.access()?, KeyRange::One(plan.key().into()));
+        access.range(Right::Read, &key)?;
+        Ok(access.range(Right::Write, &key)?)
+    }
+
+    fn read(&self, plan: &Plan) -> Stored {
+        let found = self.node.view().get(plan.key().as_bytes());
+        found.map_or_else(Stored::default, |pair| Stored {
+            value: Some(Bytes::copy_from_slice(pair.value())),
+            revision: pair.mod_revision().main,
+            lease: Some(pair.lease()),
+        })
+    }
+
+    fn new_start(&self, plan: &Plan, attempt: u32, token: i64) -> Record {
+        let place = self.node.queue_position(plan.name.as_bytes(), Some(token)).own;
+        Record {
+            state: State::Started,
+            attempt,
+            owner: place.and_then(|it| it.info).map(|info| info.owner).unwrap_or_default(),
+            token,
+            started_ms: self.now_ms(),
+            ended_ms: None,
+            detail: None,
+        }
+    }
+
+    fn now_ms(&self) -> i64 {
+        self.node.clock().wall_ms().cast_signed()
+    }
+
+    /// Replaces `stored` by `record`. Returns false if the key has changed, or its new lease has ended.
+    async fn write(&self, plan: &Plan, record: &Record, stored: &Stored) -> Result<bool, Failure> {
+        let lease = self.lease_for(plan, record).await?;
+        let key = Bytes::from(plan.key());
+        let unchanged = Compare {
+            range: KeyRange::One(key.clone()),
+            result: CompareResult::Equal,
+            target: CompareTarget::Mod(stored.revision),
+        };
+        let value = Some(record.to_bytes().into());
+        let put = TxnOp::Put(Put { key, value, lease: Some(lease), prev_kv: false });
+        let txn = Txn { compares: vec![unchanged], success: vec![put], failure: Vec::new() };
+        let fence = Fence { name: plan.name.clone().into(), token: record.token };
+        let command = Command::Fenced(Fenced { fences: vec![fence], write: KvWrite::Txn(txn) });
+        match Box::pin(self.node.propose_for(self.caller.clone(), command)).await {
+            Ok(Applied { reply: Reply::Txn(reply), .. }) => Ok(reply.succeeded),
+            Ok(other) => unreachable!("a transaction was answered with {:?}", other.reply),
+            Err(Failure::Rejected(Rejection::LeaseNotFound(_))) => Ok(false),
+            Err(Failure::Rejected(Rejection::StaleFence { .. })) => {
+                Err(Rejection::from(SessionRejection::Ended).into())
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Grants the lease for `record`, or renews the one that an earlier call has granted.
+    async fn lease_for(&self, plan: &Plan, record: &Record) -> Result<LeaseId, Failure> {
+        let Some(retention) = plan.retention else { return Ok(LeaseId::NONE) };
+        let is_start = record.state == State::Started;
+        let id = self.record_lease(record.token, is_start);
+        if self.node.has_lease(id) && self.node.lease_renew(id).await?.is_some() {
+            return Ok(id);
+        }
+        let mut ttl_seconds = retention.as_secs().cast_signed();
+        if is_start {
+            // As in the libraries, the start outlasts a crashed holder until the next one has read it.
+            let own = self.node.granted_ttl_seconds(self.lease).unwrap_or_default();
+            ttl_seconds += own.saturating_mul(2).min(u32::MAX.into());
+        }
+        let ttl_seconds = ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
+        let grant = Command::LeaseGrant { id, ttl_seconds };
+        match Box::pin(self.node.propose_for(self.caller.clone(), grant)).await {
+            Ok(_) | Err(Failure::Rejected(Rejection::LeaseExists(_))) => Ok(id),
+            Err(failure) => Err(failure),
+        }
+    }
+}
+
+impl Hold {
+    /// Records a success of `run`, or else the text of its `failure`. Then releases the lock, unless it `keeps_lock`.
+    ///
+    /// # Errors
+    ///
+    /// The result may be recorded, and the lock may be held. The caller can repeat the call.
+    pub async fn finish(
+        &self,
+        run: &Run,
+        failure: Option<String>,
+        keeps_lock: bool,
+    ) -> Result<Recorded, Failure> {
+        self.session.check_rights(&run.plan)?;
+        self.session.node.read_barrier().await?;
+        let recorded = self.record_result(run, failure).await?;
+        if matches!(recorded, Recorded::Yes) && !keeps_lock {
+            self.release_here().await?;
+        }
+        Ok(recorded)
+    }
+
+    async fn record_result(&self, run: &Run, failure: Option<String>) -> Result<Recorded, Failure> {
+        let (session, plan) = (&self.session, &run.plan);
+        for _ in 0..MAX_WRITES {
+            // Before the record is read, because a copy of this call may write the result and release meanwhile.
+            let holds = session.holds_here(self.token)?;
+            let stored = session.read(plan);
+            let start = match stored.record_of(self.token) {
+                Some(own) if own.state != State::Started => {
+                    let is_same = (own.state == State::Failed) == failure.is_some();
+                    return Ok(if is_same { Recorded::Yes } else { Recorded::Otherwise });
+                }
+                _ if !holds => return Ok(Recorded::Lost),
+                Some(own) => own,
+                None => session.new_start(plan, run.attempt, self.token),
+            };
+            let result = start.ended(failure.clone(), session.now_ms());
+            match session.write(plan, &result, &stored).await {
+                Ok(true) => return Ok(Recorded::Yes),
+                Ok(false) | Err(Failure::Rejected(Rejection::Session(_))) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        Err(Failure::Unknown)
+    }
+}
+
+fn next_attempt(plan: &Plan, stored: &Stored) -> Result<u32, Verdict> {
+    match plan.decide(stored.value.as_deref(), &[]) {
+        Ok(Decision::Start { attempt }) => Ok(attempt),
+        Ok(Decision::Skip(record)) => Err(Verdict::Done { attempt: record.attempt }),
+        Err(Error::Exhausted(text)) => Err(Verdict::Exhausted(text)),
+        Err(error) => Err(Verdict::Unreadable(error.to_string())),
+    }
+}
