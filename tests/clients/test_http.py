@@ -1,8 +1,9 @@
 """Locks over plain HTTP."""
 
 import json
+import os
 import subprocess
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -12,9 +13,9 @@ from uuid import uuid4
 import pytest
 
 from cluster import MEMBERS, Cluster, urlopen
-from drivers import CLIENTS, ROOT, lock
+from drivers import CLIENTS, PROGRAM, ROOT, lock
 from http_locks import DESCRIPTION, JSON, Pending
-from inbox import now
+from inbox import eventually, now
 from test_networks import balancer
 
 
@@ -22,6 +23,36 @@ def call(
     cluster: Cluster, verb: str, member: int = 0, headers: dict[str, str] | None = None, **body: Any
 ) -> Pending:
     return Pending(cluster.endpoints[member], verb, body, headers)
+
+
+def basic(login: str) -> dict[str, str]:
+    return {"Authorization": f"Basic {encoded(login)}"}
+
+
+def encoded(text: str) -> str:
+    return b64encode(text.encode()).decode()
+
+
+def post(cluster: Cluster, path: str, body: Any, headers: dict[str, str]) -> tuple[int, Any]:
+    """Makes a call in JSON that may fail."""
+    data = json.dumps(body).encode()
+    request = Request(cluster.endpoints[0] + path, data, {"Content-Type": JSON} | headers)
+    try:
+        with urlopen(request) as answer:
+            return answer.status, json.load(answer)
+    except HTTPError as refusal:
+        return refusal.code, refusal.read().decode()
+
+
+def record(cluster: Cluster, key: str) -> dict[str, Any]:
+    """A record of once with its `lease`. It is empty if there is none."""
+    for pair in cluster.post("/v3/kv/range", {"key": encoded(key)}).get("kvs", []):
+        return dict(json.loads(b64decode(pair["value"])), lease=int(pair.get("lease", 0)))
+    return {}
+
+
+def errors(renewal: Pending) -> list[str | None]:
+    return [hold.get("error") for hold in renewal.expect(200)["holds"]]
 
 
 def test_a_handle_works_on_every_member_and_through_a_failover(cluster: Cluster) -> None:
@@ -205,6 +236,10 @@ def test_a_wrong_field_is_named(single: Cluster) -> None:
         "weight": [2],
         "request_id": ["1"],
         "keep_place_seconds": [5],
+        "value": [7, "x" * 1025],
+        "once": ["", 7, "a\nb", "x" * 257],
+        "attempts": [3],
+        "retention_seconds": [60],
     }
     for field, values in wrong.items():
         for value in values:
@@ -213,6 +248,26 @@ def test_a_wrong_field_is_named(single: Cluster) -> None:
                 in call(single, "acquire", **{"name": "a", field: value}).expect(400)["message"]
             )
     assert "handle" in call(single, "renew", handle="null").expect(400)["message"]
+    for field, value in [
+        ("attempts", 0),
+        ("attempts", "many"),
+        ("retention_seconds", 0.5),
+        ("shared", True),
+        ("limit", 2),
+        ("value", ""),
+        ("name", "a.once"),
+    ]:
+        refused = call(single, "acquire", **{"name": "a", "once": "1", field: value})
+        assert field in refused.expect(400)["message"]
+    handle = f"{0:032}-1"
+    for handles in (handle, [7], ["x"], [handle] * 257):
+        assert "handles" in call(single, "renew", handles=handles).expect(400)["message"]
+    call(single, "renew", handle=handle, handles=[handle]).expect(400)
+    for field, value in [("result", "succeeded"), ("detail", "x"), ("keep_lock", True)]:
+        refused = call(single, "release", **{"handle": handle, field: value})
+        assert field in refused.expect(400)["message"]
+    assert "request_id" in call(single, "cancel", name="a").expect(400)["message"]
+    Pending(single.endpoints[0], "renew", b'{"handles": []}' + b" " * 2**20).expect(400)
     for body in (b"", b"[]", b"{}", b'{"name":"a"}{}', b'{"name":"a","name":"b"}', b" " * 20_000):
         Pending(single.endpoints[0], "acquire", body).expect(400)
     call(single, "acquire", headers={"Content-Type": "text/plain"}, name="a").expect(415)
@@ -231,9 +286,6 @@ def test_a_wrong_field_is_named(single: Cluster) -> None:
 
 
 def test_a_handle_belongs_to_its_user() -> None:
-    def basic(login: str) -> dict[str, str]:
-        return {"Authorization": f"Basic {b64encode(login.encode()).decode()}"}
-
     with Cluster("--bcrypt-cost=4", members=1, auth=True) as cluster:
         cluster.add_user("app", "sécret", "app/")
         cluster.add_user("other", "secret", "app/")
@@ -260,6 +312,330 @@ def test_a_handle_belongs_to_its_user() -> None:
         call(cluster, "renew", headers=app, handle=handle).expect(403)
         cluster.etcdctl("user", "delete", "app")
         call(cluster, "renew", headers=app, handle=handle).expect(401)
+
+
+def test_one_request_renews_many_holds_and_answers_for_each(cluster: Cluster) -> None:
+    def acquire(name: str, **terms: Any) -> Any:
+        return call(cluster, "acquire", name=name, ttl_seconds=3600, **terms).expect(200)
+
+    def entries() -> int:
+        return int(cluster.post("/v3/maintenance/status", {}, cluster.leader())["raftIndex"])
+
+    reused = str(uuid4())
+    released = acquire("released", request_id=reused)
+    call(cluster, "release", handle=released["handle"]).expect(200)
+    ended = [released, acquire("deleted"), acquire("overwritten")]
+    cluster.etcdctl("del", *cluster.places("deleted"))
+    cluster.etcdctl("put", *cluster.places("overwritten"), "v")
+    held = [acquire("released", request_id=reused), acquire("r", shared=True)]
+    held += [acquire("s", limit=50) for _ in range(30)]
+    handles = [hold["handle"] for hold in ended + held]
+    for member in range(MEMBERS):
+        before = entries()
+        holds = call(cluster, "renew", member, handles=handles).expect(200)["holds"]
+        assert entries() - before < len(held) / 2, "the holds share no entry"
+        assert [hold["handle"] for hold in holds] == handles
+        assert [hold.get("error") for hold in holds] == ["lost"] * 3 + [None] * len(held)
+        for old, new in zip(held, holds[3:], strict=True):
+            assert new | {"valid_seconds": 0} == old | {"valid_seconds": 0}
+            assert new["valid_seconds"] >= 0.95 * 3600 - 0.001
+    assert errors(call(cluster, "renew", handles=[])) == []
+    assert errors(call(cluster, "renew", handles=handles[:1])) == ["lost"]
+    longest = acquire("n" * 2048, once="i" * 256, retention_seconds=2**32 - 1)["handle"]
+    assert errors(call(cluster, "renew", handles=[longest] * 256)) == [None] * 256
+
+
+def test_a_renewal_of_many_extends_only_the_holds_that_it_names(single: Cluster) -> None:
+    kept = call(single, "acquire", name="kept", ttl_seconds=12).expect(200)["handle"]
+    terms = {"name": "left", "ttl_seconds": 12, "request_id": str(uuid4())}
+    former = call(single, "acquire", **terms).expect(200)["handle"]
+    call(single, "release", handle=former).expect(200)
+    call(single, "acquire", **terms).expect(200)
+
+    def has_the_later_hold_expired() -> bool:
+        has_expired = not single.places("left")
+        assert errors(call(single, "renew", handles=[former, kept])) == ["lost", None]
+        return has_expired
+
+    eventually("the hold that was not named has expired", has_the_later_hold_expired)
+
+
+def test_a_renewal_of_many_checks_the_user_of_each() -> None:
+    with Cluster("--bcrypt-cost=4", members=1, auth=True) as cluster:
+        cluster.add_user("app", "secret", "app/")
+        cluster.add_user("other", "secret", "app/")
+        app, other = basic("app:secret"), basic("other:secret")
+        handles = [
+            call(cluster, "acquire", headers=login, name=f"app/{number}").expect(200)["handle"]
+            for number, login in enumerate([other, app])
+        ]
+        assert errors(call(cluster, "renew", headers=app, handles=handles)) == ["denied", None]
+        for nobody in (None, basic("app:wrong"), {"Authorization": "Bearer x.1"}):
+            for named in (handles, []):
+                call(cluster, "renew", headers=nobody, handles=named).expect(401)
+        cluster.etcdctl("user", "revoke-role", "other", "other")
+        assert errors(call(cluster, "renew", headers=other, handles=handles)) == ["denied"] * 2
+
+
+def test_once_can_be_repeated_at_any_member_without_a_further_attempt(cluster: Cluster) -> None:
+    def start(member: int, **changed: Any) -> Pending:
+        return call(cluster, "acquire", member, **terms | changed)
+
+    terms = {"name": "job", "once": "1", "owner": "a", "ttl_seconds": 3600}
+    terms["request_id"] = str(uuid4())
+    grants = [start(member).expect(200) for member in range(MEMBERS)]
+    ((handle, token, attempt),) = {(it["handle"], it["token"], it["attempt"]) for it in grants}
+    started = record(cluster, "job.once/1")
+    expected = {"state": "started", "attempt": 1, "owner": "a", "token": token, "lease": 0}
+    assert (attempt, started) == (1, expected | {"started_ms": started["started_ms"]})
+    assert cluster.etcdctl("get", "--prefix", "job/", "--print-value-only") == "holdfast:once\n"
+    assert start(0, once="2").expect(409)["error"] == "busy"
+
+    failure = {"handle": handle, "result": "failed", "detail": "鍵" * 100}
+    call(cluster, "release", 1, **failure, keep_lock=True).expect(200)
+    failed = record(cluster, "job.once/1")
+    assert failed == started | {
+        "state": "failed",
+        "detail": "鍵" * 85,
+        "ended_ms": failed["ended_ms"],
+    }
+    start(2).expect(410)
+    call(cluster, "release", handle=handle, result="succeeded").expect(400)
+    call(cluster, "renew", handle=handle).expect(200)
+    for member in range(MEMBERS):
+        call(cluster, "release", member, **failure).expect(200)
+    assert (cluster.places("job"), record(cluster, "job.once/1")) == ([], failed)
+
+    second = start(0, request_id=None).expect(200)
+    assert (second["attempt"], second["crashed"]) == (2, None)
+    call(cluster, "release", **failure).expect(410)
+    reserve = start(1, request_id=str(uuid4()), wait_seconds=600, keep_place_seconds=300)
+    cluster.await_places("job", 2)
+    for member in range(MEMBERS):
+        call(cluster, "release", member, handle=second["handle"], result="succeeded").expect(200)
+    done = reserve.expect(409)
+    assert (done["error"], done["attempt"], cluster.places("job")) == ("done", 2, [])
+    start(0, once="2").expect(200)
+    assert start(2, wait_seconds=3600).expect(409)["error"] == "done"
+
+
+def test_once_counts_an_attempt_without_a_result_as_crashed(single: Cluster) -> None:
+    def start(**changed: Any) -> Pending:
+        return call(single, "acquire", name="job", once="1", ttl_seconds=3600, **changed)
+
+    call(single, "release", handle=start(owner="a").expect(200)["handle"]).expect(200)
+    second = start().expect(200)
+    assert second["crashed"] == {"attempt": 1, "owner": "a"}
+    single.etcdctl("del", *single.places("job"))
+    call(single, "release", handle=second["handle"], result="succeeded").expect(410)
+    assert json.loads(single.holdfast("runs", "job", "1", "--json").stdout)["state"] == "crashed"
+    assert start(attempts=2).expect(409)["error"] == "exhausted"
+    for attempt, attempts in [(3, None), (4, "unlimited")]:
+        grant = start(attempts=attempts).expect(200)
+        assert grant["attempt"] == attempt
+        call(single, "release", handle=grant["handle"], result="failed", detail="why").expect(200)
+        assert "why" in start().expect(409)["message"]
+    single.etcdctl("put", "job.once/1", "[]")
+    assert (start().expect(409)["error"], single.places("job")) == ("unreadable", [])
+
+
+def test_once_shares_a_name_with_the_command(cluster: Cluster, tmp_path: Path) -> None:
+    def command(id: str, job: str) -> subprocess.Popen[str]:
+        return cluster.spawn(PROGRAM, "lock", "job", "--once", id, "--", "sh", "-c", job)
+
+    def start(id: str) -> Pending:
+        return call(cluster, "acquire", name="job", once=id, ttl_seconds=3600, wait_seconds=600)
+
+    for id, result, output in [("1", "succeeded", ""), ("2", "failed", "ran\n")]:
+        handle = start(id).expect(200)["handle"]
+        reserve = command(id, "echo ran")
+        cluster.await_places("job", 2)
+        call(cluster, "release", handle=handle, result=result).expect(200)
+        assert (reserve.stdout.read(), reserve.wait()) == (output, 0)
+        assert start(id).expect(409)["attempt"] == 1 + bool(output)
+
+    end = tmp_path / "end"
+    failing = command("3", f"echo; until [ -e {end} ]; do sleep 0.2; done; exit 3")
+    assert failing.stdout.readline()
+    waiter = start("3")
+    cluster.await_places("job", 2)
+    end.touch()
+    assert (waiter.expect(200)["attempt"], failing.wait()) == (2, 3)
+
+
+def test_a_record_lasts_through_the_work_and_then_for_its_retention(single: Cluster) -> None:
+    def ttl(lease: int) -> int:
+        return int(single.post("/v3/lease/timetolive", {"ID": lease}).get("grantedTTL", 0))
+
+    terms = {"name": "job", "ttl_seconds": 3600, "retention_seconds": 600}
+    handle = call(single, "acquire", **terms, once="1").expect(200)["handle"]
+    started = record(single, "job.once/1")
+    assert ttl(started["lease"]) == 600 + 2 * 3600
+
+    def left() -> int:
+        return int(single.post("/v3/lease/timetolive", {"ID": started["lease"]})["TTL"])
+
+    eventually("the lease of the start has aged", lambda: left() < 600 + 2 * 3600 - 3)
+    aged = left()
+    eventually(
+        "a renewal extends it",
+        lambda: errors(call(single, "renew", handles=[handle])) == [None] and left() > aged,
+    )
+    single.post("/v3/lease/revoke", {"ID": started["lease"]})
+    call(single, "renew", handle=handle).expect(200)
+    assert record(single, "job.once/1") | {"started_ms": 0} == started | {"started_ms": 0}
+    call(single, "release", handle=handle, result="succeeded").expect(200)
+    assert ttl(record(single, "job.once/1")["lease"]) == 600
+    eventually("the empty lease is revoked", lambda: ttl(started["lease"]) == 0)
+
+    crashed = call(single, "acquire", **terms, once="2").expect(200)["handle"]
+    call(single, "release", handle=crashed).expect(200)
+    terms["retention_seconds"] = 1
+    for _ in range(2):
+        grant = call(single, "acquire", **terms, once="3").expect(200)
+        assert grant["attempt"] == 1
+        call(single, "release", handle=grant["handle"], result="succeeded").expect(200)
+        eventually("the record has expired", lambda: not record(single, "job.once/3"))
+    assert record(single, "job.once/2")["state"] == "started"
+
+
+def test_a_result_that_is_refused_keeps_its_lock(single: Cluster) -> None:
+    alarm = {"memberID": 1, "alarm": "NOSPACE"}
+    grant = call(single, "acquire", name="job", once="1", ttl_seconds=3600).expect(200)
+    result = {"handle": grant["handle"], "result": "succeeded"}
+    single.post("/v3/maintenance/alarm", alarm | {"action": "ACTIVATE"})
+    assert call(single, "release", **result).expect(503)["error"] == "no_space"
+    call(single, "renew", handle=grant["handle"]).expect(200)
+    single.post("/v3/maintenance/alarm", alarm | {"action": "DEACTIVATE"})
+    call(single, "release", **result).expect(200)
+    assert (record(single, "job.once/1")["state"], single.places("job")) == ("succeeded", [])
+
+
+def test_a_cancelled_request_leaves_the_queue_and_uses_no_attempt(cluster: Cluster) -> None:
+    terms = {"name": "job", "once": "1", "ttl_seconds": 3600, "keep_place_seconds": 300}
+    holder = call(cluster, "acquire", name="job", ttl_seconds=3600).expect(200)
+    granted, waiting = (terms | {"request_id": str(uuid4())} for _ in range(2))
+    for request in (granted, waiting):
+        call(cluster, "acquire", **request).expect(409)
+    call(cluster, "release", handle=holder["handle"]).expect(200)
+    for request, places in [(waiting, 1), (waiting, 1), (granted, 0), (granted, 0)]:
+        call(cluster, "cancel", 1, **request).expect(200)
+        assert len(cluster.places("job")) == places
+    assert record(cluster, "job.once/1") == {}
+
+
+def test_once_needs_the_right_to_its_record() -> None:
+    with Cluster("--bcrypt-cost=4", members=1, auth=True) as cluster:
+        cluster.add_user("narrow", "secret", "app/job/")
+        cluster.add_user("app", "secret", "app/")
+        cluster.add_user("other", "secret", "app/")
+        terms = {"name": "app/job", "once": "1", "retention_seconds": 600}
+        denial = call(cluster, "acquire", headers=basic("narrow:secret"), **terms).expect(403)
+        assert "app/job.once/" in denial["message"]
+        grant = call(cluster, "acquire", headers=basic("app:secret"), **terms).expect(200)
+        result = {"handle": grant["handle"], "result": "succeeded"}
+        call(cluster, "release", headers=basic("other:secret"), **result).expect(403)
+        call(cluster, "release", headers=basic("app:secret"), **result).expect(200)
+
+
+def test_candidates_have_their_values_and_receive_a_transfer(single: Cluster) -> None:
+    def leader() -> str:
+        answer = single.post("/holdfast.v1.Elections/Candidates", {"name": encoded("e")})
+        return b64decode(answer["leader"]["value"]).decode()
+
+    terms = {"name": "e", "ttl_seconds": 3600, "keep_place_seconds": 300}
+    first, second, third = (terms | {"value": it, "request_id": str(uuid4())} for it in "abc")
+    handle = call(single, "acquire", **first).expect(200)["handle"]
+    assert leader() == "a"
+    yielding = call(single, "acquire", **second, wait_seconds=3600)
+    single.await_places("e", 2)
+    assert call(single, "acquire", **third).expect(409)["asked"] is None
+    transfer = single.spawn(PROGRAM, "elections", "transfer", "e", "--to", "c", "--wait", "10m")
+    asked = yielding.expect(409)["asked"]
+    assert asked["reason"].startswith("holdfast elections transfer")
+    call(single, "cancel", **second).expect(200)
+
+    def is_asked() -> bool:
+        return bool(call(single, "renew", handles=[handle]).expect(200)["holds"][0]["asked"])
+
+    eventually("the leader is asked", is_asked)
+    assert single.post("/holdfast.v1.Locks/Get", {"name": encoded("e")})["lock"]["holder"]["asked"][
+        "told"
+    ]
+    call(single, "release", handle=handle).expect(200)
+    assert (transfer.wait(), leader()) == (0, "c")
+
+
+def test_the_json_routes_accept_a_password_but_not_from_other_sites() -> None:
+    with Cluster("--bcrypt-cost=4", members=1, auth=True) as cluster:
+        cluster.add_user("app", "sé:cret", "app/")
+        app, pair = basic("app:sé:cret"), {"key": encoded("app/k"), "value": encoded("v")}
+        for headers, text in [
+            (basic("app:wrong"), "the user or the password is wrong"),
+            (basic("nobody:x"), "the user or the password is wrong"),
+            (app | {"Origin": "http://other.test"}, "Origin"),
+            (app | {"Content-Type": "text/plain"}, "Content-Type"),
+            ({"Authorization": f"voucher:YXBw:{'A' * 43}"}, "invalid auth token"),
+        ]:
+            status, answer = post(cluster, "/v3/kv/put", pair, headers)
+            assert (status, text in answer) == (401, True), answer
+        assert "kvs" not in post(cluster, "/v3/kv/range", pair, app)[1]
+        assert post(cluster, "/v3/kv/put", {"key": encoded("foreign")}, app)[0] == 403
+
+        grant = call(cluster, "acquire", headers=app, name="app/e", value="here").expect(200)
+        fenced = app | {"holdfast-fence": f"app/e={grant['token']}"}
+        assert post(cluster, "/v3/kv/put", pair, fenced)[0] == 200
+        assert post(cluster, "/v3/kv/range", pair, app)[1]["kvs"][0]["value"] == pair["value"]
+        election = ("/holdfast.v1.Elections/Candidates", {"name": encoded("app/e")})
+        assert post(cluster, *election, app)[1]["leader"]["value"] == encoded("here")
+        assert post(cluster, *election, app | {"Origin": "http://other.test"})[0] == 403
+        call(cluster, "release", headers=app, handle=grant["handle"]).expect(200)
+        assert "stale fencing token" in post(cluster, "/v3/kv/deleterange", pair, fenced)[1]
+
+        # The password of a proxy disturbs neither a login nor its token.
+        proxy, login = basic("proxy:x"), {"name": "app", "password": "sé:cret"}
+        token = post(cluster, "/v3/auth/authenticate", login, proxy)[1]["token"]
+        assert post(cluster, "/v3/kv/put", pair, proxy | {"Grpc-Metadata-Token": token})[0] == 200
+        cluster.holdfast("user", "passwd", "app:new", "--keep-old=1h").check_returncode()
+        for valid in (app, basic("app:new")):
+            assert post(cluster, "/v3/kv/put", pair, valid)[0] == 200
+        cluster.etcdctl("user", "delete", "app")
+        assert post(cluster, "/v3/kv/put", pair, basic("app:new"))[0] == 401
+
+
+@pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs")
+def test_only_the_receiving_member_must_be_new_and_an_older_one_refuses(tmp_path: Path) -> None:
+    program = tmp_path / "holdfast"
+    program.symlink_to(Path(os.environ["HOLDFAST_RELEASES"], "0.5.0").absolute())
+    with Cluster(program=str(program)) as cluster:
+        new = (cluster.leader() + 1) % MEMBERS
+        old = (new + 1) % MEMBERS
+        cluster.do("kill", member=new)
+        program.unlink()
+        program.symlink_to(Path(PROGRAM).absolute())
+        cluster.do("restart", member=new)
+        assert cluster.leader() != new
+
+        terms = {"name": "a", "ttl_seconds": 3600, "request_id": str(uuid4())}
+        (plain,) = {
+            call(cluster, "acquire", it, **terms).expect(200)["handle"] for it in (old, new)
+        }
+        job = {"name": "job", "ttl_seconds": 3600, "once": "1", "retention_seconds": 600}
+        handle = call(cluster, "acquire", new, **job).expect(200)["handle"]
+        result = {"handle": handle, "result": "succeeded"}
+        for verb, body, text in [
+            ("acquire", {"name": "b", "once": "1"}, "unknown field"),
+            ("acquire", {"name": "b", "value": "v"}, "unknown field"),
+            ("renew", {"handles": [plain]}, "unknown field"),
+            ("release", result, "unknown field"),
+            ("renew", {"handle": handle}, "handle must be"),
+            ("release", {"handle": handle}, "handle must be"),
+        ]:
+            refusal = Pending(cluster.endpoints[old], verb, body).expect(400)
+            assert refusal["message"].startswith(text)
+        assert errors(call(cluster, "renew", new, handles=[plain, handle])) == [None, None]
+        call(cluster, "release", new, **result).expect(200)
+        assert (record(cluster, "job.once/1")["state"], cluster.places("b")) == ("succeeded", [])
 
 
 EXAMPLES = [("bash", "with-lock.sh"), ("node", "with-lock.mjs")]

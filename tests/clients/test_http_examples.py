@@ -20,7 +20,6 @@ import pytest
 from cluster import Cluster, Proxy
 from drivers import ROOT, Call, Driver
 from inbox import eventually
-from test_manual import blocks
 
 EXAMPLES = ROOT / "clients/http"
 CALLERS = Path(__file__).with_name("callers")
@@ -61,13 +60,11 @@ class Callers:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the classes of Java, and with the programs of the guide."""
+    """A folder with the classes of Java, and with a copy of the function for Node."""
     folder = tmp_path_factory.mktemp("built")
-    for language, name in (("java", "Deploy.java"), ("js", "deploy.mjs")):
-        (code,) = blocks(language, ROOT / "docs/guide/http.md")
-        (folder / name).write_text(code)
+    shutil.copy(CALLERS / "deploy.mjs", folder)
     shutil.copy(EXAMPLES / "lock.mjs", folder)
-    sources = [EXAMPLES / "HoldfastLock.java", CALLERS / "Caller.java", folder / "Deploy.java"]
+    sources = [EXAMPLES / "HoldfastLock.java", CALLERS / "Caller.java", CALLERS / "Deploy.java"]
     subprocess.run(["javac", "-d", folder, *sources], check=True)
     return folder
 
@@ -100,7 +97,7 @@ class AnswerDropper(Proxy):
             sink.shutdown(socket.SHUT_RDWR)
 
 
-def test_the_programs_of_the_guide_run(single: Cluster, built: Path) -> None:
+def test_the_programs_of_the_released_guide_run(single: Cluster, built: Path) -> None:
     for command in (["node", built / "deploy.mjs"], [*JAVA, "-cp", built, "Deploy"]):
         program = single.spawn(*command, HOLDFAST_URLS=single.endpoints[0])
         assert "with token" in program.stdout.read()
