@@ -23,7 +23,8 @@ const now = () => performance.now() / 1000;
  * Runs `work` under the lock `name`, releases the lock when it has ended, and returns its result.
  *
  * `signal` aborts at a loss, and at the latest a fifth of the TTL before the validity ends. The work
- * must stop then. It must not block the event loop, which also renews the lock.
+ * must stop then. Work that blocks the event loop is not renewed, and so loses the lock. Only
+ * `signal.aborted` and `signal.throwIfAborted()` report that, because they read the clock.
  *
  * Throws the error of the work, or one whose `code` is "busy", "lost", "unavailable", or another
  * `error` of the member's answer.
@@ -68,11 +69,16 @@ export async function withLock({ urls, name, ttl = 60, wait = 30, login, passwor
     // Half of the TTL remains for attempts at several members.
     renewal = setTimeout(renew, (stopAt - granted / 2 - now()) * 1000);
   }
-  // Timers are late after a pause of the process, so this reads the clock.
+  // Timers are late after a pause of the process, and never run in a loop that awaits only
+  // synchronous calls. So this reads the clock.
   function isLost() {
     if (now() >= stopAt) expire();
-    return signal.aborted;
+    return Reflect.get(AbortSignal.prototype, "aborted", signal);
   }
+  Object.defineProperty(signal, "aborted", { get: isLost });
+  signal.throwIfAborted = () => {
+    if (isLost()) throw signal.reason;
+  };
   async function renew() {
     answer = await post("renew", { handle }, patience);
     if (isLost()) return;

@@ -19,7 +19,7 @@ import pytest
 
 from cluster import Cluster, Proxy
 from drivers import ROOT, Call, Driver
-from inbox import eventually
+from inbox import PATIENCE, eventually
 
 EXAMPLES = ROOT / "clients/http"
 CALLERS = Path(__file__).with_name("callers")
@@ -197,6 +197,35 @@ def test_work_is_cancelled_before_its_lock_can_expire(single: Cluster, callers: 
     proxy.heal()
     for held in holders:
         held.release().fails("lost")
+
+
+# It awaits each row, but the event loop never turns.
+ROWS = """
+import { withLock } from "./lock.mjs";
+const save = async () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 20);
+await withLock({ urls: [process.env.URL], name: "rows", ttl: 6 }, async ({ signal }) => {
+  console.log("begins");
+  try {
+    while (CHECK) await save();
+  } finally {
+    console.log(Number(process.hrtime.bigint()) / 1e9);
+  }
+}).catch((error) => console.log(error.code));
+"""
+
+
+@pytest.mark.parametrize("check", ["!signal.aborted", "!signal.throwIfAborted()"])
+def test_a_loop_that_starves_the_renewals_stops_before_its_successor_starts(
+    single: Cluster, tmp_path: Path, check: str
+) -> None:
+    shutil.copy(EXAMPLES / "lock.mjs", tmp_path)
+    (tmp_path / "rows.mjs").write_text(ROWS.replace("CHECK", check))
+    program = single.spawn("node", tmp_path / "rows.mjs", URL=single.endpoints[0])
+    assert program.stdout.readline() == "begins\n"
+    single.await_places("rows", 0)
+    free_at = time.monotonic()
+    stopped_at, code = program.communicate(timeout=PATIENCE.get())[0].split()
+    assert (float(stopped_at) < free_at, code) == (True, "lost")
 
 
 def test_a_function_logs_in_over_tls(callers: Callers, tmp_path: Path) -> None:
