@@ -86,14 +86,14 @@ build_drivers() {
 }
 
 conformance() {
-    needs cc python micromamba protoc etcd
+    needs cc python micromamba apt protoc etcd
     cargo build --locked --workspace --bin harness
     build_drivers
     .ci/clients "$@"
 }
 
 faults() {
-    needs root nftables disks faketime python micromamba protoc etcd optimized
+    needs root nftables disks faketime python micromamba apt protoc etcd optimized
     build_drivers
     has "clusters with members of a release" releases || true
     rm -rf "${CARGO_TARGET_DIR:?}/$1"
@@ -118,7 +118,7 @@ stage_lint() {
     cargo fmt --all --check
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,test-run,*.sh,etcd,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
+        local -a scripts=(.ci/{run,test-run,*.sh,etcd,node,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
@@ -127,6 +127,7 @@ stage_lint() {
         .ci/clients lint
         .ci/ui lint
     fi
+    ! has "the lints of the package for Node" micromamba apt || .ci/node lint
     if has "the lints of Java" java clang_format; then
         local -a java=(clients/http/*.java tests/clients/callers/*.java)
         clang-format --dry-run --Werror --style='{BasedOnStyle: Google, ColumnLimit: 120}' "${java[@]}"
@@ -171,6 +172,7 @@ stage change clients 5 code "the libraries against a scripted server, and with t
 stage_clients() {
     needs debug
     conformance unit
+    .ci/node unit
     .ci/clients -m quick
 }
 

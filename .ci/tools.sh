@@ -75,6 +75,7 @@ tool_root() { [ "$(id -u)" = 0 ]; }
 tool_cgroups() {
     [ -w /sys/fs/cgroup/cpu/cpu.cfs_quota_us ] || { [ -w /sys/fs/cgroup ] && grep -qsw cpu /sys/fs/cgroup/cgroup.subtree_control; }
 }
+tool_apt() { is_debian; }
 tool_micromamba() { exists micromamba; }
 tool_docker() { docker info > /dev/null 2>&1 && exists docker-compose; }
 tool_proc_children() { [ -e "/proc/$$/task/$$/children" ]; }

@@ -1,0 +1,403 @@
+// The client, on the application's thread: it runs the work, and leaves all requests to the worker.
+
+import { Bridge } from "./bridge.js";
+import {
+  anyOf,
+  systemClock as clock,
+  isDoneBy,
+  newController,
+  onAbort,
+  pauseUntil,
+} from "./clock.js";
+import {
+  Closed,
+  HoldfastError,
+  LockLost,
+  messageOf,
+  Refused,
+  StillHeld,
+  Unavailable,
+  Unrecorded,
+} from "./errors.js";
+import { type Attempt, bufferOf, type Guard, type Held, Hold, type Term } from "./hold.js";
+import { Lease } from "./lease.js";
+import type { Leader, Log, Notice, Outcome, Terms } from "./messages.js";
+import { duration, expect, type Options, resolveSettings, type Settings } from "./settings.js";
+
+export interface CallOptions {
+  /** Ends the wait, or tells the work to stop. The call then rejects with its reason. */
+  signal?: AbortSignal;
+}
+
+export interface LockOptions extends CallOptions {
+  /** `shared` takes a read lock. */
+  mode?: "exclusive" | "shared";
+  /** Takes permits of a semaphore that has this many. */
+  limit?: number;
+  /** The number of those permits. Default 1. */
+  weight?: number;
+  /** Rejects with `Busy` after this time, so 0 is a try. By default the wait has no limit. */
+  waitMs?: number;
+}
+
+export interface LeadOptions extends CallOptions {
+  /** What others see of the leader, such as its address. */
+  value?: string;
+}
+
+export interface OnceOptions extends CallOptions {
+  /** All callers together make this many. Default 3. It can be `Infinity`. */
+  attempts?: number;
+  /** The call stops queueing after this time. By default it allows an hour for each attempt. */
+  waitMs?: number;
+  /** The record is removed this long after the last attempt, and the id can then run again. */
+  retentionMs?: number;
+  /** After a failure, the call keeps the lock this long, and queues again. */
+  retryPauseMs?: number;
+}
+
+/** The work has succeeded, in this call if it `ran`, and that is recorded. */
+export type Done<T> = { ran: true; attempt: number; value: T } | { ran: false; attempt: number };
+
+type Work<G, T> = (guard: G) => T | PromiseLike<T>;
+/** `isStopped`: the work was told to stop, or has lost its lock. */
+type Ending<T> = { isStopped: boolean; loss?: LockLost } & ({ value: T } | { error: unknown });
+
+const DEFAULT_ATTEMPTS = 3;
+const ASSUMED_WORK_MS = 3_600_000;
+const ASSUMED_OUTAGE_MS = 60_000;
+const MAX_DETAIL_CHARS = 256;
+/** After the cluster has refused a candidate. */
+const CAMPAIGN_PAUSE_MS = 1_000;
+
+/** Connects to the cluster, and checks its release and the login. A process needs one client. */
+export function connect(options: Options = {}): Promise<Client> {
+  return Client.connect(options);
+}
+
+export class Client implements AsyncDisposable {
+  readonly #settings: Settings;
+  readonly #log: Log;
+  readonly #bridge: Bridge;
+  readonly #holds = new Map<number, Hold>();
+  /** One for each wait or hold. It resolves when that is over. */
+  readonly #uses = new Set<Promise<unknown>>();
+  readonly #closing = newController();
+  #closed?: Promise<void>;
+  #lastHold = 0;
+  #trouble?: string;
+
+  private constructor(options: Options) {
+    this.#settings = resolveSettings(options, process.env);
+    const { onEvent = warn } = options;
+    // An exception of the listener must not interrupt the handling of a loss.
+    this.#log = (event, text) => queueMicrotask(() => onEvent(event, text));
+    const onDeath = (error: HoldfastError) => {
+      for (const hold of this.#holds.values()) hold.lose(error.message);
+      this.#closing.abort(error);
+    };
+    this.#bridge = new Bridge(this.#settings, (notice) => this.#receive(notice), onDeath);
+  }
+
+  static async connect(options: Options): Promise<Client> {
+    const client = new Client(options);
+    try {
+      await client.#bridge.call("connect");
+    } catch (error) {
+      await client.#bridge.stop();
+      throw error;
+    }
+    return client;
+  }
+
+  /**
+   * Runs `work` under the lock `name`, keeps that until the work has ended, and returns its result.
+   *
+   * Rejects with `LockLost` if the lock was lost meanwhile, whatever the work has done.
+   */
+  lock<T>(name: string, work: Work<Guard, T>): Promise<T>;
+  lock<T>(name: string, options: LockOptions, work: Work<Guard, T>): Promise<T>;
+  async lock<T>(name: string, ...rest: Rest<LockOptions, Work<Guard, T>>): Promise<T> {
+    const [options, work] = split(rest);
+    const hold = await this.#hold(termsOf(name, options), options);
+    const ending = await run(hold, work);
+    await hold.release();
+    return resultOf(hold, ending);
+  }
+
+  /** Takes the lock `name`. It is renewed, and keeps the process alive, until it is released. */
+  async acquire(name: string, options: LockOptions = {}): Promise<Held> {
+    return this.#hold(termsOf(name, options), options);
+  }
+
+  /**
+   * Campaigns for `name`, and runs `work` in each term. A loss or a request to release stops the
+   * work, and the loop campaigns again when that has ended.
+   *
+   * It ends as work does that was not told to stop, at a cancellation or a close, and at a wrong
+   * login, right or argument.
+   */
+  lead<T>(name: string, work: Work<Term, T>): Promise<T>;
+  lead<T>(name: string, options: LeadOptions, work: Work<Term, T>): Promise<T>;
+  async lead<T>(name: string, ...rest: Rest<LeadOptions, Work<Term, T>>): Promise<T> {
+    const [{ value = "", signal }, work] = split(rest);
+    for (;;) {
+      let hold: Hold;
+      try {
+        hold = await this.#hold({ name, value }, { signal });
+      } catch (error) {
+        const passes = error instanceof Refused || error instanceof Unavailable;
+        if (!passes || signal?.aborted) throw error;
+        await this.#pause(clock.now() + CAMPAIGN_PAUSE_MS, signal);
+        continue;
+      }
+      hold.asked.then(({ by }) => hold.stop(new LockLost(`${by} has asked for ${name}`)));
+      const ending = await run(hold, work);
+      await hold.release();
+      if (!ending.isStopped) return resultOf(hold, ending);
+    }
+  }
+
+  /**
+   * Runs `work` under the lock `name`, unless it has succeeded for `id` before, in any process.
+   *
+   * Work that throws, or ends after it was told to stop, has failed. Rejects with the error of the
+   * work, or with `Exhausted`, `Unrecorded`, `LockLost` or `Busy`.
+   */
+  once<T>(name: string, id: string, work: Work<Attempt, T>): Promise<Done<T>>;
+  once<T>(name: string, id: string, options: OnceOptions, work: Work<Attempt, T>): Promise<Done<T>>;
+  async once<T>(
+    name: string,
+    id: string,
+    ...rest: Rest<OnceOptions, Work<Attempt, T>>
+  ): Promise<Done<T>> {
+    const [options, work] = split(rest);
+    const { attempts = DEFAULT_ATTEMPTS, signal } = options;
+    const terms = onceTermsOf(name, id, attempts, options.retentionMs);
+    const pauseMs = duration("retryPauseMs", options.retryPauseMs) ?? 0;
+    const { ttlMs } = this.#settings;
+    const expected = attempts === Infinity ? DEFAULT_ATTEMPTS : attempts;
+    const usualWaitMs = expected * (ASSUMED_WORK_MS + 2 * ttlMs + pauseMs) + ASSUMED_OUTAGE_MS;
+    const { waitMs = usualWaitMs } = options;
+    const offerMs = Math.max(waitMs, ttlMs + ASSUMED_OUTAGE_MS);
+    const endAt = clock.now() + waitMs;
+
+    let turn = await this.#enter(terms, { signal, waitMs });
+    while (turn instanceof Hold) {
+      const hold = turn;
+      const ending = await run(hold, work);
+      const hasFailed = "error" in ending;
+      const retries = hasFailed && !ending.isStopped && pauseMs > 0 && hold.attempt < attempts;
+      try {
+        if (!ending.loss) await this.#record(hold, ending, retries, offerMs);
+        if (retries) await this.#pause(Math.min(clock.now() + pauseMs, endAt), signal);
+      } finally {
+        await hold.release();
+      }
+      if (!retries || clock.now() >= endAt) {
+        return { ran: true, attempt: hold.attempt, value: resultOf(hold, ending) };
+      }
+      turn = await this.#enter(terms, { signal, waitMs: Math.max(endAt - clock.now(), 0) }).catch(
+        (error) => {
+          // Callers take the error of a wait to mean that no work has run.
+          throw error instanceof HoldfastError && !(error instanceof Closed) ? ending.error : error;
+        },
+      );
+    }
+    return { ran: false, attempt: turn.done };
+  }
+
+  /** The present leader of the election `name`. */
+  async leader(name: string): Promise<Leader | undefined> {
+    this.#closing.signal.throwIfAborted();
+    return this.#bridge.call("leader", name);
+  }
+
+  /** Reads a key, linearizably. */
+  async get(key: string): Promise<Buffer | undefined> {
+    this.#closing.signal.throwIfAborted();
+    return bufferOf(await this.#bridge.call("get", key));
+  }
+
+  /**
+   * Fails all waits, tells all work to stop, and returns when all locks are released.
+   *
+   * Rejects with `StillHeld` if work outlasts the grace and the timeout. The client then keeps
+   * renewing, and closes when the work has ended. Rejects with `Unavailable` if a lock is left to
+   * its TTL.
+   */
+  async close(): Promise<void> {
+    const { ttlMs, graceMs = ttlMs / 5, timeoutMs } = this.#settings;
+    const endAt = clock.now() + graceMs + timeoutMs;
+    this.#closed ??= this.#shutDown(graceMs + timeoutMs);
+    const isIdle = await isDoneBy(clock, endAt, Promise.all(this.#uses));
+    if (isIdle) return this.#closed;
+    // No caller is left to receive the failure.
+    this.#closed.catch((error) => this.#log("unreleased", messageOf(error)));
+    const names = [...this.#holds.values()].map((hold) => hold.name);
+    throw new StillHeld(`work still holds ${names.join(", ")}; the client closes when it ends`);
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  async #shutDown(patienceMs: number): Promise<void> {
+    const isAlive = !this.#closing.signal.aborted;
+    this.#closing.abort(new Closed("the client is closed"));
+    try {
+      await Promise.all([this.#bridge.finish("beginClose", patienceMs), ...this.#uses]);
+      if (isAlive) await this.#bridge.call("drain", this.#settings.timeoutMs);
+    } finally {
+      await this.#bridge.stop();
+    }
+  }
+
+  async #hold(terms: Terms, options: LockOptions): Promise<Hold> {
+    // Only `once` has another result.
+    return (await this.#enter(terms, options)) as Hold;
+  }
+
+  async #enter(terms: Terms, options: LockOptions): Promise<Hold | { done: number }> {
+    const { signal, waitMs = Infinity } = options;
+    expect(typeof waitMs === "number" && waitMs >= 0, `waitMs must be 0 or more, not ${waitMs}`);
+    const [stop, forget] = anyOf(signal, this.#closing.signal);
+    const entered = this.#wait(terms, waitMs, stop);
+    const left = entered.then((it) => (it instanceof Hold ? it.left : undefined));
+    const use: Promise<unknown> = Promise.allSettled([left]).then(() => {
+      forget();
+      this.#uses.delete(use);
+    });
+    this.#uses.add(use);
+    return entered;
+  }
+
+  async #wait(terms: Terms, waitMs: number, stop: AbortSignal): Promise<Hold | { done: number }> {
+    stop.throwIfAborted();
+    const number = ++this.#lastHold;
+    const lease = new Lease();
+    const asking = this.#bridge.call("acquire", {
+      hold: number,
+      terms,
+      waitMs,
+      memory: lease.memory,
+    });
+    const forget = onAbort(stop, () => this.#bridge.finish("cancel", number));
+    const answer = await asking.finally(forget).catch((error) => {
+      throw stop.aborted ? stop.reason : error;
+    });
+    if ("done" in answer) return answer;
+
+    const onLoss = (cause: string) => this.#reportLoss(terms.name, cause);
+    const parts = { bridge: this.#bridge, clock, number, terms, grant: answer, lease, onLoss };
+    const hold = new Hold(parts);
+    this.#holds.set(number, hold);
+    hold.left.then(() => this.#holds.delete(number));
+    onAbort(stop, () => hold.stop(stop.reason));
+    if (!hold.signal.aborted) return hold;
+    hold.end();
+    await hold.release();
+    throw hold.signal.reason;
+  }
+
+  async #record<T>(hold: Hold, ending: Ending<T>, keeps: boolean, offerMs: number): Promise<void> {
+    const outcome: Outcome = { result: "succeeded" };
+    const hasFailed = "error" in ending || ending.isStopped;
+    if (hasFailed) {
+      const cause = "error" in ending ? ending.error : hold.signal.reason;
+      outcome.result = "failed";
+      outcome.detail = messageOf(cause)
+        .slice(0, MAX_DETAIL_CHARS)
+        .replace(/\p{Cs}/gu, "");
+    }
+    if (keeps) outcome.keep_lock = true;
+    try {
+      await this.#bridge.call("record", hold.number, outcome, offerMs);
+    } catch (error) {
+      const text =
+        `the work has ${outcome.result}, but ${hold.name}.once/${hold.id} may not show that, ` +
+        `so another caller may repeat it: ${messageOf(error)}`;
+      this.#log("unrecorded", text);
+      throw new Unrecorded(text, { cause: "error" in ending ? ending.error : error });
+    }
+  }
+
+  /** A cancellation or a close ends it early, and then fails the next wait. */
+  async #pause(until: number, signal?: AbortSignal): Promise<void> {
+    const [stop, forget] = anyOf(signal, this.#closing.signal);
+    await pauseUntil(clock, until, stop);
+    forget();
+  }
+
+  #reportLoss(name: string, cause: string): LockLost {
+    const text = `lost the lock ${name}: ${cause}${this.#trouble ? ` (${this.#trouble})` : ""}`;
+    this.#log("lost", text);
+    return new LockLost(text);
+  }
+
+  #receive(notice: Notice): void {
+    if (notice.kind === "event") this.#log(notice.event, notice.text);
+    else if (notice.kind === "trouble") this.#trouble = notice.text;
+    else if (notice.kind === "ended") this.#holds.get(notice.hold)?.check();
+    else this.#holds.get(notice.hold)?.noteAsk(notice.ask);
+  }
+}
+
+type Rest<O, W> = [work: W] | [options: O, work: W];
+
+function split<O extends object, W>(rest: Rest<O, W>): [Partial<O>, W] {
+  const [options, work] = rest.length === 1 ? [{}, rest[0]] : rest;
+  // A generator would return before its work has begun.
+  const isWork = typeof work === "function" && !/Generator/.test(work.constructor.name);
+  expect(isWork, "the work must be a function, and no generator");
+  return [options, work];
+}
+
+function termsOf(name: string, { mode = "exclusive", limit, weight }: LockOptions): Terms {
+  expect(mode === "exclusive" || mode === "shared", `mode must be exclusive or shared: ${mode}`);
+  // JSON would make null of other numbers, and so an exclusive lock of a semaphore.
+  const isWhole = [limit, weight].every((it) => it === undefined || Number.isInteger(it));
+  expect(isWhole, "limit and weight must be whole numbers");
+  return { name, shared: mode === "shared" || undefined, limit, weight };
+}
+
+function onceTermsOf(name: string, id: string, attempts: number, retention?: number): Terms {
+  // Without an id, the member would grant a plain lock.
+  expect(typeof id === "string", "the id must be a string");
+  const isCount = attempts === Infinity || (Number.isInteger(attempts) && attempts >= 1);
+  expect(isCount, `attempts must be a whole number from 1, or Infinity, not ${attempts}`);
+  const retentionMs = duration("retentionMs", retention);
+  return {
+    name,
+    once: id,
+    attempts: attempts === Infinity ? "unlimited" : attempts,
+    retention_seconds: retentionMs && Math.ceil(retentionMs / 1000),
+  };
+}
+
+async function run<T>(hold: Hold, work: Work<Hold, T>): Promise<Ending<T>> {
+  let ending: { value: T } | { error: unknown };
+  try {
+    ending = { value: await work(hold) };
+  } catch (error) {
+    ending = { error };
+  }
+  const isStopped = hold.signal.aborted;
+  const loss = hold.end();
+  return { ...ending, isStopped: isStopped || loss !== undefined, loss };
+}
+
+/** Work that returns after it was told to stop may have given up half way, so that is no success. */
+function resultOf<T>(hold: Hold, ending: Ending<T>): T {
+  const { loss } = ending;
+  if (!("error" in ending)) {
+    if (ending.isStopped) throw loss ?? hold.signal.reason;
+    return ending.value;
+  }
+  if (!loss || ending.error instanceof LockLost) throw ending.error;
+  throw new LockLost(loss.message, { cause: ending.error });
+}
+
+function warn(event: string, text: string): void {
+  process.emitWarning(text, { type: "HoldfastWarning", code: event });
+}

@@ -1,0 +1,92 @@
+// The errors of the package. Match them by `instanceof`, or by `code` if a program has two copies.
+
+export class HoldfastError extends Error {
+  readonly code: string = "other";
+  override readonly name: string = this.constructor.name;
+}
+
+/** Others held the lock for the whole wait. */
+export class Busy extends HoldfastError {
+  override readonly code = "busy";
+}
+
+/** The hold has ended. Stop the work. */
+export class LockLost extends HoldfastError {
+  override readonly code: "lost" | "stale" = "lost";
+}
+
+/** A write was refused, because its hold has ended. */
+export class StaleToken extends LockLost {
+  override readonly code = "stale";
+}
+
+/** No member has answered in time. */
+export class Unavailable extends HoldfastError {
+  override readonly code: "unavailable" | "unknown" = "unavailable";
+}
+
+/** The write may have taken effect, so read before you repeat it. */
+export class OutcomeUnknown extends Unavailable {
+  override readonly code = "unknown";
+}
+
+/** The login is wrong or missing. */
+export class Unauthenticated extends HoldfastError {
+  override readonly code = "unauthenticated";
+}
+
+/** The user lacks a right. */
+export class PermissionDenied extends HoldfastError {
+  override readonly code = "denied";
+}
+
+/** An argument or an option is wrong. */
+export class InvalidArgument extends HoldfastError {
+  override readonly code = "invalid";
+}
+
+/** The cluster is full, or has reached a limit. */
+export class Refused extends HoldfastError {
+  override readonly code: "refused" | "unsupported" = "refused";
+}
+
+/** The cluster is too old, or is not Holdfast. */
+export class Unsupported extends Refused {
+  override readonly code = "unsupported";
+}
+
+/** The id of `once` has no attempt left. */
+export class Exhausted extends HoldfastError {
+  override readonly code = "exhausted";
+}
+
+/** The result of `once` may not be recorded, so the work can run again. */
+export class Unrecorded extends HoldfastError {
+  override readonly code = "unrecorded";
+}
+
+/** The client is closed. */
+export class Closed extends HoldfastError {
+  override readonly code = "closed";
+}
+
+/** The client cannot close yet, because work still runs. */
+export class StillHeld extends HoldfastError {
+  override readonly code = "held";
+}
+
+const TYPES = [
+  ...[Busy, LockLost, StaleToken, Unavailable, OutcomeUnknown, Unauthenticated, PermissionDenied],
+  ...[InvalidArgument, Refused, Unsupported, Exhausted, Unrecorded, Closed, StillHeld],
+];
+const BY_CODE = new Map<string, typeof HoldfastError>(TYPES.map((it) => [new it().code, it]));
+
+/** Restores an error that has come from the worker. */
+export function errorOf(code: string, message: string): HoldfastError {
+  return new (BY_CODE.get(code) ?? HoldfastError)(message);
+}
+
+export function messageOf(error: unknown): string {
+  if (error instanceof AggregateError && !error.message) return messageOf(error.errors[0]);
+  return error instanceof Error ? error.message : String(error);
+}

@@ -1,0 +1,146 @@
+// The settings of a client, from options and from etcdctl's variables, and checks of arguments.
+
+import { hostname } from "node:os";
+import { resolve } from "node:path";
+import { InvalidArgument } from "./errors.js";
+import type { EventName } from "./messages.js";
+
+export interface Options {
+  /** All members. Default `ETCDCTL_ENDPOINTS`, or else 127.0.0.1:2379. */
+  endpoints?: string | readonly string[];
+  /** The locks of a dead process are free after this time, in whole seconds. Default 30,000. */
+  ttlMs?: number;
+  /** Work is told to stop this long before its lease can expire. Default a fifth of the TTL. */
+  graceMs?: number;
+  /** The time allowed to connect, to try a lock, or to read or write. Default 5,000. */
+  timeoutMs?: number;
+  /** Work that does not call `progress()` for this long loses its lock. */
+  watchdogMs?: number;
+  /** The name that others see. Default `HOST:PID`. */
+  owner?: string;
+  /** `NAME` or `NAME:PASSWORD`. Default `ETCDCTL_USER`. */
+  user?: string;
+  /** Default `ETCDCTL_PASSWORD`. */
+  password?: string;
+  /** Its first line is the password, which may change. Default `HOLDFAST_PASSWORD_FILE`. */
+  passwordFile?: string;
+  /** A PEM file with the authorities to trust. Default `ETCDCTL_CACERT`, or else Node's. */
+  cacert?: string;
+  /** A PEM file with this client's certificate. Default `ETCDCTL_CERT`. */
+  cert?: string;
+  /** A PEM file with its key. Default `ETCDCTL_KEY`. */
+  key?: string;
+  /** Prefers the first endpoint. Default: whether `HOLDFAST_ENDPOINT_ORDER` is `listed`. */
+  listedOrder?: boolean;
+  /** Receives losses and warnings. By default they go to `process.emitWarning`. */
+  onEvent?: (event: EventName, text: string) => void;
+}
+
+export interface Settings {
+  /** Origins such as `https://a:2379`, in the order in which they are tried. */
+  endpoints: string[];
+  ttlMs: number;
+  graceMs?: number;
+  timeoutMs: number;
+  watchdogMs: number;
+  owner: string;
+  login?: { user: string; password?: string; file?: string };
+  cacert?: string;
+  cert?: string;
+  key?: string;
+}
+
+type Variables = Record<string, string | undefined>;
+
+const DEFAULT_TTL_MS = 30_000;
+const DEFAULT_TIMEOUT_MS = 5_000;
+const DEFAULT_PORT = "2379";
+const MAX_OWNER_BYTES = 256;
+const MAX_SECONDS = 2 ** 32 - 1;
+
+/** @throws {InvalidArgument} */
+export function resolveSettings(options: Options, variables: Variables): Settings {
+  const path = (given: string | undefined, variable: string) => {
+    const chosen = given ?? variables[variable];
+    return chosen ? resolve(chosen) : undefined;
+  };
+  const cacert = path(options.cacert, "ETCDCTL_CACERT");
+  const cert = path(options.cert, "ETCDCTL_CERT");
+  const key = path(options.key, "ETCDCTL_KEY");
+  expect(!cert === !key, "give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
+  const forbidsPlain = /^(0|f|false)$/i.test(variables.ETCDCTL_INSECURE_TRANSPORT ?? "");
+  const scheme = cacert || cert || forbidsPlain ? "https" : "http";
+
+  const listed = options.endpoints ?? (variables.ETCDCTL_ENDPOINTS || "127.0.0.1");
+  const texts = typeof listed === "string" ? listed.split(/[,\s]+/).filter(Boolean) : listed;
+  const endpoints = [...new Set(texts.map((text) => originOf(text, scheme)))];
+  expect(endpoints.length > 0, "give at least one endpoint, such as 127.0.0.1:2379");
+
+  const ttlMs = duration("ttlMs", options.ttlMs) ?? DEFAULT_TTL_MS;
+  expect(ttlMs % 1000 === 0, `ttlMs must be whole seconds in milliseconds, not ${ttlMs}`);
+  const { graceMs, owner = `${hostname()}:${process.pid}` } = options;
+  const isGrace = graceMs === undefined || (graceMs >= 0 && graceMs <= ttlMs / 2);
+  expect(isGrace, `graceMs must be from 0 to half of the TTL of ${ttlMs} ms, not ${graceMs}`);
+  expect(Buffer.byteLength(owner) <= MAX_OWNER_BYTES, `owner exceeds ${MAX_OWNER_BYTES} bytes`);
+  return {
+    endpoints: (options.listedOrder ?? isListed(variables)) ? endpoints : shuffled(endpoints),
+    ttlMs,
+    graceMs,
+    timeoutMs: duration("timeoutMs", options.timeoutMs) ?? DEFAULT_TIMEOUT_MS,
+    watchdogMs: duration("watchdogMs", options.watchdogMs) ?? Infinity,
+    owner,
+    login: loginOf(options, variables),
+    cacert,
+    cert,
+    key,
+  };
+}
+
+export function expect(condition: boolean, message: string): asserts condition {
+  if (!condition) throw new InvalidArgument(message);
+}
+
+/** Checks an optional time that must be more than 0. */
+export function duration(name: string, ms: number | undefined): number | undefined {
+  const isValid = ms === undefined || (typeof ms === "number" && ms > 0 && ms <= MAX_SECONDS * 1e3);
+  expect(isValid, `${name} must be more than 0 ms and at most ${MAX_SECONDS} s, not ${ms}`);
+  return ms;
+}
+
+function originOf(text: string, scheme: string): string {
+  expect(!text.includes("@"), "an endpoint must not contain a login: give user and password");
+  const full = text.includes("://") ? text : `${scheme}://${text}`;
+  const url = URL.canParse(full) ? new URL(full) : undefined;
+  const isOrigin = url !== undefined && /^https?:$/.test(url.protocol) && url.pathname === "/";
+  expect(isOrigin, `the endpoint ${text} must be HOST:PORT, or that after http:// or https://`);
+  // `URL` omits the ports 80 and 443.
+  const port = /:(\d+)\/?$/.exec(full)?.[1] ?? DEFAULT_PORT;
+  return `${url.protocol}//${url.hostname}:${port}`;
+}
+
+function isListed(variables: Variables): boolean {
+  const order = variables.HOLDFAST_ENDPOINT_ORDER || "random";
+  const isKnown = order === "listed" || order === "random";
+  expect(isKnown, `HOLDFAST_ENDPOINT_ORDER is ${order}: write listed or random`);
+  return order === "listed";
+}
+
+function shuffled(items: string[]): string[] {
+  const ranked = items.map((item) => ({ item, rank: Math.random() }));
+  return ranked.sort((one, other) => one.rank - other.rank).map(({ item }) => item);
+}
+
+/** A password in an option overrides those in all variables. */
+function loginOf(options: Options, variables: Variables): Settings["login"] {
+  const [user, ...rest] = (options.user ?? variables.ETCDCTL_USER ?? "").split(":");
+  if (!user) return undefined;
+  const attached = rest.join(":");
+  const isGiven = options.password || options.passwordFile || (options.user && attached);
+  const password = (isGiven ? options.password : variables.ETCDCTL_PASSWORD) || attached;
+  const file = isGiven ? options.passwordFile : variables.HOLDFAST_PASSWORD_FILE;
+  const both = "passwordFile or HOLDFAST_PASSWORD_FILE is set beside a password: set only one";
+  expect(!(file && password), both);
+  const neither = `the user ${user} needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE`;
+  expect(Boolean(file || password), neither);
+  return file ? { user, file: resolve(file) } : { user, password };
+}

@@ -1,0 +1,153 @@
+// Sends requests with the cluster's name and the login, and repeats them through outages.
+
+import { type Clock, newController, onAbort } from "../clock.js";
+import {
+  LockLost,
+  messageOf,
+  OutcomeUnknown,
+  Unauthenticated,
+  Unavailable,
+  Unsupported,
+} from "../errors.js";
+import type { Home } from "./home.js";
+import { Lane, type Link, type Network } from "./lane.js";
+import type { Passwords } from "./passwords.js";
+import { callPatience } from "./timing.js";
+import type { Request, Response, Verdict } from "./wire.js";
+import { CLUSTER, clusterOf, judge, NEEDS_RELEASE, NotSent } from "./wire.js";
+
+export interface Login {
+  user: string;
+  passwords: Passwords;
+}
+
+export interface Call {
+  /** Builds the request for each attempt. `waitMs` is how long the member may keep it. */
+  request(): Request & { waitMs?: number };
+  endAt: number;
+  /** The call rejects with its reason. */
+  signal?: AbortSignal;
+  /** The cluster of the hold that it concerns. Another one could have given out the same token. */
+  cluster?: string;
+  /** A write is repeated only if it was certainly not processed. */
+  isWrite?: boolean;
+}
+
+/** `cluster` is the one that has answered. */
+export type Answer = Response & { sentAt: number; cluster: string };
+
+export class Caller {
+  /** For all requests but renewals. */
+  readonly lane: Lane;
+  readonly #clock: Clock;
+  readonly #home: Home;
+  readonly #ttlMs: number;
+
+  constructor(
+    network: Network,
+    private readonly login?: Login,
+  ) {
+    this.lane = new Lane(network);
+    this.#clock = network.clock;
+    this.#home = network.home;
+    this.#ttlMs = network.settings.ttlMs;
+  }
+
+  /** Returns the first answer of a member, or throws its refusal. */
+  async call(call: Call): Promise<Answer> {
+    const over = newController();
+    const forget = onAbort(call.signal, () => over.abort(call.signal?.reason));
+    const cancelTimer = this.#clock.at(call.endAt, () => over.abort(this.#timeoutError()));
+    try {
+      for (;;) {
+        const link = await this.lane.link(over.signal);
+        const sent = { sentAt: this.#clock.now(), cluster: this.#home.name };
+        if (call.cluster && call.cluster !== sent.cluster) {
+          throw new LockLost("the lock is lost, because the cluster has been replaced");
+        }
+        const verdict = await this.#attempt(link, call, over.signal);
+        if (verdict.kind === "answer") return { ...verdict, ...sent };
+        if (verdict.kind === "refusal") throw verdict.error;
+        if (call.isWrite && verdict.mayBeProcessed) {
+          throw new OutcomeUnknown(`the write may have taken effect: ${verdict.text}`);
+        }
+      }
+    } finally {
+      cancelTimer();
+      forget();
+    }
+  }
+
+  /** Makes one attempt, and never rejects. */
+  async send(link: Link, request: Request, signal: AbortSignal): Promise<Verdict> {
+    const named = { ...request, headers: { [CLUSTER]: this.#home.name, ...request.headers } };
+    try {
+      if (!this.login) return await this.#exchange(link, named, signal);
+      return await this.#exchangeAs(this.login, link, named, signal);
+    } catch (error) {
+      const mayBeProcessed = !(error instanceof NotSent);
+      return { kind: "failure", text: messageOf(error), mayBeProcessed };
+    }
+  }
+
+  async #attempt(link: Link, call: Call, over: AbortSignal): Promise<Verdict> {
+    const clock = this.#clock;
+    const request = call.request();
+    const dueAt = clock.now() + (request.waitMs ?? 0);
+    const stop = newController();
+    const forget = onAbort(over, () => stop.abort(over.reason));
+    let cancelTimer = () => {};
+    // Other answers on the link can raise the patience meanwhile.
+    const watch = () => {
+      const patience = callPatience(this.#ttlMs, link.tookMs);
+      if (clock.now() < dueAt + patience) {
+        cancelTimer = clock.at(dueAt + patience, watch);
+        return;
+      }
+      this.lane.noteFailure(link, { kind: "failure", text: "it does not answer" }, patience);
+      if (!call.isWrite) stop.abort();
+    };
+    watch();
+    const verdict = await this.send(link, request, stop.signal);
+    cancelTimer();
+    forget();
+    if (verdict.kind !== "failure") this.lane.noteService(link, Math.max(clock.now() - dueAt, 0));
+    else if (!stop.signal.aborted) this.lane.noteFailure(link, verdict);
+    return verdict;
+  }
+
+  async #exchangeAs(
+    { user, passwords }: Login,
+    link: Link,
+    request: Request,
+    signal: AbortSignal,
+  ): Promise<Verdict> {
+    let error = new Unauthenticated();
+    for (const password of passwords.candidates(this.#clock.now())) {
+      const authorization = `Basic ${Buffer.from(`${user}:${password}`).toString("base64")}`;
+      const headers = { ...request.headers, authorization };
+      const verdict = await this.#exchange(link, { ...request, headers }, signal);
+      if (verdict.kind === "answer") passwords.noteAccepted(password);
+      if (verdict.kind !== "refusal" || !(verdict.error instanceof Unauthenticated)) return verdict;
+      passwords.noteRefused(password, this.#clock.now());
+      error = verdict.error;
+    }
+    const mayRecover = passwords.mayRecover(this.#clock.now());
+    return mayRecover ? { kind: "failure", text: error.message } : { kind: "refusal", error };
+  }
+
+  async #exchange(link: Link, request: Request, signal: AbortSignal): Promise<Verdict> {
+    let response = await link.connection.send(request, signal);
+    // A proxy may choose a member for each request, and a foreign one for every second.
+    if (clusterOf(response)) response = await link.connection.send(request, signal);
+    const other = clusterOf(response);
+    if (!other) return judge(request, response);
+    return { kind: "failure", text: this.#home.noteForeign(link.endpoint, other) };
+  }
+
+  #timeoutError(): Error {
+    const { failure } = this.lane;
+    if (failure?.isOlder) return new Unsupported(`${NEEDS_RELEASE}: ${failure.text}`);
+    return new Unavailable(`no member has answered in time${failure ? `: ${failure.text}` : ""}`);
+  }
+}

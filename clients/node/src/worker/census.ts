@@ -1,0 +1,79 @@
+// Finds the cluster of a new client, before a password is sent.
+
+import { type Clock, deferred, newController, pauseUntil } from "../clock.js";
+import { InvalidArgument, messageOf, Unavailable, Unsupported } from "../errors.js";
+import type { Settings } from "../settings.js";
+import { backoff } from "./timing.js";
+import { clusterOf, type Dial, NEEDS_RELEASE, QUESTION } from "./wire.js";
+
+/** A sole address may be a proxy, so it is asked on this many connections. */
+const QUESTIONS_OF_SOLE = 5;
+/** After the first answer, a silent address delays the start by no more than this. */
+const STRAGGLER_MS = 2_000;
+
+interface Tally {
+  answers: { endpoint: string; name: string }[];
+  /** The latest failure. */
+  error?: Error;
+}
+
+/** Returns the name of the cluster, or fails after the timeout. */
+export async function findCluster(settings: Settings, dial: Dial, clock: Clock): Promise<string> {
+  const { endpoints, timeoutMs, ttlMs } = settings;
+  const isSole = endpoints.length === 1;
+  const asked = endpoints.flatMap((it) => Array<string>(isSole ? QUESTIONS_OF_SOLE : 1).fill(it));
+  const needed = isSole ? Math.ceil(QUESTIONS_OF_SOLE / 2) : 1;
+  const began = clock.now();
+  const endAt = began + timeoutMs;
+  let error: Error = new Unavailable(`no member has answered in time: ${endpoints.join(", ")}`);
+  while (clock.now() < endAt) {
+    const { answers, error: latest } = await askAll(asked, needed, endAt, dial, clock);
+    if (new Set(answers.map((it) => it.name)).size > 1) {
+      const list = new Set(answers.map((it) => `${it.endpoint} is in ${it.name}`));
+      throw new InvalidArgument(`the endpoints reach several clusters: ${[...list].join(", ")}`);
+    }
+    if (answers[0] && answers.length >= needed) return answers[0].name;
+    error = latest ?? error;
+    const pause = backoff(clock.now() - began, Infinity, ttlMs);
+    await pauseUntil(clock, Math.min(clock.now() + pause, endAt));
+  }
+  throw error;
+}
+
+async function askAll(
+  asked: string[],
+  needed: number,
+  endAt: number,
+  dial: Dial,
+  clock: Clock,
+): Promise<Tally> {
+  const tally: Tally = { answers: [] };
+  const over = newController();
+  const enough = deferred<void>();
+  const timers = [clock.at(endAt, enough.resolve)];
+  async function ask(endpoint: string): Promise<void> {
+    const connection = dial(endpoint);
+    try {
+      const response = await connection.send(QUESTION, over.signal);
+      const name = clusterOf(response);
+      if (name) tally.answers.push({ endpoint, name });
+      else tally.error = namelessError(endpoint, response.status);
+    } catch (error) {
+      tally.error = new Unavailable(`no member has answered: ${endpoint}: ${messageOf(error)}`);
+    }
+    connection.retire();
+    if (over.signal.aborted || tally.answers.length < needed) return;
+    if (tally.answers.length > asked.length / 2) enough.resolve();
+    else timers.push(clock.at(clock.now() + STRAGGLER_MS, enough.resolve));
+  }
+  await Promise.race([enough.promise, Promise.all(asked.map(ask))]);
+  const result = { answers: [...tally.answers], error: tally.error };
+  over.abort();
+  for (const cancel of timers) cancel();
+  return result;
+}
+
+function namelessError(endpoint: string, status: number): Error {
+  const text = `${endpoint} names no cluster, but answers with HTTP ${status}`;
+  return status >= 500 ? new Unavailable(text) : new Unsupported(`${text}: ${NEEDS_RELEASE}`);
+}

@@ -1,0 +1,89 @@
+// Reads certificates and passwords, and keeps the last good ones.
+//
+// Node reads files and looks up names in one pool for the whole process. The application can fill
+// that, and a file system can hang, so no renewal may depend on either.
+
+import { X509Certificate } from "node:crypto";
+import { createReadStream } from "node:fs";
+import { readFile, stat } from "node:fs/promises";
+import { buffer } from "node:stream/consumers";
+import { createSecureContext, type SecureContext } from "node:tls";
+import { systemClock as clock, isDoneBy, pauseUntil } from "../clock.js";
+import { InvalidArgument, messageOf } from "../errors.js";
+import type { Log } from "../messages.js";
+import type { Settings } from "../settings.js";
+import type { Login } from "./caller.js";
+import { MAX_FILE_BYTES, Passwords, parsePassword } from "./passwords.js";
+
+/** How long a new connection waits for a newer value than the last one. */
+const REFRESH_MS = 100;
+const PASSWORD_INTERVAL_MS = 2_000;
+/** These name open descriptors, whose numbers may later belong to other files. */
+const DESCRIPTORS = /^\/(dev\/stdin|dev\/fd\/|proc\/)/;
+
+/** Returns a function that loads a value again, or gives the last one if that fails or is slow. */
+export function lastKnown<T>(load: () => Promise<T>): () => Promise<T> {
+  let known: T | undefined;
+  let loading: Promise<T> | undefined;
+  async function reload(): Promise<T> {
+    try {
+      known = await load();
+      return known;
+    } finally {
+      loading = undefined;
+    }
+  }
+  return async () => {
+    loading ??= reload();
+    if (known === undefined) return loading;
+    await isDoneBy(clock, clock.now() + REFRESH_MS, Promise.allSettled([loading]));
+    return known;
+  };
+}
+
+export async function loadTrust({ cacert, cert, key }: Settings): Promise<SecureContext> {
+  try {
+    const files = await Promise.all([cacert, cert, key].map((it) => it && readFile(it, "utf8")));
+    // Node ignores an authority that is not PEM.
+    if (files[0] !== undefined) new X509Certificate(files[0]);
+    const options = { ca: files[0], cert: files[1], key: files[2], allowPartialTrustChain: true };
+    return createSecureContext(options);
+  } catch (error) {
+    const paths = [cacert, cert, key].filter(Boolean).join(", ");
+    throw new InvalidArgument(`${paths} must be readable, unencrypted PEM: ${messageOf(error)}`);
+  }
+}
+
+/** Returns the login, which follows its file for as long as the worker lives. */
+export async function loadLogin({ login, ttlMs }: Settings, log: Log): Promise<Login | undefined> {
+  if (!login) return undefined;
+  const { user, password = "", file } = login;
+  if (!file) return { user, passwords: new Passwords(password, 0, log) };
+  try {
+    const isLasting = (await stat(file)).isFile() && !DESCRIPTORS.test(file);
+    const passwords = new Passwords(await readPassword(file), ttlMs, log);
+    if (isLasting) void follow(file, passwords, log);
+    return { user, passwords };
+  } catch (error) {
+    throw new InvalidArgument(`the password file ${file}: ${messageOf(error)}`);
+  }
+}
+
+async function follow(file: string, passwords: Passwords, log: Log): Promise<never> {
+  let reported: string | undefined;
+  for (;;) {
+    await pauseUntil(clock, clock.now() + PASSWORD_INTERVAL_MS);
+    try {
+      passwords.update(await readPassword(file));
+      reported = undefined;
+    } catch (error) {
+      const text = `the last password stays in use, because ${file} is faulty: ${messageOf(error)}`;
+      if (text !== reported) log("password_file", text);
+      reported = text;
+    }
+  }
+}
+
+async function readPassword(file: string): Promise<string> {
+  return parsePassword(await buffer(createReadStream(file, { end: MAX_FILE_BYTES - 1 })));
+}

@@ -1,0 +1,183 @@
+// Connections in HTTP/2, with or without TLS. A member and the proxies before it speak that on the
+// same port as gRPC, so the endpoints are those of all other clients.
+
+import type { LookupAddress } from "node:dns";
+import { lookup } from "node:dns/promises";
+import { once } from "node:events";
+import { type ClientHttp2Session, type ClientHttp2Stream, connect, constants } from "node:http2";
+import { connect as connectPlain, isIP, type LookupFunction, type Socket } from "node:net";
+import { connect as connectTls, type SecureContext } from "node:tls";
+import { deferred, newController, unlessAborted } from "../clock.js";
+import { messageOf } from "../errors.js";
+import { lastKnown } from "./files.js";
+import {
+  type Body,
+  type Connection,
+  type Dial,
+  NotSent,
+  type Request,
+  type Response,
+} from "./wire.js";
+
+/** The kernel's own retransmissions are too far apart. */
+const TCP_CONNECT_MS = 2_000;
+/** nginx allows 128 on a connection, and each waiter keeps one open. */
+const MAX_STREAMS = 100;
+const MAX_RESPONSE_BYTES = 64 << 20;
+const MAX_SHOWN_CHARS = 200;
+const UNTRUSTED = /^(UNABLE_TO_(GET|VERIFY)|SELF_SIGNED|DEPTH_ZERO_SELF_SIGNED)/;
+
+type Open = (signal: AbortSignal) => Promise<Socket>;
+
+export function dialer(endpoints: string[], trust: () => Promise<SecureContext>): Dial {
+  const openers = new Map(endpoints.map((it) => [it, opener(it, trust)]));
+  return (endpoint) => new Pool(endpoint, openers.get(endpoint) as Open);
+}
+
+/** Successive sockets begin with successive addresses of the host's name. */
+function opener(endpoint: string, trust: () => Promise<SecureContext>): Open {
+  const url = new URL(endpoint);
+  const host = url.hostname.replace(/^\[|\]$/g, "");
+  const port = Number(endpoint.slice(endpoint.lastIndexOf(":") + 1));
+  const resolve = lastKnown<LookupAddress[]>(() => lookup(host, { all: true }));
+  let turn = Math.floor(Math.random() * 2 ** 16);
+  return async (signal) => {
+    const addresses = await resolve();
+    const secureContext = url.protocol === "https:" ? await trust() : undefined;
+    signal.throwIfAborted();
+    const first = turn++ % addresses.length;
+    const ordered = [...addresses.slice(first), ...addresses.slice(0, first)];
+    const known: LookupFunction = (_host, _options, done) => setImmediate(done, null, ordered);
+    const families = { autoSelectFamily: true, autoSelectFamilyAttemptTimeout: TCP_CONNECT_MS };
+    const target = { host, port, lookup: known, ...families };
+    const servername = isIP(host) ? undefined : host;
+    const socket = secureContext
+      ? connectTls({ ...target, servername, secureContext, ALPNProtocols: ["h2"] })
+      : connectPlain(target);
+    const timer = setTimeout(() => {
+      if (socket.connecting) socket.destroy(new Error("the connection is not accepted in time"));
+    }, TCP_CONNECT_MS * addresses.length);
+    try {
+      await once(socket, secureContext ? "secureConnect" : "connect", { signal });
+      return socket.setNoDelay();
+    } catch (error) {
+      socket.destroy();
+      if (!UNTRUSTED.test((error as NodeJS.ErrnoException).code ?? "")) throw error;
+      throw new Error(`${messageOf(error)}: give the authority as cacert, or set ETCDCTL_CACERT`);
+    } finally {
+      clearTimeout(timer);
+    }
+  };
+}
+
+/** As many sessions with one endpoint as its open requests need. */
+class Pool implements Connection {
+  readonly #sessions: Session[] = [];
+  #isRetired = false;
+
+  constructor(
+    private readonly endpoint: string,
+    private readonly open: Open,
+  ) {}
+
+  get isOpen(): boolean {
+    return !this.#isRetired && this.#sessions.every((it) => it.isOpen);
+  }
+
+  async send(request: Request, signal: AbortSignal): Promise<Response> {
+    if (!this.isOpen) throw new NotSent("the connection is closed");
+    let session = this.#sessions.find((it) => it.streams < MAX_STREAMS);
+    if (!session) {
+      session = new Session(this.endpoint, this.open);
+      this.#sessions.push(session);
+    }
+    session.streams++;
+    try {
+      return await session.send(request, signal);
+    } finally {
+      session.streams--;
+      if (this.#isRetired) this.retire();
+    }
+  }
+
+  retire(): void {
+    this.#isRetired = true;
+    for (const session of this.#sessions) if (session.streams === 0) session.destroy();
+  }
+}
+
+class Session {
+  streams = 0;
+  isOpen = true;
+  readonly #destroyed = newController();
+  readonly #session: Promise<ClientHttp2Session>;
+  #socket?: Socket;
+
+  constructor(endpoint: string, open: Open) {
+    const close = () => {
+      this.isOpen = false;
+    };
+    this.#session = open(this.#destroyed.signal).then((socket) => {
+      this.#socket = socket;
+      const session = connect(endpoint, { createConnection: () => socket });
+      // The streams receive the error too.
+      return session.on("error", close).on("goaway", close).on("close", close);
+    });
+    this.#session.catch(close);
+  }
+
+  async send({ path, body, headers }: Request, signal: AbortSignal): Promise<Response> {
+    const text = body && JSON.stringify(body);
+    const head = { ":method": "POST", ":path": path, "content-type": "application/json" };
+    let stream: ClientHttp2Stream;
+    try {
+      const session = await unlessAborted(this.#session, signal);
+      signal.throwIfAborted();
+      stream = session.request({ ...head, ...headers });
+    } catch (error) {
+      throw new NotSent(messageOf(error));
+    }
+    const response = read(stream);
+    stream.end(text);
+    return unlessAborted(response, signal).finally(() => stream.close(constants.NGHTTP2_CANCEL));
+  }
+
+  /** A graceful close would wait for a member that hangs. */
+  destroy(): void {
+    this.#destroyed.abort();
+    this.#socket?.destroy();
+  }
+}
+
+function read(stream: ClientHttp2Stream): Promise<Response> {
+  const { promise, resolve, reject } = deferred<Response>();
+  const chunks: Buffer[] = [];
+  let bytes = 0;
+  const fail = (error: Error) => {
+    const isRefused = stream.rstCode === constants.NGHTTP2_REFUSED_STREAM;
+    reject(isRefused ? new NotSent(error.message) : error);
+  };
+  stream.on("error", fail);
+  stream.on("close", () => fail(new Error("the connection has broken")));
+  stream.on("data", (chunk: Buffer) => {
+    bytes += chunk.length;
+    if (bytes <= MAX_RESPONSE_BYTES) chunks.push(chunk);
+    else reject(new Error(`the response exceeds ${MAX_RESPONSE_BYTES} bytes`));
+  });
+  stream.on("response", (headers) => {
+    stream.on("end", () => {
+      try {
+        const body = parse(Buffer.concat(chunks).toString(), headers["content-type"]);
+        resolve({ status: headers[":status"] ?? 0, headers, body });
+      } catch (error) {
+        reject(new Error(`the response is incomplete: ${messageOf(error)}`));
+      }
+    });
+  });
+  return promise;
+}
+
+function parse(text: string, type = ""): Body {
+  if (type.startsWith("application/json")) return { ...JSON.parse(text) };
+  return { message: text.slice(0, MAX_SHOWN_CHARS).trim() || undefined };
+}

@@ -1,0 +1,34 @@
+// The worker thread. It makes all requests, so a blocked event loop delays no renewal or release.
+
+import { type MessagePort, parentPort, workerData } from "node:worker_threads";
+import { systemClock as clock } from "../clock.js";
+import { HoldfastError, messageOf } from "../errors.js";
+import type { Call, Log, Report, Service } from "../messages.js";
+import type { Settings } from "../settings.js";
+import { lastKnown, loadLogin, loadTrust } from "./files.js";
+import { dialer } from "./http.js";
+import { createService } from "./service.js";
+
+const port = parentPort as MessagePort;
+const notify = (report: Report) => port.postMessage(report);
+const log: Log = (event, text) => notify({ kind: "event", event, text });
+
+async function start(settings: Settings): Promise<Service> {
+  const trust = lastKnown(() => loadTrust(settings));
+  if (settings.endpoints.some((it) => it.startsWith("https:"))) await trust();
+  const login = await loadLogin(settings, log);
+  return createService(settings, { clock, dial: dialer(settings.endpoints, trust), login, notify });
+}
+
+let service: Promise<Service> | undefined;
+
+port.on("message", async ({ id, method, parameters }: Call) => {
+  service ??= start(workerData);
+  try {
+    const value = await Reflect.apply((await service)[method], undefined, parameters);
+    notify({ kind: "result", id, value });
+  } catch (error) {
+    const { code } = error instanceof HoldfastError ? error : new HoldfastError();
+    notify({ kind: "error", id, code, message: messageOf(error) });
+  }
+});

@@ -1,0 +1,49 @@
+// Puts the parts of the worker together. Its I/O comes from outside, so tests can script it.
+
+import type { Clock } from "../clock.js";
+import type { Log, Notice, Service } from "../messages.js";
+import type { Settings } from "../settings.js";
+import { Caller, type Login } from "./caller.js";
+import { findCluster } from "./census.js";
+import { Home } from "./home.js";
+import { Keys } from "./keys.js";
+import { Locks } from "./locks.js";
+import { Renewer } from "./renewer.js";
+import type { Dial } from "./wire.js";
+
+export interface World {
+  clock: Clock;
+  dial: Dial;
+  login?: Login;
+  notify(notice: Notice): void;
+}
+
+export function createService(settings: Settings, { clock, dial, login, notify }: World): Service {
+  const log: Log = (event, text) => notify({ kind: "event", event, text });
+  const home = new Home(settings.endpoints.length, log);
+  const network = { settings, clock, dial, home };
+  const caller = new Caller(network, login);
+  const renewer = new Renewer(network, settings, caller, notify);
+  const tools = { settings, clock, home, caller, renewer, log };
+  const locks = new Locks(tools);
+  const keys = new Keys(tools, locks);
+  return {
+    async connect() {
+      home.name = await findCluster(settings, dial, clock);
+      // An older member would grant a lock, and then refuse to renew it in this form.
+      const request = () => ({ path: "/v1/locks/renew", body: { handles: [] } });
+      await caller.call({ request, endAt: clock.now() + settings.timeoutMs });
+    },
+    acquire: (wish) => locks.acquire(wish),
+    cancel: async (hold) => locks.cancel(hold),
+    record: (hold, outcome, offerMs) => locks.record(hold, outcome, offerMs),
+    release: (hold) => locks.release(hold),
+    get: (key, hold) => keys.get(key, hold),
+    put: (key, value, hold) => keys.put(key, value, hold),
+    delete: (key, hold) => keys.delete(key, hold),
+    proclaim: (value, hold) => keys.proclaim(value, hold),
+    leader: (name) => keys.leader(name),
+    beginClose: async (patienceMs) => locks.beginClose(patienceMs),
+    drain: (patienceMs) => locks.drain(patienceMs),
+  };
+}

@@ -1,0 +1,104 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { problem, TTL_MS, World } from "./world.js";
+
+const LONG = { ttlMs: 600_000 };
+const OLDER = problem(400, "bad_request", 'unknown field "handles"');
+
+test("no password is sent to endpoints of two clusters", async () => {
+  const world = new World({ endpoints: "a,b" });
+  world.clusters.set("b", "other");
+  await assert.rejects(world.service.connect(), { code: "invalid", message: /b:2379 is in other/ });
+  assert.ok(world.received("question").every((it) => it.password === undefined));
+});
+
+test("a silent or an older member does not prevent the start, but an older cluster does", async () => {
+  const mixed = new World();
+  mixed.silent.add("a");
+  mixed.script = ({ member }) => (member === "b" ? OLDER : undefined);
+  await mixed.during(2_000, mixed.service.connect());
+  const older = new World();
+  older.script = () => OLDER;
+  const failure = { code: "unsupported", message: /0\.6\.0 or later/ };
+  await assert.rejects(older.during(5_000, older.service.connect()), failure);
+});
+
+test("one foreign member costs no lock and gets no password, while the others are away", async () => {
+  const world = await World.connected(LONG);
+  const held = await world.hold();
+  world.clusters.set("c", "other");
+  world.down.add("a").add("b");
+  await assert.rejects(world.during(5_000, world.service.get("k")), { code: "unavailable" });
+  await world.clock.advance(16_000);
+  assert.ok(held.isValid());
+  assert.deepEqual(world.events(), ["stray_endpoint"]);
+  assert.ok(world.received("renew").every((it) => it.member !== "c"));
+});
+
+test("a replaced cluster ends all holds, is followed, and gets nothing of them", async () => {
+  const world = await World.connected();
+  const held = await world.hold({ name: "job", once: "today" });
+  await world.clock.advance(1);
+  for (const member of "abc") world.clusters.set(member, "restored");
+  const recorded = world.service.record(held.hold, { result: "succeeded" }, Infinity);
+  await assert.rejects(world.during(20_000, recorded), { code: "lost" });
+  assert.equal(held.lease.cause, "the cluster has been replaced");
+  assert.ok(world.events().includes("cluster_changed"));
+  const before = world.received("release").length;
+  await world.service.release(held.hold);
+  assert.equal(world.received("release").length, before);
+  await world.hold();
+});
+
+test("an old member without a leader keeps no holder working, but prevents following", async () => {
+  const world = await World.connected();
+  const held = await world.hold();
+  world.clusters.set("b", "restored").set("c", "restored");
+  world.script = () => problem(503, "unavailable");
+  await world.clock.advance(3 * TTL_MS);
+  assert.equal(held.lease.cause, "the cluster has been replaced");
+  assert.ok(!world.events().includes("cluster_changed"));
+});
+
+function accepting(world: World, accepted: string): void {
+  world.script = ({ password }) =>
+    password === accepted ? undefined : problem(401, "unauthenticated");
+}
+
+test("a password file may change before the cluster, and its tries slow down", async () => {
+  const world = await World.connected();
+  const held = await world.hold({ name: "a", value: "leader" });
+  accepting(world, "old");
+  world.passwords.update("new");
+  await world.clock.advance(2 * TTL_MS);
+  assert.ok(world.received("renew").filter((it) => it.password === "new").length <= 7);
+  accepting(world, "new");
+  await world.clock.advance(2 * TTL_MS);
+  assert.ok(held.isValid());
+  assert.deepEqual(world.events(), ["password_file"]);
+  assert.ok(
+    world
+      .received("renew")
+      .slice(-10)
+      .every((it) => it.password === "new"),
+  );
+});
+
+test("a password file may lag behind the cluster for a TTL", async () => {
+  const world = await World.connected();
+  accepting(world, "new");
+  const early = world.acquire();
+  await world.clock.advance(TTL_MS / 2);
+  world.passwords.update("new");
+  await world.during(TTL_MS / 3, early.granted);
+  accepting(world, "newer");
+  await assert.rejects(world.during(2 * TTL_MS, world.acquire().granted), {
+    code: "unauthenticated",
+  });
+});
+
+test("a password that has never worked fails at once", async () => {
+  const world = new World();
+  accepting(world, "new");
+  await assert.rejects(world.during(0, world.service.connect()), { code: "unauthenticated" });
+});
