@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -24,14 +25,22 @@ COMMANDS = {
     "threads": [*_PYTHON, "threads"],
     "asyncio": [*_PYTHON, "asyncio"],
     "go": [str(GO_PROGRAMS / "driver")],
+    "node": [str(TARGET / "clients/node-driver")],
+    "java": [str(TARGET / "clients/java-driver")],
 }
-CLIENTS = os.environ.get("HOLDFAST_CLIENTS", ",".join(COMMANDS)).split(",")
+_CHOSEN = os.environ.get("HOLDFAST_CLIENTS", ",".join(COMMANDS)).split(",")
+# These use the HTTP routes instead of a session. thin.py gives them their tests.
+THIN_CLIENTS = [it for it in _CHOSEN if it in ("node", "java")]
+CLIENTS = [it for it in _CHOSEN if it not in THIN_CLIENTS]
 LANGUAGES = sorted({"python" if it in ("threads", "asyncio") else it for it in CLIENTS})
 
 # The defaults are too short for a busy machine.
 TIMEOUTS = {"ETCDCTL_DIAL_TIMEOUT": "20s", "ETCDCTL_COMMAND_TIMEOUT": "20s"}
 # For a test that decides which member a client uses.
 LISTED_ORDER = {"HOLDFAST_ENDPOINT_ORDER": "listed"}
+
+# A pause between two readings of the clocks makes their difference larger.
+_SUSPENDED_SECONDS = min(-time.monotonic() + now() for _ in range(10))
 
 Event = dict[str, Any]
 Want = dict[str, Any]
@@ -69,9 +78,11 @@ class Driver:
         self.log = Call(self, "log")
         self.events: Inbox[Event] = Inbox()
         self.stderr: list[str] = []
+        # Node and Java read the clock of the stamps only to 10 ms, so they add this to another one.
+        suspended = {"HOLDFAST_DRIVER_SUSPENDED": f"{_SUSPENDED_SECONDS:.6f}"}
         self.process = subprocess.Popen(
             command or COMMANDS[client],
-            env=environment(variables),
+            env=environment({**suspended, **variables}),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

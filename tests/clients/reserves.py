@@ -18,10 +18,21 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from drivers import CLIENTS, PROGRAM, Driver, environment
+from drivers import PROGRAM, Driver, environment
 from inbox import now
-from workload import WORK_SECONDS, access, choices, endpoints, finish, repeat, report, span
+from workload import (
+    WORK_SECONDS,
+    access,
+    choices,
+    endpoints,
+    finish,
+    repeat,
+    report,
+    served_clients,
+    span,
+)
 
+CLIENTS = served_clients()
 KINDS = [*CLIENTS, "command"]
 NAMES = 10
 LEAST_IDS = 300

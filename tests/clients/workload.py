@@ -7,16 +7,20 @@ clock. It also writes the start and the end of each work to NOTES, as `NAME=TOKE
 
 import json
 import random
+import ssl
 import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
-from drivers import Call, Driver, Event, lock
-from inbox import now
+from drivers import CLIENTS, THIN_CLIENTS, Call, Driver, Event, lock
+from inbox import PATIENCE, now
 
 WORK_SECONDS = 0.05
 
@@ -34,6 +38,24 @@ _suspended_seconds = now() - time.monotonic()
 _reports = sys.stdout
 # What the drivers print belongs in the log.
 sys.stdout = sys.stderr
+
+
+def served_clients() -> list[str]:
+    """All clients, but the thin ones only if no member is of a release that lacks their routes."""
+    trust = ssl.create_default_context(cafile=access.get("ETCDCTL_CACERT"))
+    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=trust))
+    for endpoint in endpoints:
+        try:
+            with opener.open(f"{endpoint}/v1/openapi.json", timeout=PATIENCE.get()) as answer:
+                routes = json.load(answer)["paths"]
+        except HTTPError as refusal:
+            if refusal.code != HTTPStatus.NOT_FOUND:
+                raise
+            routes = {}
+        if "/v1/locks/cancel" not in routes:
+            print(f"left out: {THIN_CLIENTS}, because {endpoint} is too old")
+            return CLIENTS
+    return CLIENTS + THIN_CLIENTS
 
 
 def note(call: Call, name: str) -> None:

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 /// The callers' default.
 const MOST_ATTEMPTS: u32 = 3;
 const LEAST_IDS: usize = 300;
+/// These take part in every run. The thin clients join them unless a member is too old.
 const KINDS: [&str; 5] = ["rust", "threads", "asyncio", "go", "command"];
 
 /// One call of `once`, which has ended.
@@ -71,7 +72,8 @@ impl Summary {
         if self.ids < LEAST_IDS || self.done < self.ids / 2 {
             found.push(format!("only {} of {} ids are done", self.done, self.ids));
         }
-        for kind in KINDS {
+        let present = self.calls.keys().map(String::as_str);
+        for kind in BTreeSet::from_iter(present.chain(KINDS)) {
             for what in ["worked", "skipped", "failed", "was killed", "was stopped"] {
                 if !self.calls.get(kind).is_some_and(|counts| counts.contains_key(what)) {
                     found.push(format!("no caller of {kind} {what}"));

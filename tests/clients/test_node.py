@@ -1,0 +1,166 @@
+"""The tarball of clients/node in a project outside the checkout, and what is particular to Node."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cluster import Cluster
+from drivers import ROOT, TARGET, THIN_CLIENTS, Call, Driver, lock
+from inbox import PATIENCE, now
+from test_manual import blocks, run
+
+TOOLS = TARGET / "clients/node"
+GUIDE = ROOT / "docs/guide/node.md"
+NODE = str(TOOLS / "conda/bin/node")
+# tsc does not start without the second.
+VARIABLES = {"PATH": f"{TOOLS}/conda/bin:{os.environ['PATH']}", "CONDA_PREFIX": f"{TOOLS}/conda"}
+# Seconds.
+TTL = 8
+SUSPENDED = 100_000
+
+pytestmark = [
+    pytest.mark.xdist_group("node"),
+    pytest.mark.skipif("node" not in THIN_CLIENTS, reason="node is not chosen"),
+]
+
+USES_THE_PACKAGE = """
+connect({ timeoutMs: 20_000 }).then((hf) => hf.lock("a", async () => {
+  const error = await hf.lock("a", { waitMs: 0 }, () => {}).catch((it) => it);
+  console.log(error.code, error instanceof Busy, new Unavailable().code, new LockLost().code);
+}));
+"""
+NAMES = "{ Busy, connect, LockLost, Unavailable }"
+
+
+def tool(folder: Path, *command: str | Path) -> str:
+    return subprocess.check_output(command, cwd=folder, env=os.environ | VARIABLES, text=True)
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    packed, folder = tmp_path_factory.mktemp("packed"), tmp_path_factory.mktemp("project")
+    subprocess.run([ROOT / ".ci/node", "pack", packed], check=True)
+    (folder / "package.json").write_text('{"type": "module", "private": true}')
+    (command,) = blocks("sh", GUIDE)
+    tool(folder, "sh", "-c", f"{command.replace('/path/to', str(packed)).strip()} --offline")
+    assert [it.name for it in folder.glob("node_modules/[!.]*")] == ["holdfast-client"]
+    shutil.copy(Path(__file__).with_name("callers") / "traps.mjs", folder)
+    return folder
+
+
+@pytest.mark.manual
+def test_the_guide_runs_as_printed(single: Cluster, project: Path) -> None:
+    """All examples are also checked against the package's types."""
+    start = 'import { connect } from "holdfast-client";\nawait using hf = await connect();\n'
+    examples = blocks("js", GUIDE, ROOT / "clients/node/README.md") + blocks("ts", GUIDE)
+    files = [project / f"example-{number}.ts" for number in range(len(examples))]
+    for file, code in zip(files, examples, strict=True):
+        file.write_text(code if code.startswith("import") else f"{start}{{\n{code}}}\n")
+    options = ["--strict", "--target", "es2022", "--module", "nodenext", "--skipLibCheck"]
+    types = ["--lib", "es2022,esnext.disposable", "--typeRoots", f"{TOOLS}/node_modules/@types"]
+    tool(project, "tsc", *options, *types, "--types", "node", *files)
+    output = "".join(run(single, project, NODE, file.with_suffix(".js")) for file in files)
+    for line in ("in attempt 1", "billed here", "leader is 10.0.0.7:8080", "in slot 0", "token"):
+        assert line in output
+    stored = single.etcdctl("get", "--prefix", "--keys-only", "").split()
+    assert [key.rstrip("0123456789-") for key in stored] == [
+        "billing/nightly.once/",
+        "paid/",
+        "schedule",
+    ]
+
+
+def test_import_require_and_bundles_have_the_same_errors(
+    single: Cluster, project: Path, tmp_path: Path
+) -> None:
+    programs = [project / "imports.mjs", project / "requires.cjs"]
+    programs[0].write_text(f'import {NAMES} from "holdfast-client";{USES_THE_PACKAGE}')
+    programs[1].write_text(f'const {NAMES} = require("holdfast-client");{USES_THE_PACKAGE}')
+    for kind, name in (("esm", "bundle.mjs"), ("cjs", "bundle.cjs")):
+        programs.append(tmp_path / name)
+        options = ["--bundle", "--minify", "--platform=node", f"--format={kind}"]
+        tool(project, "esbuild", programs[0], *options, f"--outfile={programs[-1]}")
+    commands = [[it] for it in programs] + [["--input-type=module", "-e", programs[0].read_text()]]
+    for command in commands:
+        assert "busy true unavailable lost" in run(single, project, NODE, *command)
+
+
+def test_the_clock_counts_suspension(project: Path) -> None:
+    clock = project / "node_modules/holdfast-client/dist/src/clock.js"
+    code = f'import("{clock}").then((it) => console.log(it.systemClock.now()))'
+    suspended = ["unshare", "--map-root-user", "--time", f"--boottime={SUSPENDED}", "--fork"]
+    before = now()
+    assert float(tool(project, *suspended, NODE, "-e", code)) / 1000 > before + SUSPENDED - 1
+
+
+class Traps:
+    """Starts the programs of callers/traps.mjs."""
+
+    def __init__(self, cluster: Cluster, project: Path, folder: Path) -> None:
+        self._cluster = cluster
+        self._program = str(project / "traps.mjs")
+        self._files = {"FINISH": str(folder / "finish"), "PIPE": str(folder / "pipe")}
+        os.mkfifo(self._files["PIPE"])
+        self.rival = cluster.connect("threads")
+
+    def hold(self, mode: str, ttl: int = TTL, **variables: str) -> Call:
+        variables = self._cluster.variables | self._files | {"TTL": str(ttl)} | variables
+        driver = Driver("node", variables, [NODE, self._program, mode])
+        self._cluster.callback(driver.kill)
+        call = Call(driver, "work")
+        call.granted()
+        return call
+
+    def finish(self) -> None:
+        Path(self._files["FINISH"]).touch()
+
+
+@pytest.fixture
+def traps(single: Cluster, project: Path, tmp_path: Path) -> Traps:
+    return Traps(single, project, tmp_path)
+
+
+@pytest.mark.parametrize("mode", ["rows", "pool"])
+def test_a_blocked_loop_or_a_full_pool_costs_no_lock(
+    single: Cluster, traps: Traps, mode: str
+) -> None:
+    (proxy,) = single.proxies()
+    held = traps.hold(mode, ETCDCTL_ENDPOINTS=f"localhost:{proxy.port}")
+    # New connections then need the address of a name.
+    proxy.lead_to(single.endpoints[0])
+    traps.rival.acquire(lock(mode), wait=2 * TTL).fails("busy")
+    traps.finish()
+    held.succeeds()
+    traps.rival.hold(lock(mode), wait=0)
+
+
+def test_a_blocked_loop_sees_its_loss(single: Cluster, traps: Traps) -> None:
+    held = traps.hold("rows")
+    single.etcdctl("del", "--prefix", "rows/")
+    assert "taken away" in held.fails("lost")["message"]
+
+
+def test_failed_renewals_end_the_work_and_not_the_process(single: Cluster, traps: Traps) -> None:
+    held = traps.hold("rows")
+    single.do("kill", member=0)
+    assert "no renewal" in held.fails("lost")["message"]
+    assert held.driver.process.wait(PATIENCE.get()) == 0
+
+
+def test_the_watchdog_frees_the_lock_of_a_loop_that_is_blocked_for_ever(traps: Traps) -> None:
+    held = traps.hold("stuck")
+    assert traps.rival.hold(lock("stuck")).token > held.token
+    assert held.driver.process.poll() is None
+
+
+def test_a_dead_worker_loses_all_holds_at_once(traps: Traps) -> None:
+    assert "worker has ended" in traps.hold("orphan", ttl=600).fails("lost")["message"]
+
+
+def test_an_idle_client_lets_the_process_exit(single: Cluster, traps: Traps) -> None:
+    held = traps.hold("idle", ttl=600)
+    held.succeeds()
+    assert (held.driver.process.wait(PATIENCE.get()), single.places("idle")) == (0, [])

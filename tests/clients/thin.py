@@ -1,0 +1,53 @@
+"""Fixtures that give a module's tests to the thin clients, also tests that it has imported."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import pytest
+
+import cluster
+from drivers import CLIENTS, THIN_CLIENTS, Call, Driver
+
+# The thin clients lack these commands, and writes without a hold.
+INSPECTIONS = ("queue", "list")
+WRITES = ("put", "delete")
+
+
+class AssistedDriver(Driver):
+    """Leaves the commands with which a test prepares or inspects keys to a driver in Python."""
+
+    def __init__(self, client: str, variables: Mapping[str, str]) -> None:
+        super().__init__(client, variables)
+        self._variables = variables
+        self._assistant: Driver | None = None
+
+    def start(self, do: str, **fields: Any) -> Call:
+        if do not in INSPECTIONS and (do not in WRITES or "hold" in fields):
+            return super().start(do, **fields)
+        if not self._assistant:
+            self._assistant = Driver("threads", self._variables)
+            self._assistant.run("connect", owner="assistant")
+        return self._assistant.start(do, **fields)
+
+    def kill(self) -> None:
+        super().kill()
+        if self._assistant:
+            self._assistant.kill()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def only_thin_clients() -> Iterator[None]:
+    """All modules share the list `CLIENTS`, so it is changed in place."""
+    if not THIN_CLIENTS:
+        pytest.skip("no thin client is chosen")
+    usual = CLIENTS.copy()
+    CLIENTS[:] = THIN_CLIENTS
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster, "Driver", AssistedDriver)
+        yield
+    CLIENTS[:] = usual
+
+
+@pytest.fixture(params=THIN_CLIENTS)
+def client(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
