@@ -29,7 +29,7 @@ type Client struct {
 // Connect opens a session. ctx limits only this call.
 //
 // It fails at once with a wrong Config or login, and otherwise when each endpoint has failed and [Config.Timeout] has
-// passed. Afterwards the client reconnects by itself until [Client.Close].
+// passed. Afterwards the client reconnects by itself until [Client.Close], with pauses that grow during an outage.
 func Connect(ctx context.Context, config Config) (*Client, error) {
 	c, err := NewClient(config)
 	if err != nil {

@@ -10,6 +10,7 @@
 //	})
 //
 // A process needs one [Client]. It renews one lease for all its locks, and moves to another member when one fails.
+// The cluster chooses the TTL of that lease, unless [Config.TTL] is set.
 // Goroutines exclude each other as processes do, and all are served in the order of their requests.
 //
 // # Loss

@@ -86,7 +86,7 @@ func (s *session) run(ctx context.Context, own *stream, plan rpc.Attempt) {
 	}
 	broken := brokenBy(failure)
 	broken.Stream = own.id
-	if failure.Stays || broken.Fault == protocol.SessionEnded {
+	if broken.Stays || broken.Fault == protocol.SessionEnded {
 		s.member = own.member
 	}
 	if own.id == s.machine.Stream() || !s.machine.Attached() {

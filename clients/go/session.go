@@ -273,7 +273,7 @@ func (s *session) granted(held *Held, granted wire.Granted) {
 
 // brokenBy returns the event for the machine.
 func brokenBy(failure *rpc.Error) protocol.Broken {
-	broken := protocol.Broken{Err: fromCall(failure)}
+	broken := protocol.Broken{Err: fromCall(failure), Stays: failure.Stays}
 	switch {
 	case failure.Reason == "SESSION_ENDED":
 		broken.Fault = protocol.SessionEnded

@@ -10,7 +10,7 @@ from holdfast_client.testing import Member
 
 from cluster import Cluster, Proxy
 from drivers import CLIENTS, LISTED_ORDER, PROGRAM, Call, lock
-from inbox import eventually, now
+from inbox import eventually, now, patience
 from middleboxes import Balancer
 from test_networks import balancer as start_proxy
 
@@ -19,6 +19,7 @@ TTL = 600
 # An inquiry takes 8 s.
 BEYOND_AN_INQUIRY_SECONDS = 11
 ELECTION_SECONDS = 2
+LONGEST_PAUSE_SECONDS = 20
 
 
 @pytest.fixture
@@ -121,7 +122,9 @@ def test_a_stray_beside_a_silent_member_changes_nothing(single: Cluster, other: 
     scene.true.heal()
     for held, waiter in zip(scene.holders, scene.waiters, strict=True):
         held.release().succeeds()
-        assert waiter.granted()["token"] > held.token
+        # The balancer may choose the stray again after each of several pauses.
+        with patience(10 * LONGEST_PAUSE_SECONDS):
+            assert waiter.granted()["token"] > held.token
         assert not waiter.driver.log.seen("cluster_changed")
 
 
@@ -142,16 +145,15 @@ def test_an_inquiry_does_not_take_every_turn_of_the_true_member(
 ) -> None:
     true, stray = single.proxy(single.endpoints[0]), single.proxy(other.endpoint)
     balancer = single.enter_context(closing(Balancer(true)))
-    driver = single.connect(client, [balancer], ttl=TTL)
-    held = driver.hold(lock("a"))
+    driver = single.connect(client, [balancer], ttl=12)
+    driver.hold(lock("a")).release().succeeds()
     true.refuses = True
     balancer.balance(true)
-    # The session's pauses then outlast that of the inquiry.
+    # The session's pauses, of up to a third of its TTL, then outlast that of the inquiry.
     time.sleep(2 * ELECTION_SECONDS)
     balancer.balance(stray, true)
     true.refuses = False
     driver.hold(lock("b"))
-    assert held.valid()
 
 
 def test_a_stray_that_gets_every_second_call_is_passed_over(

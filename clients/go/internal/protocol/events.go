@@ -54,6 +54,8 @@ type (
 		Stream StreamID
 		Fault  Fault
 		Err    error
+		// Stays means that the next attempt uses the same connection, which happens only once in a row.
+		Stays bool
 	}
 	// Retry ends the pause of a search, because the next attempt has a better chance or is the last.
 	Retry struct{}

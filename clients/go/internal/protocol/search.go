@@ -267,22 +267,24 @@ func (m *Machine) choose(a *attempt) {
 // attemptFailed never ends a stream that works, or one on which holds depend.
 func (m *Machine) attemptFailed(a *attempt, broken Broken) {
 	m.drop(a)
-	sparesStream := m.link == up && (!m.isLate || m.holds())
+	keepsStream := m.link == up && (!m.isLate || m.holds())
 	switch {
 	case m.search.need == NeedLogin:
 		m.loginFailed(broken)
 		m.backOff(true)
-	case broken.Fault == SessionEnded && !sparesStream && m.lease != 0:
+	case broken.Fault == SessionEnded && !keepsStream && m.lease != 0:
 		m.hangUp()
 		m.endSession()
 		m.search.nextAt = m.now
-	case broken.Fault == Rejected && !sparesStream:
+	case broken.Fault == Rejected && !keepsStream:
 		m.hangUp()
 		m.backOff(true)
 		m.rejected(broken.Err, false)
 	case broken.Fault == Superseded && m.hasRacers():
 		// Another racer has probably won, and its answer is on its way.
 		m.search.isSuperseded = true
+	case broken.Stays:
+		m.search.nextAt = m.now
 	default:
 		m.backOff(broken.Fault == Rejected)
 	}

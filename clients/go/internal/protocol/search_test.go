@@ -1,7 +1,6 @@
 package protocol
 
 import (
-	"reflect"
 	"slices"
 	"testing"
 	"time"
@@ -159,6 +158,11 @@ func TestThePauseAfterEachRoundGrowsUpToAThirdOfTheTTL(t *testing.T) {
 	areMillis(t, s.beginnings(1100*milli, Broken{Stream: 1}, refuse), 1000, 1000, 1000, 1075, 1075, 1075)
 }
 
+func TestTheReuseOfAConnectionWaitsForNoPause(t *testing.T) {
+	staysOnce := func(id StreamID) Event { return Broken{Stream: id, Stays: id%2 == 0} }
+	areMillis(t, idler(t, 1, 12).beginnings(1200*milli, Broken{Stream: 1}, staysOnce), 1000, 1000, 1100, 1100)
+}
+
 func TestAHolderPausesForAtMostItsHedgingDelay(t *testing.T) {
 	s := searcher(t, 1)
 	s.at(second, Tick{})
@@ -194,9 +198,7 @@ func TestALateOpenIsReplacedByOneWithTwiceTheTime(t *testing.T) {
 		s.at(s.lateAt(), Tick{}, Late{})
 		s.at(s.now, Connected{Stream: s.lastStream}, Drop{IsLate: true}, open)
 	}
-	if want := []time.Duration{2 * second, 4 * second, 8 * second, 16 * second, 32 * second, time.Minute, time.Minute}; !reflect.DeepEqual(waits, want) {
-		t.Fatalf("it waits for %v, want %v", waits, want)
-	}
+	areMillis(t, waits, 2000, 4000, 8000, 16000, 32000, 60000, 60000)
 }
 
 func TestOnlyAStoppingMemberIsLeftAndOnlyForOneThatAccepts(t *testing.T) {
