@@ -22,6 +22,9 @@ class Member:
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self.received: SimpleQueue[object] = SimpleQueue()
         self.members = [b"me"]
+        #: The TTL that it grants, and the metadata of each Session call.
+        self.ttl = 600
+        self.sessions: list[dict[str, str]] = []
         self._pool = pool
         self._answers: SimpleQueue[pb.Response | None] = SimpleQueue()
         self.server = grpc.server(pool)
@@ -49,6 +52,7 @@ class Member:
         return [self.received.get() for _ in range(self.received.qsize())]
 
     def _session(self, requests: Iterator[bytes], context: Any) -> Iterator[bytes]:
+        self.sessions.append(dict(context.invocation_metadata()))
         answers = self._answers = SimpleQueue()
         context.add_callback(lambda: answers.put(None))
         self._pool.submit(self._serve, requests, answers)
@@ -64,7 +68,7 @@ class Member:
             self.received.put(request)
             match request:
                 case pb.Open():
-                    answers.put(pb.Attached(7, 1, 600))
+                    answers.put(pb.Attached(7, 1, self.ttl))
                 case pb.Enter(id, (pb.Want(b"busy"),), only_if_free):
                     answers.put(pb.Busy(id, b"busy") if only_if_free else pb.Queued(id, id))
                 case pb.Enter(id, wants):

@@ -42,8 +42,6 @@ SESSION_RESPONSES: dict[str, pb.Response] = {
     "left": pb.Left(ID),
     "closed": pb.Closed(),
     "move": pb.Move(True),
-    "keep_spare": pb.KeepSpare(4000),
-    "stay": pb.Stay(True),
 }
 REQUESTS: dict[str, object] = {
     "watch_request": pb.WatchRequest(b"a"),
@@ -82,6 +80,10 @@ def test_the_responses_of_the_server_are_understood() -> None:
         assert pb.decode_response(GOLDEN[name]) == response, name
     for name, message in RESPONSES.items():
         assert _codec.decode(type(message), GOLDEN[name]) == message, name
+
+
+def test_the_hints_of_earlier_releases_are_ignored() -> None:
+    assert [pb.decode_response(GOLDEN[name]) for name in ("keep_spare", "stay")] == [None, None]
 
 
 @pytest.mark.parametrize("data", ["0a", "0a05", "08" + "ff" * 11, "0b", "0a020a00", "0901"])

@@ -4,11 +4,14 @@ import socket
 import sys
 import time
 from contextlib import closing
+from queue import SimpleQueue
 
 import pytest
-from conftest import PATIENCE
+from conftest import PATIENCE, Member
 
+import holdfast_client as holdfast
 from holdfast_client import _dial
+from holdfast_client import _messages as pb
 from holdfast_client._errors import NotApplied
 from holdfast_client._loop import Loop, Task
 from holdfast_client._settings import resolve
@@ -33,3 +36,27 @@ def test_a_host_that_drops_packets_is_given_up(monkeypatch: pytest.MonkeyPatch) 
             loop.turn(1)
         with pytest.raises(NotApplied, match="no answer in time"):
             task.result()
+
+
+def test_a_member_that_hangs_gets_one_of_the_attempts_for_its_name(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    addresses = [("127.0.0.1", port) for port in (1, 2, 3)]
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", address) for address in addresses]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    dialed: SimpleQueue[_dial.Address] = SimpleQueue()
+
+    async def hang_or_refuse(
+        dialer: _dial.Dialer, endpoint: object, offered: list[_dial.Address]
+    ) -> None:
+        dialed.put(offered[0])
+        if offered[0][1] == addresses[0]:
+            await dialer._loop.sleep(PATIENCE)
+        raise NotApplied("refused")
+
+    with holdfast.connect(member.endpoint, timeout=PATIENCE, listed_order=True) as hf:
+        hf.set_endpoints("members.test:1")
+        monkeypatch.setattr(_dial.Dialer, "dial", hang_or_refuse)
+        member.send(pb.Refused(reason=pb.Reason.NO_LEADER))
+        targets = [dialed.get(timeout=PATIENCE)[1] for _ in range(9)]
+    assert targets.count(addresses[0]) == 1

@@ -35,6 +35,18 @@ def run(member: Member, program: str) -> list[type]:
     return [type(request) for request in member.rest()]
 
 
+@pytest.mark.parametrize(("ttl", "mark"), [(None, "1"), (10, None)])
+def test_only_a_default_ttl_is_left_to_the_cluster(
+    member: Member, ttl: int | None, mark: str | None
+) -> None:
+    # A copy, as the child of a process pool gets it.
+    copy = pickle.loads(pickle.dumps(holdfast.Client(member.endpoint, ttl=ttl, timeout=PATIENCE)))
+    with copy as hf, hf.lock("a"):
+        assert member.expect(pb.Open).ttl_seconds == 10
+        assert {it.get("holdfast-default-ttl") for it in member.sessions} == {mark}
+        assert hf._engine().grace() == member.ttl / 5
+
+
 def test_a_keyboard_interrupt_leaves_the_queue(member: Member, hf: holdfast.Client) -> None:
     def interrupt(thread: int) -> None:
         member.expect(pb.Enter)

@@ -190,7 +190,7 @@ class BaseClient(KeyJobs, Generic[L]):
             if ticket.keeper is caller:
                 ticket.release()
         engine.shut_down()
-        return engine, self._settings.grace + CLOSE_SECONDS
+        return engine, engine.grace() + CLOSE_SECONDS
 
 
 def candidacy(name: str, value: str | bytes) -> Spec:

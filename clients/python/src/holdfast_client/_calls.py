@@ -18,11 +18,14 @@ from ._login import Login
 from ._loop import Loop, Routine, Task
 from ._route import Route
 from ._settings import Endpoint
+from ._timing import with_jitter
 
 M = TypeVar("M")
 
 _FIRST_PAUSE_SECONDS = 0.01
 _LONGEST_PAUSE_SECONDS = 0.5
+#: Streams are retried throughout an outage, so short pauses would cause a reconnect storm.
+_LONGEST_STREAM_PAUSE_SECONDS = 3.0
 #: A member sends a heartbeat after 2 s.
 _SILENCE_SECONDS = 5.0
 #: Proxies and firewalls drop idle connections, which would leave the next write in doubt.
@@ -32,11 +35,10 @@ NEEDS_LEADER = ("hasleader", "true")
 
 
 class Calls:
-    def __init__(self, route: Route, loop: Loop) -> None:
-        self.route, self.loop = route, loop
+    def __init__(self, route: Route, loop: Loop, login: Login) -> None:
+        self.route, self.loop, self.login = route, loop, login
         #: The route's generation. This copy changes only while the loop's tasks wait.
         self.generation = 0
-        self.login = Login(route.settings)
         #: The index of the endpoint for the next connection.
         self.endpoint = 0
         self.trouble = "no answer yet"
@@ -121,7 +123,9 @@ class Calls:
             began = self.loop.time()
             with suppress(errors.Unavailable, errors.Passing):
                 await once()
-            pause = await self._pause(pause * (self.loop.time() < began + _LONGEST_PAUSE_SECONDS))
+            if self.loop.time() >= began + _LONGEST_STREAM_PAUSE_SECONDS:
+                pause = 0.0
+            pause = await self._pause(pause, _LONGEST_STREAM_PAUSE_SECONDS)
 
     def abandon(self, failed: Connection) -> None:
         """Moves reads and streams away from the member that the session has given up."""
@@ -139,11 +143,11 @@ class Calls:
             except errors.OutcomeUnknown:
                 raise
             except errors.Unavailable:
-                pause = await self._pause(pause)
+                pause = await self._pause(pause, _LONGEST_PAUSE_SECONDS)
 
-    async def _pause(self, last: float) -> float:
-        pause = min(max(2 * last, _FIRST_PAUSE_SECONDS), _LONGEST_PAUSE_SECONDS)
-        await self.loop.sleep(pause * self._random.uniform(0.5, 1))
+    async def _pause(self, last: float, longest: float) -> float:
+        pause = min(max(2 * last, _FIRST_PAUSE_SECONDS), longest)
+        await self.loop.sleep(with_jitter(pause, self._random.random()))
         return pause
 
     async def _attempt(self, attempt: Callable[[Connection, Metadata], Routine[M]]) -> M:
@@ -208,7 +212,13 @@ async def _open(route: Route, endpoint: Endpoint) -> tuple[Connection, int]:
     """For the session's thread. Returns a connection without a loop, and its generation."""
 
     async def connect() -> tuple[Connection, int]:
-        connection = await route.connect(endpoint)
+        connection = await route.connect(endpoint, await route.resolve(endpoint))
+        try:
+            # A write to a member that hangs would be in doubt, and a login may follow.
+            await route.verify(connection)
+        except BaseException:
+            connection.retire()
+            raise
         route.close_unused()
         connection.leave_loop()
         return connection, route.generation

@@ -23,11 +23,11 @@ Address = tuple[socket.AddressFamily, tuple[Any, ...]]
 
 #: If DNS or the files for TLS take longer, their previous answer is used.
 _REFRESH_SECONDS = 0.25
-#: The head start of each address over the next.
+#: The hedging delay between the addresses of one name.
 _STAGGER_SECONDS = 0.25
 #: A host accepts a connection at once, even if its member is overloaded. After a partition, the
 #: kernel's own retries would be up to a minute apart.
-_ACCEPT_SECONDS = 5.0
+_ACCEPT_SECONDS = 2.0
 _MOST_REMEMBERED_ADDRESSES = 1024
 #: OpenSSL's codes for a certificate whose issuer is not trusted.
 _UNKNOWN_AUTHORITY = (18, 19, 20, 21)

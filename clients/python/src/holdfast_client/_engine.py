@@ -116,7 +116,8 @@ class Engine:
         self.finished = Pending(self)
         self.pending: dict[int, Pending] = {}
         self.events, self.loop = Events(), Loop()
-        self.calls = Calls(Route(self.loop, settings, self.events, self._give_up), Loop())
+        route = Route(self.loop, settings, self.events, self._give_up)
+        self.calls = Calls(route, Loop(), Login(settings, self.ttl))
         self.session = Session(self.calls, self.events, self._report)
         self.keys = Keys(self.calls, self.session, self.events)
         self._running = native("_thread", "allocate_lock")()
@@ -128,6 +129,13 @@ class Engine:
         self._counted: set[Pending] = set()
 
     # For any thread.
+
+    def ttl(self) -> int:
+        """Returns the TTL that the cluster has granted last, or else the one to ask for."""
+        return self.session.machine.ttl
+
+    def grace(self) -> float:
+        return self.settings.grace_for(self.ttl())
 
     def is_inherited(self) -> bool:
         """Whether this is a copy in a forked child, where the engine does not run."""
@@ -169,7 +177,7 @@ class Engine:
         """Takes effect at once, so that the next request has the settings on either thread."""
         self.settings = self.calls.route.settings = settings
         if (login := self.calls.login).user != settings.user:
-            self.calls.login = Login(settings)
+            self.calls.login = Login(settings, self.ttl)
         elif not login.passwords.are_from(settings):
             login.passwords = Passwords(settings)
         self.post(partial(self.session.step, steps.Reconfigure(settings)))

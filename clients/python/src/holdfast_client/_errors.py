@@ -97,6 +97,14 @@ class NotApplied(Unavailable):
     """Internal: the call certainly had no effect, so even a write can be repeated."""
 
 
+class NoLeader(NotApplied):
+    """Internal: the member has no leader."""
+
+
+class Superseded(NotApplied):
+    """Internal: the session was attached with the same or a higher epoch."""
+
+
 class TokenRefused(NotApplied):
     """Internal: the token of the login has expired."""
 

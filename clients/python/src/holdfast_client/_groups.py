@@ -153,7 +153,7 @@ class Sharing:
     def _leave_if_hung(self) -> None:
         """Work that outlasts its lock keeps this member from its shard, so others must take it."""
         engine = self.membership.view.engine
-        overdue = _clock.now() - max(engine.settings.grace, RESTART_SECONDS)
+        overdue = _clock.now() - max(engine.grace(), RESTART_SECONDS)
         for number, ticket in self.working.copy().items():
             if number not in self._owned or ticket in self._hung or ticket.has_left():
                 continue

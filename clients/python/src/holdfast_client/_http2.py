@@ -47,8 +47,8 @@ class Connection:
         self, loop: Loop, endpoint: Endpoint, connected: socket.socket, address: Address
     ) -> None:
         self.loop, self.endpoint, self.address = loop, endpoint, address
-        #: The cluster that its calls are meant for.
-        self.cluster = "?"
+        #: The cluster that its calls are meant for, and whether that has answered on it.
+        self.cluster, self.is_verified = "?", False
         #: Whether it takes no more calls. It closes after the last.
         self.is_retired = False
         self.heard_at = loop.time()
@@ -65,7 +65,6 @@ class Connection:
             )
         )
         self._socket = connected
-        self._claims = 0
         self._unsent, self._received = bytearray(), bytearray()
         self.h2.initiate_connection()
         self.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW_BYTES})
@@ -111,16 +110,6 @@ class Connection:
         if self._socket.fileno() >= 0:
             loop.sockets[self._socket] = self._on_ready
             self.flush_soon()
-
-    def claim(self) -> Self:
-        """For a Session stream, which may share it with the next. The last `release` retires it."""
-        self._claims += 1
-        return self
-
-    def release(self) -> None:
-        self._claims -= 1
-        if not self._claims:
-            self.retire()
 
     def retire(self) -> None:
         self.is_retired = True

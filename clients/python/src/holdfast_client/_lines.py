@@ -1,211 +1,217 @@
 """The streams of a session, from their connections and tokens to their ends."""
 
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
+from typing import NoReturn
 
 from . import _errors as errors
 from . import _messages as pb
+from . import _steps as steps
 from ._calls import NEEDS_LEADER, Calls
+from ._dial import Address
 from ._errors import HoldfastError
 from ._http2 import Connection, Metadata, Stream
 from ._login import Login
-from ._needs import FEWEST_MEMBERS, Need
-from ._settings import Endpoint
-from ._spare import Spare
+from ._loop import Task
+from ._machine import Machine
+from ._search import FEWEST_MEMBERS, Attempt, Need
+from ._timing import LONGEST_WAIT_SECONDS
 
-#: The least time for connecting, and for a member to accept the call. Other attempts run meanwhile.
-_ATTEMPT_SECONDS = 5.0
-#: Up to this, it is half of the TTL, so that the clients of a lost member keep their turns.
-_LONGEST_ATTEMPT_SECONDS = 20.0
-#: The time for connecting without holds. After an outage, a whole fleet waits in the members'
-#: queues. If each client gave up before its turn, they would serve only connections that close.
-_PATIENT_ATTEMPT_SECONDS = 60.0
 #: For this part of the TTL, a session waits for a new token before it attaches with its old one.
 _LOGIN_WAIT = 1 / 20
-#: More copies of an Attach would not fit into the time for the answer.
-_MOST_COPIES = 8
-#: The part of the TTL between two copies, and the time that a member needs on a busy machine.
-_COPY_PAUSE = 1 / 50
-_SHORTEST_COPY_PAUSE_SECONDS = 0.1
 
 
 @dataclass(eq=False)
 class Line:
-    """An attempt, and then perhaps the session's stream."""
+    """The connection, token and call of an attempt."""
 
-    endpoint: Endpoint
-    need: Need
-    #: Whether no hold depends on it.
-    is_patient: bool
+    attempt: Attempt
+    task: Task[None] | None = None
+    address: Address | None = None
     connection: Connection | None = None
     stream: Stream | None = None
-    #: The Open or Attach, once the session has taken the line.
-    first: bytes = b""
     login: Login | None = None
     token: Metadata | None = None
-    #: Whether its token cannot enter requests.
-    only_keeps: bool = False
-    #: Whether the stream before it has failed on the same connection.
+    #: Whether the line before it has failed on the same connection.
     is_repeated: bool = False
     was_attached: bool = False
 
 
 class Lines:
-    """`ready` returns whether the session takes a line, whose messages then go to `receive`."""
+    """`step` passes the events of all lines to the machine."""
 
-    def __init__(
-        self, calls: Calls, ready: Callable[[Line], bool], receive: Callable[[pb.Response], None]
-    ) -> None:
+    def __init__(self, calls: Calls, machine: Machine, step: Callable[[steps.Event], None]) -> None:
         self._calls, self._route, self._loop = calls, calls.route, calls.route.loop
-        self._ready, self._receive = ready, receive
+        self._machine, self._step = machine, step
         #: A session belongs to the user who has opened it.
         self.login = calls.login
         #: The token with which it was last attached. The cluster remembers that token, so it keeps
         #: the session even when it is refused for all else.
         self._token: Metadata | None = None
         self._refused_at = -inf
-        #: The connection that the next stream uses again.
-        self.kept: Connection | None = None
-        self._spare = Spare(self._route)
+        self._running: dict[Attempt, Line] = {}
+        #: An idle connection for a later attempt, and whether that is the very next one.
+        self._kept: Connection | None = None
+        self._stays = False
 
-    async def run(self, line: Line, present: Connection | None) -> HoldfastError:
-        """Returns why the line has ended. `present` has the stream that it would replace."""
-        try:
-            connection = line.connection = await self._connect(line, present)
-            await self._converse(line, connection, await self._choose_token(line, connection))
-            return errors.Unavailable("the stream is no longer needed")
-        except HoldfastError as error:
-            return self._explain(line, error.with_traceback(None))
-        except Exception as error:
-            return errors.Unavailable(f"the stream has failed: {error!r}")
-        finally:
-            if line.connection:
-                line.connection.release()
+    def start(self, attempt: Attempt) -> None:
+        line = self._running[attempt] = Line(attempt)
+        line.task = Task(self._loop, self._run(line))
 
-    def adopt(self, line: Line) -> None:
-        """Records that the session is attached on this line."""
+    def end_all_but(self, wanted: Collection[Attempt | None]) -> None:
+        for line in [self._running.pop(it) for it in list(self._running) if it not in wanted]:
+            if line.task:
+                line.task.cancel()
+            self._close_if_unused(line.connection)
+
+    def send(self, attempt: Attempt, message: pb.Request) -> None:
+        stream = self._running[attempt].stream
+        assert stream, "the machine sends only on attempts that were found"
+        stream.send(pb.encode_request(message))
+
+    def connection(self, attempt: Attempt | None) -> Connection | None:
+        return self._running[attempt].connection if attempt else None
+
+    def adopt(self, attempt: Attempt) -> None:
+        """Records that the session is attached on its line."""
+        line = self._running[attempt]
         line.was_attached = True
-        if line.login and not line.only_keeps:
+        if line.connection:
+            self._route.note_home(line.connection)
+        if line.login and not line.attempt.only_keeps:
             self.login, self._token, self._refused_at = line.login, line.token, -inf
 
     def has_new_password(self) -> bool:
         """Whether the session should log in and attach again."""
         return self._token is not None and self.login.should_replace(self._token)
 
-    def _limit(self) -> float:
-        settings = self._route.settings
-        in_a_crowd = min(settings.ttl / 2, _LONGEST_ATTEMPT_SECONDS)
-        return max(_ATTEMPT_SECONDS, settings.patience, in_a_crowd)
+    def keep(self, connection: Connection | None, stays: bool = False) -> None:
+        """Replaces the idle connection."""
+        former, self._kept, self._stays = self._kept, connection, stays
+        self._close_if_unused(former)
 
-    async def _connect(self, line: Line, present: Connection | None) -> Connection:
-        if line.need is Need.LOGIN and present and not present.is_retired:
-            return present.claim()
-        other_than = present.address if present and line.need is Need.MOVE else None
-        kept, self.kept = self.kept, None
-        if kept:
-            fits = kept.endpoint == line.endpoint and kept.address != other_than
-            if fits and not kept.is_retired and self._route.is_home(kept):
-                line.is_repeated = True
+    def _close_if_unused(self, connection: Connection | None) -> None:
+        used = (self._kept, *map(self.connection, self._running))
+        if connection and connection not in used:
+            connection.retire()
+
+    async def _run(self, line: Line) -> None:
+        try:
+            late = errors.Silent("no answer in time")
+            ready = await self._loop.within(LONGEST_WAIT_SECONDS, self._prepare(line), late)
+            await self._converse(line, *ready)
+        except HoldfastError as error:
+            failed = self._explain(line, error.with_traceback(None))
+        except Exception as error:
+            failed = self._explain(line, errors.Unavailable(f"the stream has failed: {error!r}"))
+        self._step(failed)
+
+    async def _prepare(self, line: Line) -> tuple[Connection, Metadata]:
+        connection = line.connection = await self._connect(line)
+        line.address = connection.address
+        # Before release 0.4.0, a member has no incarnation, and ignores the name in a call.
+        if line.attempt.need is Need.OPEN or "-" not in connection.cluster:
+            await self._route.verify(connection)
+        return connection, await self._choose_token(line, connection)
+
+    async def _connect(self, line: Line) -> Connection:
+        endpoint, need = line.attempt.endpoint, line.attempt.need
+        present = self.connection(self._machine.stream)
+        if need is Need.LOGIN and present and not present.is_retired:
+            return present
+        addresses = await self._route.resolve(endpoint)
+        if need is Need.MOVE or self._route.count_addresses() >= FEWEST_MEMBERS:
+            # Otherwise all attempts for one name would end up at the member that hangs.
+            late = None if need is Need.MOVE else self._machine.stream
+            busy = [it.address for it in self._running.values() if it.attempt is not late]
+            addresses = [it for it in addresses if it not in busy]
+        if not addresses:
+            raise errors.NotApplied("it has no other address")
+        line.address, kept = addresses[0], self._kept
+        if kept and kept.address in (addresses if self._stays else addresses[:1]):
+            if not kept.is_retired and self._route.is_home(kept):
+                self._route.dialer.avoid(kept.address)
+                self._kept, line.is_repeated = None, self._stays
                 return kept
-            kept.release()
-
-        async def connect() -> Connection:
-            # The line owns it at once, because it may be cancelled before it runs again.
-            line.connection = await self._spare.take_or_connect(line.endpoint, other_than)
-            return line.connection.claim()
-
-        limit = max(self._limit(), _PATIENT_ATTEMPT_SECONDS if line.is_patient else 0)
-        return await self._loop.within(limit, connect(), errors.Silent("no answer in time"))
+            self.keep(None)
+        return await self._route.connect(endpoint, addresses)
 
     async def _choose_token(self, line: Line, connection: Connection) -> Metadata:
-        is_new = line.need is Need.OPEN or not self.login.user
+        need = line.attempt.need
+        is_new = need is Need.OPEN or not self.login.user
         login = line.login = self._calls.login if is_new else self.login
-        if line.need is Need.LOGIN:
+        if need is Need.LOGIN:
+            await self._route.verify(connection)
             await login.switch(connection)
         own, refused_at = self._token, self._refused_at
-        if is_new or own is None or line.need is Need.LOGIN:
-            return await login.metadata(connection)
-        wait = refused_at + _LOGIN_WAIT * self._route.settings.ttl - self._loop.time()
+        if is_new or own is None or need is Need.LOGIN:
+            return await self._log_in(login, connection)
+        wait = refused_at + _LOGIN_WAIT * self._machine.ttl - self._loop.time()
         if wait > 0:
             # If this fails, the requests that need a login repeat it, and get its error.
             with suppress(HoldfastError):
-                return await self._loop.within(wait, login.metadata(connection), errors.Silent())
-        line.only_keeps = refused_at > -inf
+                renewal = self._log_in(login, connection)
+                return await self._loop.within(wait, renewal, errors.Silent())
+        line.attempt.only_keeps = refused_at > -inf
         return own
 
-    async def _converse(self, line: Line, connection: Connection, token: Metadata) -> None:
+    async def _log_in(self, login: Login, connection: Connection) -> Metadata:
+        if (token := login.token) is not None:
+            return token
+        # A foreign member must never receive the password.
+        await self._route.verify(connection)
+        return await login.metadata(connection)
+
+    async def _converse(self, line: Line, connection: Connection, token: Metadata) -> NoReturn:
         line.token = token
         # Otherwise a leader that has lost its quorum would keep an idle stream open.
         metadata = (*token, NEEDS_LEADER)
         if self._route.count_addresses() > 1:
             metadata += (("holdfast-can-move", "1"),)
-        with ExitStack() as calls:
-
-            def call() -> Stream:
-                return calls.enter_context(connection.open("/holdfast.v1.Locks/Session", metadata))
-
-            stream = call()
-            if line.need is Need.MOVE:
-                # A stream that works is left only for a member that has a leader and room.
-                await stream.accepted(self._limit())
-            if not self._ready(line):
-                return
-            stream.send(line.first)
-            if line.need is not Need.OPEN and self._route.count_addresses() < FEWEST_MEMBERS:
-                stream = await self._send_copies(stream, line.first, call)
+        if self._route.settings.is_default_ttl:
+            metadata += (("holdfast-default-ttl", "1"),)
+        with connection.open("/holdfast.v1.Locks/Session", metadata) as stream:
             line.stream = stream
+            if line.attempt.need is Need.MOVE:
+                # A stream that works is left only for a member that has a leader and room.
+                await stream.accepted(LONGEST_WAIT_SECONDS)
+            self._step(steps.Found(line.attempt))
             while True:
-                match pb.decode_response(await stream.next()):
+                patience = inf if line.was_attached else LONGEST_WAIT_SECONDS
+                match pb.decode_response(await stream.next(patience)):
                     case pb.Refused(reason=pb.Reason.UNAUTHENTICATED, message=text):
                         raise errors.TokenRefused(text)
-                    case pb.KeepSpare() as request:
-                        self._spare.keep(connection, self._limit())
-                        self._receive(request)
                     case response if response:
-                        self._receive(response)
+                        self._step(steps.Received(line.attempt, response))
 
-    async def _send_copies(
-        self, first: Stream, attach: bytes, call: Callable[[], Stream]
-    ) -> Stream:
-        """Sends the Attach on further calls until one has headers. Returns the one that decides.
-
-        A proxy that chooses a member for each call may choose one that hangs. The copies have one
-        epoch, so the cluster applies at most one, and refuses the others.
-        """
-        copies = [first]
-
-        def decisive() -> Stream | None:
-            left = [it for it in copies if it.metadata.get("holdfast-reason") != "SUPERSEDED"]
-            return next(filter(Stream.is_answered, left or copies), None)
-
-        pause = max(_COPY_PAUSE * self._route.settings.ttl, _SHORTEST_COPY_PAUSE_SECONDS)
-        while not (winner := decisive()):
-            is_late = not await self._loop.until(first.changes, decisive, pause)
-            if is_late and len(copies) < _MOST_COPIES and not any(it.metadata for it in copies):
-                copies.append(call())
-                copies[-1].changes = first.changes
-                copies[-1].send(attach)
-        for other in copies:
-            if other is not winner:
-                other.close()
-        return winner
-
-    def _explain(self, line: Line, error: HoldfastError) -> HoldfastError:
+    def _explain(self, line: Line, error: HoldfastError) -> steps.Failed:
         if not line.login or not line.connection:
-            return error
+            return steps.Failed(line.attempt, error)
+        trailers = line.stream.metadata if line.stream else {}
+        if isinstance(error, errors.OtherCluster):
+            # A second refusal on one connection is no news.
+            if not line.is_repeated:
+                self._route.note_foreign(line.connection, error.cluster)
+        elif "holdfast-reason" in trailers or isinstance(error, errors.NoLeader):
+            self._route.note_home(line.connection)
         error = line.login.explain(error, line.token)
         if isinstance(error, errors.TokenRefused) and line.token is self._token:
             self._refused_at = self._loop.time()
             if not line.was_attached:
                 self._token = None
-        is_invited = line.stream and "holdfast-attach-here" in line.stream.metadata
-        # A proxy that balances calls may give a stray member the first of each connection.
+        is_invited = "holdfast-attach-here" in trailers
+        # A proxy that balances calls may give a foreign member the first of each connection.
         may_stay = is_invited or isinstance(error, errors.TokenRefused | errors.OtherCluster)
-        if may_stay and (line.was_attached or not line.is_repeated) and not self.kept:
-            self.kept = line.connection.claim()
+        stays = may_stay and (line.was_attached or not line.is_repeated)
+        # A new connection through a proxy may lead to a member that has a leader.
+        is_member = self._route.count_addresses() >= FEWEST_MEMBERS
+        has_room = not self._kept or self._kept.is_retired
+        if stays or (isinstance(error, errors.NoLeader) and is_member and has_room):
+            self.keep(line.connection, stays)
         is_refused = isinstance(error, errors.Unauthenticated | errors.PermissionDenied)
-        if is_refused and line.login is not self._calls.login and line.need is not Need.LOGIN:
-            return errors.SessionEnded(f"the former user is refused: {error}")
-        return error
+        is_for_login = line.attempt.need is Need.LOGIN
+        if is_refused and line.login is not self._calls.login and not is_for_login:
+            error = errors.SessionEnded(f"the former user is refused: {error}")
+        return steps.Failed(line.attempt, error, stays)

@@ -1,7 +1,6 @@
 """A user, and the token that all its calls share. Both threads of the engine use it."""
 
-import time
-from functools import partial
+from collections.abc import Callable
 
 from . import _errors as errors
 from . import _messages as pb
@@ -14,36 +13,41 @@ from ._waiting import Changes
 
 #: A login waits behind those of a whole fleet, and a new one would go to the end of that queue.
 _LOGIN_SECONDS = 120.0
-#: Its member may also hang, so another joins it then. Each further one waits four times as long.
-_HEAD_START_SECONDS = 2.0
 #: No other login joins one that tries a new password, so it is given up sooner.
 _SWITCH_SECONDS = 15.0
+#: Calls leave a silent connection after seconds, and each new one logs in. Then they wait.
+_MOST_LOGINS = 8
 
 
 class Login:
-    def __init__(self, settings: Settings) -> None:
-        self.user, self.passwords = settings.user, Passwords(settings)
+    """`ttl` returns the granted TTL."""
+
+    def __init__(self, settings: Settings, ttl: Callable[[], int]) -> None:
+        self.user, self.passwords, self._ttl = settings.user, Passwords(settings), ttl
         #: None before a login; empty if the cluster needs none.
-        self._token: Metadata | None = None if self.user else ()
+        self.token: Metadata | None = None if self.user else ()
         #: Whether the password has changed, and the session may have a token of the former one.
         self._has_switched = False
-        #: The unanswered logins and their beginnings. They outlast their callers.
-        self._running: dict[Task[None], tuple[Connection, float]] = {}
-        self._ended = Changes()
+        #: The unanswered login of each connection. It outlasts its callers.
+        self._running: dict[Connection, Task[None]] = {}
+        self._changes = Changes()
 
     async def metadata(self, connection: Connection) -> Metadata:
-        """Returns the metadata for a call, after logging in if there is no token."""
-        while (token := self._token) is None:
-            if self._until_next(connection) <= 0:
-                task = Task(connection.loop, self._log_in(connection))
-                self._running[task] = connection, time.monotonic()
-                task.ended.listeners.add(partial(self._end, task))
-            await self._await_any(connection)
+        """Returns the metadata for a call. Without a token, it logs in on a verified connection."""
+        while (token := self.token) is None:
+            running = self._running.copy()
+            if connection not in running and len(running) < _MOST_LOGINS:
+                running[connection] = Task(connection.loop, self._race(connection))
+                self._running[connection] = running[connection]
+            task = running.get(connection) or next(iter(running.values()))
+            await connection.loop.until(task.ended, task.is_done)
+            if connection in running:
+                task.result()
         return token
 
     def should_replace(self, remembered: Metadata) -> bool:
         """Whether a session with this token should log in and attach again, for a new password."""
-        if remembered is self._token:
+        if remembered is self.token:
             self._has_switched = False
         return self._has_switched or self.passwords.is_switch_due()
 
@@ -55,41 +59,20 @@ class Login:
                 await self._try_lines(connection, passwords, [line], _SWITCH_SECONDS)
             except errors.WrongPassword:
                 raise errors.NotApplied(PASSING_REFUSAL) from None
-            self._cancel_running()
-            self._ended.notify()
+            self._changes.notify()
 
-    def _until_next(self, connection: Connection) -> float:
-        """Returns the time until another login may begin here. Other connections go first."""
-        if not (running := list(self._running.copy().values())):
-            return 0
-        head_start = _HEAD_START_SECONDS * (1 << 2 * (len(running) - 1))
-        if any(used is connection for used, _ in running):
-            head_start *= 2
-        _, began = running[-1]
-        return began + head_start - time.monotonic()
-
-    async def _await_any(self, connection: Connection) -> None:
-        """Raises the error of a login on this connection."""
-        awaited = self._running.copy()
-
-        def has_news() -> bool:
-            return self._token is not None or any(task not in self._running for task in awaited)
-
-        await connection.loop.until(self._ended, has_news, self._until_next(connection))
-        for task, (used, _) in awaited.items():
-            if self._token is None and used is connection and task.has_failed():
-                task.result()
-
-    def _end(self, task: Task[None]) -> None:
-        self._running.pop(task, None)
-        if not task.has_failed():
-            self._cancel_running()
-        self._ended.notify()
-
-    def _cancel_running(self) -> None:
-        for task, (used, _) in self._running.copy().items():
-            self._running.pop(task, None)
-            used.loop.post(task.cancel)
+    async def _race(self, connection: Connection) -> None:
+        """Ends with the first token from any connection, or with the error of this one."""
+        loop = connection.loop
+        own = Task(loop, self._log_in(connection))
+        own.ended.listeners.add(self._changes.notify)
+        try:
+            await loop.until(self._changes, lambda: self.token is not None or own.is_done())
+            if self.token is None and own.has_failed():
+                own.result()
+        finally:
+            own.cancel()
+            del self._running[connection]
 
     async def _log_in(self, connection: Connection) -> None:
         passwords = self.passwords
@@ -97,7 +80,7 @@ class Login:
         try:
             await self._try_lines(connection, passwords, passwords.for_login(), _LOGIN_SECONDS)
         except errors.WrongPassword as refusal:
-            raise passwords.note_lockout(str(refusal)) from None
+            raise passwords.note_lockout(str(refusal), self._ttl()) from None
 
     async def _try_lines(
         self, connection: Connection, passwords: Passwords, lines: list[str], seconds: float
@@ -107,7 +90,7 @@ class Login:
         for line in lines:
             for password in passwords.forms(line):
                 try:
-                    self._token = await self._authenticate(connection, password, seconds)
+                    self.token = await self._authenticate(connection, password, seconds)
                 except errors.WrongPassword as error:
                     refusal = str(error)
                     continue
@@ -135,9 +118,9 @@ class Login:
         if not self.user:
             text = "the cluster requires a login: give user and password, or set ETCDCTL_USER"
             return errors.Unauthenticated(text)
-        if used is self._token:
+        if used is self.token:
             self.forget()
         return error
 
     def forget(self) -> None:
-        self._token = None
+        self.token = None

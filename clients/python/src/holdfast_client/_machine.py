@@ -1,9 +1,10 @@
 """The client's side of the Session protocol, as a pure function of events and time.
 
-    IDLE -> PAUSED -> ATTACHING -> ATTACHED        any phase -> FINISHED
-              ^-----------+-----------+  after an error
+    IDLE -> SEARCHING -> ATTACHING -> ATTACHED        any phase -> FINISHED
+                ^------------+-----------+  after an error
 
-The caller searches for a stream while there is a `need`, and offers it with `Found`.
+The caller connects each attempt of a `Dial`, and offers it with `Found`. It ends every attempt
+that is neither the `stream` nor in the `search` after a step.
 
 The application names each request by a *handle*. On the wire it has an *id*, and gets a new one
 whenever it has to enter its queues again. Invariants:
@@ -11,7 +12,8 @@ whenever it has to enter its queues again. Invariants:
 - A hold is usable until the sending time of the last answered renewal, plus 95 % of the TTL,
   minus the grace. Each step checks this first, so a late answer cannot revive a hold.
 - A hold that has ended keeps its places, and the session is renewed, until `Release`.
-- Each Attach has a higher epoch, and messages of earlier streams are ignored.
+- Each race of Attaches has a higher epoch, and renews from its first sending. Only the messages of
+  its winner are read.
 """
 
 from collections import OrderedDict, deque
@@ -22,19 +24,20 @@ from math import inf
 from . import _errors as errors
 from . import _messages as pb
 from . import _refusals as refusals
+from . import _timing as timing
 from ._errors import Cause, HoldfastError
-from ._needs import FEWEST_MEMBERS, Moves, Need, head_start, head_start_of_holder, rest, stay_until
+from ._search import Attempt, Need, Search
 from ._settings import Settings, to_text
 from ._steps import (
     Acquire,
     Action,
+    Begin,
     Confirm,
-    Connect,
+    Dial,
     Disconnect,
     Event,
     Failed,
     Found,
-    Missed,
     NewPassword,
     Notify,
     Overdue,
@@ -59,23 +62,8 @@ _TRUSTED = 0.95
 MOST_UNANSWERED = 256
 #: They also wait while the unanswered ones have so many bytes of names and values.
 _MOST_UNANSWERED_BYTES = 64 << 10
-_FIRST_PAUSE_SECONDS = 0.05
-_LONGEST_PAUSE_SECONDS = 1.0
-#: The least time for an answer to Open, which may need a login and puts no hold at risk.
-_OPEN_SECONDS = 2.0
-#: The time for an answer doubles after each round of silent endpoints, at most so often.
-_MOST_DOUBLINGS = 2
-#: The most time that an Attach after an error gets, unless the usual time is longer.
-_CROWDED_SECONDS = 4.0
-#: The same with waiters, which are removed if their client stays away for 3 s.
-_CROWDED_WITH_WAITERS_SECONDS = 2.5
-#: While the application waits, a long TTL is renewed this often.
-_WAITING_PING_SECONDS = 10 / 3
 #: The pause before a loop enters again after a refusal that passes.
 _REENTER_SECONDS = 0.5
-#: One more than the protocol asks for. A renewal waits three times for the GIL, and once more
-#: whenever a busy machine interrupts it. This leaves time for five waits of a tenth of the TTL.
-_RENEWALS_PER_TTL = 4
 #: A thread that was kept from running renews earlier, by this multiple of that time.
 _HURRY = 4
 #: How long a closed client tries to revoke its lease.
@@ -84,7 +72,9 @@ CLOSE_SECONDS = 2.0
 
 class Phase(Enum):
     IDLE = auto()
-    PAUSED = auto()
+    #: There is no stream. Attempts connect, race or back off.
+    SEARCHING = auto()
+    #: The stream has sent Open, or has won its race, and waits for Attached.
     ATTACHING = auto()
     ATTACHED = auto()
     FINISHED = auto()
@@ -109,18 +99,13 @@ class _Request:
 class _Stream:
     """The state that ends with a stream."""
 
-    number: int
+    attempt: Attempt | None = None
     #: When the unanswered Open, Attach or Ping was sent.
-    sent_at: float | None
-    only_keeps: bool = False
+    sent_at: float | None = None
+    heard_at: float = -inf
     has_old_password: bool = False
     is_overdue: bool = False
     move_until: float = -inf
-    #: If it breaks, the clients of its member attach over so many seconds.
-    spread: float = 0
-    #: The cluster has no quorum without its member.
-    stays: bool = False
-    attached_at: float = inf
     close_sent: bool = False
     #: The ids that were reported before Attached.
     named: set[int] = field(default_factory=set)
@@ -134,11 +119,13 @@ class _Stream:
 
 
 class Machine:
-    """One client's session, and its successors. `jitter`, from 0 to 1, spreads the retries."""
+    """One client's session, and its successors."""
 
-    def __init__(self, settings: Settings, owner: str, jitter: float) -> None:
+    def __init__(self, settings: Settings, owner: str, search: Search) -> None:
         self.phase = Phase.IDLE
-        self._settings, self._owner, self._jitter = settings, owner, jitter
+        #: The latest granted TTL, and the asked one before that. Any thread may read it.
+        self.ttl = settings.ttl
+        self._settings, self._owner, self._search = settings, owner, search
         self._now = -inf
         self._actions: list[Action] = []
         self._requests: dict[int, _Request] = {}
@@ -149,22 +136,22 @@ class Machine:
         #: When the work under each granted request last reported progress, oldest first.
         self._progress: OrderedDict[int, float] = OrderedDict()
         self._lease = self._epoch = self._last_id = self._last_ping = 0
-        self._ttl = settings.ttl
         self._renewed_at = -inf
-        self._stream = _Stream(0, None)
-        self._failures = self._silences = 0
-        self._moves = Moves(settings.listed_order)
-        self._retry_at = -inf
-        #: Whether the pause until then is only for the sake of other clients.
-        self._is_resting = False
+        #: How long the latest answer to an Open, Attach or Ping has taken.
+        self._took = 0.0
+        self._stream = _Stream()
         self._reenter_at = inf
-        #: Since when the application has been waiting without any message from the member.
+        #: Since when a request has had no answer, and the member has sent nothing.
         self._expecting_since = inf
         #: By id, the released handles that may still have places; and by handle, their receipts.
         self._leaving: dict[int, int] = {}
         self._receipts: dict[int, list[int]] = {}
         self._closing = False
         self._close_by = inf
+
+    @property
+    def stream(self) -> Attempt | None:
+        return self._stream.attempt
 
     def step(self, now: float, event: Event, starved: float = 0) -> list[Action]:
         """Applies an event at the time `now`, and returns what to do, in order.
@@ -173,9 +160,9 @@ class Machine:
         """
         self._now, self._actions = now, []
         self._stream.starved += starved
+        self._search.excuse(starved)
         self._expire()
-        if self._is_resting and isinstance(event, Acquire | Use | Release | Relax | Shutdown):
-            self._retry_at = now
+        self._steer()
         match event:
             case Acquire() | Use():
                 self._begin(event)
@@ -188,57 +175,30 @@ class Machine:
             case Progress(handle) if handle in self._progress:
                 self._progress[handle] = now
                 self._progress.move_to_end(handle)
-            case Found(only_keeps) if self.need():
-                self._connect(only_keeps)
-            case Missed(error):
-                self._miss(error)
-            case Received(stream, message) if self._is_current(stream):
-                self._expecting_since = inf
-                self._receive(message)
-            case Failed(stream, error, stays) if self._is_current(stream):
-                self._fail(error, 0 if stays else self._rest(error))
+            case Found(attempt) if attempt in self._search.attempts:
+                self._connect(attempt)
+            case Received(attempt, message):
+                if attempt in self._search.attempts and not isinstance(message, pb.Move):
+                    self._take(attempt)
+                if attempt is self.stream:
+                    self._stream.heard_at, self._expecting_since = now, inf
+                    self._receive(attempt, message)
+            case Failed(attempt) if attempt is self.stream or attempt in self._search.attempts:
+                self._fail(attempt, event.error, event.stays)
             case Reconfigure(settings):
                 self._settings = settings
-                self.phase = Phase.PAUSED if self.phase is Phase.IDLE else self.phase
+                self.phase = Phase.SEARCHING if self.phase is Phase.IDLE else self.phase
             case NewPassword():
                 self._stream.has_old_password = self.phase is Phase.ATTACHED
             case Replaced():
                 self._give_up()
             case Shutdown():
                 self._closing = True
+                self._search.reset_backoff(now)
                 self._fail_waiters(errors.Closed("the client is closed"))
                 self._lose_all(Cause.CLOSED)
         self._advance()
         return self._actions
-
-    def need(self) -> Need | None:
-        """Returns why the session wants a new stream after the latest step."""
-        stream = self._stream
-        if self._now >= self._stalled_at():
-            return None
-        if stream.is_overdue and self._holding:
-            return Need.REPLACE
-        if stream.is_overdue or (self.phase is Phase.PAUSED and self._now >= self._retry_at):
-            return Need.ATTACH if self._lease else Need.OPEN
-        if self.phase is not Phase.ATTACHED or stream.close_sent:
-            return None
-        if self._now < stream.move_until:
-            return Need.MOVE
-        is_blocked = stream.only_keeps and self._unentered()
-        return Need.LOGIN if is_blocked or stream.has_old_password else None
-
-    def is_patient(self) -> bool:
-        """Whether the session lacks a stream, and no hold depends on finding one soon."""
-        return self.need() in (Need.OPEN, Need.ATTACH) and not self._holding
-
-    def head_start(self, running: int, addresses: int) -> float:
-        """Returns how long the latest of the `running` attempts has before another joins them."""
-        if not self._holding:
-            return head_start(self._ttl, running)
-        suspects_proxy = addresses < FEWEST_MEMBERS and (self._stream.is_overdue or running > 1)
-        has_waiters = len(self._requests) > len(self._holding)
-        left = self._usable_until() - self._now
-        return head_start_of_holder(self._ttl, left, suspects_proxy, has_waiters)
 
     def expiry_cause(self) -> Cause:
         """Returns why the holds end if the session is not renewed again."""
@@ -247,58 +207,49 @@ class Machine:
     def deadline(self) -> float:
         """Returns when `step` is due even without an event."""
         times = [self._close_by, self._silent_at(), self._reenter_at]
+        times.append(self._search.due_at(self._holds_end()))
         if self._holding:
             times.append(self._usable_until())
         if self._lease:
             times.append(max(self._stalled_at(), self._until()))
-        if self._now < self._stalled_at():
-            if self.phase is Phase.PAUSED and self._now < self._retry_at:
-                times.append(self._retry_at)
-            elif self.phase is Phase.ATTACHED and self._stream.sent_at is None:
-                times.append(self._ping_at())
+        if self._search.need is Need.MOVE:
+            times.append(self._stream.move_until)
+        if self._may_ping():
+            times.append(self._ping_at())
         return min(times)
 
     # Time.
 
     def _until(self) -> float:
-        return self._renewed_at + _TRUSTED * self._ttl
+        return self._renewed_at + _TRUSTED * self.ttl
 
     def _usable_until(self) -> float:
-        return self._until() - min(self._settings.grace, self._ttl / 2)
+        return self._until() - self._settings.grace_for(self.ttl)
+
+    def _holds_end(self) -> float | None:
+        return self._usable_until() if self._holding else None
+
+    def _may_ping(self) -> bool:
+        is_free = self.phase is Phase.ATTACHED and self._stream.sent_at is None
+        return is_free and self._now < self._stalled_at()
 
     def _ping_at(self) -> float:
-        usual = self._renewed_at + self._ttl / _RENEWALS_PER_TTL - _HURRY * self._stream.starved
-        quiet_at = self._expecting_since + self._settings.patience / 2
-        return min(usual, max(self._renewed_at + _WAITING_PING_SECONDS, quiet_at))
+        usual = self._renewed_at + timing.ping_interval(self.ttl) - _HURRY * self._stream.starved
+        patience = self._settings.patience
+        return min(usual, max(self._renewed_at + patience, self._expecting_since + patience / 2))
 
     def _silent_at(self) -> float:
-        if (sent_at := self._stream.sent_at) is None or self._stream.is_overdue:
+        stream = self._stream
+        if (since := stream.sent_at) is None or stream.is_overdue:
             return inf
-        rounds = self._silences // len(self._settings.endpoints)
-        due = self._overdue_at(sent_at, rounds)
-        if self._ttl / 6 > (patience := self._settings.patience):
-            # A long TTL must not keep a caller at a silent member.
-            due = min(due, max(sent_at, self._expecting_since) + patience * (1 << min(rounds, 8)))
-        due += self._stream.starved
-        if self._stream.stays and not self._closing:
-            due = stay_until(due, self._usable_until(), self._ttl)
-        return due
-
-    def _overdue_at(self, sent_at: float, rounds: int) -> float:
-        patience = max(self._ttl / 6, 0 if self._lease else _OPEN_SECONDS)
-        usual = sent_at + patience * (1 << min(rounds, _MOST_DOUBLINGS))
-        if self.phase is not Phase.ATTACHING or self._closing:
-            return usual
-        if self._silences:
-            # The whole cluster is probably slow, and would not answer another Attach in less time.
-            is_last = self._usable_until() - usual < min(patience, _CROWDED_SECONDS)
-            return max(usual, self._usable_until()) if is_last and self._holding else usual
-        # After an error, all clients of a lost member attach at once. If they gave up early, their
-        # next attempts would keep the cluster overloaded. Time remains to pass a silent minority.
-        latest = self._usable_until() - patience * max(len(self._settings.endpoints) // 2, 1)
-        has_waiters = len(self._requests) > len(self._holding)
-        longest = _CROWDED_WITH_WAITERS_SECONDS if has_waiters else _CROWDED_SECONDS
-        return max(usual, min(sent_at + longest, latest))
+        if self.phase is Phase.ATTACHING:
+            # The answer to Attach has a message for each request, which may be thousands.
+            since = max(since, stream.heard_at)
+        least = timing.slow_answer_limit(self.ttl, self._took, bool(self._holding))
+        usual = since + max(timing.answer_limit(self.ttl), least)
+        # A long TTL must not keep a caller at a silent member.
+        for_caller = max(since, self._expecting_since) + max(self._settings.patience, least)
+        return min(usual, for_caller) + stream.starved
 
     def _stalled_at(self) -> float:
         return next(iter(self._progress.values()), inf) + self._settings.watchdog
@@ -309,14 +260,9 @@ class Machine:
             self._lose_all(Cause.WATCHDOG if is_stalled else Cause.UNCONFIRMED)
         if is_stalled and self._now >= self._until():
             # The work may never return. Its lease is left to expire, and waiters get another.
-            self._fail(errors.SessionEnded(Cause.WATCHDOG.value))
+            self._break(errors.SessionEnded(Cause.WATCHDOG.value))
 
     def _advance(self) -> None:
-        if self._now >= self._silent_at():
-            self._silences += 1
-            self._stream.is_overdue = True
-            self._moves.refill()
-            self._actions.append(Overdue())
         if self._now >= self._reenter_at:
             self._reenter_at = inf
             for request in self._unentered():
@@ -324,30 +270,41 @@ class Machine:
         if self.phase is Phase.ATTACHED:
             self._deliver_grants()
             self._send_commands()
-        if len(self._requests) > len(self._holding) or self._leaving or not self._lease:
+        if self._now >= self._silent_at():
+            self._stream.is_overdue = True
+            self._actions.append(Overdue())
+        if self._closing:
+            self._close()
+        if self._expects_answer():
             self._expecting_since = min(self._expecting_since, self._now)
         else:
             self._expecting_since = inf
-        if self._closing:
-            self._close()
-        if self._now >= self._stalled_at():
-            return
-        if not self._lease and self.need() and not self._is_wanted():
+        if self._need() is Need.OPEN and not self._is_wanted():
             self._disconnect(errors.Silent("no answer in time"))
             self.phase = Phase.IDLE
-        elif self.phase is Phase.ATTACHED and self._stream.sent_at is None:
-            self._ping()
-
-    def _ping(self) -> None:
-        if self._now >= self._ping_at():
+        if self._may_ping() and self._now >= self._ping_at():
             self._last_ping += 1
             self._stream.sent_at, self._stream.starved = self._now, 0
             self._actions.append(Send(pb.Ping(self._last_ping)))
+        self._steer()
+        if self._now >= self._search.due_at(self._holds_end()):
+            self._actions.append(Dial(self._search.start(self._now)))
+
+    def _expects_answer(self) -> bool:
+        stream = self._stream
+        if self.phase is Phase.ATTACHED:
+            return bool(stream.unanswered or self._leaving or stream.close_sent)
+        return self.phase is Phase.ATTACHING and not self._lease
 
     def _confirm(self, sent_at: float) -> None:
+        self._note_wait()
         self._renewed_at, self._stream.sent_at = sent_at, None
         self._stream.is_overdue = False
         self._actions.append(Confirm(self._usable_until()))
+
+    def _note_wait(self) -> None:
+        if self._stream.sent_at is not None:
+            self._took = self._now - self._stream.sent_at
 
     def _close(self) -> None:
         if not self._requests:
@@ -365,82 +322,89 @@ class Machine:
 
     # Streams.
 
-    def _is_current(self, stream: int) -> bool:
-        return stream == self._stream.number and self.phase in (Phase.ATTACHING, Phase.ATTACHED)
+    def _need(self) -> Need | None:
+        stream = self._stream
+        if self._now >= self._stalled_at():
+            return None
+        if stream.is_overdue or self.phase is Phase.SEARCHING:
+            return Need.ATTACH if self._lease else Need.OPEN
+        if self.phase is not Phase.ATTACHED or stream.close_sent:
+            return None
+        if self._now < stream.move_until:
+            return Need.MOVE
+        is_blocked = self._only_keeps() and self._unentered()
+        return Need.LOGIN if is_blocked or stream.has_old_password else None
+
+    def _steer(self) -> None:
+        if self.phase in (Phase.IDLE, Phase.FINISHED):
+            self._search.end()
+        self._search.steer(self._now, self._need(), self.stream.endpoint if self.stream else None)
+
+    def _only_keeps(self) -> bool:
+        return self.stream is not None and self.stream.only_keeps
 
     def _is_wanted(self) -> bool:
         return bool(self._users) or any(not it.token for it in self._requests.values())
 
-    def _connect(self, only_keeps: bool) -> None:
+    def _connect(self, attempt: Attempt) -> None:
+        if not self._lease:
+            # An Open cannot race, so the next one gets twice the time of one that it replaces.
+            self._note_wait()
         self._disconnect(errors.Silent("no answer in time") if self._stream.is_overdue else None)
-        first: pb.Open | pb.Attach = pb.Open(self._owner, self._settings.ttl)
         if self._lease:
-            self._epoch += 1
-            first = pb.Attach(self._lease, self._epoch)
-        self.phase = Phase.ATTACHING
-        self._stream = _Stream(self._stream.number + 1, self._now, only_keeps)
-        self._actions.append(Connect(self._stream.number, first))
+            self.phase = Phase.SEARCHING
+            if self._search.join_race(self._now, attempt):
+                self._epoch += 1
+            self._actions.append(Begin(attempt, pb.Attach(self._lease, self._epoch)))
+        else:
+            attempt.sent_at = attempt.first_sent_at = self._now
+            self._take(attempt)
+            self._actions.append(Begin(attempt, pb.Open(self._owner, self._settings.ttl)))
 
-    def _miss(self, error: HoldfastError) -> None:
-        """The refusal of an attempt never ends a stream that has holds."""
+    def _take(self, attempt: Attempt) -> None:
+        self._search.suspend()
+        self.phase, self._stream = Phase.ATTACHING, _Stream(attempt, attempt.sent_at)
+
+    def _fail(self, attempt: Attempt, error: HoldfastError, stays: bool = False) -> None:
+        """The refusal of an attempt never ends a stream that works or has holds."""
+        search, holds_end = self._search, self._holds_end()
+        search.fail(self._now, attempt, error, stays=stays, ttl=self.ttl, holds_end=holds_end)
         self._stream.has_old_password = False
-        if isinstance(error, errors.Unavailable) and not isinstance(error, errors.SessionEnded):
+        if attempt is self.stream:
+            self._break(error)
+        elif isinstance(error, errors.Unavailable) and not isinstance(error, errors.SessionEnded):
             return
-        if self.need() is Need.LOGIN:
+        elif search.need is Need.LOGIN:
             for request in self._unentered():
                 self._fail_waiter(request, error)
-        elif self.need() in (Need.OPEN, Need.ATTACH):
-            self._fail(error)
+        elif search.need is not Need.MOVE and not (self.stream and self._holding):
+            self._break(error)
 
     def _disconnect(self, error: HoldfastError | None) -> None:
-        if self._is_current(self._stream.number):
-            self._actions.append(Disconnect(error))
-            self._stream = _Stream(self._stream.number, None)
+        if self.stream:
+            self._actions.append(Disconnect(self.stream, error))
+        self._stream = _Stream()
 
-    def _fail(self, error: HoldfastError, rest_seconds: float = 0) -> None:
-        if self._now - self._stream.attached_at >= _LONGEST_PAUSE_SECONDS:
-            self._failures = 0
+    def _break(self, error: HoldfastError) -> None:
         self._disconnect(error)
-        endpoints = len(self._settings.endpoints)
-        self._moves.refill()
-        self._failures += 1
-        self.phase, self._retry_at = Phase.PAUSED, self._now
-        if self._failures > endpoints:
-            pause = _FIRST_PAUSE_SECONDS * (1 << min(self._failures - endpoints - 1, 10))
-            pause = min(pause, _LONGEST_PAUSE_SECONDS, self._ttl / 12)
-            self._retry_at += pause * (1 - self._jitter / 2)
-        rest_until = self._now + rest_seconds
-        self._is_resting = rest_until > self._retry_at
-        self._retry_at = max(self._retry_at, rest_until)
+        self.phase = Phase.SEARCHING
         if isinstance(error, errors.SessionEnded):
             self._end_session()
         elif isinstance(error, errors.PermissionDenied | errors.Unauthenticated):
             self._fail_waiters(error)
-            if self._holding:
-                self._retry_at = self._now + min(_LONGEST_PAUSE_SECONDS, self._ttl / 12)
-            else:
+            if not self._holding:
                 self.phase = Phase.IDLE
         elif not isinstance(error, errors.Unavailable) and not self._lease:
             self._fail_waiters(error)
-
-    def _rest(self, error: HoldfastError) -> float:
-        if not isinstance(error, errors.Unavailable) or isinstance(error, errors.SessionEnded):
-            return 0
-        if self._stream.sent_at is not None:
-            return 0
-        expects_answer = len(self._requests) > len(self._holding) or self._leaving or self._closing
-        if expects_answer or any(it.relaxing for it in self._requests.values()):
-            return 0
-        latest = min(self._ping_at(), self._usable_until() - self._ttl / 3)
-        return rest(self._stream.spread, self._ttl / _RENEWALS_PER_TTL, latest - self._now)
 
     def _give_up(self) -> None:
         why = pb.Lost(reason="another cluster has replaced its own")
         for handle in sorted(self._holding):
             self._lose(self._requests[handle], Cause.SESSION_ENDED, why)
         # A late answer of the old cluster must not attach a client that has followed the new one.
+        self._search.end()
         if self.phase is Phase.ATTACHING or self._stream.is_overdue:
-            self._fail(errors.Unavailable(why.reason))
+            self._break(errors.Unavailable(why.reason))
 
     def _end_session(self) -> None:
         self._lose_all(Cause.SESSION_ENDED)
@@ -451,12 +415,12 @@ class Machine:
         self._progress.clear()
         self._lease, self._renewed_at = 0, -inf
 
-    def _attached(self, message: pb.Attached, sent_at: float) -> None:
+    def _attached(self, attempt: Attempt, message: pb.Attached) -> None:
         if not message.lease or message.ttl_seconds <= 0:
-            self._fail(errors.Unavailable("the answer names no lease"))
+            self._fail(attempt, errors.Unavailable("the answer names no lease"))
             return
-        self.phase, self._stream.attached_at = Phase.ATTACHED, self._now
-        self._lease, self._ttl = message.lease, message.ttl_seconds
+        self._search.succeed(self._now)
+        self.phase, self._lease, self.ttl = Phase.ATTACHED, message.lease, message.ttl_seconds
         self._epoch = max(self._epoch, message.epoch)
         self._have_left(*(self._leaving.keys() - self._stream.named))
         for unwanted in sorted(self._stream.named - self._by_id.keys()):
@@ -473,8 +437,8 @@ class Machine:
             else:
                 self._enter(request)
         self._stream.named.clear()
-        self._confirm(sent_at)
-        self._actions.append(Ready(self._lease))
+        self._confirm(attempt.first_sent_at)
+        self._actions.append(Ready(attempt, self._lease))
 
     # Commands.
 
@@ -488,10 +452,10 @@ class Machine:
             self._requests[event.handle] = _Request(event)
             self._enter(self._requests[event.handle])
         if self.phase is Phase.IDLE:
-            self.phase = Phase.PAUSED
+            self.phase = Phase.SEARCHING
 
     def _enter(self, request: _Request) -> None:
-        if self.phase is Phase.ATTACHED and not self._stream.only_keeps:
+        if self.phase is Phase.ATTACHED and not self._only_keeps():
             self._last_id += 1
             request.id = self._last_id
             self._by_id[request.id] = request
@@ -558,31 +522,26 @@ class Machine:
 
     # Answers.
 
-    def _receive(self, message: pb.Response) -> None:
+    def _receive(self, attempt: Attempt, message: pb.Response) -> None:
         sent_at = self._stream.sent_at
         match message:
             case pb.Attached():
-                if self.phase is Phase.ATTACHING and sent_at is not None:
-                    self._attached(message, sent_at)
+                if self.phase is Phase.ATTACHING:
+                    self._attached(attempt, message)
             case pb.Renewed(ping):
                 is_due = self.phase is Phase.ATTACHED and not self._stream.close_sent
                 if is_due and ping == self._last_ping and sent_at is not None:
-                    self._failures = self._silences = 0
                     was_overdue = self._stream.is_overdue
                     self._confirm(sent_at)
                     if was_overdue:
-                        self._actions.append(Ready(self._lease))
+                        self._actions.append(Ready(attempt, self._lease))
             case pb.Move(stopping):
-                until = self._moves.obey_until(self._now, stopping)
-                self._stream.move_until = max(self._stream.move_until, until)
-            case pb.KeepSpare(spread_ms):
-                self._stream.spread = spread_ms / 1000
-            case pb.Stay(needed):
-                self._stream.stays = needed
+                if stopping and self._now >= self._stream.move_until:
+                    self._stream.move_until = self._now + timing.MOVE_SECONDS
             case pb.Closed():
-                self._fail(errors.SessionEnded("the session is closed"))
+                self._fail(attempt, errors.SessionEnded("the session is closed"))
             case pb.Refused() if doubt := refusals.doubt(message):
-                self._fail(doubt)
+                self._fail(attempt, doubt)
             case _:
                 self._stream.unanswered.pop(message.id, None)
                 if self.phase is Phase.ATTACHING:

@@ -194,16 +194,6 @@ class Move:
     stopping: Annotated[bool, 1] = False
 
 
-@dataclass(frozen=True)
-class KeepSpare:
-    spread_ms: Annotated[int, 1] = 0
-
-
-@dataclass(frozen=True)
-class Stay:
-    needed: Annotated[bool, 1] = False
-
-
 # Locks/Watch, and proto/holdfast/v1/elections.proto.
 
 
@@ -422,7 +412,7 @@ class KeyWatchResponse:
 # The members of the two oneofs, in the order of their field numbers.
 Request = Open | Attach | Ping | Enter | Leave | Relax | Close
 Answer = Queued | Granted | Busy | Refused | Relaxed | Asked | Lost | Left
-Response = Attached | Renewed | Answer | Closed | Move | KeepSpare | Stay
+Response = Attached | Renewed | Answer | Closed | Move
 
 _REQUESTS = {kind: number for number, kind in enumerate(get_args(Request), 1)}
 _RESPONSES: dict[int, type[Response]] = dict(enumerate(get_args(Response), 1))
@@ -434,7 +424,7 @@ def encode_request(request: Request) -> bytes:
 
 
 def decode_response(data: bytes) -> Response | None:
-    """Returns the content of a SessionResponse, or None if a later release has added its kind."""
+    """Returns the content of a SessionResponse, or None for a kind that this client ignores."""
     for number, raw in _codec.split(data):
         if number in _RESPONSES and isinstance(raw, bytes):
             return _codec.decode(_RESPONSES[number], raw)

@@ -100,11 +100,11 @@ class Call(Generic[A]):
             attempts=whole("attempts", limit, MOST_ATTEMPTS),
             owner=engine.session.owner,
             retention_seconds=math.ceil(_optional_seconds("retention", retention)),
-            ttl_seconds=engine.settings.ttl,
+            ttl_seconds=engine.ttl(),
         )
         self._request = spec(wait, want(name, value=_LOCK_VALUE))
         self._pause = _optional_seconds("retry_pause", retry_pause)
-        usual_wait = default_wait(attempts, engine.settings.ttl, self._pause)
+        usual_wait = default_wait(attempts, engine.ttl(), self._pause)
         self._wait = usual_wait if wait is None else wait
         self._deadline = _clock.now() + self._wait
         #: What `begin` has found, and the number of that attempt or success.
@@ -262,6 +262,8 @@ class Call(Generic[A]):
 
     def _start(self) -> Iterator[Wait]:
         ticket = self.attempt._ticket
+        # The call may have begun before the cluster granted a TTL.
+        self._terms = replace(self._terms, ttl_seconds=self._engine.ttl())
         ledger = Ledger(self._terms, ticket.token, self._earlier_tokens)
         self._earlier_tokens += (ticket.token,)
         self._recorder = Recorder(self.attempt, ledger)

@@ -125,13 +125,13 @@ class Passwords:
         if line == self._newest:
             self._refused = line
 
-    def note_lockout(self, refusal: str) -> errors.HoldfastError:
+    def note_lockout(self, refusal: str, ttl: int) -> errors.HoldfastError:
         """The cluster refuses all lines. Returns the error for callers, which passes for a TTL."""
         if self.path and self._has_worked:
             if not (lockout := self._lockout):
                 lockout = self._lockout = time.monotonic(), refusal
                 self._backoff = _Backoff()
-            if time.monotonic() < lockout[0] + self._settings.ttl:
+            if time.monotonic() < lockout[0] + ttl:
                 return errors.NotApplied(PASSING_REFUSAL)
         return errors.Unauthenticated(f"cannot log in as {self._settings.user!r}: {refusal}")
 

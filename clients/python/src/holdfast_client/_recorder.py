@@ -130,7 +130,7 @@ class Recorder:
             while not await engine.calls.loop.until(task.ended, task.is_done, CHECK_SECONDS):
                 self._ticket.progress()
                 if engine.is_closing:
-                    deadline = min(deadline, _clock.now() + engine.settings.grace + CLOSE_SECONDS)
+                    deadline = min(deadline, _clock.now() + engine.grace() + CLOSE_SECONDS)
                 if _clock.now() >= deadline:
                     raise self._trouble
             task.result()

@@ -1,8 +1,9 @@
 """Opens connections, and only to members of the client's own cluster.
 
-Each new connection first asks for the member's cluster, before any password is sent. A *census*
-asks all addresses of all endpoints: at the start, and in each round of an *inquiry*, which decides
-whether another cluster has replaced the client's own. docs/reference/clients.md has the rules.
+Each call names the cluster. Before an Open or a password, a connection is also *verified*: it asks
+for the member's cluster. A *census* asks all addresses of all endpoints: at the start, and in each
+round of an *inquiry*, which decides whether another cluster has replaced the client's own.
+docs/reference/clients.md has the rules.
 
 It runs on the session's thread.
 """
@@ -10,7 +11,6 @@ It runs on the session's thread.
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
 
 from . import _errors as errors
 from . import _messages as pb
@@ -20,7 +20,6 @@ from ._events import Events
 from ._home import has_majority, is_same
 from ._http2 import Connection
 from ._loop import Loop, Task
-from ._needs import FEWEST_MEMBERS
 from ._settings import Endpoint, Settings
 from ._waiting import Changes
 
@@ -30,10 +29,6 @@ _STRAGGLERS = 1 / 50
 _MAJORITY = 1 / 5
 #: A sole address may be a proxy. The start asks it so often, and needs most of the answers.
 _SOLE_QUESTIONS = 5
-#: A proxy may give the question of a new connection to a member that hangs. So it is asked up to so
-#: many times, after a pause each. More would multiply the load of overlapping attempts.
-_PROXY_QUESTIONS = 2
-_QUESTION_PAUSE_SECONDS = 0.2
 #: The connections of the first census serve the attempts of a slow start for so long, or until the
 #: session is attached or a call has its connection.
 _UNUSED_SECONDS = 5.0
@@ -41,8 +36,7 @@ _UNUSED_SECONDS = 5.0
 #: election, during which a proxy's health check may leave only the stray member.
 _INQUIRY_ROUNDS = 16
 _ROUND_PAUSE_SECONDS = 0.5
-#: Longer than the session's pauses. If each of its attempts started an inquiry, a balancer could
-#: give the true member to every inquiry, and the stray one to every attempt.
+#: An inquiry connects to every address, so not every retry of a call may start one.
 _PAUSE_AFTER_FAILURE_SECONDS = 1.5
 
 
@@ -60,6 +54,9 @@ class Route:
         self._inquiry: Task[None] | None = None
         #: During an inquiry, the addresses that have reached the client's own cluster.
         self._at_home: set[Address] = set()
+        #: Whether the next foreign answer starts no inquiry. If each did, a balancer could give the
+        #: true member to every inquiry, and the foreign one to every attempt.
+        self._skips_inquiry = False
         self._census: Task[None] | None = None
         #: Why endpoints have not answered at the start. The first connection skips them.
         self._absent: dict[Endpoint, HoldfastError] = {}
@@ -71,8 +68,12 @@ class Route:
         """Returns them in this client's order. Any thread may call this."""
         return self.dialer.in_order(self.settings.endpoints)
 
+    def addresses(self) -> dict[Endpoint, int]:
+        """Returns how many each endpoint has, in this client's order."""
+        return {endpoint: self.dialer.count_addresses(endpoint) for endpoint in self.endpoints()}
+
     def count_addresses(self) -> int:
-        return sum(map(self.dialer.count_addresses, self.settings.endpoints))
+        return sum(self.addresses().values())
 
     def is_home(self, connection: Connection) -> bool:
         return self.home is not None and is_same(connection.cluster, self.home)
@@ -81,11 +82,13 @@ class Route:
         """An attached session proves that its cluster still serves."""
         self._is_attached = is_attached
         if is_attached:
+            self._skips_inquiry = False
             self.close_unused()
         if is_attached and self._inquiry:
             self._inquiry.cancel()
 
-    async def connect(self, endpoint: Endpoint, other_than: Address | None = None) -> Connection:
+    async def resolve(self, endpoint: Endpoint) -> list[Address]:
+        """Returns its addresses in turn, once the client's cluster is known."""
         if self.home is None:
             if self._census is None or self._census.is_done():
                 self._census = Task(self.loop, self._find_home())
@@ -96,48 +99,55 @@ class Route:
                 raise self._absent.get(endpoint) or errors.NotApplied("no answer in time")
         if error := self._absent.pop(endpoint, None):
             raise error
+        return await self.dialer.addresses(endpoint)
+
+    async def connect(self, endpoint: Endpoint, addresses: list[Address]) -> Connection:
+        """Either `verify` it, or pass its first answer to `note_home` or `note_foreign`."""
+        # Now, because the next attempt may start before this one has ended.
+        self.dialer.avoid(addresses[0])
+        unused = self._take_unused((endpoint, addresses[0]))
+        connection = unused or await self._dial(endpoint, addresses)
+        self.dialer.avoid(connection.address)
+        return connection
+
+    async def verify(self, connection: Connection) -> None:
+        """Raises unless a member of the client's cluster has answered on it, now or earlier."""
         try:
-            connection = await self._unused_or_new(endpoint, other_than)
+            name = connection.cluster if connection.is_verified else await _ask(connection)
         except errors.Unsupported as error:
-            self._note_stray(endpoint, "etcd")
+            self._note_stray(connection.endpoint, "etcd")
             raise errors.NotApplied(str(error)) from None
         except (errors.Unauthenticated, errors.PermissionDenied, errors.Refused) as error:
             # No member refuses the question, and the refusal of a proxy may pass.
             raise errors.NotApplied(str(error)) from None
-        self.dialer.avoid(connection.address)
-        name = connection.cluster
-        if is_same(name, self.home):
-            self.home = max(self.home, name, key=len)
+        assert self.home
+        if not is_same(name, self.home):
+            connection.retire()
+            self.note_foreign(connection, name)
+            raise errors.NotApplied(f"it belongs to the cluster {name}, not to {self.home}")
+        connection.cluster, self.home = name, max(self.home, name, key=len)
+        self.note_home(connection)
+
+    def note_home(self, connection: Connection) -> None:
+        """Records that the cluster which the connection names has answered on it."""
+        connection.is_verified = True
+        if self.is_home(connection):
             self._absent.clear()
-            return connection
-        connection.retire()
-        self._note_stray(endpoint, name)
-        if not self._is_attached and not self._is_inquiring():
+            if self._is_inquiring():
+                self._at_home.add(connection.address)
+
+    def note_foreign(self, connection: Connection, name: str) -> None:
+        """Records that a member of the cluster `name` has answered on it."""
+        if self.home and is_same(name, self.home):
+            # The client has followed that cluster since it made the call.
+            return
+        self._note_stray(connection.endpoint, name)
+        if self._is_attached or self._is_inquiring():
+            return
+        if not self._skips_inquiry:
             self._at_home.clear()
             self._inquiry = Task(self.loop, self._inquire(name))
-        raise errors.NotApplied(f"it belongs to the cluster {name}, not to {self.home}")
-
-    async def reaches_home(self, idle: Connection) -> bool:
-        """Asks an idle connection for its cluster again. Use it further only if this is true."""
-        self.dialer.avoid(idle.address)
-        idle.cluster = "?"
-        try:
-            await _question(idle, 1)
-        except errors.OtherCluster as answer:
-            idle.cluster = answer.cluster
-        except HoldfastError:
-            return False
-        return self.is_home(idle)
-
-    async def _unused_or_new(self, endpoint: Endpoint, other_than: Address | None) -> Connection:
-        addresses = [it for it in await self.dialer.addresses(endpoint) if it != other_than]
-        if not addresses:
-            raise errors.NotApplied("it has no other address")
-        # Now, because the next attempt may start before this one has ended.
-        self.dialer.avoid(addresses[0])
-        questions = _PROXY_QUESTIONS if self.count_addresses() < FEWEST_MEMBERS else 1
-        unused = self._take_unused((endpoint, addresses[0]))
-        return unused or await self.identify(endpoint, addresses, questions)
+        self._skips_inquiry = False
 
     def _keep_unused(self, connection: Connection) -> None:
         if self._census and not self._census.is_done():
@@ -160,25 +170,22 @@ class Route:
         await self.loop.sleep(_UNUSED_SECONDS)
         self.close_unused()
 
-    async def identify(
-        self, endpoint: Endpoint, addresses: list[Address], questions: int = 1
-    ) -> Connection:
-        """Returns a connection whose `cluster` is set. Raises `Unsupported` for etcd."""
+    async def _dial(self, endpoint: Endpoint, addresses: list[Address]) -> Connection:
         connection = Connection(self.loop, endpoint, *await self.dialer.dial(endpoint, addresses))
+        connection.cluster = self.home or connection.cluster
+        return connection
+
+    async def identify(self, endpoint: Endpoint, address: Address) -> Connection:
+        """Returns a connection whose `cluster` is its member's. Raises `Unsupported` for etcd."""
+        connection = await self._dial(endpoint, [address])
         try:
-            with suppress(errors.InvalidArgument):
-                await _question(connection, questions)
-            # Before release 0.4.0, only this call has the id and needs no login.
-            answer = await connection.call(pb.TXN, pb.Empty(), pb.TxnResponse)
-            connection.cluster = f"{(answer.header or pb.Header()).cluster_id % 2**64:x}"
-        except errors.OtherCluster as other:
-            connection.cluster = other.cluster
+            connection.cluster, connection.is_verified = await _ask(connection), True
         except BaseException:
             connection.retire()
-            self.dialer.avoid(connection.address)
+            self.dialer.avoid(address)
             raise
-        if self.home and self._is_inquiring() and is_same(connection.cluster, self.home):
-            self._at_home.add(connection.address)
+        if self._is_inquiring() and self.is_home(connection):
+            self._at_home.add(address)
         return connection
 
     async def _find_home(self) -> None:
@@ -222,6 +229,7 @@ class Route:
     async def _inquire(self, other: str) -> None:
         for _ in range(_INQUIRY_ROUNDS):
             if not await self._run_round(other):
+                self._skips_inquiry = True
                 await self.loop.sleep(_PAUSE_AFTER_FAILURE_SECONDS)
                 return
             await self.loop.sleep(_ROUND_PAUSE_SECONDS)
@@ -248,21 +256,19 @@ class Route:
             self._events.emit(logging.WARNING, "stray_endpoint", text, endpoint=endpoint.address)
 
 
-async def _question(connection: Connection, times: int) -> None:
-    """Raises the first answer to the question for the cluster, which it asks at most `times`."""
-    loop, answered = connection.loop, Changes()
-    asked: list[Task[pb.Empty]] = []
+async def _ask(connection: Connection) -> str:
+    """Returns the name of the member's cluster. The connection must have no other calls."""
+    named, connection.cluster = connection.cluster, "?"
     try:
-        while not any(map(Task.is_done, asked)):
-            question = connection.call("/holdfast.v1.Locks/Get", pb.Empty(), pb.Empty)
-            asked.append(Task(loop, question))
-            asked[-1].ended.listeners.add(answered.notify)
-            pause = _QUESTION_PAUSE_SECONDS if len(asked) < times else inf
-            await loop.until(answered, lambda: any(map(Task.is_done, asked)), pause)
-        next(filter(Task.is_done, asked)).result()
+        with suppress(errors.InvalidArgument):
+            await connection.call("/holdfast.v1.Locks/Get", pb.Empty(), pb.Empty)
+        # Before release 0.4.0, only this call has the id and needs no login.
+        answer = await connection.call(pb.TXN, pb.Empty(), pb.TxnResponse)
+        return f"{(answer.header or pb.Header()).cluster_id % 2**64:x}"
+    except errors.OtherCluster as other:
+        return other.cluster
     finally:
-        for task in asked:
-            task.cancel()
+        connection.cluster = named
 
 
 class _Census:
@@ -318,7 +324,7 @@ class _Census:
             for found in list(self.answers[endpoint]) * self._times:
                 self._start(endpoint, found)
             return
-        connection = await self._route.identify(endpoint, [address])
+        connection = await self._route.identify(endpoint, address)
         self._dispose(connection)
         self.answers[endpoint][address] = connection.cluster
         self.named.append((endpoint, connection.cluster))

@@ -1,114 +1,209 @@
-"""The search for a session's next stream. Attempts overlap, and the first that is ready wins."""
+"""The search for a session's next stream, as pure rules: when and where an attempt begins.
 
-import random
+    attempt --connected--> sends Attach --first response--> the session's stream
+       |                        |
+       +--- fails: the next address at once, or a backoff after a round
+       +--- is slow: it continues, and another joins it after the hedging delay
+
+The attempts that send the same Attach are a *race*. The cluster applies at most one of them.
+"""
+
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
 from math import inf
 
-from ._lines import Line
-from ._loop import Routine, Task
-from ._machine import Machine
-from ._needs import Need
-from ._route import Route
+from . import _errors as errors
+from . import _timing as timing
 from ._settings import Endpoint
-from ._waiting import Changes
 
-#: A further attempt waits while so many run. A holder behind a proxy has time for fewer.
-_MOST_ATTEMPTS = 16
-#: Once each endpoint has failed, the pause after a failure doubles between these.
-_FIRST_PAUSE_SECONDS = 0.02
-_LONGEST_PAUSE_SECONDS = 0.5
+#: The size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
+FEWEST_MEMBERS = 3
+#: A proxy may choose a hung member again and again, so this many attempts can run through it.
+_MOST_PROXIED_ATTEMPTS = 8
+
+
+class Need(Enum):
+    """Why a session wants a new stream. One that exists serves until an attempt is connected."""
+
+    #: There is no session yet.
+    OPEN = auto()
+    #: The stream has broken, or its answer is late.
+    ATTACH = auto()
+    #: The member is about to stop.
+    MOVE = auto()
+    #: The stream's token cannot enter the requests that wait, or is from a former password.
+    LOGIN = auto()
+
+
+@dataclass(eq=False)
+class Attempt:
+    """A way to a member, which may become the session's stream."""
+
+    endpoint: Endpoint
+    need: Need
+    #: Whether its token cannot enter requests.
+    only_keeps: bool = False
+    #: When it has sent its Open or Attach, and when the first attempt of its race has.
+    sent_at: float | None = None
+    first_sent_at: float = -inf
 
 
 class Search:
-    """`run` is the task of a line, and `late` reports one that has used up its head start."""
+    """`addresses` counts those of each endpoint, in this client's order. `chance` is for jitter.
+
+    In all methods, `holds_end` is when the holds are cancelled, or None without holds.
+    """
 
     def __init__(
-        self,
-        route: Route,
-        machine: Machine,
-        run: Callable[[Line], Routine[None]],
-        late: Callable[[Line], None],
+        self, addresses: Callable[[], Mapping[Endpoint, int]], chance: Callable[[], float]
     ) -> None:
-        self._route, self._loop, self._machine = route, route.loop, machine
-        self._run, self._late = run, late
+        self._addresses, self._chance = addresses, chance
         self.need: Need | None = None
-        self._task: Task[None] | None = None
-        self._attempts: dict[Line, Task[None]] = {}
-        self._misses = 0
-        self._missed = Changes()
+        #: The running attempts. The caller ends each that disappears from here.
+        self.attempts: list[Attempt] = []
+        self._began_at = self._latest_at = -inf
+        #: Until then, a broken stream continues this search.
+        self._over_at = -inf
+        #: When the next attempt begins, unless the hedging delay decides that.
+        self._retry_at: float | None = None
+        self._failures_in_round = 0
+        self._is_superseded = False
         #: The index of the endpoint that has the next turn.
         self._turn = 0
-        self._random = random.Random()
+        #: The endpoint of the stream that is to be replaced, and then that of each attempt to move.
+        self._tried: list[Endpoint] = []
 
-    def steer(self, present: Endpoint) -> None:
-        """Starts or ends the search, as the machine needs."""
-        need = self._machine.need()
-        if need is not self.need and {need, self.need} != {Need.ATTACH, Need.REPLACE}:
+    def is_running(self) -> bool:
+        """It also runs while its chosen stream waits for Attached."""
+        return self._over_at == inf
+
+    def steer(self, now: float, need: Need | None, present: Endpoint | None) -> None:
+        """Begins, continues or ends the search. `present` has the stream that it would replace."""
+        if need is self.need:
+            return
+        has_session_ended = (self.need, need) == (Need.ATTACH, Need.OPEN)
+        if self.need and not has_session_ended:
             self.end()
-            self._task = Task(self._loop, self._search(present)) if need else None
-        self.need = need
+        if need is None:
+            return
+        if now >= self._over_at:
+            self.reset_backoff(now)
+        self.need, self.attempts, self._over_at = need, [], inf
+        self._tried = [present] if present else []
+        if present:
+            self._turn_to(present, beyond=1)
+
+    def reset_backoff(self, now: float) -> None:
+        self._began_at, self._retry_at, self._failures_in_round = now, now, 0
+
+    def suspend(self) -> None:
+        """Drops the attempts. The backoff continues if the session needs another stream."""
+        self.need, self.attempts, self._retry_at = None, [], None
+
+    def succeed(self, now: float) -> None:
+        self.suspend()
+        self._over_at = now + timing.STABLE_SECONDS
 
     def end(self) -> None:
-        for task in filter(None, (self._task, *self._attempts.values())):
-            task.cancel()
-        self.need, self._task, self._attempts, self._misses = None, None, {}, 0
+        self.suspend()
+        self._over_at = -inf
 
-    def take(self, line: Line) -> Task[None]:
-        """Ends all other attempts, and returns the task of this one."""
-        task = self._attempts.pop(line)
-        self.end()
-        self.turn_to(line.endpoint, 1)
-        return task
+    def excuse(self, seconds: float) -> None:
+        """The time in which the caller was kept from running is no slowness of an attempt."""
+        self._latest_at += seconds
 
-    def miss(self, line: Line) -> bool:
-        """Notes the failure of a line. Returns whether it was an attempt of this search."""
-        if self._attempts.pop(line, None) is None:
-            return False
-        self._misses += 1
-        self._missed.notify()
-        return True
+    def due_at(self, holds_end: float | None) -> float:
+        """Returns when to `start` the next attempt."""
+        if not self.need or not self._candidates():
+            return inf
+        if self._retry_at is not None:
+            return self._retry_at
+        if not self.attempts:
+            return -inf
+        lasted, left = self._latest_at - self._began_at, _left(holds_end, self._latest_at)
+        return self._latest_at + timing.hedging_delay(lasted, left)
 
-    def turn_to(self, endpoint: Endpoint, beyond: int = 0) -> None:
+    def start(self, now: float) -> Attempt:
+        assert self.need
+        attempt = Attempt(self._candidates()[0], self.need)
+        self.attempts.append(attempt)
+        if self.need is Need.MOVE:
+            self._tried.append(attempt.endpoint)
+        self._latest_at, self._retry_at = now, None
+        self._turn_to(attempt.endpoint, beyond=1)
+        return attempt
+
+    def join_race(self, now: float, attempt: Attempt) -> bool:
+        """Records that it sends Attach. Returns whether that opens a race, with a higher epoch."""
+        racers = self._racers()
+        is_new = self._is_superseded or not racers
+        if is_new:
+            self.attempts = [it for it in self.attempts if it not in racers]
+        attempt.sent_at = now
+        attempt.first_sent_at = now if is_new else racers[0].first_sent_at
+        self.need, self._is_superseded = Need.ATTACH, False
+        return is_new
+
+    def fail(
+        self,
+        now: float,
+        attempt: Attempt,
+        error: errors.HoldfastError,
+        *,
+        stays: bool,
+        ttl: int,
+        holds_end: float | None,
+    ) -> None:
+        """Records the end of an attempt or the stream. If it `stays`, its connection is reused."""
+        has_ended = isinstance(error, errors.SessionEnded)
+        self._turn_to(attempt.endpoint, beyond=0 if stays or has_ended else 1)
+        if attempt in self.attempts:
+            self.attempts.remove(attempt)
+        is_reused = stays and self.is_running() and self.need is not Need.LOGIN
+        if is_reused or (has_ended and self.need is Need.ATTACH):
+            # Neither can repeat: a connection is reused once, and a session ends once.
+            self._retry_at = now
+            return
+        if isinstance(error, errors.Superseded) and self._racers():
+            # Another racer has probably won, and its answer is on the way.
+            self._is_superseded = True
+            return
+        if now >= self._over_at:
+            return
+        self._retry_at = now
+        self._failures_in_round += 1
+        free = 1 if self.need is Need.LOGIN else self._count_addresses() - len(self.attempts)
+        if self._failures_in_round >= free or not isinstance(error, errors.Unavailable):
+            self._failures_in_round = 0
+            pause = timing.backoff(ttl, now - self._began_at, _left(holds_end, now))
+            self._retry_at += timing.with_jitter(pause, self._chance())
+
+    def _racers(self) -> list[Attempt]:
+        return [it for it in self.attempts if it.sent_at is not None]
+
+    def _count_addresses(self) -> int:
+        return sum(self._addresses().values())
+
+    def _candidates(self) -> list[Endpoint]:
+        """Returns the endpoints with room for an attempt: the least busy first, then in turn."""
+        if self.need is Need.LOGIN:
+            return [] if self.attempts else self._tried
+        addresses, is_move = self._addresses(), self.need is Need.MOVE
+        used = Counter(self._tried if is_move else (it.endpoint for it in self.attempts))
+        turn = self._turn % len(addresses)
+        endpoints = [*addresses][turn:] + [*addresses][:turn]
+        endpoints.sort(key=lambda it: used[it] / addresses[it])
+        if is_move or self._count_addresses() >= FEWEST_MEMBERS:
+            return [it for it in endpoints if used[it] < addresses[it]]
+        return endpoints if len(self.attempts) < _MOST_PROXIED_ATTEMPTS else []
+
+    def _turn_to(self, endpoint: Endpoint, beyond: int) -> None:
         # The application may have replaced the list.
-        if endpoint in (endpoints := self._route.endpoints()):
+        if endpoint in (endpoints := list(self._addresses())):
             self._turn = endpoints.index(endpoint) + beyond
 
-    async def _search(self, present: Endpoint) -> None:
-        if self.need in (Need.MOVE, Need.REPLACE):
-            # An earlier search that found nothing may have left the turn with this member.
-            self.turn_to(present, 1)
-        while need := self.need:
-            addresses = self._route.count_addresses()
-            if need is Need.MOVE and self._misses + len(self._attempts) >= addresses - 1:
-                return
-            endpoint = present if need is Need.LOGIN else self._next_endpoint()
-            line = Line(endpoint, need, self._machine.is_patient())
-            self._attempts[line] = Task(self._loop, self._run(line))
-            head_start = self._machine.head_start(len(self._attempts), addresses)
-            if need is Need.LOGIN or len(self._attempts) >= _MOST_ATTEMPTS:
-                head_start = inf
-            if await self._await_miss(head_start):
-                await self._loop.sleep(self._pause())
-            else:
-                self._late(line)
 
-    async def _await_miss(self, seconds: float) -> bool:
-        before = self._misses
-        return await self._loop.until(self._missed, lambda: self._misses > before, seconds)
-
-    def _next_endpoint(self) -> Endpoint:
-        """Returns the next in turn among those with the fewest running attempts."""
-        endpoints = self._route.endpoints()
-        busy = Counter(line.endpoint for line in self._attempts)
-        turns = ((self._turn + step) % len(endpoints) for step in range(len(endpoints)))
-        chosen = min(turns, key=lambda turn: busy[endpoints[turn]])
-        self._turn = chosen + 1
-        return endpoints[chosen]
-
-    def _pause(self) -> float:
-        settings = self._route.settings
-        if (beyond := self._misses - len(settings.endpoints)) < 0:
-            return 0
-        pause = _FIRST_PAUSE_SECONDS * (1 << min(beyond, 10))
-        return min(pause, _LONGEST_PAUSE_SECONDS, settings.ttl / 10) * self._random.uniform(0.5, 1)
+def _left(holds_end: float | None, at: float) -> float | None:
+    return None if holds_end is None else holds_end - at

@@ -16,8 +16,7 @@ from . import _steps as steps
 from ._calls import Calls
 from ._errors import HoldfastError
 from ._events import Events
-from ._lines import Line, Lines
-from ._loop import Task
+from ._lines import Lines
 from ._search import Search
 from ._settings import Endpoint
 from ._waiting import Changes
@@ -40,7 +39,8 @@ class Session:
         self._calls, self._events, self._report = calls, events, report
         self._route, self._loop, settings = calls.route, calls.route.loop, calls.route.settings
         owner = settings.owner or f"{socket.gethostname()}:{os.getpid()}"
-        self.machine = machine.Machine(settings, owner, random.SystemRandom().random())
+        self._search = Search(self._route.addresses, random.Random().random)
+        self.machine = machine.Machine(settings, owner, self._search)
         self.usable_until = -inf
         self.owner = owner
         #: Why holds end if they reach `usable_until`.
@@ -50,14 +50,7 @@ class Session:
         #: Why no session is attached, or None.
         self.trouble: str | None = f"{self.endpoint.address}: no answer yet"
         self.changes = Changes()
-        self._lines = Lines(calls, self._offer, self._receive)
-        self._search = Search(self._route, self.machine, self._run, self._note_late)
-        #: The session's stream, with its task and the machine's number for it.
-        self._line: Line | None = None
-        self._task: Task[None] | None = None
-        self._number = 0
-        #: The attempt that was last offered to the machine.
-        self._found: Line | None = None
+        self._lines = Lines(calls, self.machine, self.step)
         self._refusal: HoldfastError | None = None
         self._is_kept = False
         self._excused = 0.0
@@ -67,11 +60,14 @@ class Session:
     def step(self, event: steps.Event) -> None:
         self._loop.time()
         starved, self._excused = self._loop.excused - self._excused, self._loop.excused
+        if isinstance(event, steps.Failed) and event.attempt in self._search.attempts:
+            self._note_miss(event.attempt.endpoint, str(event.error))
+        was_searching = self._search.is_running()
         for action in self.machine.step(_clock.now(), event, starved):
             self._perform(action)
-        if isinstance(event, steps.Replaced):
-            self._search.end()
-        self._search.steer(self.endpoint)
+        self._lines.end_all_but((self.machine.stream, *self._search.attempts))
+        if was_searching and not self._search.is_running():
+            self._lines.keep(None)
         self.expiry_cause = self.machine.expiry_cause()
 
     def keep(self) -> None:
@@ -111,8 +107,8 @@ class Session:
 
     def _perform(self, action: steps.Action) -> None:
         match action:
-            case steps.Send(message) if self._line and self._line.stream:
-                self._line.stream.send(pb.encode_request(message))
+            case steps.Send(message) if self.machine.stream:
+                self._lines.send(self.machine.stream, message)
             case steps.Confirm(usable_until):
                 self.usable_until = usable_until
             case steps.Resolve(handle, error) if handle == _KEEPER:
@@ -123,42 +119,29 @@ class Session:
                 self._report(action)
             case steps.Notify() | steps.Resolve():
                 self._report(action)
-            case steps.Connect(number, first) if self._found:
-                self._line, self._number = self._found, number
-                self._task = self._search.take(self._line)
-                self.endpoint = self._line.endpoint
-                self._line.first = pb.encode_request(first)
-            case steps.Ready(lease) if self._line:
-                self._lines.adopt(self._line)
-                self._search.turn_to(self.endpoint, 1)
+            case steps.Dial(attempt):
+                if slow := self._search.attempts[:-1]:
+                    self._note_miss(slow[-1].endpoint, "no answer in time")
+                self._lines.start(attempt)
+            case steps.Begin(attempt, first):
+                self.endpoint = attempt.endpoint
+                self._lines.send(attempt, first)
+            case steps.Ready(attempt, lease):
+                self.endpoint = attempt.endpoint
+                self._lines.adopt(attempt)
                 self._ready(lease)
             case steps.Overdue():
                 self._note_trouble(self.endpoint, "no answer in time")
-            case steps.Disconnect(error):
-                self._disconnect(error)
+            case steps.Disconnect(attempt, error) if error:
+                self._note_trouble(attempt.endpoint, str(error))
+                connection = self._lines.connection(attempt)
+                if isinstance(error, errors.Silent) and connection:
+                    self._calls.loop.post(partial(self._calls.abandon, connection))
 
-    async def _run(self, line: Line) -> None:
-        error = await self._lines.run(line, self._line.connection if self._line else None)
-        if self._lines.kept or isinstance(error, errors.SessionEnded):
-            self._search.turn_to(line.endpoint)
-        if line is self._line:
-            self.step(steps.Failed(self._number, error, stays=self._lines.kept is not None))
-        elif self._search.miss(line):
-            if self.trouble:
-                self._note_trouble(line.endpoint, str(error))
-            self.step(steps.Missed(error))
-
-    def _offer(self, line: Line) -> bool:
-        self._found = line
-        self.step(steps.Found(line.only_keeps))
-        return line is self._line
-
-    def _receive(self, response: pb.Response) -> None:
-        self.step(steps.Received(self._number, response))
-
-    def _note_late(self, line: Line) -> None:
-        if self.trouble:
-            self._note_trouble(line.endpoint, "no answer in time")
+    def _note_miss(self, endpoint: Endpoint, error: str) -> None:
+        # An attempt beside a stream that works is no trouble.
+        if self.trouble or not self.machine.stream:
+            self._note_trouble(endpoint, error)
 
     def _ready(self, lease: int) -> None:
         if lease != self.lease:
@@ -170,15 +153,6 @@ class Session:
         text = f"session {lease:x} is attached at {address}"
         self._events.emit(logging.INFO, "connected", text, endpoint=address)
         self.changes.notify()
-
-    def _disconnect(self, error: HoldfastError | None) -> None:
-        if error:
-            self._note_trouble(self.endpoint, str(error))
-        if self._task:
-            self._task.cancel()
-        if isinstance(error, errors.Silent) and self._line and self._line.connection:
-            self._calls.loop.post(partial(self._calls.abandon, self._line.connection))
-        self._task = self._line = None
 
     def _note_trouble(self, endpoint: Endpoint, error: str) -> None:
         is_news = self.trouble is None or not self.lease

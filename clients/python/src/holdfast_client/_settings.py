@@ -12,6 +12,8 @@ from urllib.parse import urlsplit
 from ._errors import InvalidArgument
 from ._password_file import PasswordFile, load
 
+#: What a client asks for if the application has named no TTL. The cluster may grant more.
+_DEFAULT_TTL_SECONDS = 10
 _LEAST_PATIENCE_SECONDS = 2.0
 _LONGEST_OWNER_BYTES = 256
 _LONGEST_TTL_SECONDS = 9_000_000_000
@@ -21,10 +23,11 @@ class Options(TypedDict, total=False):
     """The keyword arguments of `connect` and `Client`. Times are seconds; None means the default.
 
     Attributes:
-        ttl: How long the locks of a dead or silent process stay held. Default 10. The cluster
-            raises it to its minimum.
+        ttl: How long the locks of a dead or silent process stay held. The cluster raises it to its
+            minimum. By default the cluster chooses: 10, or more if its members have
+            `--holdfast-default-session-ttl`.
         grace: How long before the session can expire the work is told to stop. Default a fifth
-            of `ttl`, at most half of it.
+            of the granted TTL. At most half of `ttl`, or 5 without one.
         timeout: The limit for connecting, for a try, and for each read or write. Default 5.
         watchdog: If set, the client stops renewing while any hold has not called `progress()`
             for this long. All its holds are then lost, so that hung work cannot keep a lock.
@@ -38,9 +41,9 @@ class Options(TypedDict, total=False):
             system's. The three files are read again for each connection.
         cert: A PEM file with this client's certificate. Default `ETCDCTL_CERT`.
         key: A PEM file with its key. Default `ETCDCTL_KEY`.
-        listed_order: Tries the endpoints and their addresses in their order, and ignores requests
-            to move for balance. Otherwise the order is random, so that clients spread over the
-            members. Default: whether `HOLDFAST_ENDPOINT_ORDER` is `listed` and not `random`.
+        listed_order: Tries the endpoints and their addresses in their order. Otherwise the order is
+            random, so that clients spread over the members. Default: whether
+            `HOLDFAST_ENDPOINT_ORDER` is `listed` and not `random`.
     """
 
     ttl: int | None
@@ -73,8 +76,9 @@ class Endpoint(NamedTuple):
 @dataclass(frozen=True)
 class Settings:
     endpoints: tuple[Endpoint, ...]
+    #: The TTL to ask for. Times follow the granted one, which `Engine.ttl` returns.
     ttl: int
-    grace: float
+    grace: float | None
     timeout: float
     watchdog: float
     owner: str | None
@@ -89,6 +93,11 @@ class Settings:
     listed_order: bool = False
     #: Where `password` was read from.
     password_file: PasswordFile | None = None
+    #: Whether the application has left the TTL to the cluster.
+    is_default_ttl: bool = False
+
+    def grace_for(self, granted_ttl: int) -> float:
+        return granted_ttl / 5 if self.grace is None else min(self.grace, granted_ttl / 2)
 
     @property
     def patience(self) -> float:
@@ -150,12 +159,11 @@ def resolve(
             raise InvalidArgument(f"{name} must be more than 0 seconds")
         return default if given is None else given
 
-    ttl = duration("ttl", options.get("ttl"), 10)
+    ttl = duration("ttl", options.get("ttl"), _DEFAULT_TTL_SECONDS)
     if ttl > _LONGEST_TTL_SECONDS or ttl != int(ttl):
         raise InvalidArgument(f"ttl must be whole seconds, at most {_LONGEST_TTL_SECONDS}: {ttl}")
     grace = options.get("grace")
-    grace = ttl / 5 if grace is None else seconds("grace", grace)
-    if grace > ttl / 2:
+    if grace is not None and seconds("grace", grace) > ttl / 2:
         raise InvalidArgument(f"grace must be at most half of the ttl of {ttl} s, not {grace}")
     owner = options.get("owner")
     if owner is not None and len(to_bytes("owner", owner)) > _LONGEST_OWNER_BYTES:
@@ -173,6 +181,7 @@ def resolve(
     return Settings(
         endpoints=(),
         ttl=int(ttl),
+        is_default_ttl=options.get("ttl") is None,
         grace=grace,
         timeout=duration("timeout", options.get("timeout"), 5),
         watchdog=duration("watchdog", options.get("watchdog"), math.inf),

@@ -5,6 +5,7 @@ from enum import Enum, auto
 
 from . import _messages as pb
 from ._errors import HoldfastError
+from ._search import Attempt
 from ._settings import Settings
 
 
@@ -63,29 +64,22 @@ class Progress:
 
 @dataclass(frozen=True)
 class Found:
-    """Offers a stream, which `Connect` takes. If it `only_keeps`, its token enters no requests."""
+    """The attempt is connected and has its token. `Begin` follows if it is still needed."""
 
-    only_keeps: bool = False
-
-
-@dataclass(frozen=True)
-class Missed:
-    """An attempt has failed before it was ready."""
-
-    error: HoldfastError
+    attempt: Attempt
 
 
 @dataclass(frozen=True)
 class Received:
-    stream: int
+    attempt: Attempt
     message: pb.Response
 
 
 @dataclass(frozen=True)
 class Failed:
-    stream: int
+    attempt: Attempt
     error: HoldfastError
-    #: Whether the next stream uses the same connection.
+    #: Whether the next attempt uses the same connection.
     stays: bool = False
 
 
@@ -120,7 +114,6 @@ Event = (
     | Relax
     | Progress
     | Found
-    | Missed
     | Received
     | Failed
     | Shutdown
@@ -132,8 +125,13 @@ Event = (
 
 
 @dataclass(frozen=True)
-class Connect:
-    stream: int
+class Dial:
+    attempt: Attempt
+
+
+@dataclass(frozen=True)
+class Begin:
+    attempt: Attempt
     first: pb.Open | pb.Attach
 
 
@@ -144,6 +142,7 @@ class Send:
 
 @dataclass(frozen=True)
 class Ready:
+    attempt: Attempt
     lease: int
 
 
@@ -154,6 +153,7 @@ class Overdue:
 
 @dataclass(frozen=True)
 class Disconnect:
+    attempt: Attempt
     #: None if a stream that works is replaced.
     error: HoldfastError | None
 
@@ -177,4 +177,4 @@ class Resolve:
     error: HoldfastError | None = None
 
 
-Action = Connect | Send | Ready | Overdue | Disconnect | Confirm | Notify | Resolve
+Action = Dial | Begin | Send | Ready | Overdue | Disconnect | Confirm | Notify | Resolve

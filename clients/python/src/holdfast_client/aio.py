@@ -155,7 +155,7 @@ class Held(Guard, _Keys):
     def _cancel(self) -> None:
         if self._task and not self._ticket.is_released and self._task.cancel(self._ticket.error):
             self._cancellations += 1
-            grace = max(self._ticket.engine.settings.grace, _LEAST_GRACE_SECONDS)
+            grace = max(self._ticket.engine.grace(), _LEAST_GRACE_SECONDS)
             self._repetition = self._task.get_loop().call_later(grace, self._cancel)
 
     async def lost(self) -> None:
