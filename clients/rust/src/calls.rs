@@ -17,12 +17,15 @@ use crate::error::Error;
 use crate::flight::{Flight, locked};
 use crate::held::Grant;
 use crate::link::{Connection, Link, is_from_stray, is_spent};
+use crate::machine::with_jitter;
 use crate::pb::holdfast::Reason;
 use crate::route::{Purpose, silent};
 use crate::session::Session;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// The same for a stream. It is repeated through a whole outage, each time on a new connection.
+const MAX_STREAM_PAUSE: Duration = Duration::from_secs(3);
 /// A member sends a heartbeat after 2 s.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// Proxies and firewalls drop idle connections, which would leave the next write in doubt.
@@ -48,19 +51,34 @@ pub(crate) struct Calls {
 }
 
 /// Pauses that double, and start again after an attempt that has lasted.
-#[derive(Default)]
-pub(crate) struct Backoff(Option<(Duration, Instant)>);
+pub(crate) struct Backoff {
+    longest: Duration,
+    /// The length and the end of the last pause.
+    last: Option<(Duration, Instant)>,
+}
+
+impl Default for Backoff {
+    fn default() -> Backoff {
+        Backoff { longest: MAX_PAUSE, last: None }
+    }
+}
 
 impl Backoff {
     pub async fn pause(&mut self) {
-        let last = self.0.filter(|(_, ended)| ended.elapsed() < MAX_PAUSE);
-        let pause = last.map_or(FIRST_PAUSE, |(last, _)| MAX_PAUSE.min(2 * last));
+        let last = self.last.filter(|(_, ended)| ended.elapsed() < self.longest);
+        let pause = last.map_or(FIRST_PAUSE, |(last, _)| self.longest.min(2 * last));
         sleep(pause).await;
-        self.0 = Some((pause, Instant::now()));
+        self.last = Some((pause, Instant::now()));
     }
 }
 
 impl Session {
+    /// The backoff for a stream that is repeated without a time limit.
+    pub fn stream_backoff(&self) -> Backoff {
+        let seed = (self.setup.clock)();
+        Backoff { longest: with_jitter(MAX_STREAM_PAUSE, seed), last: None }
+    }
+
     /// Makes a call within the client's time limit. With a `holder`, each attempt needs that to be valid.
     pub async fn call<Q, A>(
         self: &Arc<Self>,
@@ -174,7 +192,7 @@ impl Session {
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
     {
-        let (mut request, mut generation, mut backoff) = (first.clone(), 0, Backoff::default());
+        let (mut request, mut generation, mut backoff) = (first.clone(), 0, self.stream_backoff());
         while !self.is_closing() {
             if std::mem::replace(&mut generation, self.route.generation()) != generation {
                 request = first.clone();

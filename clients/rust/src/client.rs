@@ -127,8 +127,8 @@ impl Client {
     pub fn is_connected(&self) -> bool {
         self.session().is_ok_and(|session| {
             session.handle(Event::Start);
-            let (now, status) =
-                (self.now() + session.setup.settings.grace, session.status.borrow());
+            let now = self.now() + session.grace();
+            let status = session.status.borrow();
             status.endpoint.is_some() && status.lease.is_some_and(|lease| now < lease.until())
         })
     }
@@ -194,8 +194,7 @@ impl Client {
         if let Some(owner) = &self.owner {
             owner.outsider.forget();
         }
-        let (mut status, limit) =
-            (session.status.subscribe(), session.setup.settings.grace + GUARD_TIMEOUT);
+        let (mut status, limit) = (session.status.subscribe(), session.grace() + GUARD_TIMEOUT);
         let mut patience = session.spawn(async move { tokio::time::sleep(limit).await });
         let is_still_held = async { patience.join().await.is_ok() && session.has_places() };
         tokio::select! {

@@ -15,7 +15,7 @@ use crate::client::Client;
 use crate::dial::{Connector, Tls};
 use crate::error::Error;
 use crate::login::Login;
-use crate::machine::Settings;
+use crate::machine::{Grace, Settings};
 use crate::password::Password;
 use crate::session::{Clock, Setup};
 use crate::system::{boot_time, host_name};
@@ -43,7 +43,8 @@ pub const TWO_PASSWORDS: &str = "HOLDFAST_PASSWORD_FILE is set beside a password
 #[must_use]
 pub struct Config {
     settings: Settings,
-    grace: Option<Duration>,
+    grace: Grace,
+    has_default_ttl: bool,
     tls: Tls,
     requires_tls: bool,
     /// The user and its password, or why the file of that cannot be used.
@@ -70,7 +71,8 @@ impl Default for Config {
                 waiting_ping_interval: None,
                 answer_timeout: None,
             },
-            grace: None,
+            grace: Grace::new(|ttl| ttl / 5),
+            has_default_ttl: true,
             tls: Tls::default(),
             requires_tls: false,
             login: None,
@@ -213,17 +215,26 @@ impl Config {
         self
     }
 
-    /// How long the locks of a dead client stay. The default is 10 s. It is rounded up to whole seconds, and to the
-    /// cluster's minimum.
+    /// How long the locks of a dead client stay. It is rounded up to whole seconds, and to the cluster's minimum. By
+    /// default the cluster chooses: 10 s, unless its members have `--holdfast-default-session-ttl`.
     pub fn ttl(mut self, ttl: Duration) -> Config {
         self.settings.ttl = ttl;
+        self.has_default_ttl = false;
         self
     }
 
     /// How long cancelled work may take to stop: without renewals, a lock counts as lost this long before its lease
-    /// can end. The default is a fifth of the TTL, and the most is half.
-    pub fn grace(mut self, grace: Duration) -> Config {
-        self.grace = Some(grace);
+    /// can end. The default is a fifth of the granted TTL, and the most is half.
+    pub fn grace(self, grace: Duration) -> Config {
+        self.grace_for_ttl(move |_| grace)
+    }
+
+    /// Derives the grace from the TTL that the cluster grants.
+    pub(crate) fn grace_for_ttl(
+        mut self,
+        grace: impl Fn(Duration) -> Duration + Send + Sync + 'static,
+    ) -> Config {
+        self.grace = Grace::new(grace);
         self
     }
 
@@ -242,7 +253,7 @@ impl Config {
         self
     }
 
-    /// Renews more often than every third of the TTL.
+    /// Renews more often than every quarter of the TTL, or every 15 s.
     pub fn ping_interval(mut self, interval: Duration) -> Config {
         self.settings.ping_interval = Some(interval);
         self
@@ -255,11 +266,8 @@ impl Config {
         self
     }
 
-    /// How long a member may take to connect, or to answer a renewal, before the client tries another too. It grows up
-    /// to 4 s while all members are slower.
-    ///
-    /// The default is a sixth of the TTL, and allows for thousands of clients that attach at once: the attempt after an
-    /// error gets up to 4 s, and without a held lock the limit grows up to 16 s.
+    /// How long a member may take to connect, or to answer a renewal, before the client tries another too. It grows
+    /// while all members are slower. The default for a renewal is a sixth of the TTL.
     pub fn answer_timeout(mut self, timeout: Duration) -> Config {
         self.settings.answer_timeout = Some(timeout);
         self
@@ -333,6 +341,7 @@ impl Config {
         let Config {
             mut settings,
             grace,
+            has_default_ttl,
             tls,
             requires_tls,
             login,
@@ -342,7 +351,7 @@ impl Config {
             clock,
             runtime,
         } = self;
-        settings.grace = grace.unwrap_or(settings.ttl / 5);
+        settings.grace = grace.for_ttl(settings.ttl);
         check(&settings)?;
         let scheme = if requires_tls || tls != Tls::default() { "https" } else { "http" };
         let urls = urls(&settings.endpoints, scheme)?;
@@ -351,6 +360,8 @@ impl Config {
         let connector = connector.map_or_else(|| tls.connector(&urls), Ok)?;
         Client::start(Setup {
             settings,
+            grace,
+            has_default_ttl,
             urls,
             scheme,
             connector,

@@ -26,7 +26,7 @@ use crate::internal::trust::{AnyCertificate, Trust, with_remedy};
 
 /// A host accepts a connection at once, even if its member is overloaded. After a partition, the kernel's own retries
 /// would be up to a minute apart.
-const ACCEPT_TIME: Duration = Duration::from_secs(5);
+const ACCEPT_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 

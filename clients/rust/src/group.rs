@@ -246,7 +246,7 @@ async fn own<T>(
 /// runtime, because the work may block the caller's.
 async fn stay_out_while_hung(grant: Grant, shard: u32, terms: watch::Sender<Terms>) {
     let (view, session) = (&grant.view, &grant.view.session);
-    let limit = session.setup.settings.grace.max(MIN_GRACE);
+    let limit = session.grace().max(MIN_GRACE);
     if grant.lost().await.cause != Cause::Released && timeout(limit, view.dropped()).await.is_err()
     {
         let text = "outlasts its lock: leaving the group until it returns";

@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::stream::{BoxStream, FuturesUnordered};
+use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
@@ -33,8 +32,6 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// The interval of pings that detect a dead member during a command's call. etcd allows one every 5 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// The pause before the question for the cluster is asked again.
-const QUESTION_PAUSE: Duration = Duration::from_millis(200);
 /// Proxies allow as few as 100 calls on a connection, and hyper lets further ones wait. The rest is for short calls.
 const MAX_LASTING_STREAMS: usize = 80;
 pub(crate) const LOGIN_EXPIRED: &str = "the login has expired";
@@ -68,13 +65,13 @@ impl Connection {
         }
     }
 
-    /// Connects, and asks for the member's cluster up to `questions` times. It never dials again, because another
-    /// member might answer.
+    /// Connects, and asks for the member's cluster unless calls are to name an `assumed` one. It never dials again,
+    /// because another member might answer.
     pub async fn open(
         dialer: Dialer,
         url: Uri,
         address: SocketAddr,
-        questions: usize,
+        assumed: Option<&str>,
     ) -> Result<Connection, Status> {
         let mut stream = Some(dialer.dial(&url, address).await?);
         let once = tower::service_fn(move |_| {
@@ -85,20 +82,11 @@ impl Connection {
         // Without the box, Rust 1.90 cannot prove that the callers' futures are `Send`.
         let channel = endpoint(&url).connect_with_connector(once).boxed().await;
         let channel = channel.map_err(|it| Status::unavailable(root_cause(&it)))?;
-        let unknown = Connection::new(channel, url, address, "?");
-        Ok(Connection { cluster: unknown.first_answer(questions).await?, ..unknown })
-    }
-
-    async fn first_answer(&self, questions: usize) -> Result<String, Status> {
-        let mut asked = FuturesUnordered::new();
-        asked.push(self.ask_for_cluster());
-        while asked.len() < questions {
-            if let Ok(Some(answer)) = timeout(QUESTION_PAUSE, asked.next()).await {
-                return answer;
-            }
-            asked.push(self.ask_for_cluster());
+        let mut connection = Connection::new(channel, url, address, assumed.unwrap_or("?"));
+        if assumed.is_none() {
+            connection.cluster = connection.ask_for_cluster().await?;
         }
-        asked.next().await.expect("a question is open")
+        Ok(connection)
     }
 
     /// For a command, which may examine any member and names its cluster itself. It dials for each call that finds it

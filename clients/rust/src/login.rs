@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Shared, select_all};
+use futures::future::{BoxFuture, Shared};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 
@@ -19,8 +19,8 @@ use crate::pb::etcd::{AuthenticateRequest, AuthenticateResponse};
 
 /// A login waits behind those of a whole fleet, and a new one would go to the end of that queue.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// Its member may also hang, so another joins it after this time. Each further one waits four times as long.
-const HEAD_START: Duration = Duration::from_secs(2);
+/// While logins are slow, calls try one connection after another. Beyond so many, they wait for the oldest login.
+const MAX_LOGINS: usize = 8;
 /// No other login joins one that tries a new password, so it is given up sooner.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a command without a session waits for its password file: as long as a session with the default TTL.
@@ -49,7 +49,7 @@ struct State {
     has_switched: bool,
     /// Whether the token was refused, and neither a login nor [`Login::take_refusal`] has followed.
     was_refused: bool,
-    /// The unanswered logins, from the oldest on.
+    /// The unanswered logins, one for each connection.
     running: Vec<Check>,
 }
 
@@ -57,24 +57,14 @@ struct State {
 #[derive(Clone)]
 struct Check {
     connection: Weak<Connection>,
-    began_at: Instant,
     task: AbortHandle,
-    result: Shared<BoxFuture<'static, Result<Token, Status>>>,
+    /// Ends without an error as soon as any login has succeeded.
+    result: Shared<BoxFuture<'static, Result<(), Status>>>,
 }
 
 impl Check {
     fn is_on(&self, connection: &Arc<Connection>) -> bool {
         self.connection.as_ptr() == Arc::as_ptr(connection)
-    }
-}
-
-impl State {
-    /// When another login may join the running ones on `connection`. Other connections go first.
-    fn next_at(&self, connection: &Arc<Connection>) -> Option<Instant> {
-        let (latest, earlier) = self.running.split_last()?;
-        let has_own = self.running.iter().any(|it| it.is_on(connection));
-        let doublings = 2 * earlier.len() + usize::from(has_own);
-        Some(latest.began_at + HEAD_START * (1 << doublings))
     }
 }
 
@@ -138,39 +128,37 @@ impl Login {
         locked(&self.state).token.is_none()
     }
 
-    /// The token for a call, after a login if there is none.
+    /// The token for a call. If there is none, the calls on a connection share a login there.
     pub(crate) async fn token(&self, connection: &Arc<Connection>) -> Result<Token, Status> {
-        let mut failure = None;
         loop {
-            let (awaited, next_at) = {
+            let result = {
                 let mut state = locked(&self.state);
-                if let Some(ended) = state.token.clone().map(Ok).or(failure.take().map(Err)) {
-                    return ended;
+                if let Some(token) = &state.token {
+                    return Ok(token.clone());
                 }
                 state.running.retain(|it| !it.task.is_finished());
-                if state.next_at(connection).is_none_or(|at| Instant::now() >= at) {
+                let has_own = state.running.iter().any(|it| it.is_on(connection));
+                if !has_own && state.running.len() < MAX_LOGINS {
                     state.running.push(self.begin(connection));
                 }
-                (state.running.clone(), state.next_at(connection).expect("a login is running"))
+                let own = state.running.iter().find(|it| it.is_on(connection));
+                own.unwrap_or(&state.running[0]).result.clone()
             };
-            let first = select_all(awaited.iter().map(|it| it.result.clone()));
-            if let Ok((Err(status), index, _)) = timeout_at(next_at, first).await {
-                failure = awaited[index].is_on(connection).then_some(status);
-            }
+            result.await?;
         }
     }
 
     fn begin(&self, connection: &Arc<Connection>) -> Check {
         let running = tokio::spawn(self.clone().log_in(connection.clone()));
         let task = running.abort_handle();
-        let result =
-            running.map(|it| it.map_err(|error| Status::unavailable(error.to_string()))?);
-        Check {
-            connection: Arc::downgrade(connection),
-            began_at: Instant::now(),
-            task,
-            result: result.boxed().shared(),
-        }
+        let state = Arc::downgrade(&self.state);
+        let has_token = move || state.upgrade().is_some_and(|it| locked(&it).token.is_some());
+        let result = running.map(move |ended| match ended {
+            Ok(result) => result.map(drop),
+            Err(error) if error.is_cancelled() && has_token() => Ok(()),
+            Err(error) => Err(Status::unavailable(error.to_string())),
+        });
+        Check { connection: Arc::downgrade(connection), task, result: result.boxed().shared() }
     }
 
     async fn log_in(self, connection: Arc<Connection>) -> Result<Token, Status> {

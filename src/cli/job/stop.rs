@@ -42,14 +42,24 @@ impl StopPolicy {
     /// The deadlines for a lease that lasts at least until `since + ttl`. They leave time for the grace period,
     /// but the job may use at least two thirds of the TTL.
     pub fn deadlines(self, since: BootTime, ttl: Duration) -> Deadlines {
-        let lead_time = match self.on_lost {
+        Deadlines {
+            stop_at: since + (ttl - self.lead_time(ttl)),
+            kill_at: since + (ttl - ttl / 20),
+        }
+    }
+
+    /// The time between the two deadlines.
+    pub fn time_to_stop(self, ttl: Duration) -> Duration {
+        self.lead_time(ttl) - ttl / 20
+    }
+
+    /// How long before the end of the lease the job is stopped.
+    fn lead_time(self, ttl: Duration) -> Duration {
+        let wanted = match self.on_lost {
             OnLost::Term => self.grace,
             OnLost::Kill => Duration::ZERO,
         };
-        Deadlines {
-            stop_at: since + (ttl - lead_time.clamp(ttl / 10, ttl / 3)),
-            kill_at: since + (ttl - ttl / 20),
-        }
+        wanted.clamp(ttl / 10, ttl / 3)
     }
 }
 

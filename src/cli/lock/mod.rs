@@ -152,7 +152,7 @@ async fn wait_and_hold(
 ) -> Result<End, u8> {
     let Call { wanted, options, wait, deadline, report_after } = *call;
     let owner = options.owner.clone().unwrap_or_else(default_owner);
-    let client = place::client(&endpoints, &owner, options.ttl(&wanted.mode));
+    let client = place::client(&endpoints, &owner, options.ttl(&wanted.mode), options.policy());
     let client = client.map_err(|error| failed(error, 1))?;
     let left = deadline.map(|at| at.saturating_duration_since(Instant::now())).or(wait);
     let patience =

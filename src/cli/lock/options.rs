@@ -16,7 +16,6 @@ use holdfast_state::types::text::escaped;
 
 /// The cluster's limit for the names of one request.
 pub const MAX_NAMES: usize = 16;
-const DEFAULT_TTL: Duration = Duration::from_secs(10);
 const MAX_TTL_SECONDS: u64 = 9_000_000_000;
 
 /// The command line of `lock`.
@@ -207,7 +206,7 @@ pub struct HoldOptions {
     only_try: bool,
 
     /// Time after which others can take over if this process or its network fails, in whole seconds
-    /// [default: 10s; 60s for lock --once]
+    /// [default: the cluster's, which is 10s unless it sets another; 60s for lock --once]
     #[arg(long, value_parser = whole_ttl)]
     ttl: Option<Duration>,
 
@@ -259,16 +258,16 @@ impl HoldOptions {
     pub fn wait(&self, mode: &Mode) -> Option<Duration> {
         match (self.wait, mode) {
             _ if self.only_try => Some(Duration::ZERO),
-            (None, Mode::Once(plan)) => Some(plan.default_wait(self.max_time, self.ttl(mode))),
+            (None, Mode::Once(plan)) => {
+                Some(plan.default_wait(self.max_time, self.ttl.unwrap_or(once::DEFAULT_TTL)))
+            }
             (wait, _) => wait,
         }
     }
 
-    pub fn ttl(&self, mode: &Mode) -> Duration {
-        self.ttl.unwrap_or(match mode {
-            Mode::Once(_) => once::DEFAULT_TTL,
-            _ => DEFAULT_TTL,
-        })
+    /// `None` leaves the choice to the cluster.
+    pub fn ttl(&self, mode: &Mode) -> Option<Duration> {
+        self.ttl.or(matches!(mode, Mode::Once(_)).then_some(once::DEFAULT_TTL))
     }
 
     pub fn policy(&self) -> StopPolicy {
@@ -312,7 +311,7 @@ mod tests {
     fn everything_after_the_dashes_is_the_command() {
         let options = lock(&["jobs", "--ttl", "30s", "--", "sh", "--try", "-c"]).unwrap();
         assert_eq!(options.name, "jobs");
-        assert_eq!(options.hold_options.ttl(&Mode::Exclusive).as_secs(), 30);
+        assert_eq!(options.hold_options.ttl(&Mode::Exclusive), Some(Duration::from_secs(30)));
         assert!(!options.hold_options.only_try);
         assert_eq!(options.hold_options.command, ["sh", "--try", "-c"]);
         assert!(lock(&["jobs", "sh"]).is_err());

@@ -4,6 +4,7 @@ use std::mem::ManuallyDrop;
 use std::time::Duration;
 
 use holdfast_client::internal::once::LOCK_VALUE;
+use holdfast_client::internal::with_grace;
 use holdfast_client::pb::holdfast;
 use holdfast_client::{Asked, Cause, Client, Closed, Error, Grant, Held, Loss, Request};
 use tokio::sync::watch;
@@ -11,14 +12,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::options::{Mode, Wanted};
-use crate::cli::job::HoldState;
+use crate::cli::job::{HoldState, StopPolicy};
 use crate::cli::locks::{owner_text, transfer};
 use crate::cli::notice;
 use holdfast_rpc::pb::holdfastpb::Place;
 use holdfast_service::client::endpoints::Endpoints;
 
-/// With a long TTL, only this shows a waiter that its member is silent or has no leader.
-const WAITING_PING_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a release may take before the session is closed instead, which tries the other members too.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit of a try at a member that answers renewals.
@@ -26,18 +25,21 @@ const TRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest TTL that a session takes, over a hundred years.
 const MAX_TTL: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// Creates the session on the current runtime. It connects at its first request.
-pub fn client(endpoints: &Endpoints, owner: &str, ttl: Duration) -> Result<Client, Error> {
+/// Creates the session on the current runtime. It connects at its first request. Without a `ttl`, the cluster chooses.
+pub fn client(
+    endpoints: &Endpoints,
+    owner: &str,
+    ttl: Option<Duration>,
+    policy: StopPolicy,
+) -> Result<Client, Error> {
     notice::print_library_warnings();
-    let config = endpoints.session_config().owner(owner).ttl(ttl.min(MAX_TTL)).timeout(TRY_TIMEOUT);
-    // The job's guard has its own, earlier deadlines. The intervals allow three attempts within two thirds of the TTL.
-    config
-        .grace(Duration::ZERO)
-        .ping_interval(ttl / 4)
-        .waiting_ping_interval(WAITING_PING_INTERVAL)
-        .answer_timeout((ttl / 8).clamp(Duration::from_millis(200), Duration::from_secs(1)))
-        .runtime(tokio::runtime::Handle::current())
-        .build()
+    let mut config = endpoints.session_config().owner(owner).timeout(TRY_TIMEOUT);
+    if let Some(ttl) = ttl {
+        config = config.ttl(ttl.min(MAX_TTL));
+    }
+    // The library paces its search by the time that remains, which ends when the guard stops the job.
+    let config = with_grace(config, move |ttl| policy.time_to_stop(ttl));
+    config.runtime(tokio::runtime::Handle::current()).build()
 }
 
 /// Waits for the grant, at most until `deadline`. A candidate that is asked to yield goes to the end of the queue.

@@ -90,44 +90,37 @@ impl Fallback {
     ) -> Result<Responses, Status> {
         let first =
             requests.recv().await.ok_or_else(|| Status::cancelled("the stream was dropped"))?;
-        let mut session = self.session.clone().lock_owned().await;
-        if !matches!(&first.request, Some(Request::Attach(it)) if it.lease == session.lease) {
-            // The other requests follow Attached, and must not vanish in a call that fails.
-            let (hand_over, rest) = oneshot::channel();
-            let rest = stream::once(rest).flat_map(|rest| stream::iter(rest).flat_map(receive));
-            let opened = async {
-                let mut responses = link
-                    .connection
-                    .session(metadata, stream::iter([first.clone()]).chain(rest))
-                    .await?;
-                let answer = responses.next().await.transpose()?;
-                Ok::<_, Status>(stream::iter(answer.map(Ok)).chain(responses).boxed())
-            };
-            match (opened.await, first.request) {
-                (Err(status), Some(Request::Open(open)))
-                    if status.code() == Code::Unimplemented =>
-                {
-                    let pb::LeaseResponse { id, ttl } =
-                        etcd::grant_lease(link, open.ttl_seconds).await?;
-                    *session = Played {
-                        lease: id,
-                        ttl_seconds: ttl,
-                        owner: open.owner,
-                        ..Played::default()
-                    };
-                }
-                (opened, _) => {
-                    self.is_active.fetch_and(opened.is_err(), Ordering::Relaxed);
-                    // If the call has failed, nothing reads them.
-                    _ = hand_over.send(requests);
-                    return opened;
-                }
-            }
-        } else {
+        if matches!(first.request, Some(Request::Attach(_))) && self.is_played() {
+            let mut session = self.session.clone().lock_owned().await;
             session.attach(link).await?;
+            return Ok(Player::new(session, link.clone()).play(requests));
         }
-        self.is_active.store(true, Ordering::Relaxed);
-        Ok(Player::new(session, link.clone()).play(requests))
+        // The other requests follow Attached, and must not vanish in a call that fails.
+        let (hand_over, rest) = oneshot::channel();
+        let rest = stream::once(rest).flat_map(|rest| stream::iter(rest).flat_map(receive));
+        let opened = async {
+            let sent = stream::iter([first.clone()]).chain(rest);
+            let mut responses = link.connection.session(metadata, sent).await?;
+            let answer = responses.next().await.transpose()?;
+            Ok::<_, Status>(stream::iter(answer.map(Ok)).chain(responses).boxed())
+        };
+        match (opened.await, first.request) {
+            (Err(status), Some(Request::Open(open))) if status.code() == Code::Unimplemented => {
+                let mut session = self.session.clone().lock_owned().await;
+                let pb::LeaseResponse { id, ttl } =
+                    etcd::grant_lease(link, open.ttl_seconds).await?;
+                *session =
+                    Played { lease: id, ttl_seconds: ttl, owner: open.owner, ..Played::default() };
+                self.is_active.store(true, Ordering::Relaxed);
+                Ok(Player::new(session, link.clone()).play(requests))
+            }
+            (opened, _) => {
+                self.is_active.fetch_and(opened.is_err(), Ordering::Relaxed);
+                // If the call has failed, nothing reads them.
+                _ = hand_over.send(requests);
+                opened
+            }
+        }
     }
 }
 

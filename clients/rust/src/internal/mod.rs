@@ -20,6 +20,14 @@ pub use crate::password::Password;
 pub use crate::route::with_default_port;
 pub use crate::system::boot_time;
 
+/// Derives the grace of a command from the TTL that the cluster grants.
+pub fn with_grace(
+    config: crate::Config,
+    for_ttl: impl Fn(std::time::Duration) -> std::time::Duration + Send + Sync + 'static,
+) -> crate::Config {
+    config.grace_for_ttl(for_ttl)
+}
+
 /// The record and the steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
 pub mod once {
     pub use crate::once::record::{

@@ -114,7 +114,7 @@ impl Follower {
 
     /// Follows the keys until it is refused.
     pub async fn run(&mut self) -> Error {
-        let mut backoff = Backoff::default();
+        let mut backoff = self.session.stream_backoff();
         loop {
             match self.follow().await {
                 Err(error) if !passes(&error) => return error,

@@ -1,7 +1,8 @@
 //! The client's side of `Locks/Session`, as a pure state machine: events and the time go in, actions come out.
 //!
-//! [`Client`](crate::Client) runs it, and applications need not. This file has its vocabulary and its main step,
-//! `connection` keeps the session attached and renewed, and `requests` follows each request through its queue:
+//! [`Client`](crate::Client) runs it, and applications need not. This file has its vocabulary and its main step.
+//! `connection` keeps the session renewed, `search` finds its streams, `timing` has the times of both, and `requests`
+//! follows each request through its queue:
 //!
 //! ```text
 //!            Enter        Granted          a fresh renewal        loss
@@ -13,15 +14,16 @@
 //! Invariants:
 //!
 //! - A request is Holding only before `until - grace`. Each step checks that first, so no late answer undoes a loss.
-//! - No id is used twice, and each attempt to attach has a higher epoch.
+//! - No id is used twice, and only copies of one Attach share an epoch.
 //! - Only Open or Attach is sent before Attached.
 //! - Each place that no request wants is left.
 
 mod connection;
-mod needs;
 mod requests;
+mod search;
 #[cfg(test)]
 mod tests;
+mod timing;
 mod window;
 
 use std::collections::BTreeMap;
@@ -30,9 +32,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::connection::Connection;
-use self::needs::Needs;
-pub(crate) use self::needs::{FEWEST_MEMBERS, Need, Routing};
 use self::requests::Requests;
+use self::search::Search;
+pub(crate) use self::search::{FEWEST_MEMBERS, Need, Offer};
+pub(crate) use self::timing::{Grace, with_jitter};
 use crate::error::{Error, Loss};
 use crate::pb::holdfast::{session_request, session_response};
 
@@ -104,6 +107,44 @@ pub enum Event {
     Failed(u64, Error),
     /// As Failed, but the member follows a new leader. So the next attempt is at the same endpoint.
     Moved(u64, Error),
+}
+
+/// An input of a [`Client`](crate::Client) that the public [`Event`] lacks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Signal {
+    /// The attempt of an [`Order::Dial`] is ready for its first request.
+    Connected(u64, Offer),
+    /// The member of this attempt stops.
+    Stopping(u64),
+    /// Asks for one attempt to replace the token of an attached stream.
+    NewPassword,
+    /// Another cluster has replaced the session's own.
+    ClusterReplaced,
+}
+
+/// An output for a [`Client`](crate::Client), which can run several attempts at once.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// Connect, and answer with [`Signal::Connected`] or [`Event::Failed`].
+    Dial {
+        attempt: u64,
+        endpoint: usize,
+        need: Need,
+    },
+    /// Open the attempt's stream with this request.
+    Begin {
+        attempt: u64,
+        endpoint: usize,
+        first: session_request::Request,
+    },
+    /// End the attempt or its stream. If it `is_silent`, its member has left a renewal unanswered.
+    Drop {
+        attempt: u64,
+        is_silent: bool,
+    },
+    /// Send this on the stream of this attempt.
+    Send(u64, session_request::Request),
+    Update(Ticket, Update),
 }
 
 /// An output of the machine.
@@ -216,44 +257,77 @@ pub enum Closed {
 /// The state of one session and its requests.
 #[derive(Debug)]
 pub struct Machine {
+    /// With the grace for the present TTL.
     settings: Settings,
+    grace: Grace,
+    /// The latest that the cluster has granted, or else the one to ask for.
+    ttl: Duration,
     status: Status,
     connection: Connection,
-    needs: Needs,
+    search: Search,
     requests: Requests,
     /// The time of the current step.
     now: Duration,
-    actions: Vec<Action>,
+    orders: Vec<Order>,
+    /// The attempt of the latest [`Action::Connect`], until its [`Action::Disconnect`].
+    connected: Option<u64>,
 }
 
 impl Machine {
-    /// A machine that connects at its first [`Event::Start`] or [`Event::Enter`].
+    /// A machine that connects at its first [`Event::Start`] or [`Event::Enter`]. It has one stream at a time, so each
+    /// attempt replaces the one before.
     ///
     /// # Panics
     ///
     /// If there is no endpoint.
     pub fn new(settings: Settings) -> Machine {
+        let grace = settings.grace;
+        let mut machine = Machine::racing(settings, Grace::new(move |_| grace));
+        machine.search.is_direct = true;
+        machine
+    }
+
+    /// A machine whose caller performs the orders of [`Machine::step`] and [`Machine::signal`].
+    pub(crate) fn racing(settings: Settings, grace: Grace) -> Machine {
         assert!(!settings.endpoints.is_empty(), "a session needs an endpoint");
         Machine {
+            ttl: settings.ttl,
             settings,
+            grace,
             status: Status::default(),
             connection: Connection::default(),
-            needs: Needs::default(),
+            search: Search::default(),
             requests: Requests::default(),
             now: Duration::ZERO,
-            actions: Vec::new(),
+            orders: Vec::new(),
+            connected: None,
         }
     }
 
     /// Takes one step at `now`, which comes from a clock that counts suspension. Perform the actions in order.
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
-        self.begin_step(now);
-        if matches!(
-            event,
-            Event::Start | Event::Enter(..) | Event::Leave(_) | Event::Relax(..) | Event::Close
-        ) {
-            self.end_rest();
+        let mut actions = Vec::new();
+        for order in self.step(now, event) {
+            match order {
+                Order::Dial { .. } => unreachable!("the attempts of this machine are direct"),
+                Order::Begin { attempt, endpoint, first } => {
+                    self.connected = Some(attempt);
+                    actions.extend([Action::Connect { attempt, endpoint }, Action::Send(first)]);
+                }
+                Order::Drop { attempt, .. } => {
+                    let dropped = self.connected.take_if(|it| *it == attempt);
+                    actions.extend(dropped.map(|_| Action::Disconnect));
+                }
+                Order::Send(_, request) => actions.push(Action::Send(request)),
+                Order::Update(ticket, update) => actions.push(Action::Update(ticket, update)),
+            }
         }
+        actions
+    }
+
+    /// As [`Machine::handle`].
+    pub(crate) fn step(&mut self, now: Duration, event: Event) -> Vec<Order> {
+        self.begin_step(now);
         match event {
             Event::Tick => {}
             Event::Start => self.start(),
@@ -263,14 +337,35 @@ impl Machine {
             Event::Progress(ticket) => self.progress(ticket),
             Event::Relax(ticket, relax) => self.relax(ticket, relax),
             Event::Close => self.close(),
-            Event::Received(attempt, response) if self.is_current(attempt) => {
-                self.receive(response);
+            Event::Received(attempt, response) => {
+                self.win(attempt);
+                if self.stream_id() == Some(attempt) {
+                    self.receive(response);
+                }
             }
-            Event::Failed(attempt, error) if self.is_current(attempt) => self.fail(error),
-            Event::Moved(attempt, error) if self.is_current(attempt) => self.fail_and_stay(error),
-            Event::Received(..) | Event::Failed(..) | Event::Moved(..) => {}
+            Event::Failed(attempt, error) => self.failed(attempt, error, false),
+            Event::Moved(attempt, error) => self.failed(attempt, error, true),
         }
         self.end_step()
+    }
+
+    /// As [`Machine::handle`].
+    pub(crate) fn signal(&mut self, now: Duration, signal: Signal) -> Vec<Order> {
+        self.begin_step(now);
+        match signal {
+            Signal::Connected(attempt, offer) => self.connected(attempt, offer),
+            Signal::Stopping(attempt) => self.asked_to_move(attempt),
+            Signal::NewPassword => self.note_new_password(),
+            Signal::ClusterReplaced => self.give_up_cluster(),
+        }
+        self.end_step()
+    }
+
+    fn failed(&mut self, attempt: u64, error: Error, stays: bool) {
+        match self.stream_id() == Some(attempt) {
+            true => self.stream_failed(error, stays),
+            false => self.attempt_failed(attempt, error, stays),
+        }
     }
 
     fn begin_step(&mut self, now: Duration) {
@@ -278,16 +373,18 @@ impl Machine {
         self.expire_requests();
     }
 
-    fn end_step(&mut self) -> Vec<Action> {
+    fn end_step(&mut self) -> Vec<Order> {
         self.advance_connection();
         self.advance_requests();
+        self.advance_search();
         self.note_expectation();
-        std::mem::take(&mut self.actions)
+        std::mem::take(&mut self.orders)
     }
 
     /// The time at which the machine needs an [`Event::Tick`], unless another event comes first.
     pub fn deadline(&self) -> Option<Duration> {
-        self.connection_deadline().into_iter().chain(self.requests_deadline()).min()
+        let each = [self.connection_deadline(), self.search.deadline(), self.requests_deadline()];
+        each.into_iter().flatten().min()
     }
 
     /// The state of the session after the last step.
@@ -296,9 +393,9 @@ impl Machine {
     }
 
     /// Takes back the emptied result of a step, which saves the next one an allocation.
-    pub(crate) fn reuse(&mut self, mut actions: Vec<Action>) {
-        actions.shrink_to(4);
-        self.actions = actions;
+    pub(crate) fn reuse(&mut self, mut orders: Vec<Order>) {
+        orders.shrink_to(4);
+        self.orders = orders;
     }
 
     pub(crate) fn set_cluster(&mut self, cluster: Option<String>) {
@@ -310,11 +407,12 @@ impl Machine {
     }
 
     fn send(&mut self, request: session_request::Request) {
-        self.actions.push(Action::Send(request));
+        let attempt = self.stream_id().expect("only an attached session sends commands");
+        self.orders.push(Order::Send(attempt, request));
     }
 
     fn report(&mut self, ticket: Ticket, update: Update) {
-        self.actions.push(Action::Update(ticket, update));
+        self.orders.push(Order::Update(ticket, update));
     }
 }
 

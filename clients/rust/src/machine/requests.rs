@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::connection::MAX_PAUSE;
 use super::window::{Window, size_bytes};
 use super::{Asked, Machine, Ticket, Update, Wish, quoted};
 use crate::defect::defect;
@@ -25,6 +24,8 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 const MAX_REQUESTS: usize = 10_000;
 /// Even a shorter wait lasts this long if the cluster has not said yet whether the lock is busy.
 const MIN_ANSWER_TIME: Duration = Duration::from_secs(1);
+/// The pause before Enters are sent again after a refusal that may pass.
+const RESEND_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
@@ -40,8 +41,8 @@ pub(super) struct Requests {
     /// Granted, but the caller has not been notified.
     granted: BTreeSet<Ticket>,
     holding: BTreeSet<Ticket>,
-    /// The requests that have ever had a Relax.
-    relaxed: BTreeSet<Ticket>,
+    /// The holders with an open Relax.
+    relaxing: BTreeSet<Ticket>,
     /// How many holders are lost and have not left.
     stopping: usize,
     timers: BTreeSet<(Duration, Ticket)>,
@@ -71,7 +72,7 @@ struct Entry {
     busy_at: Option<Duration>,
     was_queued: bool,
     /// The latest request to leave, and the attempt on which it came.
-    asked: Option<(Asked, u64)>,
+    asked: Option<(Asked, Option<u64>)>,
     /// Only the first has been sent.
     relaxes: VecDeque<Relax>,
 }
@@ -84,7 +85,7 @@ impl Requests {
     /// Whether nothing of any request remains.
     #[cfg(test)]
     pub(super) fn is_cleared(&self) -> bool {
-        let sets = [&self.unsent, &self.granted, &self.holding, &self.relaxed].map(BTreeSet::len);
+        let sets = [&self.unsent, &self.granted, &self.holding, &self.relaxing].map(BTreeSet::len);
         let maps = [self.entries.len(), self.tickets.len(), self.timers.len(), self.leaving.len()];
         sets == [0; 4] && maps == [0; 4] && self.stopping == 0
     }
@@ -105,19 +106,16 @@ impl Requests {
         !self.tickets.is_empty()
     }
 
-    pub(super) fn is_relaxing(&self) -> bool {
-        self.entries.values().any(|entry| !entry.relaxes.is_empty())
-    }
-
+    /// Whether a command has had no answer at all. A waiter that is queued has had one.
     pub(super) fn expects_answer(&self) -> bool {
-        self.has_waiters() || !self.leaving.is_empty()
+        !(self.window.is_empty() && self.leaving.is_empty() && self.relaxing.is_empty())
     }
 
     /// The ids of the requests whose grants are complete: no Relax is open.
     pub(super) fn settled_grants(&self) -> Vec<u64> {
         let is_settled = |(_, ticket): &(&u64, &Ticket)| {
             (self.holding.contains(ticket) || self.granted.contains(ticket))
-                && (!self.relaxed.contains(ticket) || self.entries[ticket].relaxes.is_empty())
+                && !self.relaxing.contains(ticket)
         };
         self.tickets.iter().filter(is_settled).map(|(id, _)| *id).collect()
     }
@@ -155,7 +153,7 @@ impl Requests {
     fn remove(&mut self, ticket: Ticket) -> (Option<Leaving>, Option<Loss>) {
         self.set_timer(ticket, None);
         let places = self.take_id(ticket);
-        for set in [&mut self.unsent, &mut self.granted, &mut self.holding, &mut self.relaxed] {
+        for set in [&mut self.unsent, &mut self.granted, &mut self.holding, &mut self.relaxing] {
             set.remove(&ticket);
         }
         let loss = self.entries.remove(&ticket).and_then(|entry| entry.loss);
@@ -239,6 +237,7 @@ impl Machine {
             return;
         }
         self.requests.stopping += 1;
+        self.requests.relaxing.remove(&ticket);
         let entry = self.requests.entry(ticket);
         entry.loss = Some(loss.clone());
         entry.relaxes.clear();
@@ -279,14 +278,14 @@ impl Machine {
             is_watched = false;
         }
         // Cancelled work that hangs never leaves. It gets at least as long as if the renewals had stopped.
-        let least = if entry.loss.is_some() { self.settings.ttl } else { Duration::ZERO };
+        let least = if entry.loss.is_some() { self.ttl } else { Duration::ZERO };
         let limit = self.settings.watchdog.filter(|_| is_watched).map(|it| it.max(least));
         self.requests.set_timer(ticket, limit.and_then(|it| self.now.checked_add(it)));
     }
 
     pub(super) fn relax(&mut self, ticket: Ticket, relax: Relax) {
         if self.requests.holding.contains(&ticket) {
-            self.requests.relaxed.insert(ticket);
+            self.requests.relaxing.insert(ticket);
             let relaxes = &mut self.requests.entry(ticket).relaxes;
             relaxes.push_back(relax);
             if relaxes.len() == 1 {
@@ -303,6 +302,7 @@ impl Machine {
             let (Some(id), Some(grant), Some(relax)) =
                 (entry.id, &entry.grant, entry.relaxes.front())
             else {
+                self.requests.relaxing.remove(&ticket);
                 return;
             };
             let place = grant.places.iter().find(|place| place.name == relax.name);
@@ -373,7 +373,7 @@ impl Machine {
             Response::Asked(asked) => {
                 let Some(&ticket) = self.requests.tickets.get(&asked.id) else { return };
                 let (asked, attempt) =
-                    (Asked { by: asked.by, reason: asked.reason }, self.attempt());
+                    (Asked { by: asked.by, reason: asked.reason }, self.stream_id());
                 let last = self.requests.entry(ticket).asked.replace((asked.clone(), attempt));
                 // Each new stream repeats the latest one.
                 if last.is_none_or(|(last, on)| last != asked || on == attempt) {
@@ -406,10 +406,10 @@ impl Machine {
         let error = Error::refusal(refused.reason(), &refused.message);
         match (refused.command(), refused.reason()) {
             (_, Reason::SessionEnded | Reason::Superseded | Reason::OutcomeUnknown)
-            | (_, Reason::NoLeader | Reason::Stopping) => self.fail(error),
+            | (_, Reason::NoLeader | Reason::Stopping) => self.stream_failed(error, false),
             (Command::Leave, Reason::UnknownId) => self.left(refused.id, Some(Cause::Removed)),
             // The place must not stay. The answer to Attach names it, and it is left again.
-            (Command::Leave, _) => self.fail(Error::Unavailable(error.detail())),
+            (Command::Leave, _) => self.stream_failed(Error::Unavailable(error.detail()), false),
             (Command::Relax, _) => {
                 let Some(&ticket) = self.requests.tickets.get(&refused.id) else { return };
                 if self.requests.entry(ticket).relaxes.pop_front().is_some() {
@@ -422,7 +422,7 @@ impl Machine {
                 let is_persistent = self.requests.entry(ticket).wish.persistent;
                 if error.is_transient() || is_persistent && error.is_alarm() {
                     self.requests.unsent.insert(ticket);
-                    self.requests.resend_at = Some(self.now + MAX_PAUSE);
+                    self.requests.resend_at = Some(self.now + RESEND_PAUSE);
                 } else if let Error::Denied(text) = error {
                     let wants = self.requests.entry(ticket).wish.wants.iter();
                     let prefixes =
@@ -464,7 +464,7 @@ impl Machine {
             if !reported.contains(&id) {
                 self.requests.take_id(ticket);
                 self.displace(ticket, Loss::new(Cause::Removed));
-            } else if self.requests.relaxed.contains(&ticket) {
+            } else if self.requests.relaxing.contains(&ticket) {
                 self.send_relax(ticket);
             }
         }
@@ -532,7 +532,7 @@ impl Machine {
 
     fn timed_out(&self, ticket: Ticket) -> Error {
         let Entry { wish, was_queued, .. } = &*self.requests.entries[&ticket];
-        if !self.is_attached() || self.needs.stream.is_overdue || !was_queued {
+        if !self.is_attached() || self.status.endpoint.is_none() || !was_queued {
             return self.status.unavailable();
         }
         Error::Busy(Box::new(Busy { name: wish.wants[0].name.clone(), holder: None, position: 0 }))
@@ -546,9 +546,10 @@ impl Machine {
         else {
             return;
         };
+        let only_keeps = self.connection.stream.as_ref().is_some_and(|stream| stream.only_keeps);
         let mut after = Unbounded;
         while self.requests.resend_at.is_none()
-            && !self.needs.stream.only_keeps
+            && !only_keeps
             && self.requests.window.has_room()
             && let Some(&ticket) = self.requests.unsent.range((after, Unbounded)).next()
         {

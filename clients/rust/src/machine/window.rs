@@ -17,6 +17,10 @@ pub(super) struct Window {
 }
 
 impl Window {
+    pub fn is_empty(&self) -> bool {
+        self.bytes_by_id.is_empty()
+    }
+
     pub fn has_room(&self) -> bool {
         self.bytes_by_id.len() < MAX_UNANSWERED && self.bytes < MAX_UNANSWERED_BYTES
     }

@@ -31,7 +31,7 @@ pub(super) enum Admission {
 impl Call {
     pub fn new(Once { client, plan, wait }: Once) -> Result<Call, Error> {
         plan.check()?;
-        let ttl = client.session()?.setup.settings.ttl;
+        let ttl = client.session()?.ttl();
         let wait = wait.unwrap_or_else(|| plan.default_wait(None, ttl));
         Ok(Call { deadline: client.now().saturating_add(wait), client, plan, wait })
     }

@@ -174,8 +174,7 @@ impl Store {
     }
 
     pub fn session_ttl(&self) -> Duration {
-        let session = &self.fence.view.session;
-        session.status.borrow().lease.map_or(session.setup.settings.ttl, |lease| lease.ttl)
+        self.fence.view.session.ttl()
     }
 
     /// These calls may be repeated like reads. At worst that leaves an empty lease, which expires.

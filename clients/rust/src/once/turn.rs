@@ -244,7 +244,7 @@ async fn offer_ended(grant: &Grant, limit: Duration) -> Option<Loss> {
     let is_over = || {
         let now = (session.setup.clock)();
         if session.is_closing() {
-            deadline = deadline.min(now + session.setup.settings.grace + GUARD_TIMEOUT);
+            deadline = deadline.min(now + session.grace() + GUARD_TIMEOUT);
         }
         now >= deadline || loss_of_place(grant).is_some()
     };

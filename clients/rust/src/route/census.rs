@@ -122,7 +122,7 @@ impl Census {
         let (url, answers) = &mut self.answers[endpoint];
         for (question, address) in addresses.repeat(times).into_iter().enumerate() {
             answers.push((address, Err(silent())));
-            let opening = Connection::open(self.dialer.clone(), url.clone(), address, 1)
+            let opening = Connection::open(self.dialer.clone(), url.clone(), address, None)
                 .map(|it| it.map(Box::new));
             self.pending.push(
                 opening.map(move |opened| Finding::Cluster { endpoint, question, opened }).boxed(),

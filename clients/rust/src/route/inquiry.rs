@@ -19,8 +19,6 @@ use crate::flight::locked;
 
 const ROUNDS: usize = 16;
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
-/// Without it, inquiries could take all the turns that a proxy gives to a true member.
-const FAILURE_PAUSE: Duration = Duration::from_millis(1_500);
 
 pub(crate) struct Inquiry {
     pub old: String,
@@ -54,7 +52,6 @@ impl Inquiry {
             let inquiry = self.clone();
             stragglers.spawn(async move { while inquiry.advance(&mut census).await {} });
             if !has_passed {
-                sleep(FAILURE_PAUSE).await;
                 return false;
             }
             sleep(ROUND_PAUSE).await;

@@ -1,7 +1,8 @@
 //! Opens connections, and only to members of the client's own cluster.
 //!
-//! Each new connection first asks for the member's cluster, before any password is sent. A [`census`] at the start
-//! decides which cluster is the client's. If another one answers later, an [`inquiry`] decides whether it is the successor.
+//! A new connection asks for the member's cluster before any password is sent, and each call names that cluster. A
+//! [`census`] at the start decides which cluster is the client's. If another one answers later, an [`inquiry`] decides
+//! whether it is the successor.
 
 mod addresses;
 mod census;
@@ -38,9 +39,6 @@ const STRAGGLERS: u32 = 50;
 /// When a fleet starts, all handshakes are slow, and a repeated census would add as many again.
 const MIN_FIRST_CENSUS_TIME: Duration = Duration::from_secs(5);
 const MAX_CENSUS_TIME: Duration = Duration::from_secs(30);
-/// A proxy may give the question of a new connection to a member that hangs, so it is asked up to so many times.
-/// More would multiply the load of overlapping attempts.
-const PROXY_QUESTIONS: usize = 2;
 /// The connections of the first census serve the attempts of a slow start for so long, or until the session is attached.
 const UNUSED_TIME: Duration = Duration::from_secs(5);
 
@@ -48,9 +46,11 @@ const UNUSED_TIME: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {
     Calls,
-    /// At any address `except` this one.
+    /// At any address `except` this one. If it `only_attaches`, it sends no password and creates no lease.
     Session {
+        attempt: u64,
         except: Option<SocketAddr>,
+        only_attaches: bool,
     },
 }
 
@@ -65,9 +65,11 @@ struct State {
     home: Option<String>,
     generation: u64,
     census: Flight<Result<(), Status>>,
-    /// The connections of the census, until the session takes one of them.
-    unused: Vec<Connection>,
+    /// Connections for the next attempts of the session: those of the census, or one at a member without a leader.
+    unused: Vec<Arc<Connection>>,
     inquiry: Option<(Arc<Inquiry>, Task<()>)>,
+    /// Whether the latest inquiry has failed, and no connection has reached another cluster since.
+    has_failed_inquiry: bool,
     /// Why endpoints have not answered at the start. The first connection skips them.
     absent: BTreeMap<String, Status>,
     /// The clusters that were reported, by endpoint.
@@ -109,7 +111,7 @@ impl Route {
         state.strays.clear();
     }
 
-    /// Closes the connections of the first census that no attempt has taken.
+    /// Closes the connections that no attempt has taken.
     pub fn close_unused(&self) {
         locked(&self.state).unused.clear();
     }
@@ -146,33 +148,68 @@ impl Session {
             }
             state.absent.remove(&url.to_string()).map_or(Ok(()), Err)?;
         }
+        // Members whose name has no incarnation do not check the cluster that a call names.
+        let only_attaches = matches!(purpose, Purpose::Session { only_attaches: true, .. });
+        let assumed = self.route.home().filter(|home| only_attaches && home.contains('-'));
         // No member refuses the question, and the refusal of a proxy may pass.
         let passing = |status| Status::unavailable(Error::from_status(&status).detail());
-        let connection = self.unused_or_new(url, purpose).await.map_err(passing)?;
-        self.admit(&connection)?;
-        Ok(Arc::new(connection))
+        let connection = self.unused_or_new(url, purpose, assumed.as_deref()).await;
+        let connection = connection.map_err(passing)?;
+        if assumed.is_none() || !self.route.is_home(&connection) {
+            self.admit(&connection, &connection.cluster)?;
+        }
+        Ok(connection)
     }
 
-    async fn unused_or_new(&self, url: &Uri, purpose: Purpose) -> Result<Connection, Status> {
+    async fn unused_or_new(
+        &self,
+        url: &Uri,
+        purpose: Purpose,
+        assumed: Option<&str>,
+    ) -> Result<Arc<Connection>, Status> {
         let dialer = &self.route.dialer;
-        let questions = if self.count_addresses() < FEWEST_MEMBERS { PROXY_QUESTIONS } else { 1 };
-        let open = |address| Connection::open(dialer.clone(), url.clone(), address, questions);
-        let Purpose::Session { except } = purpose else { return dialer.at_any(url, open).await };
+        let open = |address| Connection::open(dialer.clone(), url.clone(), address, assumed);
+        let Purpose::Session { attempt, except, .. } = purpose else {
+            return dialer.at_any(url, open).await.map(Arc::new);
+        };
         let mut addresses = dialer.look_up(url).await?;
         addresses.retain(|it| Some(*it) != except);
-        let fits = |it: &mut Connection| it.url == *url && addresses.first() == Some(&it.address);
+        // Otherwise all attempts at one name would gather at its member that hangs.
+        let taken = self.addresses_of_attempts();
+        if self.count_addresses() >= FEWEST_MEMBERS
+            && addresses.iter().any(|it| !taken.contains(it))
+        {
+            addresses.retain(|it| !taken.contains(it));
+        }
+        let fits =
+            |it: &mut Arc<Connection>| it.url == *url && addresses.first() == Some(&it.address);
         let unused = locked(&self.route.state).unused.extract_if(.., fits).next();
         if let Some(connection) = unused {
             dialer.addresses.avoid(connection.address);
             return Ok(connection);
         }
         // The search decides when a slow member is worth another handshake, but a whole family may be out of reach.
-        dialer.race(addresses, |one, other| one.is_ipv4() != other.is_ipv4(), open).await
+        let open = |address| {
+            self.note_address(attempt, address);
+            open(address)
+        };
+        let opened = dialer.race(addresses, |one, other| one.is_ipv4() != other.is_ipv4(), open);
+        opened.await.map(Arc::new)
     }
 
-    /// Refuses a connection to another cluster, and inquires about that cluster.
-    fn admit(self: &Arc<Self>, connection: &Connection) -> Result<(), Status> {
-        let Connection { url, address, cluster: name, .. } = connection;
+    /// Keeps a connection on which a member without a leader has refused the session, so that an outage does not cost
+    /// a handshake for each round. Only one is kept, and none to a proxy, because it may always lead to the same member.
+    pub fn keep_leaderless(&self, connection: &Arc<Connection>) {
+        let is_direct = self.count_addresses() >= FEWEST_MEMBERS;
+        let unused = &mut locked(&self.route.state).unused;
+        if is_direct && unused.is_empty() {
+            unused.push(connection.clone());
+        }
+    }
+
+    /// Notes that the cluster `name` has answered on a connection. Refuses another cluster, and inquires about it.
+    pub fn admit(self: &Arc<Self>, connection: &Connection, name: &str) -> Result<(), Status> {
+        let (Connection { url, address, .. }, name) = (connection, &name.to_owned());
         let mut state = locked(&self.route.state);
         let home = state.home.clone().expect("a census has found it");
         if let Some((inquiry, _)) = &state.inquiry {
@@ -187,7 +224,9 @@ impl Session {
         if state.strays.insert(url.to_string(), name.clone()).as_ref() != Some(name) {
             self.events.emit(Level::Warn, "stray_endpoint", format_args!("{url} {text}"));
         }
-        if state.inquiry.is_none() && self.link.borrow().is_none() {
+        // Without this gap, inquiries could take all the turns that a proxy gives to a true member.
+        let is_gap = std::mem::take(&mut state.has_failed_inquiry);
+        if state.inquiry.is_none() && !is_gap && self.link.borrow().is_none() {
             let inquiry = Inquiry::new(home, name.clone());
             let task = self.spawn(self.clone().inquire(inquiry.clone()));
             state.inquiry = Some((inquiry, task));
@@ -229,7 +268,7 @@ impl Session {
                 self.route.dialer.addresses.avoid(*address);
             }
         }
-        state.unused = census.connections.unwrap_or_default();
+        state.unused = census.connections.into_iter().flatten().map(Arc::new).collect();
         self.runtime.spawn(self.clone().close_unused_later());
         Ok(())
     }
@@ -247,6 +286,8 @@ impl Session {
                     self.route.follow(new);
                 }
             });
+        } else {
+            locked(&self.route.state).has_failed_inquiry = true;
         }
         self.route.end_inquiry();
     }

@@ -1,49 +1,51 @@
-//! One stream of the session, from its connection and token to its end.
+//! One attempt of the session, from its connection and token to the end of its stream.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-use super::copies::{self, Accepted};
 use super::{Core, Session};
-use crate::error::Error;
-use crate::fallback::Requests;
+use crate::error::{CLUSTER, Error};
+use crate::fallback::{Requests, receive};
 use crate::flight::locked;
-use crate::link::{Connection, LOGIN_EXPIRED, Link, is_from_stray, with_token};
+use crate::link::{Connection, LOGIN_EXPIRED, Link, with_token};
 use crate::login::{Login, Token};
-use crate::machine::{Event, FEWEST_MEMBERS, Need, Routing};
+use crate::machine::{Event, Need, Offer, Signal};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_response::Response;
-use crate::route::silent;
+use crate::route::Purpose;
 
 /// The trailer by which a member asks for the next Attach on the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
 const CAN_MOVE: &str = "holdfast-can-move";
-/// The least time for connecting, and for a member to accept the call. Other attempts run meanwhile.
-const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(5);
-/// Up to this, an attempt has half of the TTL. When a member fails, its clients queue at the others, and must keep their turns.
-const MAX_ATTEMPT_TIME: Duration = Duration::from_secs(20);
-/// The time for connecting without holds. After an outage, a whole fleet waits in the members' queues. If each client
-/// gave up before its turn, the members would serve only connections that are about to close.
-const PATIENT_ATTEMPT_TIME: Duration = Duration::from_secs(60);
+/// Lets the member replace the TTL of Open by its own default.
+const DEFAULT_TTL: &str = "holdfast-default-ttl";
 /// For the TTL divided by this, a session waits for a new token before it attaches with its old one.
 const LOGIN_WAIT: u32 = 20;
 
-/// A stream that is ready for its first message.
-pub(super) struct Line {
+/// An attempt that the machine has ordered.
+pub(super) struct Attempt {
+    pub id: u64,
     pub endpoint: usize,
-    /// Whether its token cannot enter requests.
-    pub only_keeps: bool,
+    pub need: Need,
+    pub requests: Requests,
+}
+
+/// An attempt that has a connection.
+struct Line {
+    id: u64,
+    endpoint: usize,
     need: Need,
     link: Link,
     token: Token,
-    /// The call, if a member has accepted it already.
-    accepted: Option<Accepted>,
-    /// Whether the stream before it has failed on the same connection.
+    /// Whether its token cannot enter requests.
+    only_keeps: bool,
+    /// Whether it needs no login, so that its connection may not have been asked for the cluster.
+    only_attaches: bool,
+    /// Whether the attempt before it has failed on the same connection.
     is_repeated: bool,
     was_attached: bool,
 }
@@ -57,99 +59,112 @@ pub(super) struct Lines {
     /// it is refused for all else.
     pub token: Option<Token>,
     refused_at: Option<Instant>,
-    /// The connection of the attached stream, even while that is slow.
-    pub present: Option<Arc<Connection>>,
-    /// The connection that the next stream uses again.
-    pub kept: Option<Arc<Connection>>,
-    /// An idle connection to the endpoint that has the next turn.
-    pub spare: Option<Arc<Connection>>,
+    /// The attempt and the connection of the attached stream, even while that is late.
+    pub present: Option<(u64, Arc<Connection>)>,
+    /// The connection that the next attempt uses again.
+    pub kept: Option<Kept>,
+}
+
+pub(super) struct Kept {
+    connection: Arc<Connection>,
+    /// Whether a member of the client's cluster has answered on it, so that it may carry a password.
+    is_verified: bool,
 }
 
 impl Session {
-    /// One attempt of the search.
-    pub(super) async fn prepare(
-        self: &Arc<Self>,
-        endpoint: usize,
-        need: Need,
-    ) -> Result<Line, Error> {
-        let connected = self.connect_line(endpoint, need).await;
-        let (connection, is_repeated) = connected.map_err(|it| Error::from_status(&it))?;
-        let own = self.core().lines.login.clone().filter(|_| need != Need::Open);
-        let link = Link { connection, login: own.or_else(|| self.login()) };
-        let mut line = Line {
-            endpoint,
-            only_keeps: false,
-            need,
-            link,
-            token: None,
-            accepted: None,
-            is_repeated,
-            was_attached: false,
+    /// Passes the attempt's progress and messages to the machine, until it fails or is aborted.
+    pub(super) async fn run_attempt(self: &Arc<Self>, attempt: Attempt) {
+        let Attempt { id, endpoint, need, requests } = attempt;
+        let mut line = match Box::pin(self.connect_line(id, endpoint, need)).await {
+            Ok(line) => line,
+            Err(status) => return self.handle(Event::Failed(id, Error::from_status(&status))),
         };
-        match self.make_ready(&mut line, need).await {
-            Ok(()) => Ok(line),
-            Err(status) if need == Need::Login => Err(Error::from_status(&status)),
-            Err(status) => Err(self.end_line(&line, &status)),
-        }
+        let event = match self.choose_token(&mut line).await {
+            // The present stream keeps its connection.
+            Err(status) if need == Need::Login => Event::Failed(id, Error::from_status(&status)),
+            Err(status) => self.end_line(&line, &status),
+            Ok(()) => {
+                let ended = || Status::unavailable("the member has ended the stream");
+                let status = self.converse(&mut line, requests).await.err();
+                self.end_line(&line, &status.unwrap_or_else(ended))
+            }
+        };
+        self.handle(event);
     }
 
-    pub(super) fn attempt_time(&self) -> Duration {
-        let settings = &self.setup.settings;
-        settings.patience().max((settings.ttl / 2).clamp(MIN_ATTEMPT_TIME, MAX_ATTEMPT_TIME))
-    }
-
-    /// Also returns whether the connection was kept from a stream that has failed.
     async fn connect_line(
         self: &Arc<Self>,
+        id: u64,
         endpoint: usize,
         need: Need,
-    ) -> Result<(Arc<Connection>, bool), Status> {
+    ) -> Result<Line, Status> {
         let urls = self.urls();
         let url = &urls[endpoint % urls.len()];
-        let present = self.core().lines.present.clone();
-        let kept = self.core().lines.kept.take().filter(|it| it.url == *url);
-        let except = match (need, present, kept) {
-            (Need::Login, Some(present), _) if !present.is_spent() => return Ok((present, false)),
-            (Need::Move, Some(present), _) => (present.url == *url).then_some(present.address),
-            (_, _, Some(kept)) => return Ok((kept, true)),
-            _ => None,
+        let (login, token, present, kept) = {
+            let lines = &mut self.core().lines;
+            let own = lines.login.clone().filter(|_| need != Need::Open);
+            let login = own.or_else(|| self.login());
+            let token = match (need, &login) {
+                (Need::Open | Need::Login, _) => None,
+                (_, None) => Some(None),
+                (_, Some(_)) => lines.token.clone().filter(|_| lines.refused_at.is_none()),
+            };
+            let fits = |it: &Kept| it.connection.url == *url && (it.is_verified || token.is_some());
+            let kept = lines.kept.take().filter(fits);
+            (login, token, lines.present.clone().map(|(_, it)| it), kept)
         };
-        let mut limit = self.attempt_time();
-        if self.core().machine.is_patient() {
-            limit = limit.max(PATIENT_ATTEMPT_TIME);
-        }
-        let connected = timeout(limit, self.spare_or_new(url, except));
-        Ok((connected.await.map_err(|_| silent())??, false))
+        let only_attaches = token.is_some();
+        let connect =
+            |except| self.connect(url, Purpose::Session { attempt: id, except, only_attaches });
+        let (connection, is_repeated) = match (need, present, kept) {
+            (Need::Login, Some(present), _) if !present.is_spent() => (present, false),
+            (Need::Move, Some(present), _) => {
+                (connect((present.url == *url).then_some(present.address)).await?, false)
+            }
+            (_, _, Some(kept)) => (kept.connection, true),
+            _ => (connect(None).await?, false),
+        };
+        self.note_address(id, connection.address);
+        Ok(Line {
+            id,
+            endpoint,
+            need,
+            link: Link { connection, login },
+            token: token.flatten(),
+            only_keeps: false,
+            only_attaches,
+            is_repeated,
+            was_attached: false,
+        })
     }
 
-    async fn make_ready(&self, line: &mut Line, need: Need) -> Result<(), Status> {
-        (line.token, line.only_keeps) = self.choose_token(&line.link, need).await?;
-        // A stream that works is left only for a member that has a leader and room for the session.
-        if need == Need::Move {
-            let call = Accepted::open(&line.link.connection, self.metadata(&line.token), None);
-            line.accepted = Some(timeout(self.attempt_time(), call).await.map_err(|_| silent())??);
+    /// Logs in if the line needs that. If the login is slow, the session's own token still keeps the session.
+    async fn choose_token(&self, line: &mut Line) -> Result<(), Status> {
+        let need = line.need;
+        if line.only_attaches {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    /// Prefers the session's own token, and also returns whether that only keeps the session.
-    async fn choose_token(&self, link: &Link, need: Need) -> Result<(Token, bool), Status> {
-        if let (Need::Login, Some(login)) = (need, &link.login) {
-            login.switch(&link.connection).await?;
+        if let (Need::Login, Some(login)) = (need, &line.link.login) {
+            login.switch(&line.link.connection).await?;
         }
-        let own = self.core().lines.token.clone();
-        let Some(own) = own.filter(|_| !matches!(need, Need::Open | Need::Login)) else {
-            return Ok((link.token().await?, false));
+        let refused = {
+            let lines = &self.core().lines;
+            lines.token.clone().zip(lines.refused_at)
         };
-        let Some(refused_at) = self.core().lines.refused_at else { return Ok((own, false)) };
-        let deadline = refused_at + self.setup.settings.ttl / LOGIN_WAIT;
+        let Some((own, refused_at)) = refused.filter(|_| matches!(need, Need::Attach | Need::Move))
+        else {
+            line.token = line.link.token().await?;
+            return Ok(());
+        };
+        let deadline = refused_at + self.ttl() / LOGIN_WAIT;
+        (line.token, line.only_keeps) = (own, true);
         // If this fails, the requests that need a login repeat it, and get its error.
         if Instant::now() < deadline
-            && let Ok(Ok(new)) = timeout_at(deadline, link.token()).await
+            && let Ok(Ok(new)) = timeout_at(deadline, line.link.token()).await
         {
-            return Ok((new, false));
+            (line.token, line.only_keeps) = (new, false);
         }
-        Ok((own, true))
+        Ok(())
     }
 
     fn metadata(&self, token: &Token) -> MetadataMap {
@@ -157,63 +172,42 @@ impl Session {
         if self.count_addresses() > 1 {
             metadata.insert(CAN_MOVE, AsciiMetadataValue::from_static("1"));
         }
+        if self.setup.has_default_ttl {
+            metadata.insert(DEFAULT_TTL, AsciiMetadataValue::from_static("1"));
+        }
         metadata
     }
 
-    /// Passes on the member's messages until the stream ends.
-    pub(super) async fn stream(&self, attempt: u64, mut line: Box<Line>, requests: Requests) {
-        let error = match self.converse(attempt, &mut line, requests).await {
-            Err(status) => self.end_line(&line, &status),
-            Ok(()) => Error::Unavailable("the member has ended the stream".to_owned()),
-        };
-        if self.core().lines.kept.is_some() {
-            // Its member still serves, so this client is in no crowd.
-            self.step_routing(
-                &mut self.core(),
-                Routing::Spread { attempt, spread: Duration::ZERO },
-            );
-        }
-        self.handle(Event::Failed(attempt, error));
+    fn offer(&self, line: &Line) {
+        let offer = Offer { only_keeps: line.only_keeps, runs_alone: self.fallback.is_played() };
+        let mut core = self.core();
+        core.machine.set_cluster(self.route.home());
+        self.signal(&mut core, Signal::Connected(line.id, offer));
     }
 
-    async fn converse(
-        &self,
-        attempt: u64,
-        line: &mut Line,
-        requests: Requests,
-    ) -> Result<(), Status> {
+    async fn converse(&self, line: &mut Line, requests: Requests) -> Result<(), Status> {
         let metadata = self.metadata(&line.token);
-        let sends_attach = line.need != Need::Open && !self.fallback.is_played();
-        let mut responses = match line.accepted.take() {
-            Some(call) => call.continue_with(requests),
-            None if sends_attach && self.count_addresses() < FEWEST_MEMBERS => {
-                copies::attach(&line.link.connection, metadata, requests, self.setup.settings.ttl)
-                    .await?
-            }
-            None => self.fallback.open(&line.link, metadata, requests).await?,
+        let mut responses = if line.need == Need::Move {
+            // A stream that works is left only for a member that has a leader and room for the session.
+            let responses = line.link.connection.session(metadata, receive(requests)).await?;
+            self.offer(line);
+            responses
+        } else {
+            self.offer(line);
+            self.fallback.open(&line.link, metadata, requests).await?
         };
         while let Some(message) = responses.next().await {
             let message = message?;
             let mut core = self.core();
-            if let Some(asked) = message.r#move {
-                self.step_routing(
-                    &mut core,
-                    Routing::Move { attempt, is_stopping: asked.stopping },
-                );
+            if message.r#move.is_some_and(|asked| asked.stopping) {
+                self.signal(&mut core, Signal::Stopping(line.id));
             }
-            if let Some(asked) = message.keep_spare {
-                let spread = Duration::from_millis(asked.spread_ms.into());
-                self.step_routing(&mut core, Routing::Spread { attempt, spread });
-                self.wants_spare.notify_one();
-            }
-            if let Some(asked) = message.stay {
-                self.step_routing(&mut core, Routing::Stay { attempt, is_needed: asked.needed });
-            }
-            // A message of a later release is empty here.
+            // Hints, and the messages of a later release, are empty here.
             let Some(response) = message.response else { continue };
             let confirms = matches!(response, Response::Attached(_) | Response::Renewed(_));
-            self.step(&mut core, Event::Received(attempt, response));
-            let is_attached = core.change.is_none() && core.machine.status().endpoint.is_some();
+            self.step(&mut core, Event::Received(line.id, response));
+            let is_present = core.machine.stream_id() == Some(line.id);
+            let is_attached = is_present && core.machine.status().endpoint.is_some();
             if confirms && is_attached && self.link.borrow().is_none() {
                 self.adopt(&mut core, line);
             }
@@ -224,13 +218,16 @@ impl Session {
     /// Records that the session is attached on this line, or that its late answer has come.
     fn adopt(&self, core: &mut Core, line: &mut Line) {
         line.was_attached = true;
-        core.search.turn = line.endpoint + 1;
-        core.lines.present = Some(line.link.connection.clone());
+        core.lines.present = Some((line.id, line.link.connection.clone()));
+        core.lines.kept = None;
         if !line.only_keeps {
             let is_remembered = line.link.login.is_some() && !self.fallback.is_played();
             core.lines.login = line.link.login.clone();
             core.lines.token = is_remembered.then(|| line.token.clone());
             core.lines.refused_at = None;
+        }
+        if let Some(login) = &line.link.login {
+            login.set_patience(self.ttl());
         }
         self.link.send_replace(Some(line.link.clone()));
         locked(&self.calls).endpoint = line.endpoint;
@@ -238,19 +235,22 @@ impl Session {
         self.route.close_unused();
     }
 
-    /// Draws the consequences for the next line, and returns the error for the machine.
-    fn end_line(&self, line: &Line, status: &Status) -> Error {
+    /// Draws the consequences for the next line, and returns the event for the machine.
+    fn end_line(self: &Arc<Self>, line: &Line, status: &Status) -> Event {
+        let connection = &line.link.connection;
+        let stray = status.metadata().get(CLUSTER).and_then(|name| name.to_str().ok());
+        let is_refused = status.metadata().contains_key("holdfast-reason");
+        if let Some(name) = stray.or(is_refused.then_some(&connection.cluster))
+            && !line.is_repeated
+        {
+            // The status itself is the failure.
+            _ = self.admit(connection, name);
+        }
         let mut core = self.core();
         let is_expired = line.link.forget(&line.token, status) || status.message() == LOGIN_EXPIRED;
         if is_expired && core.lines.token.as_ref() == Some(&line.token) {
             core.lines.refused_at = Some(Instant::now());
             core.lines.token.take_if(|_| !line.was_attached);
-        }
-        // An expired login is no reason to leave a member that answers: the next one may be silent.
-        let may_stay =
-            is_expired || is_from_stray(status) || status.metadata().contains_key(ATTACH_HERE);
-        if may_stay && (line.was_attached || !line.is_repeated) {
-            core.lines.kept = Some(line.link.connection.clone());
         }
         let user = self.login().map(|login| login.user);
         let is_former =
@@ -263,9 +263,16 @@ impl Session {
             }
             error => error,
         };
-        if core.lines.kept.is_some() || error.reason() == Reason::SessionEnded {
-            core.search.turn = line.endpoint;
+        // An expired login is no reason to leave a member that answers: the next one may be silent.
+        let may_stay = is_expired || stray.is_some() || status.metadata().contains_key(ATTACH_HERE);
+        if may_stay && (line.was_attached || !line.is_repeated) {
+            let is_verified = stray.is_none() || !line.only_attaches;
+            core.lines.kept = Some(Kept { connection: connection.clone(), is_verified });
+            return Event::Moved(line.id, error);
         }
-        error
+        if error.reason() == Reason::NoLeader && line.need != Need::Move {
+            self.keep_leaderless(connection);
+        }
+        Event::Failed(line.id, error)
     }
 }

@@ -1,26 +1,24 @@
-//! Runs the [`Machine`]: gives it the time and the messages of the stream, and performs its actions.
+//! Runs the [`Machine`]: gives it the time and the messages of its streams, and performs its orders.
 //!
 //! Guards and the session's task both step the machine, under one mutex that also covers reading the clock. So a
 //! guard never has to wait for the task to see that its time is over. A forked child never touches that mutex.
 
-mod copies;
 mod line;
 mod rotation;
-mod search;
-mod spare;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::Abortable;
+use futures::stream::{AbortHandle, AbortRegistration, FuturesUnordered};
 use http::Uri;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 
-use self::line::{Line, Lines};
-use self::search::Search;
+use self::line::{Attempt, Lines};
 use crate::calls::Calls;
 use crate::dial::Connector;
 use crate::error::Error;
@@ -30,9 +28,12 @@ use crate::flight::locked;
 use crate::keys::Published;
 use crate::link::Link;
 use crate::login::Login;
-use crate::machine::{Action, Event, Machine, Routing, Settings, Status, Ticket, Update, Wish};
+use crate::machine::{
+    Event, Grace, Machine, Order, Settings, Signal, Status, Ticket, Update, Wish,
+};
 use crate::password::Password;
 use crate::pb::holdfast::SessionRequest;
+use crate::pb::holdfast::session_request::Request;
 use crate::route::Route;
 use crate::state::SharedState;
 use crate::worker::Worker;
@@ -46,6 +47,9 @@ pub(crate) type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 #[derive(Clone)]
 pub(crate) struct Setup {
     pub settings: Settings,
+    pub grace: Grace,
+    /// Whether the application has left the TTL to the cluster.
+    pub has_default_ttl: bool,
     pub urls: Vec<Uri>,
     pub connector: Connector,
     /// That of endpoints without one.
@@ -82,27 +86,34 @@ pub(crate) struct Session {
     forks: forkguard::Guard,
     core: Mutex<Core>,
     wake: Notify,
-    wants_spare: Notify,
 }
 
 struct Core {
     machine: Machine,
     reporter: Reporter,
-    search: Search,
     lines: Lines,
     last_ticket: Ticket,
     requests: BTreeMap<Ticket, SharedState>,
-    /// The stream's messages. The machine bounds them: one Ping, and a few for each request.
-    outgoing: Option<mpsc::UnboundedSender<SessionRequest>>,
-    /// What the task must do with its stream.
-    change: Option<Change>,
+    /// The machine's attempts, among them the session's stream.
+    running: BTreeMap<u64, Running>,
+    /// Those that the task has yet to start.
+    unstarted: Vec<(Attempt, AbortRegistration)>,
     /// When the task wakes by itself.
     wake_at: Duration,
 }
 
-enum Change {
-    Connect { attempt: u64, line: Box<Line>, requests: mpsc::UnboundedReceiver<SessionRequest> },
-    Disconnect,
+struct Running {
+    /// The machine bounds these messages: one Ping, and a few for each request.
+    outgoing: mpsc::UnboundedSender<SessionRequest>,
+    abort: AbortHandle,
+    address: Option<SocketAddr>,
+}
+
+impl Core {
+    fn send(&self, attempt: u64, request: Request) {
+        // If the stream has ended, its failure is the next event.
+        _ = self.running[&attempt].outgoing.send(SessionRequest { request: Some(request) });
+    }
 }
 
 impl Session {
@@ -116,14 +127,13 @@ impl Session {
             login.set_patience(setup.settings.ttl);
         }
         let core = Core {
-            machine: Machine::with_search(setup.settings.clone(), setup.has_listed_order),
+            machine: Machine::racing(setup.settings.clone(), setup.grace.clone()),
             reporter: Reporter::default(),
-            search: Search::default(),
             lines: Lines::default(),
             last_ticket: 0,
             requests: BTreeMap::new(),
-            outgoing: None,
-            change: None,
+            running: BTreeMap::new(),
+            unstarted: Vec::new(),
             wake_at: Duration::ZERO,
         };
         Arc::new(Session {
@@ -142,7 +152,6 @@ impl Session {
             forks: forkguard::Guard::default(),
             core: Mutex::new(core),
             wake: Notify::new(),
-            wants_spare: Notify::new(),
         })
     }
 
@@ -150,6 +159,15 @@ impl Session {
     pub fn is_inherited(&self) -> bool {
         // A guard reports each fork only once.
         self.forks.clone().detected_fork()
+    }
+
+    /// The TTL that the cluster has granted, or else the one to ask for.
+    pub fn ttl(&self) -> Duration {
+        self.status.borrow().lease.map_or(self.setup.settings.ttl, |lease| lease.ttl)
+    }
+
+    pub fn grace(&self) -> Duration {
+        self.setup.grace.for_ttl(self.ttl())
     }
 
     pub fn urls(&self) -> Vec<Uri> {
@@ -188,13 +206,23 @@ impl Session {
         let mut core = self.core();
         if core.machine.status().endpoint.is_none() {
             core.lines.kept = None;
-            core.search.is_outdated = true;
-            // The first step gives the machine the time, and the second reports the losses.
-            self.step(&mut core, Event::Tick);
-            core.machine.give_up_cluster();
-            self.step(&mut core, Event::Tick);
+            self.route.close_unused();
+            self.signal(&mut core, Signal::ClusterReplaced);
             follow();
         }
+    }
+
+    pub fn note_address(&self, attempt: u64, address: SocketAddr) {
+        if let Some(running) = self.core().running.get_mut(&attempt) {
+            running.address = Some(address);
+        }
+    }
+
+    /// The addresses at which attempts run. That of the session's stream is not among them.
+    pub fn addresses_of_attempts(&self) -> Vec<SocketAddr> {
+        let core = self.core();
+        let attempts = core.running.iter().filter(|(id, _)| Some(**id) != core.machine.stream_id());
+        attempts.filter_map(|(_, running)| running.address).collect()
     }
 
     /// Whether a request has places, which keeps a closing session open.
@@ -267,16 +295,16 @@ impl Session {
     }
 
     fn step(&self, core: &mut Core, event: Event) {
-        let actions = core.machine.handle((self.setup.clock)(), event);
-        self.conclude(core, actions);
+        let orders = core.machine.step((self.setup.clock)(), event);
+        self.conclude(core, orders);
     }
 
-    fn step_routing(&self, core: &mut Core, routing: Routing) {
-        let actions = core.machine.route((self.setup.clock)(), routing);
-        self.conclude(core, actions);
+    fn signal(&self, core: &mut Core, signal: Signal) {
+        let orders = core.machine.signal((self.setup.clock)(), signal);
+        self.conclude(core, orders);
     }
 
-    fn conclude(&self, core: &mut Core, mut actions: Vec<Action>) {
+    fn conclude(&self, core: &mut Core, mut orders: Vec<Order>) {
         // Before the updates, so that a caller finds the renewal on which its grant rests.
         if *self.status.borrow() != *core.machine.status() {
             let before = self.status.send_replace(core.machine.status().clone());
@@ -285,41 +313,36 @@ impl Session {
                 self.link.send_if_modified(|link| link.take().is_some());
             }
         }
-        for action in actions.drain(..) {
-            self.perform(core, action);
+        for order in orders.drain(..) {
+            self.perform(core, order);
         }
-        core.machine.reuse(actions);
-        core.search.steer(core.machine.need());
-        let has_work = core.change.is_some() || core.search.is_outdated;
+        core.machine.reuse(orders);
         let is_due_sooner = core.machine.deadline().is_some_and(|at| at < core.wake_at);
-        if has_work || is_due_sooner || core.machine.status().closed.is_some() {
+        if !core.unstarted.is_empty() || is_due_sooner || core.machine.status().closed.is_some() {
             self.wake.notify_one();
         }
     }
 
-    fn perform(&self, core: &mut Core, action: Action) {
-        match action {
-            Action::Connect { attempt, .. } => {
-                let line =
-                    core.search.found.take().expect("the machine takes only what is offered");
-                let (sender, requests) = mpsc::unbounded_channel();
-                core.outgoing = Some(sender);
-                core.change = Some(Change::Connect { attempt, line, requests });
+    fn perform(&self, core: &mut Core, order: Order) {
+        match order {
+            Order::Dial { attempt: id, endpoint, need } => {
+                let (outgoing, requests) = mpsc::unbounded_channel();
+                let (abort, registration) = AbortHandle::new_pair();
+                core.running.insert(id, Running { outgoing, abort, address: None });
+                core.unstarted.push((Attempt { id, endpoint, need, requests }, registration));
             }
-            Action::Disconnect => {
-                (core.outgoing, core.change) = (None, Some(Change::Disconnect));
-                self.link.send_replace(None);
-                if let Some(left) = core.lines.present.take().filter(|_| core.machine.was_silent())
-                {
-                    self.abandon(&left);
+            Order::Begin { attempt, first, .. } => core.send(attempt, first),
+            Order::Send(attempt, request) => core.send(attempt, request),
+            Order::Drop { attempt, is_silent } => {
+                core.running.remove(&attempt).expect("it was dialled").abort.abort();
+                if let Some((_, left)) = core.lines.present.take_if(|(id, _)| *id == attempt) {
+                    self.link.send_replace(None);
+                    if is_silent {
+                        self.abandon(&left);
+                    }
                 }
             }
-            Action::Send(request) => {
-                // If the stream has ended, its failure is the next event.
-                let request = SessionRequest { request: Some(request) };
-                _ = core.outgoing.as_ref().map(|outgoing| outgoing.send(request));
-            }
-            Action::Update(ticket, update) => {
+            Order::Update(ticket, update) => {
                 let is_last = matches!(update, Update::Failed(_) | Update::Left(_));
                 if let Some(state) = core.requests.get(&ticket) {
                     state.modify(|state| {
@@ -336,14 +359,15 @@ impl Session {
 
     /// The session's task. It ends when the client is closed.
     pub async fn run(self: Arc<Self>) {
-        // At most one each. This polls them only when they were woken, and not for every look at the clock.
-        let mut stream = FuturesUnordered::new();
-        let mut search = FuturesUnordered::new();
+        // This polls them only when they were woken, and not for every look at the clock.
+        let mut attempts = FuturesUnordered::new();
         let mut rotation = FuturesUnordered::from_iter([self.follow_password_file()]);
-        let mut spare = FuturesUnordered::from_iter([self.keep_spare()]);
         loop {
-            let (change, new_need, sleep) = {
+            let (unstarted, sleep) = {
                 let mut core = self.core();
+                if core.machine.is_searching() {
+                    core.machine.set_addresses(self.count_addresses());
+                }
                 self.step(&mut core, Event::Tick);
                 if core.machine.status().closed.is_some() {
                     locked(&self.calls).shared = None;
@@ -356,30 +380,17 @@ impl Session {
                 let now = (self.setup.clock)();
                 core.wake_at =
                     core.machine.deadline().unwrap_or(Duration::MAX).min(now + MAX_SLEEP);
-                let new_need =
-                    std::mem::take(&mut core.search.is_outdated).then_some(core.search.need);
-                (core.change.take(), new_need, core.wake_at.saturating_sub(now))
+                (std::mem::take(&mut core.unstarted), core.wake_at.saturating_sub(now))
             };
-            if let Some(need) = new_need {
-                search.clear();
-                search.extend(need.map(|_| self.search()));
-            }
-            match change {
-                Some(Change::Connect { attempt, line, requests }) => {
-                    stream.clear();
-                    stream.push(self.stream(attempt, line, requests));
-                }
-                Some(Change::Disconnect) => stream.clear(),
-                None => {}
+            for (attempt, registration) in unstarted {
+                attempts.push(Abortable::new(self.run_attempt(attempt), registration));
             }
             tokio::select! {
                 biased;
                 () = self.wake.notified() => {}
                 () = tokio::time::sleep(sleep) => {}
-                Some(()) = stream.next() => {}
-                Some(()) = search.next() => {}
+                Some(_) = attempts.next() => {}
                 Some(()) = rotation.next() => {}
-                Some(()) = spare.next() => {}
             }
         }
     }
@@ -408,7 +419,6 @@ mod tests {
         client.ready().await.expect_err("no member accepts");
         let times = Vec::from_iter(std::iter::from_fn(|| attempts.try_recv().ok()));
         let gaps = Vec::from_iter(times.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()));
-        assert_eq!(gaps[..5], [1, 1, 3, 6, 13], "{times:?}");
-        assert_eq!(gaps.iter().max(), Some(&13), "{times:?}");
+        assert_eq!(gaps[..7], [2, 2, 4, 8, 10, 10, 10], "{times:?}");
     }
 }

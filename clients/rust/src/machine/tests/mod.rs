@@ -2,16 +2,18 @@
 
 mod orders;
 mod random;
+mod scene;
+mod search;
 
 use std::time::Duration;
 
-use super::{Settings, Wish};
+use super::{Grace, Machine, Settings, Wish};
 use crate::pb::holdfast::session_request::Want;
 use crate::pb::holdfast::session_response::{Attached, Granted, Held, Response};
 
 const TTL: Duration = Duration::from_secs(60);
 
-/// Pings are due after 20 s and late after 10 s. Work is cancelled 45 s after the last renewal.
+/// Pings are due after 15 s and late after 10 s. Work is cancelled 45 s after the last renewal.
 fn settings() -> Settings {
     Settings {
         endpoints: vec!["a".into(), "b".into(), "c".into()],
@@ -24,6 +26,12 @@ fn settings() -> Settings {
         waiting_ping_interval: None,
         answer_timeout: None,
     }
+}
+
+/// The machine as a client uses it.
+fn racing(settings: Settings) -> Machine {
+    let grace = settings.grace;
+    Machine::racing(settings, Grace::new(move |_| grace))
 }
 
 fn lock(name: &'static str) -> Wish {

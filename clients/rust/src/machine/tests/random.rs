@@ -1,4 +1,4 @@
-//! The machine against a model of the cluster, with late and lost messages, pauses and forced releases.
+//! The machine against a model of the cluster, with racing attempts, late and lost messages, pauses and forced releases.
 //!
 //! While faults last, a request that holds by the machine must hold in the model, and no Leave may precede the end of
 //! its work. Afterwards every waiter must be granted, and no place may remain.
@@ -11,9 +11,9 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{TTL, attached, granted, lock, settings};
+use super::{TTL, attached, granted, lock, racing, settings};
 use crate::error::Error;
-use crate::machine::{Action, Event, Machine, Ticket, Update, Wish};
+use crate::machine::{Action, Event, Machine, Offer, Order, Signal, Ticket, Update, Wish};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::{Enter, Request};
 use crate::pb::holdfast::session_response::{Busy, Left, Lost, Queued, Renewed, Response};
@@ -150,7 +150,14 @@ struct World {
     now: Duration,
     machine: Machine,
     cluster: Cluster,
-    attempt: u64,
+    /// Whether the machine is that of `Machine::new`, and not that of a client.
+    is_direct: bool,
+    /// The attempts that are not connected yet.
+    dialling: BTreeSet<u64>,
+    /// Those that have a stream, and whose messages the client reads.
+    open: BTreeSet<u64>,
+    /// How often an attempt has begun beside another.
+    races: usize,
     callers: BTreeMap<Ticket, Caller>,
     ids: BTreeSet<u64>,
     forced: BTreeSet<i64>,
@@ -160,17 +167,62 @@ struct World {
 
 impl World {
     fn step(&mut self, event: Event) {
+        if !self.is_direct {
+            let orders = self.machine.step(self.now, event);
+            return self.perform(orders);
+        }
         for action in self.machine.handle(self.now, event) {
             match action {
                 Action::Connect { attempt, .. } => {
-                    self.attempt = attempt;
-                    self.cluster.streams.insert(attempt, Stream::default());
+                    assert!(self.open.is_empty(), "it has one stream at a time");
+                    self.begin(attempt);
                 }
-                Action::Disconnect => {}
-                Action::Send(request) => self.send(request),
+                Action::Disconnect => _ = self.open.pop_first().expect("it has a stream"),
+                Action::Send(request) => self.send(*self.open.first().unwrap(), request),
                 Action::Update(ticket, update) => self.update(ticket, update),
             }
         }
+        self.check();
+    }
+
+    fn signal(&mut self, signal: Signal) {
+        let orders = self.machine.signal(self.now, signal);
+        self.perform(orders);
+    }
+
+    fn connect(&mut self, attempt: u64) {
+        self.signal(Signal::Connected(attempt, Offer::default()));
+    }
+
+    fn begin(&mut self, attempt: u64) {
+        self.races += usize::from(!self.open.is_empty());
+        self.open.insert(attempt);
+        self.cluster.streams.insert(attempt, Stream::default());
+    }
+
+    fn perform(&mut self, orders: Vec<Order>) {
+        for order in orders {
+            match order {
+                Order::Dial { attempt, .. } => _ = self.dialling.insert(attempt),
+                Order::Begin { attempt, first, .. } => {
+                    assert!(self.dialling.remove(&attempt), "attempt {attempt} was not dialled");
+                    self.begin(attempt);
+                    self.send(attempt, first);
+                }
+                Order::Drop { attempt, .. } => {
+                    let was_running = self.dialling.remove(&attempt) || self.open.remove(&attempt);
+                    assert!(was_running, "attempt {attempt} is dropped twice");
+                }
+                Order::Send(attempt, request) => self.send(attempt, request),
+                Order::Update(ticket, update) => self.update(ticket, update),
+            }
+        }
+        // One attempt for each address, and a late stream.
+        assert!(self.dialling.len() + self.open.len() <= 4);
+        self.check();
+    }
+
+    fn check(&self) {
         assert!(self.machine.deadline().is_none_or(|at| at > self.now), "the machine would spin");
         for caller in self.callers.values() {
             if let Caller::Working { token, is_cancelled: false, .. } = *caller {
@@ -180,7 +232,8 @@ impl World {
         }
     }
 
-    fn send(&mut self, request: Request) {
+    fn send(&mut self, attempt: u64, request: Request) {
+        assert!(self.open.contains(&attempt), "attempt {attempt} was dropped");
         match &request {
             Request::Enter(enter) => assert!(self.ids.insert(enter.id), "an id is used twice"),
             Request::Leave(leave) => {
@@ -190,7 +243,7 @@ impl World {
             }
             _ => {}
         }
-        self.cluster.streams.get_mut(&self.attempt).unwrap().requests.push_back(request);
+        self.cluster.streams.get_mut(&attempt).unwrap().requests.push_back(request);
     }
 
     fn update(&mut self, ticket: Ticket, update: Update) {
@@ -212,11 +265,10 @@ impl World {
         }
     }
 
-    fn deliver(&mut self) {
-        let stream = self.cluster.streams.get_mut(&self.attempt);
-        match stream.and_then(|stream| stream.responses.pop_front()) {
-            Some(Ok(response)) => self.step(Event::Received(self.attempt, response)),
-            Some(Err(reason)) => self.step(Event::Failed(self.attempt, Error::refusal(reason, ""))),
+    fn deliver(&mut self, attempt: u64) {
+        match self.cluster.streams.get_mut(&attempt).unwrap().responses.pop_front() {
+            Some(Ok(response)) => self.step(Event::Received(attempt, response)),
+            Some(Err(reason)) => self.step(Event::Failed(attempt, Error::refusal(reason, ""))),
             None => {}
         }
     }
@@ -253,8 +305,30 @@ impl World {
                     self.cluster.serve(attempt, self.now);
                 }
             }
-            48..88 => self.deliver(),
-            88..90 => self.step(Event::Failed(self.attempt, Error::Unavailable(String::new()))),
+            48..52 => {
+                if let Some(&attempt) = self.dialling.iter().choose(random) {
+                    self.connect(attempt);
+                }
+            }
+            52..55 if self.machine.is_searching() => {
+                self.pass(self.machine.deadline().unwrap_or_default().saturating_sub(self.now));
+                self.step(Event::Tick);
+            }
+            52..88 => {
+                if let Some(&attempt) = self.open.iter().choose(random) {
+                    self.deliver(attempt);
+                }
+            }
+            88..90 => {
+                if let Some(&attempt) = self.open.union(&self.dialling).choose(random) {
+                    self.step(Event::Failed(attempt, Error::Unavailable(String::new())));
+                }
+            }
+            90 if random.random_bool(0.3) => {
+                if let Some(&attempt) = self.open.first().filter(|_| !self.is_direct) {
+                    self.signal(Signal::Stopping(attempt));
+                }
+            }
             90 if !self.cluster.places.is_empty() => {
                 let index = random.random_range(0..self.cluster.places.len());
                 let Place { lease, id, token, .. } = self.cluster.places.remove(index);
@@ -283,7 +357,8 @@ impl World {
             for attempt in streams.map(|(attempt, _)| *attempt).collect::<Vec<_>>() {
                 self.cluster.serve(attempt, self.now);
             }
-            self.deliver();
+            self.dialling.clone().into_iter().for_each(|attempt| self.connect(attempt));
+            self.open.clone().into_iter().for_each(|attempt| self.deliver(attempt));
             if let Some((&ticket, _)) = self.callers.iter().find(|(_, it)| **it != Caller::Waiting)
             {
                 self.leave(ticket);
@@ -292,17 +367,20 @@ impl World {
     }
 }
 
-#[test]
-fn holders_are_safe_under_faults_and_nothing_remains_afterwards() {
-    let (mut grants, mut losses) = (0, 0);
+/// Returns the number of attempts that have raced.
+fn run_seeds(is_direct: bool) -> usize {
+    let (mut grants, mut losses, mut races) = (0, 0, 0);
     for seed in 0..SEEDS {
         println!("seed {seed}");
         let mut world = World {
             random: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
-            machine: Machine::new(settings()),
+            machine: if is_direct { Machine::new(settings()) } else { racing(settings()) },
             cluster: Cluster::default(),
-            attempt: 0,
+            is_direct,
+            dialling: BTreeSet::new(),
+            open: BTreeSet::new(),
+            races: 0,
             callers: BTreeMap::new(),
             ids: BTreeSet::new(),
             forced: BTreeSet::new(),
@@ -315,6 +393,19 @@ fn holders_are_safe_under_faults_and_nothing_remains_afterwards() {
         assert!(world.cluster.places.is_empty(), "a place was never left");
         assert!(world.machine.requests.is_cleared(), "{:?}", world.machine.requests);
         (grants, losses) = (grants + world.grants, losses + world.losses);
+        races += world.races;
     }
     assert!(grants > 1000 && losses > 100, "only {grants} grants and {losses} losses");
+    races
+}
+
+#[test]
+fn holders_are_safe_under_faults_and_nothing_remains_afterwards() {
+    let races = run_seeds(false);
+    assert!(races > 100, "only {races} attempts have raced");
+}
+
+#[test]
+fn so_they_are_with_one_stream_at_a_time() {
+    run_seeds(true);
 }

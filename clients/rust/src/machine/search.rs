@@ -1,0 +1,345 @@
+//! The search for the session's next stream: hedged attempts that race, and a backoff after failures.
+//!
+//! ```text
+//!          Dial            Connected: Begin(Attach)          the first message
+//! due ------------> dialling ------------------------> racing -----------------> the session's stream
+//!  ^-------------------'---------------------------------'
+//!       a failure: at once, or after a round with a backoff
+//! ```
+//!
+//! The racing attempts send the same Attach. It has one epoch, so the cluster applies it at most once, and its validity
+//! counts from the first sending. No attempt is given up for being slow, because a new one would only add to the load.
+
+use std::time::Duration;
+
+use super::connection::is_final;
+use super::timing::ATTEMPT_TIME;
+use super::{Machine, Order};
+use crate::error::Error;
+use crate::pb::holdfast::Reason;
+use crate::pb::holdfast::session_request::{Attach, Request};
+
+/// The size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
+pub(crate) const FEWEST_MEMBERS: usize = 3;
+/// So many attempts may run at proxies, which give some of them to a member that hangs.
+const MAX_PROXIED_ATTEMPTS: usize = 8;
+/// A client that finds no other member in this time stays with one that stops.
+const MOVE_TIME: Duration = Duration::from_secs(5);
+
+/// Why the session wants a new stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// There is no session yet.
+    Open,
+    /// There is no stream, or a late one.
+    Attach,
+    /// The member stops.
+    Move,
+    /// The stream's token cannot enter the requests that wait, or is from a former password.
+    Login,
+}
+
+/// What an attempt offers once it is connected.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Offer {
+    /// Its token cannot enter requests.
+    pub only_keeps: bool,
+    /// It takes the place of the attempts that have begun, because its Attach has no epoch that a cluster checks.
+    pub runs_alone: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Search {
+    /// Whether each attempt is connected at once, and runs alone.
+    pub is_direct: bool,
+    /// The number of addresses behind the endpoints, if that is known.
+    pub addresses: usize,
+    need: Option<Need>,
+    began_at: Duration,
+    /// The failures since the last backoff.
+    failures: usize,
+    /// The attempts since the need arose.
+    begun: usize,
+    /// When the next attempt is due. `None` while it waits for another one to end.
+    next_at: Option<Duration>,
+    /// The index of the endpoint that has the next turn.
+    turn: usize,
+    last_id: u64,
+    /// From the oldest on.
+    attempts: Vec<Attempt>,
+    race: Option<Race>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Attempt {
+    pub id: u64,
+    pub endpoint: usize,
+    pub only_keeps: bool,
+    /// When it was dialled, or has sent its first request.
+    pub since: Duration,
+    is_racing: bool,
+}
+
+#[derive(Debug)]
+struct Race {
+    attach: Attach,
+    first_sent_at: Duration,
+    /// The Attach was applied, and its answer may be lost.
+    is_superseded: bool,
+}
+
+impl Search {
+    pub fn is_running(&self) -> bool {
+        self.need.is_some()
+    }
+
+    pub fn deadline(&self) -> Option<Duration> {
+        let limits = self.attempts.iter().map(|attempt| attempt.since + ATTEMPT_TIME);
+        limits.chain(self.next_at).min()
+    }
+
+    /// Forgets the failures so far, so that the next attempt is due now.
+    pub fn begin_anew(&mut self, now: Duration) {
+        (self.began_at, self.failures, self.next_at) = (now, 0, Some(now));
+    }
+
+    /// Makes the next attempt due now.
+    pub fn resume(&mut self, now: Duration) {
+        self.next_at = Some(now);
+    }
+
+    pub fn give_turn_to(&mut self, endpoint: usize) {
+        self.turn = endpoint;
+    }
+
+    fn has_racers(&self) -> bool {
+        self.attempts.iter().any(|attempt| attempt.is_racing)
+    }
+
+    fn take(&mut self, id: u64) -> Option<Attempt> {
+        let index = self.attempts.iter().position(|attempt| attempt.id == id)?;
+        Some(self.attempts.remove(index))
+    }
+
+    /// The next in turn among the `count` endpoints with the fewest running attempts.
+    fn next_endpoint(&mut self, count: usize) -> usize {
+        let running = |turn: &usize| self.attempts.iter().filter(|it| it.endpoint == *turn).count();
+        let turns = (0..count).map(|step| (self.turn + step) % count);
+        let chosen = turns.min_by_key(running).expect("a session has an endpoint");
+        self.turn = chosen + 1;
+        chosen
+    }
+}
+
+impl Machine {
+    pub(crate) fn is_searching(&self) -> bool {
+        self.search.is_running()
+    }
+
+    /// Gives the machine the number of addresses behind its endpoints.
+    pub(crate) fn set_addresses(&mut self, count: usize) {
+        self.search.addresses = count;
+    }
+
+    fn addresses(&self) -> usize {
+        self.search.addresses.max(self.settings.endpoints.len())
+    }
+
+    fn lasted(&self) -> Duration {
+        self.now - self.search.began_at
+    }
+
+    fn need(&self) -> Option<Need> {
+        let mends = Some(if self.status.lease.is_some() { Need::Attach } else { Need::Open });
+        match &self.connection.stream {
+            None => mends.filter(|_| self.connection.is_wanted),
+            Some(stream) if stream.is_late => mends,
+            Some(_) if !self.is_attached() => None,
+            Some(stream) if self.now < stream.move_until => Some(Need::Move),
+            Some(stream) => {
+                let is_blocked = stream.only_keeps && self.requests.has_unsent();
+                (is_blocked || stream.has_old_password).then_some(Need::Login)
+            }
+        }
+    }
+
+    /// Starts or ends the search, and does what is due by now.
+    pub(super) fn advance_search(&mut self) {
+        let now = self.now;
+        let is_over = |attempt: &&Attempt| now >= attempt.since + ATTEMPT_TIME;
+        while let Some(&Attempt { id, .. }) = self.search.attempts.iter().find(is_over) {
+            self.attempt_failed(id, silence(), false);
+        }
+        let need = self.need();
+        if std::mem::replace(&mut self.search.need, need) != need {
+            self.drop_attempts(|_| true);
+            self.search.begun = 0;
+            if matches!(need, Some(Need::Move | Need::Login)) {
+                self.search.begin_anew(now);
+            }
+        }
+        match need {
+            None => self.search.next_at = None,
+            Some(need) if self.search.next_at.take_if(|at| *at <= now).is_some() => self.dial(need),
+            Some(_) => {}
+        }
+    }
+
+    pub(super) fn drop_attempts(&mut self, is_dropped: impl Fn(&Attempt) -> bool) {
+        let dropped = self.search.attempts.extract_if(.., |attempt| is_dropped(attempt));
+        self.orders.extend(dropped.map(|it| Order::Drop { attempt: it.id, is_silent: false }));
+    }
+
+    /// Begins an attempt, unless the most that are allowed run already.
+    fn dial(&mut self, need: Need) {
+        let endpoints = &self.settings.endpoints;
+        let latest = self.search.attempts.last().filter(|it| it.id == self.search.last_id);
+        if let (Some(slow), Need::Open | Need::Attach) = (latest, need) {
+            let at = endpoints[slow.endpoint % endpoints.len()].clone();
+            self.status.failures.insert(at, silence().detail());
+        }
+        let addresses = self.addresses();
+        let most = if addresses < FEWEST_MEMBERS { MAX_PROXIED_ATTEMPTS } else { addresses };
+        let has_tried_all = need == Need::Move && self.search.begun + 1 >= addresses;
+        if has_tried_all || self.search.attempts.len() >= most {
+            return;
+        }
+        let endpoint = match (need, &self.connection.stream) {
+            (Need::Login, Some(stream)) => stream.endpoint,
+            _ => self.search.next_endpoint(endpoints.len()),
+        };
+        self.status.refusal = None;
+        self.search.begun += 1;
+        self.search.last_id += 1;
+        let id = self.search.last_id;
+        let attempt =
+            Attempt { id, endpoint, only_keeps: false, since: self.now, is_racing: false };
+        self.search.attempts.push(attempt);
+        // A login uses the present connection, where a second one would not be faster.
+        if need != Need::Login {
+            self.hedge();
+        }
+        match self.search.is_direct {
+            true => self.connected(id, Offer { only_keeps: false, runs_alone: true }),
+            false => self.orders.push(Order::Dial { attempt: id, endpoint, need }),
+        }
+    }
+
+    fn hedge(&mut self) {
+        self.search.next_at = Some(self.now + self.hedging_delay(self.lasted()));
+    }
+
+    /// Leaves the present stream, and lets the attempt send its first request.
+    pub(super) fn connected(&mut self, id: u64, offer: Offer) {
+        let Some(attempt) = self.search.attempts.iter_mut().find(|it| it.id == id) else { return };
+        (attempt.since, attempt.only_keeps) = (self.now, offer.only_keeps);
+        let attempt = *attempt;
+        let Some(lease) = self.status.lease else {
+            // Each Open creates a lease, so it cannot race.
+            self.search.take(id);
+            self.end_search();
+            return self.open(attempt);
+        };
+        let has_racers = self.search.has_racers();
+        let joins = |race: &Race| has_racers && !race.is_superseded && !offer.runs_alone;
+        let race = self.search.race.take().filter(joins).unwrap_or_else(|| {
+            self.drop_stream();
+            self.drop_attempts(|it| it.is_racing);
+            let attach = self.next_attach(lease.id);
+            Race { attach, first_sent_at: self.now, is_superseded: false }
+        });
+        let first = Request::Attach(race.attach.clone());
+        self.search.race = Some(race);
+        self.search.attempts.iter_mut().for_each(|it| it.is_racing |= it.id == id);
+        self.orders.push(Order::Begin { attempt: id, endpoint: attempt.endpoint, first });
+        if self.search.need.replace(Need::Attach) != Some(Need::Attach) {
+            self.hedge();
+        }
+    }
+
+    fn end_search(&mut self) {
+        self.drop_attempts(|_| true);
+        (self.search.need, self.search.next_at) = (None, None);
+    }
+
+    /// Makes the attempt the session's stream, if it still races.
+    pub(super) fn win(&mut self, id: u64) {
+        if !self.search.attempts.iter().any(|it| it.id == id && it.is_racing) {
+            return;
+        }
+        let winner = self.search.take(id).expect("it races");
+        let race = self.search.race.take().expect("it has a racer");
+        self.end_search();
+        self.adopt(winner, race.first_sent_at);
+    }
+
+    /// With `stays`, the next attempt is at the same endpoint.
+    pub(super) fn attempt_failed(&mut self, id: u64, error: Error, stays: bool) {
+        let Some(attempt) = self.search.take(id) else { return };
+        self.orders.push(Order::Drop { attempt: id, is_silent: false });
+        let has_ended = error.reason() == Reason::SessionEnded;
+        let is_refused = is_final(&error, &self.status);
+        let stream = self.connection.stream.as_mut();
+        // The refusal of an attempt never ends a stream that has holds.
+        let keeps_stream = stream.is_some() && self.requests.has_holders();
+        if let Some(stream) = stream {
+            stream.has_old_password = false;
+        }
+        if stays || has_ended {
+            self.search.turn = attempt.endpoint;
+        }
+        match self.search.need {
+            Some(Need::Login) if is_refused || has_ended => self.refuse_unsent(&error),
+            Some(Need::Login | Need::Move) | None => {}
+            Some(_) if error.reason() == Reason::Superseded && self.search.has_racers() => {
+                // The winner's answer may be under way.
+                self.search.race.as_mut().expect("it has a racer").is_superseded = true;
+                if self.search.next_at.is_none() {
+                    self.hedge();
+                }
+                return;
+            }
+            Some(_) if keeps_stream || !(is_refused || has_ended) => {
+                self.note_failure(attempt.endpoint, &error);
+            }
+            Some(_) => {
+                self.drop_stream();
+                self.conclude_failure(id, attempt.endpoint, error);
+                if has_ended {
+                    return self.search.resume(self.now);
+                }
+            }
+        }
+        // A client stays only once on a connection, so that needs no backoff.
+        match stays && !self.search.is_direct {
+            true => self.search.resume(self.now),
+            false => self.count_failure(is_refused),
+        }
+    }
+
+    /// Makes the next attempt due at once, or after a backoff if the round is over. A refusal that all members would
+    /// give `ends_round`.
+    pub(super) fn count_failure(&mut self, ends_round: bool) {
+        self.search.failures += 1;
+        let round = self.addresses().saturating_sub(self.search.attempts.len());
+        let mut pause = Duration::ZERO;
+        if ends_round || self.search.failures >= round {
+            self.search.failures = 0;
+            pause = self.backoff(self.lasted());
+        }
+        self.search.next_at = Some(self.now + pause);
+    }
+
+    pub(super) fn asked_to_move(&mut self, id: u64) {
+        if let Some(stream) = self.connection.stream.as_mut().filter(|it| it.id == id) {
+            stream.move_until = self.now + MOVE_TIME;
+            if !self.search.is_running() {
+                self.search.turn = stream.endpoint + 1;
+            }
+        }
+    }
+}
+
+fn silence() -> Error {
+    Error::Unavailable("no answer in time".to_owned())
+}

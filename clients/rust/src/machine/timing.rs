@@ -1,0 +1,99 @@
+//! When a session renews, when an answer is late, and how a search is paced.
+//!
+//! These times decide only when to send. Safety depends on [`Lease::until`](super::Lease::until) alone.
+//! `docs/reference/clients.md` has the same rules for all languages.
+
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Machine;
+
+/// A longer TTL counts as this one, so that a waiter still notices a member that hangs.
+const MAX_CLOCK_TTL: Duration = Duration::from_secs(60);
+/// While a request has had no answer at all, a renewal probes the member this often, and has this long for its answer.
+const PROBE_TIME: Duration = Duration::from_secs(2);
+/// The time for an attempt to connect, and again for its answer. In a reconnect storm, a whole fleet waits in the
+/// members' queues. If each client gave up before its turn, the members would serve only connections that have closed.
+pub(super) const ATTEMPT_TIME: Duration = Duration::from_secs(60);
+/// The shortest hedging delay and backoff. A healthy member needs this long on a busy machine.
+const MIN_DELAY: Duration = Duration::from_millis(100);
+/// The first hedging delay without holds. Waiters are removed if their client stays away for 3 s.
+const FIRST_IDLE_DELAY: Duration = Duration::from_secs(2);
+/// The longest hedging delay without holds, and so their longest backoff.
+const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
+
+/// The grace for a granted TTL.
+#[derive(Clone)]
+pub(crate) struct Grace(Arc<dyn Fn(Duration) -> Duration + Send + Sync>);
+
+impl Grace {
+    pub fn new(for_ttl: impl Fn(Duration) -> Duration + Send + Sync + 'static) -> Grace {
+        Grace(Arc::new(for_ttl))
+    }
+
+    pub fn for_ttl(&self, ttl: Duration) -> Duration {
+        (self.0)(ttl)
+    }
+}
+
+impl fmt::Debug for Grace {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Grace")
+    }
+}
+
+/// `pause` less up to a quarter. The `seed` differs among clients that fail together.
+pub(crate) fn with_jitter(pause: Duration, seed: impl Hash) -> Duration {
+    let mut hasher = DefaultHasher::new();
+    seed.hash(&mut hasher);
+    pause - pause / 4 * (hasher.finish() % 1024) as u32 / 1024
+}
+
+impl Machine {
+    fn clock_ttl(&self) -> Duration {
+        self.ttl.min(MAX_CLOCK_TTL)
+    }
+
+    /// When the Ping after this confirmed renewal is due.
+    pub(super) fn renewal_after(&self, confirmed_at: Duration) -> Duration {
+        let waiting = self.settings.waiting_ping_interval.filter(|_| self.requests.has_waiters());
+        let options = self.settings.ping_interval.into_iter().chain(waiting);
+        let usual = confirmed_at + options.fold(self.clock_ttl() / 4, Duration::min);
+        let Some(since) = self.connection.expecting_since else { return usual };
+        let probe = (since + PROBE_TIME / 2).max(confirmed_at + PROBE_TIME);
+        usual.min(probe)
+    }
+
+    /// When the answer to a question is late. A cluster that was slow before gets twice its last time.
+    pub(super) fn late_after(&self, asked_at: Duration) -> Duration {
+        // Holds need the rest of their time for a search.
+        let most = if self.requests.has_holders() { self.clock_ttl() / 3 } else { ATTEMPT_TIME };
+        let grown = most.min(2 * self.connection.last_answer_time);
+        let limit = self.settings.answer_timeout.unwrap_or(self.clock_ttl() / 6);
+        let usual = asked_at.saturating_add(limit.max(grown));
+        let may_probe = self.settings.answer_timeout.is_none() || self.is_closing();
+        match self.connection.expecting_since.filter(|_| may_probe) {
+            Some(since) => usual.min(asked_at.max(since) + PROBE_TIME.max(grown)),
+            None => usual,
+        }
+    }
+
+    /// How long the latest attempt has before another one joins it, in a search that has `lasted` so long.
+    pub(super) fn hedging_delay(&self, lasted: Duration) -> Duration {
+        let option = self.settings.answer_timeout.unwrap_or(Duration::MAX);
+        let delay = match self.cancel_at().filter(|_| self.requests.has_holders()) {
+            Some(cancel_at) => option.min(cancel_at.saturating_sub(self.now) / 3),
+            None => lasted.clamp(option.min(FIRST_IDLE_DELAY), MAX_IDLE_DELAY),
+        };
+        delay.max(MIN_DELAY)
+    }
+
+    /// The pause after a round of failures.
+    pub(super) fn backoff(&self, lasted: Duration) -> Duration {
+        let pause = lasted.max(MIN_DELAY).min(self.clock_ttl() / 3).min(self.hedging_delay(lasted));
+        let lease = self.status.lease.map(|lease| lease.id);
+        with_jitter(pause, (self.now, lease, &self.settings.owner))
+    }
+}
