@@ -103,11 +103,3 @@ func (s *session) drop(action protocol.Drop) {
 	}
 	own.cancel(nil)
 }
-
-// endSearch gives the first attempt of the next search to the member after the present one.
-func (s *session) endSearch() {
-	s.cluster.CloseIdle()
-	if present := s.streams[s.machine.Stream()]; present != nil {
-		s.member = present.member + 1
-	}
-}

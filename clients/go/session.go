@@ -10,7 +10,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"holdfast.invalid/holdfast/internal/protocol"
@@ -32,8 +31,6 @@ type session struct {
 	opened  chan error
 	started time.Time
 	running sync.WaitGroup
-	// latestTTL and latestGrace are those of the machine, for readers without mu.
-	latestTTL, latestGrace atomic.Int64
 
 	mu      sync.Mutex
 	machine *protocol.Machine
@@ -98,7 +95,6 @@ func startSession(config Config) (*session, error) {
 		Owner: config.Owner, TTL: config.askedTTL(), Grace: config.Grace, Watchdog: config.Watchdog,
 		Patience: config.patience(), Addresses: s.cluster.AddressCount, Jitter: rand.Float64,
 	})
-	s.shareTimes()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.alarm = startAlarm(func() {
@@ -110,15 +106,6 @@ func startSession(config Config) (*session, error) {
 	go s.cluster.FollowPasswordFile(s.checkPassword)
 	return s, nil
 }
-
-func (s *session) shareTimes() {
-	s.latestTTL.Store(int64(s.machine.TTL()))
-	s.latestGrace.Store(int64(s.machine.Grace()))
-}
-
-func (s *session) ttl() time.Duration { return time.Duration(s.latestTTL.Load()) }
-
-func (s *session) grace() time.Duration { return time.Duration(s.latestGrace.Load()) }
 
 func (s *session) checkPassword() {
 	s.mu.Lock()
@@ -202,6 +189,12 @@ func (s *session) step(event protocol.Event) {
 	for _, action := range actions {
 		s.perform(action)
 	}
+	if !s.machine.IsSearching() {
+		s.cluster.CloseIdle()
+		if present := s.streams[s.machine.Stream()]; present != nil {
+			s.member = present.member + 1
+		}
+	}
 	s.wakeAwaiting()
 	if next := s.machine.NextTick(); !s.halted && (s.tickAt == 0 || next < s.tickAt) {
 		s.tickAt = next
@@ -215,8 +208,6 @@ func (s *session) perform(action protocol.Action) {
 		s.begin(action)
 	case protocol.Drop:
 		s.drop(action)
-	case protocol.EndSearch:
-		s.endSearch()
 	case protocol.Late:
 		endpoint := s.streams[action.Stream].endpoint
 		s.record(endpoint, rpc.Silence(endpoint))
@@ -231,7 +222,6 @@ func (s *session) perform(action protocol.Action) {
 		own := s.streams[action.Stream]
 		s.cluster.Adopt(own.line)
 		s.member, s.endpoint = own.member+1, own.endpoint
-		s.shareTimes()
 		clear(s.failures)
 		s.events.note(slog.LevelInfo, "connected", "the session is attached", "endpoint", s.endpoint)
 		offer(s.opened, nil)
@@ -244,7 +234,7 @@ func (s *session) perform(action protocol.Action) {
 		held := s.holds[action.Handle]
 		held.end(fromLost(held.name(), action.Lost))
 		if held.writesUntil = time.Now(); action.Lost.Cause == wire.CauseUnconfirmed {
-			held.writesUntil = held.writesUntil.Add(s.grace())
+			held.writesUntil = held.writesUntil.Add(s.machine.Grace())
 			held.isUnconfirmed = true
 		}
 		s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), "token", held.Token, "reason", action.Lost.Reason)
@@ -386,4 +376,16 @@ func (s *session) isFresh() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.machine.IsFresh()
+}
+
+func (s *session) ttl() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.machine.TTL()
+}
+
+func (s *session) grace() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.machine.Grace()
 }

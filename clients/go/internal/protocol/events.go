@@ -54,7 +54,7 @@ type (
 		Stream StreamID
 		Fault  Fault
 		Err    error
-		// Stays means that the next attempt uses the same connection, which happens only once in a row.
+		// Stays means that the next attempt uses the same connection if that is still open.
 		Stays bool
 	}
 	// Retry ends the pause of a search, because the next attempt has a better chance or is the last.
@@ -106,8 +106,6 @@ type (
 	Late struct{ Stream StreamID }
 	// Ready reports that the stream is attached, or that the late answer has come.
 	Ready struct{ Stream StreamID }
-	// EndSearch reports that no connection is needed for further attempts.
-	EndSearch struct{}
 	// Grant starts the work.
 	Grant struct {
 		Handle  Handle
@@ -156,7 +154,6 @@ func (Close) event()       {}
 func (Begin) action()      {}
 func (Drop) action()       {}
 func (Send) action()       {}
-func (EndSearch) action()  {}
 func (Late) action()       {}
 func (Ready) action()      {}
 func (Grant) action()      {}

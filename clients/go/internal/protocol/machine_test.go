@@ -63,7 +63,7 @@ func (s script) at(now time.Duration, event any, want ...Action) {
 
 func withoutSearch(action Action) Action {
 	switch action := action.(type) {
-	case Begin, EndSearch:
+	case Begin:
 		return nil
 	case Send:
 		return send(action.Request)

@@ -96,7 +96,7 @@ func (m *Machine) keepAlive() {
 		m.emit(Late{m.stream})
 	}
 	pingDue := m.link == up && !m.unanswered && m.now >= m.pingAt()
-	if !pingDue && m.needUnlessStuck() == needNothing {
+	if !pingDue && m.need() == needNothing {
 		return
 	}
 	if m.stuck() {

@@ -57,8 +57,8 @@ type search struct {
 	begun, failures int
 	// isSuperseded means that the cluster has applied the racers' epoch already.
 	isSuperseded bool
-	// isOver is false from the first attempt until EndSearch.
-	isOver bool
+	// hasStayed means that the latest failure was not counted, because its connection is reused.
+	hasStayed bool
 }
 
 type attempt struct {
@@ -68,15 +68,12 @@ type attempt struct {
 	sentAt, slowAt, abandonAt                time.Duration
 }
 
-func (m *Machine) need() Need {
-	need := m.needUnlessStuck()
-	if need != needNothing && m.stuck() {
-		return needNothing
-	}
-	return need
+// IsSearching reports whether a further attempt may begin before the session is attached or idle.
+func (m *Machine) IsSearching() bool {
+	return m.search.need != needNothing || m.link == attaching
 }
 
-func (m *Machine) needUnlessStuck() Need {
+func (m *Machine) need() Need {
 	lacksStream := m.link == down || m.isLate
 	switch {
 	case lacksStream && m.lease == 0:
@@ -113,15 +110,14 @@ func (m *Machine) steer() {
 	if s.need != needNothing && m.now >= s.nextAt && m.hasRoom() {
 		m.begin()
 	}
-	if s.need == needNothing && m.link != attaching && !s.isOver {
-		s.isOver = true
-		m.emit(EndSearch{})
-	}
 }
 
 // followNeed drops the attempts that do not serve the present need.
 func (m *Machine) followNeed() {
 	s, need := &m.search, m.need()
+	if need != needNothing && m.stuck() {
+		need = needNothing
+	}
 	if need == s.need {
 		return
 	}
@@ -159,7 +155,7 @@ func (m *Machine) hasRoom() bool {
 func (m *Machine) begin() {
 	s := &m.search
 	m.lastStream++
-	s.nextAt, s.isOver = m.now+m.hedgingDelay(), false
+	s.nextAt = m.now + m.hedgingDelay()
 	s.attempts = append(s.attempts, &attempt{id: m.lastStream, slowAt: s.nextAt, abandonAt: m.now + attemptTime})
 	s.begun++
 	m.emit(Begin{m.lastStream, s.need, m.stream})
@@ -176,7 +172,7 @@ func (m *Machine) hedgingDelay() time.Duration {
 func (m *Machine) backOff(endsRound bool) {
 	s := &m.search
 	s.failures++
-	s.nextAt = m.now
+	s.nextAt, s.hasStayed = m.now, false
 	if endsRound || s.failures >= m.settings.Addresses()-len(s.attempts) {
 		pause := min(max(m.now-s.beganAt, minDelay), m.period()/3, m.hedgingDelay())
 		s.nextAt += pause - time.Duration(float64(pause/4)*m.settings.Jitter())
@@ -260,7 +256,7 @@ func (m *Machine) choose(a *attempt) {
 	m.dropAttempts()
 	m.link, m.stream, m.onlyKeeps = attaching, a.id, a.onlyKeeps
 	m.sentAt, m.unanswered = m.now, true
-	m.search.nextAt = m.now
+	m.search.nextAt, m.search.hasStayed = m.now, false
 	m.named = map[uint64]bool{}
 }
 
@@ -283,8 +279,8 @@ func (m *Machine) attemptFailed(a *attempt, broken Broken) {
 	case broken.Fault == Superseded && m.hasRacers():
 		// Another racer has probably won, and its answer is on its way.
 		m.search.isSuperseded = true
-	case broken.Stays:
-		m.search.nextAt = m.now
+	case broken.Stays && !m.search.hasStayed:
+		m.search.nextAt, m.search.hasStayed = m.now, true
 	default:
 		m.backOff(broken.Fault == Rejected)
 	}

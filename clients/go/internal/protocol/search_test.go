@@ -82,7 +82,7 @@ func TestALateStreamServesUntilAnAttemptIsConnected(t *testing.T) {
 	late().at(5*second, Connected{Stream: 2}, Drop{1, true}, attachOn(2, 2))
 	late().at(5*second, Broken{Stream: 2, Fault: Rejected}, Drop{Stream: 2})
 	s := late()
-	s.at(5*second, Received{1, wire.Renewed{PingID: 1}}, Ready{1}, Drop{Stream: 2}, EndSearch{})
+	s.at(5*second, Received{1, wire.Renewed{PingID: 1}}, Ready{1}, Drop{Stream: 2})
 	s.at(5*second, Connected{Stream: 2})
 }
 
@@ -93,7 +93,7 @@ func TestEitherRacerWinsAndValidityCountsFromTheFirstSending(t *testing.T) {
 		s.at(3900*milli, Received{loser, nil})
 		s.at(3900*milli, Received{winner, granted}, Drop{Stream: loser})
 		s.at(3900*milli, Received{loser, attached})
-		s.at(3900*milli, Received{winner, attached}, Ready{winner}, EndSearch{})
+		s.at(3900*milli, Received{winner, attached}, Ready{winner})
 		if s.until != second+11400*milli {
 			t.Fatalf("the lease is valid until %v", s.until)
 		}
@@ -158,9 +158,9 @@ func TestThePauseAfterEachRoundGrowsUpToAThirdOfTheTTL(t *testing.T) {
 	areMillis(t, s.beginnings(1100*milli, Broken{Stream: 1}, refuse), 1000, 1000, 1000, 1075, 1075, 1075)
 }
 
-func TestTheReuseOfAConnectionWaitsForNoPause(t *testing.T) {
-	staysOnce := func(id StreamID) Event { return Broken{Stream: id, Stays: id%2 == 0} }
-	areMillis(t, idler(t, 1, 12).beginnings(1200*milli, Broken{Stream: 1}, staysOnce), 1000, 1000, 1100, 1100)
+func TestOnlyOneReuseInARowWaitsForNoPause(t *testing.T) {
+	stays := func(id StreamID) Event { return Broken{Stream: id, Stays: true} }
+	areMillis(t, idler(t, 1, 12).beginnings(1200*milli, Broken{Stream: 1}, stays), 1000, 1000, 1100, 1100)
 }
 
 func TestAHolderPausesForAtMostItsHedgingDelay(t *testing.T) {
@@ -175,7 +175,7 @@ func TestAStreamThatBreaksAtOnceContinuesItsSearch(t *testing.T) {
 		s := idler(t, 1, 600)
 		s.at(second, Broken{Stream: 1}, Drop{Stream: 1}, begin(2))
 		s.at(second, Connected{Stream: 2}, attachOn(2, 2))
-		s.at(2*second, Received{2, attached}, Ready{2}, EndSearch{})
+		s.at(2*second, Received{2, attached}, Ready{2})
 		return s
 	}
 	found().at(3*second, Broken{Stream: 2}, Drop{Stream: 2}, begin(3))
@@ -215,7 +215,7 @@ func TestOnlyAStoppingMemberIsLeftAndOnlyForOneThatAccepts(t *testing.T) {
 	s.at(second, Broken{Stream: 2}, Drop{Stream: 2}, Begin{3, NeedMove, 1})
 	s.at(3*second, Tick{}, Send{1, wire.Ping{ID: 1}})
 	s.at(3*second, Received{1, wire.Renewed{PingID: 1}})
-	s.due(6*second, Send{1, wire.Ping{ID: 2}}, Drop{Stream: 3}, EndSearch{})
+	s.due(6*second, Send{1, wire.Ping{ID: 2}}, Drop{Stream: 3})
 }
 
 func TestASlowLoginForANewPasswordIsNotHedged(t *testing.T) {
