@@ -250,7 +250,7 @@ stage_more_faults() {
         --seed "${SEED:-1}" --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"
 }
 
-stage full more-overload 3 rust "four further neighbours, and many holders whose members are killed, frozen or restarted"
+stage full more-overload 4 rust "four further neighbours, and many holders whose members are killed, frozen or restarted"
 stage_more_overload() { overload scanning-txns logins bulk-deletes bulk-revokes failover frozen-leader rolling-restart; }
 
 stage full load 9 rust "large volumes, floods, failing disks, and upgrades from every release"

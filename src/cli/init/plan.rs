@@ -10,12 +10,15 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::authority::Authority;
 use super::files::{at, write};
+use super::settings::Settings;
 use super::{CA_FILE, PLAN_FILE, Result, SETTINGS_FILE};
 use holdfast_member::node::AuthSettings;
 use holdfast_state::vfs::read_key_file;
 
 /// Every member's certificate for clients is valid for these too.
 pub const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// With it, a holder outlasts a hung member even if the others are busy.
+const DEFAULT_SESSION_TTL: &str = "30s";
 const DEFAULT_PORT: u16 = 2379;
 /// The limit of a certificate's common name.
 const MAX_NAME_BYTES: usize = 64;
@@ -29,6 +32,9 @@ pub struct Plan {
     pub is_founded: bool,
     pub token: String,
     pub root_password_hash: String,
+    /// For the folders that are made. A cluster from before release 0.6.0 has none until its operator sets one.
+    #[serde(default)]
+    pub default_session_ttl: Option<String>,
     /// Only its certificates pass at the peer port.
     pub peers: Authority,
     /// Clients trust this one.
@@ -51,6 +57,7 @@ impl Plan {
             is_founded: false,
             token,
             root_password_hash: hash(password)?,
+            default_session_ttl: Some(DEFAULT_SESSION_TTL.to_owned()),
             peers: Authority::new(format!("Holdfast {mark} for members"))?,
             clients: Authority::new(format!("Holdfast {mark} for clients"))?,
         })
@@ -61,7 +68,22 @@ impl Plan {
         let stored = read_key_file(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let advice =
             "; --out must be the folder that `holdfast init` made. If that is lost, use --recover";
-        Ok(stored.map_err(|error| at(&file)(error) + advice)?)
+        let mut plan: Plan = stored.map_err(|error| at(&file)(error) + advice)?;
+        plan.follow_folders(out);
+        Ok(plan)
+    }
+
+    /// Adopts the default TTL of the members' folders, which the operator may have edited. Folders may also have been
+    /// moved to their machines or rewritten in another form, so those that cannot be read do not count.
+    fn follow_folders(&mut self, out: &Path) {
+        let read = |member: &Member| {
+            let text = std::fs::read_to_string(out.join(&member.name).join(SETTINGS_FILE)).ok()?;
+            Settings::parse(&text).ok()
+        };
+        let files = Vec::from_iter(self.members.iter().filter_map(read));
+        if !files.is_empty() {
+            self.default_session_ttl = files.iter().find_map(Settings::default_session_ttl);
+        }
     }
 
     pub fn write(&self, out: &Path) -> Result {
@@ -120,6 +142,12 @@ impl Plan {
         let urls = member.urls().map(|(key, url)| format!("{key}: '{url}'")).join("\n");
         let all = self.initial_cluster();
         let state = if self.is_founded { "\ninitial-cluster-state: existing" } else { "" };
+        let ttl = self.default_session_ttl.as_ref().map_or(String::new(), |ttl| {
+            format!(
+                "\n# For applications that choose no TTL. A crashed holder blocks its lock for this long.\n\
+                 holdfast-default-session-ttl: {ttl}"
+            )
+        });
         let settings = format!(
             "\
 # The settings of one member. `holdfast server --help` lists more, and `holdfast check --config-file` checks them.
@@ -130,7 +158,7 @@ name: '{}'
 initial-cluster: '{all}'{state}
 initial-cluster-token: '{token}'
 # Members without data wait for all founders, because a missing one may have the only copy of the data.
-holdfast-wait-for-founders: 87600h
+holdfast-wait-for-founders: 87600h{ttl}
 holdfast-root-password-hash: '{root_password_hash}'
 client-transport-security:
   cert-file: server.pem

@@ -56,6 +56,7 @@ pub async fn run(options: &Options, folder: &Path) -> Result<String> {
     let mut plan = Plan::new(&password, client_hosts)?;
     plan.follow(cluster.members(&options.members, &known).await?)?;
     plan.token = get("initial-cluster-token")?.to_owned();
+    plan.default_session_ttl = settings.default_session_ttl();
     plan.peers.predecessors = read("peer-ca.crt")?;
     plan.clients.predecessors = read(CA_FILE)?;
     write_new_cluster(&plan, &password, options)?;

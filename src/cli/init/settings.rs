@@ -2,7 +2,10 @@
 
 use std::ops::Range;
 
+use holdfast_service::config::go_duration;
+
 pub const ROOT_PASSWORD_HASH: &str = "holdfast-root-password-hash";
+const DEFAULT_SESSION_TTL: &str = "holdfast-default-session-ttl";
 const MEMBERS: &str = "initial-cluster";
 const STATE: &str = "initial-cluster-state";
 
@@ -30,6 +33,11 @@ impl Settings {
         let lines = self.find(key).pop()?;
         let (_, rest) = self.0[lines.start].split_once(':')?;
         Some(rest.split_whitespace().next()?.trim_matches(['\'', '"']))
+    }
+
+    /// The default TTL of sessions, if the file has one.
+    pub fn default_session_ttl(&self) -> Option<String> {
+        self.get(DEFAULT_SESSION_TTL).filter(|it| go_duration(it).is_some()).map(str::to_owned)
     }
 
     /// Changes `key` wherever the file has it. `value` must have no quote.

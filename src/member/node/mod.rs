@@ -59,7 +59,7 @@ pub use health::drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_a
 pub use health::locks::{LockCounts, LockMeters};
 pub use health::memory::{data_memory_limit, process_memory_limit};
 pub use health::meters::Meters;
-pub use health::sessions::MAX_STREAMS;
+pub use health::sessions::{DEFAULT_SESSION_TTL_SECONDS, MAX_STREAMS};
 pub use health::stats::NodeStats;
 pub use leadership::role::Role;
 pub use leadership::transfer::MoveFailure;

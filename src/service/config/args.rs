@@ -103,6 +103,7 @@ pub(super) mod flag {
     pub const ROOT_PASSWORD_HASH: &str = "holdfast-root-password-hash";
     pub const UI: &str = "holdfast-ui";
     pub const WAIT_FOR_FOUNDERS: &str = "holdfast-wait-for-founders";
+    pub const DEFAULT_SESSION_TTL: &str = "holdfast-default-session-ttl";
 }
 
 /// The names of some flags in etcd 3.5, with the prefix `experimental-`. They are accepted, too.
@@ -368,6 +369,11 @@ pub struct ServerArgs {
     #[arg(long, value_name = "DURATION")]
     pub(super) holdfast_wait_for_founders: Option<String>,
 
+    /// The TTL of sessions whose application has chosen none. A longer one keeps locks through longer outages, but a
+    /// crashed holder blocks its lock for as long. Clients before release 0.6.0 keep 10s [default: 10s]
+    #[arg(long, value_name = "DURATION")]
+    pub(super) holdfast_default_session_ttl: Option<String>,
+
     #[command(flatten)]
     pub(super) discovery: DiscoveryArgs,
 
@@ -527,6 +533,7 @@ impl ServerArgs {
             (flag::ROOT_PASSWORD_HASH, &mut self.holdfast_root_password_hash),
             (flag::HOLD_VERSION, &mut self.holdfast_hold_version),
             (flag::WAIT_FOR_FOUNDERS, &mut self.holdfast_wait_for_founders),
+            (flag::DEFAULT_SESSION_TTL, &mut self.holdfast_default_session_ttl),
         ];
         settings.extend(self.discovery.settings());
         settings.extend(self.log.settings());

@@ -41,12 +41,15 @@ pub(crate) use own_urls::find_own_urls;
 pub use tls::Tls;
 pub use urls::{Address, ListenUrl, UrlError};
 
+use crate::api::holdfast::locks::MAX_TTL_SECONDS;
 use crate::api::http::cors::Origins;
 use crate::api::metrics::jobs::WatchedJobs;
 use crate::telemetry::LogSettings;
 use args::flag;
 use holdfast_member::concurrency::rules::Rules;
-use holdfast_member::node::{AuthSettings, AutoCompaction, ChangeRules, JwtOptions};
+use holdfast_member::node::{
+    AuthSettings, AutoCompaction, ChangeRules, DEFAULT_SESSION_TTL_SECONDS, JwtOptions,
+};
 use holdfast_state::machine::PasswordHash;
 use holdfast_state::types::text::escaped;
 use holdfast_state::types::{ClusterId, MemberId};
@@ -139,6 +142,8 @@ pub struct Config {
     pub watched_jobs: WatchedJobs,
     /// How long founders without data wait for missing founders before a majority bootstraps the cluster.
     pub founders_wait: Duration,
+    /// The TTL of sessions whose application has chosen none.
+    pub default_session_ttl_seconds: i64,
     /// The authentication settings. Their `jwt` field is not filled in yet.
     pub auth: AuthSettings,
     /// The signature method of tokens and the paths of its keys, which were not read yet.
@@ -564,6 +569,7 @@ impl ServerArgs {
                 self.holdfast_wait_for_founders,
                 "5m",
             )?,
+            default_session_ttl_seconds: default_session_ttl(self.holdfast_default_session_ttl)?,
             json: switch(flag::JSON_GATEWAY, self.enable_grpc_gateway, true)?,
             ui: switch(flag::UI, self.holdfast_ui, true)?,
             // As in etcd, an empty list and * allow all hosts.
@@ -573,6 +579,20 @@ impl ServerArgs {
             warnings,
         })
     }
+}
+
+/// In seconds. Libraries check an application's grace against the TTL that they ask for, so this cannot be shorter.
+fn default_session_ttl(given: Option<String>) -> Result<i64, ConfigError> {
+    let Some(value) = given else { return Ok(DEFAULT_SESSION_TTL_SECONDS) };
+    let flag = flag::DEFAULT_SESSION_TTL;
+    let ttl = duration(flag, Some(value.clone()), "30s")?;
+    let seconds = ttl.as_secs().cast_signed();
+    let is_in_range = (DEFAULT_SESSION_TTL_SECONDS..=MAX_TTL_SECONDS).contains(&seconds);
+    if !is_in_range || ttl.subsec_nanos() != 0 {
+        let choices = "the whole seconds from 10s to 9000000000s";
+        return Err(ConfigError::NotAChoice { flag, value, choices });
+    }
+    Ok(seconds)
 }
 
 fn lock_prefixes(given: Option<String>) -> Result<Vec<String>, ConfigError> {

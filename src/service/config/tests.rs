@@ -115,6 +115,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             lock_prefixes: Vec::new(),
             watched_jobs: Default::default(),
             founders_wait: Duration::from_secs(300),
+            default_session_ttl_seconds: 10,
             auth: AuthSettings::default(),
             jwt: None,
             tls: Tls::default(),
@@ -194,6 +195,20 @@ fn every_flag_reaches_its_setting() {
     assert_eq!(config.lock_rules, rules);
     assert_eq!(config.founders_wait, Duration::from_secs(20));
     assert_eq!(config.initial_member_ids()[1], config.member_id());
+}
+
+#[test]
+fn the_default_ttl_is_whole_seconds_from_ten_to_the_largest_ttl() {
+    let flag = |value: &str| format!("--holdfast-default-session-ttl={value}");
+    let largest = format!("{MAX_TTL_SECONDS}s");
+    for (value, seconds) in [("10s", 10), ("1m30s", 90), (&largest, MAX_TTL_SECONDS)] {
+        assert_eq!(config(&[&flag(value)]).default_session_ttl_seconds, seconds);
+    }
+    for value in ["0", "9s", "10500ms", &format!("{}s", MAX_TTL_SECONDS + 1)] {
+        let line = refusal(&[&flag(value)]);
+        assert!(line.contains(&format!("whole seconds from 10s to {largest}")), "{line}");
+    }
+    assert!(refusal(&[&flag("30")]).ends_with(&flag("30s")));
 }
 
 #[test]

@@ -74,6 +74,7 @@ impl<S: Stream + 'static> Server<S> {
         ports: Ports<S>,
         metrics: MetricsPorts,
     ) -> Server<S> {
+        member.node.set_default_session_ttl_seconds(config.default_session_ttl_seconds);
         let api = Api::new(member.node.clone(), api_options(config))
             .with_jobs(config.watched_jobs.clone());
         let metrics = metrics.hand_over(&api);

@@ -148,3 +148,32 @@ fn logins_that_were_turned_off_are_named() {
     site.must("holdfast auth enable");
     assert!(site.is_well());
 }
+
+#[test]
+#[ignore = "real clock"]
+fn only_a_new_cluster_gets_a_default_ttl_and_further_folders_follow_the_present_ones() {
+    const KEY: &str = "holdfast-default-session-ttl";
+    let site = Site::new(1);
+    let _member = site.start();
+    let assert_ttl = |folder: &str, expected: &str| {
+        let found = site.must(&format!("sed -n 's/^{KEY}: //p' {folder}/holdfast.yaml"));
+        assert_eq!(found.trim(), expected, "{folder}");
+    };
+    let assert_kept = |expected: &str| {
+        site.must("holdfast init --update");
+        assert_ttl("cluster/m0", expected);
+        site.must("rm cluster/m0/holdfast.yaml; holdfast init --update");
+        assert_ttl("cluster/m0", expected);
+        site.must("rm -rf again; holdfast init --recover cluster/m0 --out again");
+        assert_ttl("again/m0", expected);
+        site.must("rm -rf cluster/m1; holdfast init --add m1=127.0.0.2");
+        assert_ttl("cluster/m1", expected);
+        site.must("rm -r cluster/m1");
+    };
+    assert_kept("30s");
+    site.must(&format!("sed -i 's/^{KEY}: .*/{KEY}: 1m/' cluster/m0/holdfast.yaml"));
+    assert_kept("1m");
+    // As release 0.5.0 has written them.
+    site.must("sed -i /default.session.ttl/d cluster/m0/holdfast.yaml cluster/authority.json");
+    assert_kept("");
+}

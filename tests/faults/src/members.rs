@@ -67,6 +67,10 @@ impl Members {
         let places = (0..size).map(|m| format!("{}={}", name(m), address(m)));
         let init =
             (!setup.plain).then(|| Init::run(setup.binary.as_ref(), dir.join("data/init"), places));
+        if let Some(init) = &init {
+            // The shortest default leaves holders the least time, and a fault must last for a TTL to test them.
+            (0..size).for_each(|m| init.remove_default_ttl(&name(m)));
+        }
         let reads_init = setup.release().is_none_or(|release| release.has_init());
         let scheme = if setup.plain { "http" } else { "https" };
         let url = |member, port: u16| format!("{scheme}://{}:{port}", address(member));

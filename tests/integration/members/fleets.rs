@@ -21,6 +21,7 @@ struct Session {
     requests: mpsc::UnboundedSender<SessionRequest>,
     responses: Streaming<SessionResponse>,
     lease: i64,
+    ttl_seconds: i64,
 }
 
 impl Session {
@@ -59,7 +60,11 @@ struct Fleet {
 
 impl Fleet {
     async fn start() -> Fleet {
-        let mut members = cluster(3, &FLAGS[..]).await;
+        Fleet::with(&[]).await
+    }
+
+    async fn with(flags: &[&str]) -> Fleet {
+        let mut members = cluster(3, &[&FLAGS[..], flags].concat()).await;
         join_all(members.iter().map(latest)).await;
         let (root, token) = guard(&members[0].connect().await).await;
         let leader = leader_of(&members).await;
@@ -68,16 +73,26 @@ impl Fleet {
     }
 
     async fn begin(&self, at: usize, can_move: bool, first: Request) -> Result<Session, Status> {
+        self.begin_marked(at, can_move.then_some("holdfast-can-move"), first).await
+    }
+
+    async fn begin_marked(
+        &self,
+        at: usize,
+        mark: Option<&'static str>,
+        first: Request,
+    ) -> Result<Session, Status> {
         let (requests, outgoing) = mpsc::unbounded_channel();
         let mut call = by(&self.token, UnboundedReceiverStream::new(outgoing));
-        if can_move {
-            call.metadata_mut().insert("holdfast-can-move", "1".parse().unwrap());
+        if let Some(mark) = mark {
+            call.metadata_mut().insert(mark, "1".parse().unwrap());
         }
         let responses = LocksClient::new(self.members[at].connect().await).session(call).await?;
-        let mut session = Session { requests, responses: responses.into_inner(), lease: 0 };
+        let mut session =
+            Session { requests, responses: responses.into_inner(), lease: 0, ttl_seconds: 0 };
         session.send(first);
         let Response::Attached(attached) = session.next().await? else { panic!("not attached") };
-        Ok(Session { lease: attached.lease, ..session })
+        Ok(Session { lease: attached.lease, ttl_seconds: attached.ttl_seconds, ..session })
     }
 
     async fn open(&self, at: usize, can_move: bool, count: usize) -> Vec<Session> {
@@ -87,6 +102,36 @@ impl Fleet {
 
 fn open() -> Request {
     Request::Open(Open { owner: "me".into(), ttl_seconds: 600 })
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn the_receiving_member_raises_only_a_marked_ttl_and_a_difference_is_noted() {
+    let fleet = Fleet::with(&["--holdfast-default-session-ttl=30s"]).await;
+    let granted = async |at, is_marked: bool, ttl_seconds| {
+        let mark = is_marked.then_some("holdfast-default-ttl");
+        let open = Request::Open(Open { owner: "me".into(), ttl_seconds });
+        fleet.begin_marked(at, mark, open).await.map(|session| session.ttl_seconds)
+    };
+    for at in [0, 1] {
+        for (asked, marked, unmarked) in [(10, 30, 10), (0, 30, 10), (45, 45, 45)] {
+            assert_eq!(granted(at, true, asked).await.unwrap(), marked);
+            assert_eq!(granted(at, false, asked).await.unwrap(), unmarked);
+        }
+        let refusal = granted(at, true, -1).await.unwrap_err();
+        assert_eq!(reason_of(&refusal), Some(Reason::BadRequest));
+    }
+
+    let mut monitor = MonitorClient::new(fleet.members[0].connect().await);
+    let mut is_noted = async || {
+        let notes = monitor.overview(OverviewRequest {}).await.unwrap().into_inner().notes;
+        notes.iter().any(|note| note.starts_with("the default TTL of sessions differs (10s at "))
+    };
+    assert!(!is_noted().await);
+    fleet.members[0].node().set_default_session_ttl_seconds(10);
+    assert_eq!(granted(0, true, 10).await.unwrap(), 10);
+    assert_eq!(granted(1, true, 10).await.unwrap(), 30);
+    assert!(is_noted().await);
 }
 
 #[tokio::test]

@@ -29,6 +29,7 @@ pub(super) struct HealthState {
     pub certificates: Mutex<Vec<certificates::CertificateExpiry>>,
     pub has_refused_files: std::sync::atomic::AtomicBool,
     pub welcomes_sessions: std::sync::atomic::AtomicBool,
+    pub default_session_ttl_seconds: std::sync::atomic::AtomicI64,
     pub move_requests: Arc<holdfast_state::metrics::Counter>,
     pub last_backup: Arc<last_backup::LastBackup>,
     pub disk: disk_space::DiskMonitor,

@@ -1,4 +1,4 @@
-//! How many sessions this member can take.
+//! How many sessions this member can take, and their default TTL.
 //!
 //! Sessions get the memory that the store leaves (`budget/sessions.rs`). That is estimated from the size of the store,
 //! and checked against the real usage of the process:
@@ -23,6 +23,8 @@ use holdfast_state::metrics::{Counter, anonymous_memory_bytes};
 
 /// The maximum number of concurrent Session, Hold and Watch streams of locks on one member.
 pub const MAX_STREAMS: usize = holdfast_replication::budget::MAX_LOCK_STREAMS;
+/// The TTL of a session unless its client or the member's settings choose another.
+pub const DEFAULT_SESSION_TTL_SECONDS: i64 = 10;
 /// What the leader needs for each session of the cluster. Every member keeps it free, because it may be the next leader.
 const LEADER_BYTES: u64 = 12 << 10;
 /// Sessions fill the process up to this part of its limit. With more, they could keep NOSPACE from being cleared.
@@ -77,6 +79,16 @@ impl Node {
     /// Records whether clients should come to this member: it is ready, and is not about to stop.
     pub fn set_welcomes_sessions(&self, welcomes: bool) {
         self.health.welcomes_sessions.store(welcomes, Ordering::Relaxed);
+    }
+
+    /// The TTL that this member gives to sessions whose application has chosen none.
+    pub fn default_session_ttl_seconds(&self) -> i64 {
+        self.health.default_session_ttl_seconds.load(Ordering::Relaxed)
+    }
+
+    /// Call this before the member serves clients or peers.
+    pub fn set_default_session_ttl_seconds(&self, seconds: i64) {
+        self.health.default_session_ttl_seconds.store(seconds, Ordering::Relaxed);
     }
 
     /// Counts the sessions that this member has asked to move.

@@ -275,6 +275,7 @@ async fn assemble(
             certificates: Mutex::default(),
             has_refused_files: Default::default(),
             welcomes_sessions: Default::default(),
+            default_session_ttl_seconds: crate::node::DEFAULT_SESSION_TTL_SECONDS.into(),
             move_requests: Arc::default(),
             last_backup,
             disk,

@@ -48,7 +48,7 @@ use super::convert::{self, ResponseBuilder, header};
 /// The maximum length of a label and of other texts that a client stores.
 pub(crate) const MAX_TEXT_BYTES: usize = 256;
 /// The maximum TTL of any lease.
-const MAX_TTL_SECONDS: i64 = 9_000_000_000;
+pub(crate) const MAX_TTL_SECONDS: i64 = 9_000_000_000;
 /// The default number of locks in one response of List.
 const LIST_DEFAULT: usize = 100;
 const LIST_MAX: usize = 1_000;

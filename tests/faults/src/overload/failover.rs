@@ -15,8 +15,12 @@ use holdfast_e2e::{Cluster, Exit};
 use tokio::time::{sleep, timeout};
 
 use super::quota::Quota;
-use super::{Findings, MEMBERS, Outcome, Overload, RETRY_PAUSE, final_term, session};
+use super::{
+    Findings, MEMBERS, Outcome, Overload, RETRY_PAUSE, final_term, session, start_cluster,
+};
 
+/// The default TTL that `holdfast init` sets.
+const TTL: Duration = Duration::from_secs(30);
 /// In place of five minutes, after which the login of an idle holder has expired too.
 const TOKEN_TTL: Duration = Duration::from_secs(3);
 /// The time between two further locks of a busy holder.
@@ -35,7 +39,8 @@ pub enum Failure {
 pub async fn run(options: &Overload, failure: Failure) -> Outcome<Findings> {
     let is_busy = failure == Failure::RollingRestart;
     let expiry = (!is_busy).then(|| format!("--auth-token-ttl={}", TOKEN_TTL.as_secs()));
-    let mut cluster = options.start_cluster(expiry.as_deref().as_slice()).await;
+    let duration = options.duration(TTL);
+    let mut cluster = start_cluster(expiry.as_deref().as_slice(), duration).await;
     let app = cluster.add_user("app", &["held-", "further-"]).await;
     let leader = cluster.leader().await;
     let further_grants = Arc::new(AtomicUsize::new(0));
@@ -44,7 +49,7 @@ pub async fn run(options: &Overload, failure: Failure) -> Outcome<Findings> {
         let client = session(&app, leader).await?;
         held.push(client.lock(format!("held-{number}")).acquire().await?);
         if is_busy {
-            tokio::spawn(take_further_locks(client, number, BUSY_INTERVAL, further_grants.clone()));
+            tokio::spawn(take_further_locks(client, number, further_grants.clone()));
         }
     }
     if !is_busy {
@@ -65,7 +70,7 @@ pub async fn run(options: &Overload, failure: Failure) -> Outcome<Findings> {
         }
     }
     let grants_before = further_grants.load(Relaxed);
-    sleep(options.duration()).await;
+    sleep(duration).await;
     findings.check_holders(&held);
     if is_busy && further_grants.load(Relaxed) == grants_before {
         findings.violations.push("no free lock was granted after the restarts".to_owned());
@@ -81,7 +86,7 @@ pub async fn run(options: &Overload, failure: Failure) -> Outcome<Findings> {
 }
 
 /// Stops and starts each member in turn, and returns the violations.
-pub async fn restart_all(
+async fn restart_all(
     options: &Overload,
     cluster: &mut Cluster,
     quotas: &mut [Option<Quota>],
@@ -103,7 +108,7 @@ pub async fn restart_all(
     Ok(violations)
 }
 
-pub async fn wait_until_serving(cluster: &Addresses, member: usize) {
+async fn wait_until_serving(cluster: &Addresses, member: usize) {
     // A login would wait behind those of the holders.
     let anonymous = cluster.anonymous();
     while !anonymous.serves(member).await {
@@ -123,15 +128,10 @@ async fn let_logins_expire(app: &Addresses) -> Outcome<()> {
     }
 }
 
-pub async fn take_further_locks(
-    client: Client,
-    number: usize,
-    interval: Duration,
-    grants: Arc<AtomicUsize>,
-) {
+async fn take_further_locks(client: Client, number: usize, grants: Arc<AtomicUsize>) {
     loop {
         let is_granted = client.lock(format!("further-{number}")).acquire().await.is_ok();
         grants.fetch_add(usize::from(is_granted), Relaxed);
-        sleep(interval).await;
+        sleep(BUSY_INTERVAL).await;
     }
 }

@@ -4,7 +4,6 @@
 //! default settings. None of them may lose its lock.
 
 mod failover;
-mod fleet;
 mod flood;
 mod neighbour;
 mod quota;
@@ -35,19 +34,18 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub struct Overload {
-    /// Names from tests/faults/neighbours, `failover`, `frozen-leader`, `rolling-restart` or `fleet`. If none is
-    /// given, all but `fleet`, which is a benchmark: its result depends on the machine.
+    /// Names from tests/faults/neighbours, `failover`, `frozen-leader` or `rolling-restart`. By default all.
     cases: Vec<String>,
     /// The processor time of each member. Unlimited if not given.
     #[arg(long)]
     cores: Option<f64>,
-    /// How long each flood or fault lasts. A holder gives up after 7.5 s without a renewal.
-    #[arg(long, default_value_t = 10)]
-    seconds: u64,
+    /// How long each flood or fault lasts. By default the holders' TTL: 10 s beside a neighbour, otherwise 30 s.
+    #[arg(long)]
+    seconds: Option<u64>,
     /// Neighbours call a follower instead of the leader.
     #[arg(long)]
     at_follower: bool,
-    /// The holders in the cases in which a member fails. `fleet` has so many for each member.
+    /// The holders in the cases in which a member fails.
     #[arg(long, default_value_t = 200)]
     sessions: usize,
 }
@@ -67,9 +65,7 @@ pub fn run(options: &Overload) -> Result<u8, String> {
     let failures = Failure::value_variants().iter().filter_map(Failure::to_possible_value);
     let mut cases = Vec::from_iter(neighbours.iter().map(|it| it.name.clone()));
     cases.extend(failures.map(|it| it.get_name().to_owned()));
-    if let Some(unknown) =
-        options.cases.iter().find(|name| !cases.contains(name) && *name != fleet::NAME)
-    {
+    if let Some(unknown) = options.cases.iter().find(|name| !cases.contains(name)) {
         return Err(format!("tests/faults/neighbours has no {unknown}"));
     }
     let mut codes = Vec::new();
@@ -81,7 +77,6 @@ pub fn run(options: &Overload) -> Result<u8, String> {
             .map_err(|it| it.to_string())?;
         let findings = match neighbours.iter().find(|it| it.name == *name) {
             Some(neighbour) => runtime.block_on(neighbour::run(options, neighbour)),
-            None if name == fleet::NAME => runtime.block_on(fleet::run(options)),
             None => runtime.block_on(failover::run(options, Failure::from_str(name, false)?)),
         };
         let findings = findings.inspect_err(|error| println!("{name} could not be run: {error}"));
@@ -91,14 +86,8 @@ pub fn run(options: &Overload) -> Result<u8, String> {
 }
 
 impl Overload {
-    fn duration(&self) -> Duration {
-        Duration::from_secs(self.seconds)
-    }
-
-    async fn start_cluster(&self, flags: &[&str]) -> Cluster {
-        let cluster = Cluster::init(program(), MEMBERS, flags).await;
-        cluster.extend_deadline(self.duration() + SET_UP_TIMEOUT);
-        cluster
+    fn duration(&self, ttl: Duration) -> Duration {
+        self.seconds.map_or(ttl, Duration::from_secs)
     }
 
     fn confine(&self, cluster: &Cluster, member: usize) -> Outcome<Option<Quota>> {
@@ -109,6 +98,13 @@ impl Overload {
     fn confine_all(&self, cluster: &Cluster) -> Outcome<Vec<Option<Quota>>> {
         (0..MEMBERS).map(|member| self.confine(cluster, member)).collect()
     }
+}
+
+/// A cluster for a stress of this `duration`.
+async fn start_cluster(flags: &[&str], duration: Duration) -> Cluster {
+    let cluster = Cluster::init(program(), MEMBERS, flags).await;
+    cluster.extend_deadline(duration + SET_UP_TIMEOUT);
+    cluster
 }
 
 impl Findings {

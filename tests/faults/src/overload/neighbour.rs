@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::flood::{Flood, Tally};
 use super::table::Neighbour;
-use super::{Findings, MEMBERS, Outcome, Overload, final_term, session};
+use super::{Findings, MEMBERS, Outcome, Overload, final_term, session, start_cluster};
 
 // The header of the file `neighbours` describes these data.
 const DATA_LEASE: i64 = 7;
@@ -30,7 +30,10 @@ const PUTS_PER_TXN: usize = 100;
 const MODEST_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn run(options: &Overload, neighbour: &Neighbour) -> Outcome<Findings> {
-    let mut cluster = options.start_cluster(&[]).await;
+    // With the shortest default, a short flood suffices to test the holders.
+    let default_ttl = format!("--holdfast-default-session-ttl={}s", TTL.as_secs());
+    let duration = options.duration(TTL);
+    let mut cluster = start_cluster(&[&default_ttl], duration).await;
     let app = cluster.add_user("app", &["held", "modest-", "data/"]).await;
     let noisy = match neighbour.user.as_str() {
         "root" => Addresses::clone(&cluster),
@@ -59,7 +62,7 @@ pub async fn run(options: &Overload, neighbour: &Neighbour) -> Outcome<Findings>
 
     let quotas = options.confine_all(&cluster)?;
     let mut flood = Flood::start(neighbour, noisy.address(target), token)?;
-    let probes = probe(&modest, options.duration()).await;
+    let probes = probe(&modest, duration).await;
     flood.stop();
 
     let mut findings = Findings::default();

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Rule, Violation};
 
-/// The TTL of the libraries and the commands, unless their user chooses another.
+/// The TTL of the libraries and the commands, unless their user or the members' settings choose another.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
 /// The time from a grant until the holder released the lock or reported its loss.

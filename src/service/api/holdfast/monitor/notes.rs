@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::verdict::{label, nearly_full};
+use holdfast_member::node::DEFAULT_SESSION_TTL_SECONDS;
 use holdfast_rpc::pb::holdfastpb::{MemberOverview, OverviewResponse};
 
 pub(super) const SEE_USAGE: &str = "`holdfast usage` shows what fills the store";
@@ -24,8 +25,9 @@ pub fn of(overview: &OverviewResponse, now: u64) -> Vec<String> {
     let overloads = overview.members.iter().filter_map(overload);
     let outdated = overview.members.iter().filter_map(outdated_settings);
     let warnings = overview.warnings.iter().cloned().chain(drift(&overview.members));
+    let ttls = differing_ttls(&overview.members);
     let general = notes.into_iter().flatten().map(str::to_owned);
-    warnings.chain(overloads).chain(outdated).chain(general).collect()
+    warnings.chain(ttls).chain(overloads).chain(outdated).chain(general).collect()
 }
 
 fn is_store_filling(overview: &OverviewResponse) -> bool {
@@ -71,8 +73,45 @@ fn drift(members: &[MemberOverview]) -> Vec<String> {
     reporters.iter().map(|(finding, names)| format!("{}: {finding}", names.join(", "))).collect()
 }
 
+fn differing_ttls(members: &[MemberOverview]) -> Option<String> {
+    let mut names = BTreeMap::<i64, Vec<String>>::new();
+    for member in members {
+        let Some(report) = &member.report else { continue };
+        let seconds = report.default_session_ttl_seconds.unwrap_or(DEFAULT_SESSION_TTL_SECONDS);
+        names.entry(seconds).or_default().push(label(member));
+    }
+    let groups = names.iter().map(|(seconds, names)| format!("{seconds}s at {}", names.join(", ")));
+    (names.len() > 1).then(|| {
+        format!(
+            "the default TTL of sessions differs ({}): give all members the same release and \
+             holdfast-default-session-ttl",
+            Vec::from_iter(groups).join("; ")
+        )
+    })
+}
+
 /// In seconds since 1970.
 pub fn last_backup(overview: &OverviewResponse) -> Option<u64> {
     let reports = overview.members.iter().filter_map(|member| member.report.as_ref());
     reports.map(|report| report.last_backup_unix_seconds).max().filter(|at| *at > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_rpc::pb::holdfastpb::MemberReport;
+
+    #[test]
+    fn an_earlier_release_counts_with_ten_seconds_and_a_silent_member_not_at_all() {
+        let member = |name: &str, default_session_ttl_seconds| MemberOverview {
+            name: name.to_owned(),
+            report: Some(MemberReport { default_session_ttl_seconds, ..Default::default() }),
+            ..Default::default()
+        };
+        assert_eq!(differing_ttls(&[member("a", Some(10)), member("b", None)]), None);
+        assert_eq!(differing_ttls(&[member("a", Some(30)), MemberOverview::default()]), None);
+        let mixed = [member("a", Some(30)), member("b", None), member("c", Some(30))];
+        let note = differing_ttls(&mixed).unwrap();
+        assert!(note.contains("(10s at b; 30s at a, c)"), "{note}");
+    }
 }

@@ -84,6 +84,7 @@ fn own_report(node: &Node) -> pb::MemberReport {
         lock_waiters: Some(locks.waiters),
         sessions: Some(node.meters().sessions.get()),
         session_capacity: Some(node.session_capacity()),
+        default_session_ttl_seconds: Some(node.default_session_ttl_seconds()),
     }
 }
 

@@ -10,23 +10,31 @@ use crate::api::holdfast::locks::{check_size, checked_name, checked_text, checke
 use holdfast_member::concurrency::session::messages::{
     Begin, FromClient, Order, OrderKind, ToClient,
 };
-use holdfast_member::node::Node;
+use holdfast_member::node::{DEFAULT_SESSION_TTL_SECONDS, Node};
 use holdfast_rpc::pb::holdfastpb as pb;
 use holdfast_rpc::pb::holdfastpb::session_request::{self, Request};
 use holdfast_rpc::pb::holdfastpb::session_response::{self as wire, Response, refused};
 use holdfast_state::machine::{Enter, HeldPlace, MAX_SESSION_PLACES, Relax, Want};
 use holdfast_state::types::LeaseId;
 
-const DEFAULT_TTL_SECONDS: i64 = 10;
 /// The most names in one request. A fenced write can name as many.
 const MAX_NAMES: usize = 16;
+
+/// Raises the TTL of an Open to `seconds`. A negative one stays, so that it is refused.
+pub(super) fn raise_ttl(message: &mut pb::SessionRequest, seconds: i64) {
+    if let Some(Request::Open(open)) = &mut message.request
+        && open.ttl_seconds >= 0
+    {
+        open.ttl_seconds = open.ttl_seconds.max(seconds);
+    }
+}
 
 pub(super) fn begin(first: Option<pb::SessionRequest>, is_resumed: bool) -> Result<Begin, Status> {
     match first.and_then(|first| first.request) {
         Some(Request::Open(session_request::Open { owner, ttl_seconds })) => Ok(Begin::Open {
             owner: checked_text("owner", owner)?,
             ttl_seconds: checked_ttl(if ttl_seconds == 0 {
-                DEFAULT_TTL_SECONDS
+                DEFAULT_SESSION_TTL_SECONDS
             } else {
                 ttl_seconds
             })?,

@@ -54,6 +54,8 @@ const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 const ATTACH_HERE: &str = "holdfast-attach-here";
 /// Marks the call of a client that understands Move, KeepSpare and Stay, and has another address to move to.
 const CAN_MOVE: &str = "holdfast-can-move";
+/// Marks the call of a client whose application has chosen no TTL.
+const DEFAULT_TTL: &str = "holdfast-default-ttl";
 
 /// The part of a stream that one leader serves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,7 +107,10 @@ pub(super) async fn start(
     let (token, certified) = (token.map(str::to_owned), certified.map(str::to_owned));
     let client = SessionClient { token, certified, address };
     let (failed, failure) = mpsc::channel(1);
-    let incoming = from_connection(requests, failed);
+    let is_marked = |key: &str| metadata.get(key).is_some_and(|value| value == "1");
+    // It is raised here, because a leader of an earlier release does not have the setting.
+    let min_ttl_seconds = is_marked(DEFAULT_TTL).then(|| node.default_session_ttl_seconds());
+    let incoming = from_connection(requests, min_ttl_seconds, failed);
 
     let (mut roles, mut leaderless, mut stopping) =
         (node.watch_role(), node.watch_leaderless(), node.stopping());
@@ -121,7 +126,7 @@ pub(super) async fn start(
     let (downstream, responses) = Downstream::new(incoming, connection.memory.charge());
     let responses = responses.inspect(charge_user(node.clone(), is_user_known));
     let memory = connection.memory.clone();
-    let responses = match metadata.get(CAN_MOVE).is_some_and(|value| value == "1") {
+    let responses = match is_marked(CAN_MOVE) {
         true => movable.add(responses).left_stream(),
         false => responses.right_stream(),
     };
@@ -246,12 +251,19 @@ async fn serve_here(node: &Node, leg: &Leg, downstream: &Downstream) -> Result<(
 /// The messages of a client, and then `Gone`. Sends the error of a message that cannot be read to `failed`.
 fn from_connection(
     requests: Streaming<pb::SessionRequest>,
+    min_ttl_seconds: Option<i64>,
     failed: mpsc::Sender<Status>,
 ) -> BoxStream<'static, Incoming> {
-    let next = |state: Option<(Streaming<pb::SessionRequest>, mpsc::Sender<Status>)>| async move {
+    type State = Option<(Streaming<pb::SessionRequest>, mpsc::Sender<Status>)>;
+    let next = move |state: State| async move {
         let (mut requests, failed) = state?;
         Some(match requests.message().await {
-            Ok(Some(message)) => (Incoming::Message(message), Some((requests, failed))),
+            Ok(Some(mut message)) => {
+                if let Some(seconds) = min_ttl_seconds {
+                    convert::raise_ttl(&mut message, seconds);
+                }
+                (Incoming::Message(message), Some((requests, failed)))
+            }
             Ok(None) => (Incoming::Gone, None),
             Err(error) => {
                 // Fails if the client no longer reads.
