@@ -23,8 +23,6 @@ const SESSION_BYTES: usize = 98 << 10;
 const MIN_LIMIT_BYTES: usize = 32 << 20;
 /// The budget follows the unused memory. So many bytes of the pool take about one from the critical level of its charges.
 const POOLED_PER_CHARGED_BYTE: usize = 7;
-/// What an idle connection with TLS is charged.
-const SPARE_BYTES: usize = 80 << 10;
 
 pub(super) struct Pool {
     size_bytes: AtomicUsize,
@@ -134,12 +132,6 @@ impl Budget {
             return eligible_bytes;
         }
         (eligible_bytes as u128 * size_bytes as u128 / all_bytes as u128) as usize
-    }
-
-    /// How many spare connections take at most a third of the charges, which is below any [`Level`], and a quarter of the
-    /// file descriptors.
-    pub fn max_spares(&self) -> usize {
-        (self.half_bytes() / 3 / SPARE_BYTES).min(self.sessions.max_connections() / 4)
     }
 
     /// For how many further sessions there are memory and file descriptors.

@@ -7,7 +7,7 @@
 use super::{Resource, Scheduler};
 use holdfast_state::mutant;
 
-/// After this many new connections, all other tasks run. So a crowd adds only a few to each step of a renewal.
+/// After this many new connections, all other tasks run. So a reconnect storm adds only a few to each step of a renewal.
 pub const ACCEPTS_PER_TURN: usize = 4;
 /// A member that reaches its limit of processor time accepts one connection in this many turns. A renewal takes
 /// many turns, and would otherwise wait for several connections in each.

@@ -11,7 +11,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use super::ServerError;
@@ -89,7 +88,6 @@ impl<S: Stream + 'static> Server<S> {
             transport: Transport::for_clients(config, member.node.client_budget().clone())
                 .with_scheduler(member.node.scheduler().clone())
                 .with_audience(member.node.traffic().audience.clone()),
-            balancing: JoinSet::new(),
             is_ready: false,
         };
         Server { member, faults, clients, peers, metrics }
@@ -142,7 +140,6 @@ impl<S: Stream + 'static> Server<S> {
         service_manager::notify(State::Stopping);
         let node = &self.member.node;
         node.set_welcomes_sessions(false);
-        self.clients.balancing.abort_all();
         node.hand_over().await;
         tokio::select! {
             biased;
@@ -182,7 +179,6 @@ pub(super) struct ClientSide<S> {
     grpc_ports: Vec<Incoming<S>>,
     http_ports: Vec<Incoming<S>>,
     transport: Transport,
-    balancing: JoinSet<()>,
     is_ready: bool,
 }
 
@@ -221,7 +217,6 @@ impl<S: Stream + 'static> ClientSide<S> {
             "ready to serve client requests"
         );
         node.set_welcomes_sessions(true);
-        self.balancing.spawn(moves::keep_balance(node.clone(), self.api.movable.clone()));
         service_manager::notify(State::Ready);
         self.is_ready = true;
         Ok(())

@@ -1,6 +1,6 @@
-//! Many sessions: their renewals, their moves between members, and the room for them.
+//! Many sessions: their TTL and renewals, their moves between members, and the room for them.
 
-use futures::future::{join_all, select_all};
+use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
@@ -9,12 +9,12 @@ use super::auth::{FLAGS, by, guard};
 use super::failover::leader_of;
 use super::*;
 use crate::api::grpc::status::reason_of;
-use holdfast_rpc::pb::etcdserverpb::MemberRemoveRequest;
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_rpc::pb::holdfastpb::session_request::{Attach, Open, Ping, Request};
-use holdfast_rpc::pb::holdfastpb::session_response::{KeepSpare, Move, Response, Stay};
+use holdfast_rpc::pb::holdfastpb::session_request::{
+    Attach, Enter, Leave, Open, Ping, Request, Want,
+};
+use holdfast_rpc::pb::holdfastpb::session_response::{Move, Response};
 use holdfast_rpc::pb::holdfastpb::{OverviewRequest, Reason, SessionRequest, SessionResponse};
 
 struct Session {
@@ -27,14 +27,6 @@ struct Session {
 impl Session {
     async fn next(&mut self) -> Result<Response, Status> {
         Ok(within("a message", self.responses.message()).await?.unwrap().response.unwrap())
-    }
-
-    async fn next_stay(&mut self) -> Stay {
-        loop {
-            if let Response::Stay(stay) = self.next().await.unwrap() {
-                return stay;
-            }
-        }
     }
 
     fn send(&self, request: Request) {
@@ -54,7 +46,6 @@ impl Session {
 /// A cluster with authentication. The leader is first.
 struct Fleet {
     members: Vec<Running>,
-    root: String,
     token: String,
 }
 
@@ -66,10 +57,10 @@ impl Fleet {
     async fn with(flags: &[&str]) -> Fleet {
         let mut members = cluster(3, &[&FLAGS[..], flags].concat()).await;
         join_all(members.iter().map(latest)).await;
-        let (root, token) = guard(&members[0].connect().await).await;
+        let (_, token) = guard(&members[0].connect().await).await;
         let leader = leader_of(&members).await;
         members.swap(0, leader);
-        Fleet { members, root, token }
+        Fleet { members, token }
     }
 
     async fn begin(&self, at: usize, can_move: bool, first: Request) -> Result<Session, Status> {
@@ -186,50 +177,38 @@ async fn no_session_is_asked_when_all_members_stop() {
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn an_overfull_member_asks_sessions_to_move_and_refuses_none() {
+async fn attaches_that_lose_a_race_disturb_neither_the_winner_nor_its_waiter() {
     let fleet = Fleet::start().await;
-    let mut sessions = fleet.open(1, true, 30).await;
-    let (request, asked, _) = select_all(sessions.iter_mut().map(|it| Box::pin(it.next()))).await;
-    assert_eq!(request.unwrap(), Response::Move(Move { stopping: false }));
-    sessions[asked].renew().await;
-    fleet.open(1, true, 1).await;
-}
+    let enter = || {
+        let want = Want { name: "rw".into(), weight: 1, limit: 1, ..Want::default() };
+        Request::Enter(Enter { id: 1, wants: vec![want], ..Enter::default() })
+    };
+    let mut sessions = fleet.open(0, false, 2).await;
+    let [holder, racer] = &mut sessions[..] else { unreachable!() };
+    holder.send(enter());
+    assert!(matches!(holder.next().await, Ok(Response::Granted(_))));
 
-#[tokio::test]
-#[ignore = "real clock"]
-async fn a_member_with_a_crowd_asks_for_spare_connections() {
-    let fleet = Fleet::start().await;
-    // These keep the members in balance, so that none asks for a move.
-    let _others = (fleet.open(0, false, 64).await, fleet.open(2, false, 64).await);
-    let mut sessions = fleet.open(1, true, 64).await;
-    let (request, asked, _) = select_all(sessions.iter_mut().map(|it| Box::pin(it.next()))).await;
-    assert_eq!(request.unwrap(), Response::KeepSpare(KeepSpare { spread_ms: 640 }));
-    sessions[asked].renew().await;
-}
-
-#[tokio::test]
-#[ignore = "real clock"]
-async fn a_crowd_is_asked_to_stay_while_a_voter_is_missing() {
-    let mut fleet = Fleet::start().await;
-    let mut sessions = fleet.open(1, true, 64).await;
-    let mut fixed = fleet.open(1, false, 1).await;
-    let lost = fleet.members.remove(2);
-    let id = lost.node().identity().member_id.0;
-    lost.kill().await;
-    sessions.extend(fleet.open(1, true, 32).await);
-    for session in &mut sessions {
-        assert!(session.next_stay().await.needed);
+    let attempts = join_all([0, 1, 2].map(|at| fleet.begin(at, false, racer.attach()))).await;
+    let (won, lost): (Vec<_>, Vec<_>) = attempts.into_iter().partition(Result::is_ok);
+    let reasons = Vec::from_iter(lost.into_iter().map(|it| reason_of(&it.err().unwrap())));
+    assert_eq!(reasons, [Some(Reason::Superseded); 2]);
+    let mut winner = won.into_iter().next().unwrap().unwrap();
+    winner.send(enter());
+    assert!(matches!(winner.next().await, Ok(Response::Queued(_))));
+    for member in &fleet.members {
+        // Its client closes this stream without waiting for the answer.
+        let requests = futures::stream::iter([SessionRequest { request: Some(racer.attach()) }]);
+        let mut client = LocksClient::new(member.connect().await);
+        let call = client.session(by(&fleet.token, requests)).await.unwrap();
+        let refusal = within("the refusal", call.into_inner().message()).await.unwrap_err();
+        assert_eq!(reason_of(&refusal), Some(Reason::Superseded));
     }
-    let mut late = fleet.open(1, true, 1).await;
-    assert!(late[0].next_stay().await.needed);
-    fixed[0].renew().await;
 
-    let mut cluster = ClusterClient::new(fleet.members[0].connect().await);
-    cluster.member_remove(by(&fleet.root, MemberRemoveRequest { id })).await.unwrap();
-    // After 30 s the request would end even without the removal.
-    let ends = join_all(sessions.iter_mut().map(Session::next_stay));
-    let ends = tokio::time::timeout(Duration::from_secs(15), ends).await.unwrap();
-    assert!(ends.iter().all(|it| !it.needed));
+    // A closed stream that counted would have made the session absent after 3 s, and no event shows that it has not.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    winner.renew().await;
+    holder.send(Request::Leave(Leave { id: 1 }));
+    assert!(matches!(winner.next().await, Ok(Response::Granted(_))));
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// The pace of routine renewals. Each member has its own, so three of them cause at most 24 commits a second.
 const TICK_INTERVAL: Duration = Duration::from_millis(125);
 const BURST: u32 = 8;
-/// The pace of sessions that attach. Their requests wait meanwhile, so it is faster and applies only to a crowd.
+/// The pace of sessions that attach. Their requests wait meanwhile, so it is faster and applies only to a reconnect storm.
 const ATTACH_INTERVAL: Duration = Duration::from_millis(50);
 const ATTACH_BURST: u32 = 32;
 

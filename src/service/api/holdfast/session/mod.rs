@@ -3,9 +3,8 @@
 //! - [`convert`]: the messages;
 //! - [`downstream`], [`ledger`]: the client's end, which outlasts leaders;
 //! - [`forward`], [`link`], [`trunk`]: the way from a follower to the leader;
-//! - [`moves`], [`balance`], [`spares`], [`stay`], [`movable`]: asking clients to move, to prepare for that, or to stay.
+//! - [`moves`], [`movable`]: asking clients to move before this member stops.
 
-mod balance;
 mod convert;
 mod downstream;
 mod forward;
@@ -13,8 +12,6 @@ mod ledger;
 mod link;
 mod movable;
 pub(crate) mod moves;
-mod spares;
-mod stay;
 mod trunk;
 
 use std::sync::Arc;
@@ -52,7 +49,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const NEXT_LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Marks the end of a stream at a member that follows the next leader. The client can attach over the same connection.
 const ATTACH_HERE: &str = "holdfast-attach-here";
-/// Marks the call of a client that understands Move, KeepSpare and Stay, and has another address to move to.
+/// Marks the call of a client that understands Move, and has another address to move to.
 const CAN_MOVE: &str = "holdfast-can-move";
 /// Marks the call of a client whose application has chosen no TTL.
 const DEFAULT_TTL: &str = "holdfast-default-ttl";

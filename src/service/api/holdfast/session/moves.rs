@@ -1,26 +1,21 @@
-//! Asks sessions to move to other members, a few at a time: all of them before this member stops, and some while it has
-//! more than its share. No stream is ended or refused for that. The same rounds ask for [`spares`].
+//! Asks all sessions to move to other members before this one stops. They are asked a few at a time, so that they
+//! cause no reconnect storm. No stream is ended or refused for that.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::balance::{Balance, Counts, FEW_SESSIONS, ROUND};
-use super::{MovableStreams, spares, stay};
+use super::MovableStreams;
 use crate::api::holdfast::monitor::report;
 use holdfast_member::node::Node;
 use holdfast_rpc::pb::holdfastpb::MemberOverview;
-use holdfast_state::clock::time_to_aligned_tick;
 
 /// Sessions are asked in groups, at least this far apart.
 const STEP: Duration = Duration::from_millis(50);
-/// The part of a round in which sessions are asked. They move in the rest, before they are counted again.
-const ASKING_IN_ROUND: Duration = Duration::from_secs(4);
-/// A stopping member asks one session in this time. Most sessions of a rolling restart have no spare and need a handshake,
-/// so a faster pace leaves members with a tenth of a core seconds behind.
+/// A stopping member asks one session in this time. Each needs a handshake, so a faster pace leaves members with a
+/// tenth of a core seconds behind.
 const TIME_PER_SESSION: Duration = Duration::from_millis(20);
 /// But it asks all within this time, and then waits [`LAST_MOVES`] for them. With the other steps of a shutdown, that stays
 /// below the 30 s that the files in `deploy/` allow.
@@ -28,46 +23,6 @@ const MAX_ASKING: Duration = Duration::from_secs(15);
 const LAST_MOVES: Duration = Duration::from_secs(2);
 /// How often a stopping member checks that another one still takes sessions. All may be stopping.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Keeps this member near its share of the sessions, and those ready for a failure. Never returns.
-pub(crate) async fn keep_balance(node: Arc<Node>, streams: Arc<MovableStreams>) {
-    tokio::join!(biased; run_rounds(&node, &streams), stay::keep_crowd(&node, &streams));
-}
-
-async fn run_rounds(node: &Node, streams: &MovableStreams) {
-    let mut balance = Balance::default();
-    for round in 0_u64.. {
-        sleep(time_to_aligned_tick(node.clock().as_ref(), ROUND)).await;
-        let sessions = &node.meters().sessions;
-        if streams.count() == 0 || sessions.get() <= FEW_SESSIONS || node.leader().is_none() {
-            continue;
-        }
-        let mut members: Vec<_> = other_voters(node).collect().await;
-        members.retain(|it| it.answers);
-        let receivers = members.iter().filter(|it| has_room(it));
-        let others = receivers.filter_map(|it| Some((it.id, it.report.as_ref()?.sessions?)));
-        let counts =
-            Counts { own: sessions.get(), movable: streams.count(), others: others.collect() };
-        let requests = balance.round(&counts, node.clock().monotonic());
-        let movers = streams.choose(requests);
-        let moves = ask_gradually(&movers, ASKING_IN_ROUND, |group| streams.ask(group));
-        tokio::join!(biased; moves, ask_for_spares(node, streams, &members, round));
-    }
-}
-
-async fn ask_for_spares(
-    node: &Node,
-    streams: &MovableStreams,
-    others: &[MemberOverview],
-    round: u64,
-) {
-    let rooms = Vec::from_iter(others.iter().filter_map(room));
-    let own_limit = node.client_budget().max_spares() as u64;
-    let mut keys = streams.first(spares::count(streams.count(), own_limit, &rooms) as usize);
-    keys.retain(|key| spares::is_due(*key, round));
-    let request = spares::request(streams.count());
-    ask_gradually(&keys, ASKING_IN_ROUND, |group| streams.ask_for_spare(group, request)).await;
-}
 
 /// Asks all sessions to leave, and waits a limited time for that. Returns false, without asking, if none can move or
 /// no other member can take them.
@@ -79,7 +34,11 @@ pub(crate) async fn dismiss(node: &Node, streams: &MovableStreams) -> bool {
     tracing::info!(sessions = keys.len(), "asking sessions to move to other members");
     let span = asking_time(keys.len());
     let moved = async {
-        ask_gradually(&keys, span, |group| streams.ask(group)).await;
+        let began = Instant::now();
+        for (offset, group) in schedule(&keys, span) {
+            sleep_until(began + offset).await;
+            streams.ask(group);
+        }
         while streams.count() > 0 {
             sleep(STEP).await;
         }
@@ -109,14 +68,6 @@ fn asking_time(sessions: usize) -> Duration {
     MAX_ASKING.min(TIME_PER_SESSION * sessions as u32)
 }
 
-pub(super) async fn ask_gradually(keys: &[u64], span: Duration, ask: impl Fn(&[u64])) {
-    let began = Instant::now();
-    for (offset, group) in schedule(keys, span) {
-        sleep_until(began + offset).await;
-        ask(group);
-    }
-}
-
 /// Spreads `keys` evenly over `span`.
 fn schedule(keys: &[u64], span: Duration) -> impl Iterator<Item = (Duration, &[u64])> {
     let steps = (span.as_millis() / STEP.as_millis()).max(1) as usize;
@@ -130,7 +81,7 @@ async fn has_successor(node: &Node) -> bool {
     !is_leaderless && other_voters(node).any(|it| std::future::ready(has_room(&it))).await
 }
 
-pub(super) fn other_voters(node: &Node) -> FuturesUnordered<impl Future<Output = MemberOverview>> {
+fn other_voters(node: &Node) -> FuturesUnordered<impl Future<Output = MemberOverview>> {
     let others = node.voters_in_log().into_iter().filter(|id| *id != node.identity().member_id);
     others.map(|id| report::ask(node, id)).collect()
 }

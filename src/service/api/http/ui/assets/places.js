@@ -53,8 +53,8 @@ export function who({ label, user }) {
 }
 
 /**
- * The time until the lease expires. Clients renew after a third of the TTL, so less than half is
- * a sign of trouble.
+ * The time until the lease expires. Clients renew after at most a third of the TTL, so less than
+ * half is a sign of trouble.
  * @param {Place} place
  * @param {number} elapsedMs
  */
