@@ -15,7 +15,6 @@
 //! | [`priority`] | the token buckets of tasks that keep locks |
 //! | [`gather`] | the writes of several turns share an entry |
 //! | [`accept`] | when the next connection is accepted |
-//! | [`takeover`] | whether the sessions of a lost member are arriving |
 //! | [`upkeep`] | long work pauses beside writes |
 //! | [`overload`] | who the largest consumer is |
 
@@ -27,7 +26,6 @@ mod permit;
 mod pool;
 mod priority;
 mod queue;
-mod takeover;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -82,7 +80,6 @@ pub struct Scheduler {
     flows: Mutex<Registry<FlowKey, Flow>>,
     payers: Mutex<Registry<Payer, Class>>,
     pace: Mutex<upkeep::Pace>,
-    takeover: Mutex<takeover::Takeover>,
     overload: Mutex<overload::Detector>,
 }
 
@@ -112,7 +109,6 @@ impl Scheduler {
             flows: Mutex::new(Registry::new()),
             payers: Mutex::new(Registry::new()),
             pace: Mutex::default(),
-            takeover: Mutex::default(),
             overload: Mutex::default(),
         })
     }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::queue::FairQueue;
 use super::units::{Moment, Nanos, Units};
-use super::{Resource, Scheduler, lock};
+use super::{Resource, Scheduler};
 
 /// Pools stay small for this long after a thread was stopped. It spans many periods of a container's limit, which are
 /// 100 ms by default, so they do not grow between two stops.
@@ -113,22 +113,8 @@ impl Scheduler {
     /// A thread of the runtime was kept from running.
     pub(super) fn note_throttling(&self) {
         let now = self.now();
-        let takeover = lock(&self.takeover);
         for resource in [Resource::Keeping, Resource::Runtime, Resource::Log] {
-            if resource != Resource::Keeping || !takeover.is_running(now) {
-                self.pool(resource).throttled_until = Some(now + THROTTLED_FOR);
-            }
-        }
-    }
-
-    /// A session has come from another member, or continues with a new leader. During a [takeover](super::takeover), the
-    /// turns for keeping locks have their full length even on a throttled member.
-    pub fn note_displaced_session(&self) {
-        let mut takeover = lock(&self.takeover);
-        if takeover.begins_with_session(self.now()) {
-            let mut pool = self.pool(Resource::Keeping);
-            pool.throttled_until = None;
-            pool.dispatch();
+            self.pool(resource).throttled_until = Some(now + THROTTLED_FOR);
         }
     }
 }

@@ -111,23 +111,6 @@ fn a_member_that_is_stopped_keeps_fewer_writes_in_flight_for_a_while() {
 }
 
 #[test]
-fn a_throttled_member_has_full_turns_for_keeping_locks_while_it_takes_a_crowd_over() {
-    let (scheduler, clock) = scheduler();
-    let is_full = |resource| {
-        scheduler.note_throttling();
-        let pool = scheduler.pool(resource);
-        pool.limit() == pool.capacity
-    };
-    assert!(!is_full(Resource::Keeping));
-    for (sessions, expected) in [(20, false), (20, false), (30, true), (30, true), (0, false)] {
-        (0..sessions).for_each(|_| scheduler.note_displaced_session());
-        assert_eq!(is_full(Resource::Keeping), expected);
-        assert!(!is_full(Resource::Runtime));
-        clock.advance(Duration::from_secs(11));
-    }
-}
-
-#[test]
 fn connections_that_come_for_one_call_do_not_starve_a_lasting_one() {
     let (scheduler, _) = scheduler();
     let lasting = scheduler.flow("lasting");

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::link::{Forwarded, Link};
 use super::trunk::Trunk;
-use super::{Downstream, Incoming, Leg, convert, note_attach, serve};
+use super::{Downstream, Incoming, Leg, convert, serve};
 use crate::api::grpc::status::{self, LockRefusal};
 use holdfast_member::node::{Cadence, Failure, Node, Pace, Role, locked, until_true};
 use holdfast_replication::budget::{Account, Charge};
@@ -137,7 +137,7 @@ pub(super) async fn to_leader(
         while let Some(Incoming::Message(message)) = incoming.next().await {
             if let Some(session_request::Request::Attach(attach)) = &message.request {
                 // The same, for a token that only the session still knows.
-                note_attach(node, leg, LeaseId(attach.lease));
+                _ = node.session_caller(leg.client.credentials(), LeaseId(attach.lease));
             }
             if let Some(tick) = uplink.tick_for(&message, &mut cadence) {
                 // The next message ends the wait, so that no command is delayed.

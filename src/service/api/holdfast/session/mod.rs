@@ -224,7 +224,6 @@ async fn next_leader(
     term: u64,
 ) -> Option<Role> {
     let deadline = tokio::time::Instant::now() + NEXT_LEADER_TIMEOUT;
-    node.scheduler().note_displaced_session();
     downstream.await_turn(uplink.idle_moves.clone()).await;
     let mut roles = node.watch_role();
     let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
@@ -287,7 +286,8 @@ async fn serve(
     };
     let begin = convert::begin(first, leg.is_resumed)?;
     if let Begin::Attach { lease, .. } = &begin {
-        note_attach(node, leg, *lease);
+        // This only finds the user for the scheduler.
+        _ = node.session_caller(leg.client.credentials(), *lease);
         if let Some(tick) = node.attach_tick() {
             tokio::time::sleep_until(tick).await;
         }
@@ -305,14 +305,6 @@ async fn serve(
     let served = session::serve(node, client, begin, from_client, to_client).await;
     served.map_err(status::session_status)?;
     refusal.map_or(Ok(()), Err)
-}
-
-/// Reports an Attach and its user to the scheduler. A caller without a login cannot begin a takeover.
-fn note_attach(node: &Node, leg: &Leg, lease: LeaseId) {
-    let caller = node.session_caller(leg.client.credentials(), lease);
-    if caller.is_ok_and(|it| it.check_user().is_ok()) {
-        node.scheduler().note_displaced_session();
-    }
 }
 
 /// `messages`, and then the error with which their task has ended, if any.
