@@ -5,6 +5,8 @@ x-secure: &secure
   ETCD_CONFIG_FILE: /member/holdfast.yaml
   # For the health check.
   ETCDCTL_CACERT: /member/ca.crt
+  # For folders from before release 0.6.0. Later ones have this setting in holdfast.yaml, which takes precedence.
+  HOLDFAST_DEFAULT_SESSION_TTL: ${HOLDFAST_DEFAULT_SESSION_TTL-30s}
   # holdfast.yaml has these settings. An empty value withdraws that of docker-compose.yml or of the image.
   ETCD_NAME: ""
   ETCD_INITIAL_CLUSTER: ""

@@ -102,6 +102,9 @@ restore:
   image: busybox:1.37
 
 # Further settings of the members, by variable: {ETCD_AUTO_COMPACTION_RETENTION: 1h}.
+#
+# Without HOLDFAST_DEFAULT_SESSION_TTL here, an installation gets 30s, and an upgrade keeps what is installed. Tools that
+# run `helm template`, such as Argo CD, always get 30s.
 env: {}
 
 # Leaves the ids of user and group to the platform, as OpenShift requires.

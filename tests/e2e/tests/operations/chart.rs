@@ -85,6 +85,7 @@ async fn clusters_run_with_the_settings_that_kubernetes_stores() {
     for [release, commit, namespace] in RELEASES {
         the_plain_manifests_upgrade_those_of(release, commit, server.namespace(namespace));
     }
+    upgrades_neither_add_nor_remove_the_default_ttl(server.namespace("default-ttl"));
     let snapshot =
         the_default_chart_is_upgraded_and_loses_a_volume(server.namespace("default-values"));
     a_chart_with_own_secrets_begins_from_a_snapshot(server.namespace("own-values"), &snapshot);
@@ -115,6 +116,29 @@ fn the_plain_manifests_upgrade_those_of(release: &str, commit: &str, namespace: 
     }
     assert_has_the_key(&pods, 0);
     pods.back_up(program());
+}
+
+fn upgrades_neither_add_nor_remove_the_default_ttl(namespace: Namespace) {
+    const VARIABLE: &str = "HOLDFAST_DEFAULT_SESSION_TTL";
+    const MEMBERS: &str = "statefulset/locks-holdfast";
+    let ttl_after = |action: &str, flags: &[&str]| {
+        run(namespace.helm().args([action, "locks"]).arg(repository(CHART)).args(flags));
+        let members = namespace.get(MEMBERS);
+        let variables = items(&members["spec"]["template"]["spec"]["containers"][0]["env"]);
+        variables.iter().find(|it| it["name"] == VARIABLE).map(|it| it["value"].clone())
+    };
+    let assert_kept = |ttl: Option<&str>| {
+        for flag in ["--reuse-values", "--reset-values"] {
+            assert_eq!(ttl_after("upgrade", &[flag]), ttl.map(|it| json!(it)), "{flag}");
+        }
+    };
+    assert_eq!(ttl_after("install", &[]), Some(json!("30s")));
+    assert_kept(Some("30s"));
+    assert_eq!(ttl_after("upgrade", &["--set", &format!("env.{VARIABLE}=1m")]), Some(json!("1m")));
+    assert_kept(Some("1m"));
+    // As the chart of 0.5.0 has installed it.
+    run(namespace.kubectl().args(["set", "env", MEMBERS, &format!("{VARIABLE}-")]));
+    assert_kept(None);
 }
 
 /// Returns a snapshot that the CronJob has saved.
