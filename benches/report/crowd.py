@@ -1,9 +1,10 @@
 """Many clients of the real libraries, in several generator processes.
 
-A generator has the arguments TTL and INTERVAL, in seconds, and etcdctl's variables. Each line
-`NAME DELAY` of its input starts a client with its own session and connections. That client holds
-the lock NAME, and takes it again after a loss. After DELAY, and then once in each INTERVAL unless
-that is 0, it takes and releases a further lock. A generator ends with its input, and prints:
+A generator has the arguments TTL and INTERVAL, in seconds, and etcdctl's variables. With a TTL of 0
+its clients choose none. Each line `NAME DELAY ENDPOINTS` of its input starts a client with its own
+session and connections. That client holds the lock NAME, and takes it again after a loss. After
+DELAY, and then once in each INTERVAL unless that is 0, it takes and releases a further lock. A
+generator ends with its input, and prints:
 
     ready              It reads its input.
     held               A client has got its lock.
@@ -13,6 +14,7 @@ that is 0, it takes and releases a further lock. A generator ends with its input
     late SECONDS       A timer of the generator has fired so late.
 """
 
+import json
 import math
 import os
 import random
@@ -24,6 +26,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import cache
 
 import go
 from members import PATIENCE_SECONDS, ROOT, Cluster, built
@@ -52,8 +55,11 @@ class Tally:
     examples: dict[str, str] = field(default_factory=dict)
     further_seconds: list[float] = field(default_factory=list)
     late_seconds: float = 0
+    # When a client of each kind has last got its lock, by the monotonic clock.
+    held_at: dict[str, float] = field(default_factory=dict)
 
 
+@cache
 def generator(kind: str, cluster: Cluster) -> list[str]:
     """Builds the generator for one of KINDS, or for `etcd`, and returns its command."""
     if kind == "rust":
@@ -67,10 +73,17 @@ def generator(kind: str, cluster: Cluster) -> list[str]:
 class Crowd(ExitStack):
     """Its processes end with the `with` statement."""
 
-    def __init__(self, ttl_seconds: int, interval_seconds: int) -> None:
+    def __init__(
+        self, cluster: Cluster, ttl_seconds: int, interval_seconds: int, prefix: str = PREFIX
+    ) -> None:
         super().__init__()
+        self.cluster = cluster
         self.ttl_seconds = ttl_seconds
         self.interval_seconds = interval_seconds
+        self.prefix = prefix
+        # Returns the endpoints of the next client.
+        self.next_endpoints: Callable[[], str] = lambda: cluster.endpoints
+        self.kinds: Sequence[str] = ()
         self.processes: list[subprocess.Popen[str]] = []
         self.size = 0
         # Guards the rest, which the readers of the generators change.
@@ -78,17 +91,19 @@ class Crowd(ExitStack):
         self._tally = Tally()
         self.holding = 0
 
-    def spawn(self, cluster: Cluster, endpoints: str, kinds: Sequence[str], most: int) -> None:
-        """Starts generators for up to `most` clients of each kind."""
-        variables = cluster.client_variables() | {
-            "ETCDCTL_ENDPOINTS": endpoints,
-            "PYTHONPATH": str(ROOT / "clients/python/src"),
+    def spawn(self, kinds: Sequence[str], most: int, order: str = "random") -> None:
+        """Starts generators for up to `most` clients of each kind, which take turns."""
+        self.kinds = kinds
+        variables = self.cluster.client_variables() | {
+            "HOLDFAST_ENDPOINT_ORDER": order,
+            "PYTHONPATH": str(go.CLIENTS / "python/src"),
             # The processes use all cores together. Idle threads of Go would only spin.
             "GOMAXPROCS": str(math.ceil(len(os.sched_getaffinity(0)) / LEAST_PROCESSES)),
         }
-        commands = {kind: generator(kind, cluster) for kind in kinds}
-        for kind in list(kinds) * max(LEAST_PROCESSES, math.ceil(most / CLIENTS_PER_PROCESS)):
-            command = [*commands[kind], str(self.ttl_seconds), str(self.interval_seconds)]
+        each = max(min(most, LEAST_PROCESSES), math.ceil(most / CLIENTS_PER_PROCESS))
+        arguments = [str(self.ttl_seconds), str(self.interval_seconds)]
+        for kind in list(kinds) * each:
+            command = [*generator(kind, self.cluster), *arguments]
             process = subprocess.Popen(
                 command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
             )
@@ -103,8 +118,25 @@ class Crowd(ExitStack):
     def add_client(self) -> None:
         process = self.processes[self.size % len(self.processes)]
         delay = random.uniform(0, self.interval_seconds)
-        print(f"{PREFIX}{self.size} {delay:.3f}", file=process.stdin, flush=True)
+        line = f"{self.lock_name(self.size)} {delay:.3f} {self.next_endpoints()}"
+        print(line, file=process.stdin, flush=True)
         self.size += 1
+
+    def lock_name(self, client: int) -> str:
+        return f"{self.prefix}{client}"
+
+    def granted_ttl_seconds(self) -> int:
+        """Fails unless all kinds of clients hold their locks with the same TTL."""
+        if self.ttl_seconds:
+            return self.ttl_seconds
+        found = {}
+        for client, kind in enumerate(self.kinds):
+            show = [str(self.cluster.generator), "locks", "show", "--json", self.lock_name(client)]
+            lock = json.loads(subprocess.check_output(show, env=self.cluster.client_variables()))
+            found[kind] = int(lock["holder"]["ttl_seconds"])
+        if len(set(found.values())) > 1:
+            raise RuntimeError(f"the clients have different default TTLs: {found}")
+        return found[self.kinds[0]]
 
     def grow_gradually(self, size: int) -> None:
         """Returns when so many clients hold their locks."""
@@ -165,6 +197,7 @@ class Crowd(ExitStack):
         tally = self._tally
         match event:
             case "held":
+                tally.held_at[kind] = time.monotonic()
                 self.holding += 1
             case "lost":
                 self.holding -= 1

@@ -1,33 +1,40 @@
 """Measures a fleet: many clients, each with its own session, on a cluster from `holdfast init`.
 
-Each client holds one lock, and takes a further one once a minute. The exit code is 1 if a client
-has lost its lock or never got it, and otherwise 3 if a result is in doubt. Several commands
-can run side by side. `ulimit -Hn` and the range of ephemeral ports must each exceed two thirds of
-the sessions by 1,000. The case `proxies` needs nginx, HAProxy and Python's `h2`.
+Each client holds one lock, and takes a further one once a minute. The exit code is 1 if a goal was
+missed, as when a client has lost its lock or never got it, and otherwise 3 if a result is in doubt.
+Several commands can run side by side. `ulimit -Hn` and the range of ephemeral ports must each
+exceed the sessions by 1,000, and in the case `no-quorum` nine times the sessions. The case
+`proxies` needs nginx and HAProxy, and Python's clients need `h2`. For Go and Python, CLIENTS_FOLDER
+can name the clients/ of another release.
 
-One crowd serves all faults. The limit of processor time is lifted while it starts, and while
-clients take lost locks again. Before a fault, the sessions get up to --settle seconds to spread
-out, and then up to 66 of them again to open their spare connections.
+One crowd serves all faults, which follow each other without time to settle. The limit of processor
+time is lifted while it starts, and while clients take lost locks again. The faults:
+
+  kill-ROLE, freeze-ROLE  The leader, or the follower with more sessions, is out for --seconds.
+  restart                 The members restart in turn. The crowd is then watched for --seconds.
+  standstill              All members are frozen for 8 s. The crowd is then watched too.
+  no-quorum               The same with two members down for 15 s. A client may open 8 connections.
+  slow-answers            All that members send to clients is 6 s late, for --seconds.
+  outage                  Two members are down until all locks are lost. Then 99 % of the clients
+                          must hold again within two minutes. No fault may follow.
 
 The columns:
 
   lost               the losses that the libraries reported, up to the recovery of the cluster
-  open files before  of all members; twice the number of sessions shows that all have a spare
   sessions before    of each member; L marks the leader, - the one that was out, ? a silent one
-  largest share      the sessions of the fullest member at the end, divided by the average
   further locks      how many were granted, the slowest of them, and the attempts that failed
-  members, syncs     processor time and syncs of the log, during the fault or after the restarts
+  members, syncs     processor time and syncs of the log, while a member is out or after the fault
   largest member     the highest resident memory of a running member since its start
   their delay        the longest time by which a timer of a generator was late
-  evidence           shows that the fault struck
+  evidence           shows that the fault struck, and has the figures of its own goal
 
-A result is in doubt if that delay exceeded a tenth of the TTL, the member had less than half of
+A result is in doubt if that delay exceeded a tenth of the TTL, a follower had less than half of
 its share, or no further lock was granted.
 
 With --etcd, the cluster has TLS only for its clients, and no logins. etcd's client also reports
 a loss later than ours, a whole TTL after the last answer.
 
-A case is a set of options, which the command line overrides:
+A case is one or several sets of options, which the command line overrides:
 """
 
 import argparse
@@ -37,33 +44,42 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import go
 import proxies
 from crowd import KINDS, PREFIX, Crowd
 from members import ROOT, Cluster, touch_memory
-from trial import COLUMNS, FAULTS, USAGE_COLUMNS, Line, Trial
+from relay import FILES_PER_CLIENT, Relay
+from trial import COLUMNS, FAULTS, MEMBER_FAULTS, USAGE_COLUMNS, Line, Trial
 from usage import CpuLimit, allow_connections
+from waiters import LoneWaiters
 
+ALL_KINDS = f"--clients {' '.join(KINDS)}"
 CASES = {
-    "small": "--cores 0.1 --sessions 1500 --runs 3",
-    "medium": "--cores 0.1 --sessions 5000 --ttl 30 --runs 3",
-    "large": "--sessions 15000 --ttl 30 --memory-gib 6",
-    "start": "--together --seconds 30",
-    "idle": "--faults none --interval 0 --seconds 30 --settle 0",
-    "balance": "--faults restart --seconds 120 --settle 0",
-    "proxies": f"--sessions 100 --clients {' '.join(KINDS)} --proxies {' '.join(proxies.KINDS)} "
-    "--faults freeze-follower freeze-leader --settle 0",
+    "defaults": ["--sessions 5000 --runs 2"],
+    "proxies": [
+        f"--sessions 100 {ALL_KINDS} --proxies nginx-tls haproxy-tls "
+        "--faults freeze-follower freeze-leader"
+    ],
+    "stalls": [
+        f"--sessions 25 {ALL_KINDS} --faults standstill",
+        f"--sessions 25 {ALL_KINDS} --faults slow-answers --ttl 60",
+    ],
+    "no-quorum": ["--sessions 1200 --ttl 60 --faults no-quorum"],
+    "outage": ["--sessions 7500 --faults outage"],
+    "short-ttl": [f"--sessions 25 {ALL_KINDS} --ttl 10 --interval 5 --lone-waiters"],
+    "start": ["--together --seconds 30"],
+    "idle": ["--faults none --interval 0"],
 }
-# A fault lasts so much longer than the TTL, so that no holder outlasts it without moving.
-BEYOND_TTL_SECONDS = 5
+RELAYED_FAULTS = {"slow-answers", "no-quorum"}
 FAILED, IN_DOUBT = 1, 3
 
 
-def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    cases = "".join(f"\n  {name:9}{options}" for name, options in CASES.items())
+def parse(arguments: Sequence[str]) -> list[argparse.Namespace]:
+    """Returns the options of each part of the case."""
+    cases = "".join(f"\n  {name:11}{it}" for name, parts in CASES.items() for it in parts)
     parser = argparse.ArgumentParser(
         "benches/report fleet",
         usage="%(prog)s CASE [OPTION...]",
@@ -85,26 +101,37 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         default=[1000],
         help="of each kind (1000); the crowd grows to each number until one fails",
     )
-    option("--ttl", type=positive, default=10, help="in seconds (10)")
+    option("--ttl", type=positive, default=0, help="in seconds; by default the clients choose none")
     option("--interval", type=int, default=60, help="seconds between further locks (60), or 0")
     option("--proxies", nargs="+", choices=proxies.KINDS, default=[""], help="a cluster for each")
     option("--together", action="store_true", help="measure a start of all clients at once")
-    option("--faults", nargs="+", choices=FAULTS, default=FAULTS, help="in this order (all)")
+    option("--faults", nargs="+", choices=FAULTS, default=list(MEMBER_FAULTS), help="in this order")
     option("--runs", type=positive, default=1, help="of each fault, or of the start")
-    option("--seconds", type=positive, help=f"of each fault (the TTL plus {BEYOND_TTL_SECONDS})")
-    option("--settle", type=int, default=120, help="most seconds for sessions to spread out (120)")
-    preset = CASES[parser.parse_args(arguments[:1]).case].split()
-    options = parser.parse_args([arguments[0], *preset, *arguments[1:]])
-    options.seconds = options.seconds or options.ttl + BEYOND_TTL_SECONDS
-    if options.etcd:
-        options.clients = ["etcd"]
-        # Its clients do not spread out again.
-        options.settle = 0
-        if not go.has_etcd_client():
-            parser.error("no Go client of etcd: install golang-etcd-server-dev, or set ETCD_GOPATH")
-        if any(options.proxies):
-            parser.error("the settings of the proxies are not for etcd")
-    return options
+    option("--seconds", type=positive, help="of each fault (the TTL, which no holder outlasts)")
+    option("--lone-waiters", action="store_true", help="time a grant after each member's fault")
+    presets = CASES[parser.parse_args(arguments[:1]).case]
+    parts = [parser.parse_args([arguments[0], *it.split(), *arguments[1:]]) for it in presets]
+    for options in parts:
+        if problem := contradiction(options):
+            parser.error(problem)
+        if options.etcd:
+            options.clients = ["etcd"]
+    return parts
+
+
+def contradiction(options: argparse.Namespace) -> str | None:
+    needs_members = options.lone_waiters or RELAYED_FAULTS & set(options.faults)
+    if any(options.proxies) and needs_members:
+        return "lone waiters, slow-answers and no-quorum do not work behind a proxy"
+    if "outage" in (options.faults * options.runs * len(options.sessions))[:-1]:
+        return "no fault may follow an outage"
+    if options.together and not options.seconds:
+        return "--together needs --seconds"
+    if options.etcd and (not options.ttl or any(options.proxies) or options.lone_waiters):
+        return "etcd needs --ttl, and works without proxies and lone waiters only"
+    if options.etcd and not go.has_etcd_client():
+        return "no Go client of etcd: install golang-etcd-server-dev, or set ETCD_GOPATH"
+    return None
 
 
 def positive(text: str) -> int:
@@ -138,18 +165,27 @@ def start_members(cluster: Cluster, options: argparse.Namespace, proxy: str) -> 
 @contextmanager
 def prepared(options: argparse.Namespace, proxy: str) -> Iterator[Trial]:
     """A new cluster, and generators without clients."""
-    with Cluster(options.holdfast) as cluster, Crowd(options.ttl, options.interval) as crowd:
+    most = max(options.sessions)
+    with Cluster(options.holdfast) as cluster, ExitStack() as stack:
         start_members(cluster, options, proxy)
-        clients = max(options.sessions) * len(options.clients)
-        endpoints = proxies.start(cluster, proxy, clients) if proxy else cluster.endpoints
-        crowd.spawn(cluster, endpoints, options.clients, max(options.sessions))
-        with CpuLimit(cluster, options.cores) as limit:
-            try:
-                yield Trial(cluster, crowd, limit)
-            except (Exception, KeyboardInterrupt):
-                losses = crowd.take_tally().lost_by_kind.total()
-                print(f"{losses:,} locks were lost after the last line", file=sys.stderr)
-                raise
+        crowd = Crowd(cluster, options.ttl, options.interval)
+        trial = Trial(cluster, crowd, stack.enter_context(CpuLimit(cluster, options.cores)))
+        if proxy:
+            url = proxies.start(cluster, proxy, most * len(options.clients))
+            crowd.next_endpoints = lambda: url
+        if RELAYED_FAULTS & set(options.faults):
+            allow_connections(FILES_PER_CLIENT * most * len(options.clients))
+            trial.relay = stack.enter_context(Relay(cluster.endpoints.split(",")))
+            crowd.next_endpoints = trial.relay.add_client
+        if options.lone_waiters:
+            trial.waiters = stack.enter_context(LoneWaiters(cluster, options.clients, options.ttl))
+        stack.enter_context(crowd).spawn(options.clients, most)
+        try:
+            yield trial
+        except (Exception, KeyboardInterrupt):
+            losses = crowd.take_tally().lost_by_kind.total()
+            print(f"{losses:,} locks were lost after the last line", file=sys.stderr)
+            raise
 
 
 def starts(options: argparse.Namespace, proxy: str, sizes: list[int]) -> Iterator[Line]:
@@ -170,14 +206,15 @@ def faults(options: argparse.Namespace, proxy: str, sizes: list[int]) -> Iterato
             trial.crowd.grow_gradually(size)
             set_up = trial.crowd.take_tally()
             has_failed = bool(set_up.lost_by_kind)
+            took, ttl = time.monotonic() - began, trial.crowd.granted_ttl_seconds()
             print(
-                f"\n{size:,} clients hold after {time.monotonic() - began:.0f} s without a limit "
-                f"of CPU. They have lost {set_up.lost_by_kind.total():,} locks meanwhile."
+                f"\n{size:,} clients hold with a TTL of {ttl} s, after {took:.0f} s without a "
+                f"limit of CPU. They have lost {set_up.lost_by_kind.total():,} locks meanwhile."
             )
             yield Line(tally=set_up, has_failed=has_failed)
             print_head("fault", *COLUMNS)
             for fault in [*options.faults, *repeated * (options.runs - 1)]:
-                line = trial.run(fault, options.seconds, options.settle)
+                line = trial.run(fault, options.seconds or ttl, ttl)
                 line.cells.insert(0, fault)
                 has_failed |= line.has_failed
                 yield line
@@ -190,26 +227,27 @@ def print_head(*titles: str) -> None:
 
 
 def main(arguments: Sequence[str]) -> int:
-    options = parse(arguments)
-    sizes = sorted(it * len(options.clients) for it in options.sessions)
-    # A member has up to half of the sessions, and spares. At its start, each client asks all.
-    allow_connections(sizes[-1] if options.together else sizes[-1] * 2 // 3)
+    parts = parse(arguments)
     touch_memory()
     try:
-        return report(options, sizes)
+        codes = [report(options) for options in parts]
     except TimeoutError as error:
         print(f"the fleet has failed: {error}", file=sys.stderr)
         return FAILED
+    return FAILED if FAILED in codes else max(codes)
 
 
-def report(options: argparse.Namespace, sizes: list[int]) -> int:
+def report(options: argparse.Namespace) -> int:
     """Prints all tables, and returns the exit code."""
+    sizes = sorted(it * len(options.clients) for it in options.sessions)
+    # One member can have all sessions.
+    allow_connections(sizes[-1])
     lines = []
     for proxy in options.proxies:
         print(
             f"\n{options.etcd or options.holdfast} with {' '.join(options.flag) or 'default flags'}"
             f" and {options.cores or 'all'} cores; clients: {', '.join(options.clients)}; "
-            f"TTL: {options.ttl} s; proxy: {proxy or 'none'}"
+            f"proxy: {proxy or 'none'}"
         )
         for line in (starts if options.together else faults)(options, proxy, sizes):
             lines.append(line)

@@ -10,6 +10,8 @@ from rates import Setup, started
 
 # It has etcd's client. The default is that of Debian's golang-etcd-server-dev.
 ETCD_GOPATH = os.environ.get("ETCD_GOPATH", "/usr/share/gocode")
+# The folder of our libraries. That of an earlier release serves for a comparison with it.
+CLIENTS = Path(os.environ.get("CLIENTS_FOLDER", ROOT / "clients"))
 
 
 def has_etcd_client() -> bool:
@@ -24,7 +26,7 @@ def build(main: str, client: str, folder: Path) -> str:
     if client == "etcd":
         variables |= {"GO111MODULE": "off", "GOPATH": ETCD_GOPATH}
     command = ["go", "build", "-o", program, str(source), str(source.with_stem(client))]
-    subprocess.run(command, cwd=ROOT / "clients/go", env=variables, check=True)
+    subprocess.run(command, cwd=CLIENTS / "go", env=variables, check=True)
     return program
 
 

@@ -1,19 +1,23 @@
 """One crowd under successive faults, with a line of a table for each.
 
-A line counts all losses from the end of the previous one until the cluster has recovered, so none
-falls between two lines. Processor time and syncs are those during the fault, or after the restarts.
+Each fault begins as soon as all members serve and all clients hold their locks. A line counts all
+losses from the end of the previous one until then, so none falls between two lines. Processor time
+and syncs are those while one member is out, and otherwise those after the fault.
 """
 
-import math
 import os
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from crowd import Crowd, Tally
 from members import PATIENCE_SECONDS, Cluster, until
+from relay import Relay
 from usage import CpuLimit, Metrics, Sample, metrics, process_fields
+from waiters import LoneWaiters
 
-FAULTS = ("none", "kill-leader", "kill-follower", "freeze-leader", "freeze-follower", "restart")
+MEMBER_FAULTS = ("kill-leader", "kill-follower", "freeze-leader", "freeze-follower", "restart")
+FAULTS = ("none", *MEMBER_FAULTS, "standstill", "slow-answers", "no-quorum", "outage")
 MEMBERS = range(3)
 USAGE_COLUMNS = (
     "members, % of a core",
@@ -25,28 +29,28 @@ USAGE_COLUMNS = (
 )
 COLUMNS = (
     "lost",
-    "open files before",
     "sessions before",
     "at the end",
-    "largest share",
     "further locks",
     "slowest, s",
     "failed",
     *USAGE_COLUMNS,
     "evidence",
 )
-# Sessions count as spread if no member has more than so many times its share.
-EVEN_SHARE = 1.3
-# A fault has tested nothing if its member had less of its share.
+STANDSTILL_SECONDS = 8
+ANSWER_SECONDS = 6
+NO_QUORUM_SECONDS = 15
+MOST_CONNECTIONS = 8
+# After an outage that has cost all locks, this part of the clients must hold again within the time.
+RETURNED_PART = 0.99
+RETURN_SECONDS = 120
+# The loss of a follower has tested nothing if it had less of its share of the sessions.
 LEAST_SHARE = 0.5
-# Where sessions spread out at all, an empty member has that much within this time.
-REFILL_SECONDS = 60
-# Members ask all their sessions for a spare connection within this time.
-SPARES_SECONDS = 66
-# A holder has about 40 % of its TTL to move. A generator that is later than this part uses it up.
+# A holder has about a third of its TTL to move. A generator that is later than this uses it up.
 LATE_PART_OF_TTL = 0.1
 # The members' metrics are read only so often, because that costs them time too.
 SCRAPE_SECONDS = 2
+HEALTH_SECONDS = 10
 
 
 @dataclass
@@ -59,10 +63,25 @@ class Line:
 
 
 @dataclass
+class Course:
+    """How a fault went."""
+
+    first: Sample
+    last: Sample
+    evidence: str = ""
+    # A goal was missed, other than that no lock is lost.
+    has_missed: bool = False
+    doubts: list[str] = field(default_factory=list)
+
+
+@dataclass
 class Trial:
     cluster: Cluster
     crowd: Crowd
     limit: CpuLimit
+    # Only the faults slow-answers and no-quorum need it.
+    relay: Relay | None = None
+    waiters: LoneWaiters | None = None
 
     def start_together(self, size: int, seconds: float) -> Line:
         """The cells are the holders, their time, the failed attempts and USAGE_COLUMNS."""
@@ -77,91 +96,165 @@ class Trial:
         usage = usage_cells(before, self._sample(MEMBERS), tally)
         cells = [f"{holding:,}", f"{took:.1f}", f"{tally.failures:,}", *usage]
         has_failed = not all_hold or bool(tally.lost_by_kind)
-        return Line(cells, tally, has_failed, self._doubts_of_generators(tally))
+        return Line(cells, tally, has_failed, doubts_of_generators(tally, seconds))
 
-    def run(self, fault: str, seconds: float, settling_seconds: float) -> Line:
+    def run(self, fault: str, seconds: float, ttl_seconds: int) -> Line:
         """The cells are COLUMNS."""
-        self.limit.impose()
-        self._settle(settling_seconds)
         before = self._complete_metrics()
         self.limit.impose()
-        doubts = []
-        if fault in ("none", "restart"):
-            evidence = self._restart_all() if fault == "restart" else ""
-            first = self._sample(MEMBERS)
-            self.crowd.wait(seconds)
-            last = self._sample(MEMBERS)
+        if fault == "outage":
+            course = self._outage(before)
         else:
-            action, role = fault.split("-")
-            for _ in range(REFILL_SECONDS // SCRAPE_SECONDS if settling_seconds else 0):
-                if self._has_enough(before[with_role(before, role)]):
-                    break
-                self.crowd.wait(SCRAPE_SECONDS)
-                before = self._complete_metrics()
-            self.crowd.wait(min(settling_seconds, SPARES_SECONDS))
-            before = self._complete_metrics()
-            member = with_role(before, role)
-            if not self._has_enough(before[member]):
-                doubts.append("the member had too few sessions")
-            first, last, evidence = self._take_out(member, action, seconds)
-        self._recover()
+            course = self._strike(fault, before, seconds)
+            self._recover()
         tally = self.crowd.take_tally()
+        if self.waiters and fault in MEMBER_FAULTS:
+            course.evidence += f"; {self.waiters.report(tally)}"
         further = tally.further_seconds
+        doubts = course.doubts + doubts_of_generators(tally, ttl_seconds)
         if self.crowd.interval_seconds and not further:
             doubts.append("no further lock was granted")
         cells = [
             ", ".join(f"{count:,} {kind}" for kind, count in tally.lost_by_kind.items()) or "0",
-            f"{sum(it.open_files for it in before.values()):,}",
             sessions_cell(before, MEMBERS),
-            sessions_cell(last.metrics, last.member_seconds),
-            f"{largest_share(last.metrics):.2f} x",
+            sessions_cell(course.last.metrics, course.last.member_seconds),
             f"{len(further):,}",
             f"{max(further, default=0):.2f}",
             f"{tally.failures:,}",
-            *usage_cells(first, last, tally),
-            evidence,
+            *usage_cells(course.first, course.last, tally),
+            course.evidence,
         ]
-        doubts += self._doubts_of_generators(tally)
-        return Line(cells, tally, bool(tally.lost_by_kind), doubts)
+        has_lost = bool(tally.lost_by_kind) and fault != "outage"
+        return Line(cells, tally, has_lost or course.has_missed, doubts)
 
-    def _has_enough(self, member: Metrics) -> bool:
-        return member.sessions >= LEAST_SHARE * self.crowd.size / len(MEMBERS)
+    def _strike(self, fault: str, before: dict[int, Metrics], seconds: float) -> Course:
+        match fault:
+            case "none":
+                return self._watch(seconds)
+            case "restart":
+                return self._restart_all(seconds)
+            case "standstill":
+                return self._stand_still(seconds)
+            case "slow-answers":
+                return self._delay_answers(seconds)
+            case "no-quorum":
+                return self._lose_quorum(before, seconds)
+        action, role = fault.split("-")
+        member = with_role(before, role)
+        course = self._take_out(member, action, seconds)
+        least = LEAST_SHARE * self.crowd.size / len(MEMBERS)
+        if role == "follower" and before[member].sessions < least:
+            course.doubts.append("the member had too few sessions")
+        return course
 
-    def _take_out(self, member: int, action: str, seconds: float) -> tuple[Sample, Sample, str]:
+    def _watch(self, seconds: float, evidence: str = "") -> Course:
+        first = self._sample(MEMBERS)
+        self.crowd.wait(seconds)
+        return Course(first, self._sample(MEMBERS), evidence)
+
+    def _take_out(self, member: int, action: str, seconds: float) -> Course:
         cluster, pid = self.cluster, self.cluster.pids[member]
         survivors = [it for it in MEMBERS if it != member]
-        self.limit.impose()
         first = self._sample(survivors)
-        cluster.do("kill" if action == "kill" else "pause", member=member)
+        self._end_member("kill" if action == "kill" else "pause", member)
         self.crowd.wait(seconds)
         last = self._sample(survivors)
         if action == "kill":
             has_struck, evidence = not metrics(cluster, [member]), "it did not answer"
         else:
-            has_struck, evidence = process_fields(pid)[0] == "T", "its state was T"
+            has_struck, evidence = is_stopped(pid), "its state was T"
         if not has_struck:
             raise RuntimeError(f"member {member} still runs after the {action}")
         cluster.do("spawn" if action == "kill" else "resume", member=member)
         self.limit.impose()
-        return first, last, evidence
+        return Course(first, last, evidence)
 
-    def _restart_all(self) -> str:
+    def _end_member(self, request: str, member: int) -> None:
+        """The lone waiters queue at this member, and their turn comes right after its end."""
+        if self.waiters:
+            self.waiters.queue_at(member)
+        self.cluster.do(request, member=member)
+        if self.waiters:
+            self.waiters.release()
+
+    def _restart_all(self, seconds: float) -> Course:
         cluster, ends = self.cluster, []
-        began = self._sample(MEMBERS)
+        began = time.monotonic()
         for member in MEMBERS:
-            cluster.do("stop", member=member)
+            if member == MEMBERS[0]:
+                self._end_member("stop", member)
+            else:
+                cluster.do("stop", member=member)
             ends += [
                 f"{it} {cluster.state[it]}" for it in ("code", "signal") if it in cluster.state
             ]
             cluster.do("spawn", member=member)
             self.limit.impose()
             self._await_health(member)
-        return f"{', '.join(ends)}; all restarted in {began.age():.0f} s"
+        took = time.monotonic() - began
+        return self._watch(seconds, f"{', '.join(ends)}; all restarted in {took:.0f} s")
+
+    def _stand_still(self, seconds: float) -> Course:
+        for member in MEMBERS:
+            self.cluster.do("pause", member=member)
+        self.crowd.wait(STANDSTILL_SECONDS)
+        if not all(map(is_stopped, self.cluster.pids.values())):
+            raise RuntimeError("a member still runs after the freeze")
+        for member in MEMBERS:
+            self.cluster.do("resume", member=member)
+        return self._watch(seconds, f"all were in state T for {STANDSTILL_SECONDS} s")
+
+    def _delay_answers(self, seconds: float) -> Course:
+        assert self.relay
+        self.relay.take_connections()
+        self.relay.delay_seconds = ANSWER_SECONDS
+        course = self._watch(seconds)
+        self.relay.delay_seconds = 0
+        opened = connections_text(self.relay.take_connections())
+        course.evidence = f"answers were {ANSWER_SECONDS} s late; {opened}"
+        return course
+
+    def _lose_quorum(self, before: dict[int, Metrics], seconds: float) -> Course:
+        assert self.relay
+        self.relay.take_connections()
+        self._kill_two(before, NO_QUORUM_SECONDS)
+        for member in MEMBERS:
+            self._await_health(member)
+        course = self._watch(seconds)
+        counts = self.relay.take_connections()
+        course.evidence = f"two were down for {NO_QUORUM_SECONDS} s; {connections_text(counts)}"
+        course.has_missed = max(counts) > MOST_CONNECTIONS
+        return course
+
+    def _outage(self, before: dict[int, Metrics]) -> Course:
+        """Nothing aids the fleet afterwards, so it may be unfit for another fault."""
+        crowd = self.crowd
+        if not self._kill_two(before, PATIENCE_SECONDS, lambda: crowd.holding == 0):
+            raise TimeoutError(f"{crowd.holding} clients still hold without a quorum")
+        began = time.monotonic()
+        first = self._sample(MEMBERS)
+        left = began + RETURN_SECONDS - time.monotonic()
+        is_back = crowd.wait(left, lambda: crowd.holding >= RETURNED_PART * crowd.size)
+        evidence = f"{crowd.holding:,} held again after {time.monotonic() - began:.0f} s"
+        return Course(first, self._sample(MEMBERS), evidence, has_missed=not is_back)
+
+    def _kill_two(
+        self, before: dict[int, Metrics], seconds: float, ends: Callable[[], bool] = lambda: False
+    ) -> bool:
+        """Starts them again after that time, or when the condition is met. Returns if it was."""
+        members = [with_role(before, role) for role in ("leader", "follower")]
+        for member in members:
+            self.cluster.do("kill", member=member)
+        has_ended = self.crowd.wait(seconds, ends)
+        for member in members:
+            self.cluster.do("spawn", member=member)
+        self.limit.impose()
+        return has_ended
 
     def _await_health(self, member: int) -> None:
         def is_healthy() -> bool:
             self._relieve_losers()
-            return bool(self.cluster.get(member, "/health", seconds=self.crowd.ttl_seconds))
+            return bool(self.cluster.get(member, "/health", seconds=HEALTH_SECONDS))
 
         until(f"member {member} is healthy", is_healthy)
 
@@ -169,12 +262,6 @@ class Trial:
         """After a loss the result is known, and the overload could last for ever."""
         if not self.crowd.all_hold():
             self.limit.lift()
-
-    def _settle(self, seconds: float) -> None:
-        for _ in range(math.ceil(seconds / SCRAPE_SECONDS)):
-            if largest_share(self._complete_metrics()) <= EVEN_SHARE:
-                break
-            self.crowd.wait(SCRAPE_SECONDS)
 
     def _recover(self) -> None:
         for member in MEMBERS:
@@ -198,20 +285,24 @@ class Trial:
     def _sample(self, members: Iterable[int]) -> Sample:
         return Sample(self.cluster, list(members), [it.pid for it in self.crowd.processes])
 
-    def _doubts_of_generators(self, tally: Tally) -> list[str]:
-        is_late = tally.late_seconds > LATE_PART_OF_TTL * self.crowd.ttl_seconds
-        return ["a generator was too slow"] if is_late else []
+
+def doubts_of_generators(tally: Tally, seconds: float) -> list[str]:
+    """`seconds` is the TTL, or the time for a start."""
+    return ["a generator was too slow"] if tally.late_seconds > LATE_PART_OF_TTL * seconds else []
+
+
+def is_stopped(pid: int) -> bool:
+    return process_fields(pid)[0] == "T"
+
+
+def connections_text(counts: list[int]) -> str:
+    return f"a client opened {sum(counts) / len(counts):.1f} connections, at most {max(counts)}"
 
 
 def with_role(found: dict[int, Metrics], role: str) -> int:
     """The leader, or the follower with more sessions."""
     candidates = [it for it in MEMBERS if found[it].is_leader == (role == "leader")]
     return max(candidates, key=lambda it: found[it].sessions)
-
-
-def largest_share(found: dict[int, Metrics]) -> float:
-    sessions = [it.sessions for it in found.values()]
-    return max(sessions) * len(sessions) / sum(sessions) if any(sessions) else math.nan
 
 
 def sessions_cell(found: dict[int, Metrics], running: Iterable[int]) -> str:

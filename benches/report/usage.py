@@ -87,9 +87,9 @@ class Metrics:
     sessions: int
     # In the whole cluster.
     locks: int
+    waiters: int
     syncs: int
     is_leader: bool
-    open_files: int
 
 
 def metrics(cluster: Cluster, members: Iterable[int]) -> dict[int, Metrics]:
@@ -113,9 +113,9 @@ def parse_metrics(page: str) -> Metrics:
         at=time.monotonic(),
         sessions=streams if is_etcd else total("holdfast_sessions"),
         locks=total("etcd_debugging_mvcc_keys_total" if is_etcd else "holdfast_locks_held.*"),
+        waiters=total(r"holdfast_lock_waiters(?:\{.*\})?"),
         syncs=total("etcd_disk_wal_fsync_duration_seconds_count"),
         is_leader=bool(total("etcd_server_is_leader")),
-        open_files=total("process_open_fds"),
     )
 
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"os"
-	"strings"
 	"sync"
 	"time"
 
@@ -22,12 +21,11 @@ type etcdClient struct {
 	session *concurrency.Session
 }
 
-func connect(ttl time.Duration) (client, error) {
+func connect(endpoints []string, ttl time.Duration) (client, error) {
 	trust, err := transport.TLSInfo{TrustedCAFile: os.Getenv("ETCDCTL_CACERT")}.ClientConfig()
 	if err != nil {
 		return nil, err
 	}
-	endpoints := strings.Split(os.Getenv("ETCDCTL_ENDPOINTS"), ",")
 	quiet := zap.Config{Level: zap.NewAtomicLevelAt(zap.FatalLevel), Encoding: "json"}
 	etcd, err := clientv3.New(clientv3.Config{Endpoints: endpoints, TLS: trust, LogConfig: &quiet})
 	return &etcdClient{Client: etcd, ttl: ttl}, err

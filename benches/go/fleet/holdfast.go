@@ -10,8 +10,9 @@ import (
 
 type holdfastClient struct{ *holdfast.Client }
 
-func connect(ttl time.Duration) (client, error) {
+func connect(endpoints []string, ttl time.Duration) (client, error) {
 	config := holdfast.FromEnv()
+	config.Endpoints = endpoints
 	config.TTL = ttl
 	config.Logger = slog.New(slog.DiscardHandler)
 	hf, err := holdfast.Connect(context.Background(), config)

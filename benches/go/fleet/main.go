@@ -34,13 +34,13 @@ func main() {
 	go reportLateness()
 	fmt.Println("ready")
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		name, delay, _ := strings.Cut(lines.Text(), " ")
-		go run(name, ttl, seconds(delay), interval)
+		words := strings.Fields(lines.Text())
+		go run(words[0], strings.Split(words[2], ","), ttl, seconds(words[1]), interval)
 	}
 }
 
-func run(name string, ttl, delay, interval time.Duration) {
-	c := retry(func() (client, error) { return connect(ttl) })
+func run(name string, endpoints []string, ttl, delay, interval time.Duration) {
+	c := retry(func() (client, error) { return connect(endpoints, ttl) })
 	if interval > 0 {
 		time.AfterFunc(delay, func() { takeFurtherLocks(c, name+"-further", interval) })
 	}

@@ -26,8 +26,12 @@ FAILURES = (holdfast_client.HoldfastError, CommandFailed)
 
 
 class Library:
-    def __init__(self, ttl: int) -> None:
-        self._client = holdfast_client.Client(ttl=ttl)
+    def __init__(self, endpoints: str, ttl: int) -> None:
+        addresses = endpoints.split(",")
+        if ttl:
+            self._client = holdfast_client.Client(endpoints=addresses, ttl=ttl)
+        else:
+            self._client = holdfast_client.Client(endpoints=addresses)
 
     def hold(self, name: str) -> None:
         held = self._client.lock(name).acquire()
@@ -44,8 +48,10 @@ class Library:
 
 
 class Command:
-    def __init__(self, program: str, ttl: int) -> None:
-        self._lock = [program, "lock", f"--ttl={ttl}s"]
+    def __init__(self, program: str, endpoints: str, ttl: int) -> None:
+        self._lock = [program, "lock", f"--endpoints={endpoints}"]
+        if ttl:
+            self._lock.append(f"--ttl={ttl}s")
 
     def hold(self, name: str) -> None:
         # The job ends with its input, and so with this process.
@@ -114,8 +120,9 @@ def main() -> None:
     threading.Thread(target=report_lateness).start()
     report("ready")
     for line in sys.stdin:
-        name, delay = line.split()
-        client = Command(options.program, options.ttl) if options.program else Library(options.ttl)
+        name, delay, endpoints = line.split()
+        settings = (endpoints, options.ttl)
+        client = Command(options.program, *settings) if options.program else Library(*settings)
         threading.Thread(target=keep, args=(client, name)).start()
         if options.interval:
             arguments = (client, f"{name}-further", options.interval)

@@ -23,8 +23,14 @@ async fn main() -> Outcome<()> {
     println!("ready");
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     while let Some(line) = lines.next_line().await? {
-        let (name, delay) = line.split_once(' ').ok_or("a line is NAME DELAY")?;
-        let hf = Config::from_env()?.ttl(ttl).runtime(Handle::current()).build()?;
+        let [name, delay, endpoints] = Vec::from_iter(line.split(' '))[..] else {
+            return Err("a line is NAME DELAY ENDPOINTS".into());
+        };
+        let mut config = Config::from_env()?.endpoints(endpoints.split(','));
+        if !ttl.is_zero() {
+            config = config.ttl(ttl);
+        }
+        let hf = config.runtime(Handle::current()).build()?;
         if !interval.is_zero() {
             let due = interval_at(Instant::now() + seconds(delay)?, interval);
             tokio::spawn(take_further_locks(hf.clone(), format!("{name}-further"), due));
