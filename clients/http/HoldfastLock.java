@@ -18,6 +18,7 @@ import java.util.concurrent.ExecutorCompletionService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.regex.Pattern;
 
 /** A lock of Holdfast for Java 17 or later, without packages. Copy this file into your program. */
@@ -70,24 +71,33 @@ public final class HoldfastLock {
   /**
    * Runs the work under a lock, releases the lock when the work has ended, and returns its result.
    *
-   * <p>The work gets a thread of its own, while the caller's renews. It is interrupted with the caller, at a loss, and
-   * at the latest a fifth of the TTL before the validity ends. Its exception is the cause of an ExecutionException.
+   * <p>The work gets a thread of its own. It is interrupted with the caller, at a loss, and at the latest a fifth of
+   * the TTL before the validity ends. Its exception is the cause of an ExecutionException. After the caller's
+   * interrupt, the lock is renewed until the work has ended.
    */
   public static <T> T withLock(Cluster cluster, String name, int ttlSeconds, double waitSeconds, Work<T> work)
       throws Failure, ExecutionException, InterruptedException {
     var lock = new HoldfastLock(cluster);
     Answer grant = lock.acquire(name, ttlSeconds, waitSeconds);
     String handle = "{\"handle\": " + quote(grant.field("handle")) + "}";
-    var result = new FutureTask<T>(() -> work.run(Long.parseLong(grant.field("token"))));
+    var isCancelled = new AtomicBoolean();
+    var result = new FutureTask<T>(() -> isCancelled.get() ? null : work.run(Long.parseLong(grant.field("token"))));
     var worker = new Thread(result, "holdfast-work");
-    boolean wasGone;
+    // The caller's thread cannot renew, because an interrupt would end that before the work.
+    var upkeep = new FutureTask<>(() -> lock.hold(worker, grant, handle));
+    var renewer = new Thread(upkeep, "holdfast-renewals");
+    renewer.start();
     try {
-      lock.runAndRenew(worker, grant, handle);
-    } finally {
-      wasGone = lock.stopAndRelease(worker, handle);
+      renewer.join();
+    } catch (InterruptedException cancellation) {
+      isCancelled.set(true);
+      worker.interrupt();
+      renewer.join();
+      throw cancellation;
     }
-    if (wasGone) {
-      throw new Failure("lost", "the lock was taken away before its release");
+    Failure loss = upkeep.get();
+    if (loss != null) {
+      throw loss;
     }
     return result.get();
   }
@@ -137,6 +147,19 @@ public final class HoldfastLock {
     }
   }
 
+  /** Runs the work, and releases the lock when that has ended. Returns the loss of the lock, or null. */
+  private Failure hold(Thread worker, Answer grant, String handle) throws InterruptedException {
+    boolean wasGone;
+    try {
+      runAndRenew(worker, grant, handle);
+    } catch (Failure loss) {
+      return loss;
+    } finally {
+      wasGone = stopAndRelease(worker, handle);
+    }
+    return wasGone ? new Failure("lost", "the lock was taken away before its release") : null;
+  }
+
   /** Returns when the work has ended under the lock. No step waits beyond the time at which it must stop. */
   private void runAndRenew(Thread worker, Answer grant, String handle) throws Failure, InterruptedException {
     double ttl = Double.parseDouble(grant.field("ttl_seconds"));
@@ -171,7 +194,6 @@ public final class HoldfastLock {
   /** Returns whether the lock was gone before. If no member answers, it ends with its TTL. */
   private boolean stopAndRelease(Thread worker, String handle) throws InterruptedException {
     worker.interrupt();
-    // If this wait is interrupted, the work may still run, so the lock is left to expire.
     worker.join();
     for (int attempt = 0; attempt < cluster.urls().size(); attempt++) {
       Answer answer = post("release", handle, ANSWER);

@@ -228,6 +228,19 @@ def test_a_loop_that_starves_the_renewals_stops_before_its_successor_starts(
     assert (float(stopped_at) < free_at, code) == (True, "lost")
 
 
+def test_a_cancelled_java_task_keeps_its_lock_until_its_work_ends(
+    single: Cluster, callers: Callers
+) -> None:
+    java = Callers({"java": callers.commands["java"]})
+    (held,) = granted(java.start(single, ttl=TTL, INTERRUPT_CALLER="yes"))
+    held.next("cancelled")
+    # Without renewals the lock would be free before this wait is over.
+    (rival,) = java.start(single, wait=TTL + 3)
+    rival.fails("busy")
+    held.release().fails("cancelled")
+    assert single.places("java") == []
+
+
 def test_a_function_logs_in_over_tls(callers: Callers, tmp_path: Path) -> None:
     with Cluster("--bcrypt-cost=4", members=1, auth=True, tls=True) as cluster:
         password, authority, store = 'a "sé:cret\\', cluster.state["ca"], tmp_path / "trust.p12"
