@@ -11,7 +11,7 @@
 inputs_hash() {
     local -a omitted=()
     [ "$1" = manual ] || omitted+=(':!docs' ':!*.md')
-    [ "$1" != rust ] || omitted+=(':!clients/'{go,http,node,python} ':!tests/'{clients,ui})
+    [ "$1" != rust ] || omitted+=(':!clients/'{go,http,java,node,python} ':!tests/'{clients,ui})
     {
         rustc --version
         git ls-files --stage -- . "${omitted[@]}"

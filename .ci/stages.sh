@@ -86,14 +86,14 @@ build_drivers() {
 }
 
 conformance() {
-    needs cc python micromamba apt protoc etcd
+    needs cc python micromamba apt java protoc etcd
     cargo build --locked --workspace --bin harness
     build_drivers
     .ci/clients "$@"
 }
 
 faults() {
-    needs root nftables disks faketime python micromamba apt protoc etcd optimized
+    needs root nftables disks faketime python micromamba apt java protoc etcd optimized
     build_drivers
     has "clusters with members of a release" releases || true
     rm -rf "${CARGO_TARGET_DIR:?}/$1"
@@ -118,7 +118,7 @@ stage_lint() {
     cargo fmt --all --check
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,test-run,*.sh,etcd,node,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
+        local -a scripts=(.ci/{run,test-run,*.sh,etcd,java,node,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
@@ -128,6 +128,7 @@ stage_lint() {
         .ci/ui lint
     fi
     ! has "the lints of the package for Node" micromamba apt || .ci/node lint
+    ! has "the lints of the package for Java" junit java_linters || .ci/java lint
     if has "the lints of Java" java clang_format; then
         local -a java=(clients/http/*.java tests/clients/callers/*.java)
         clang-format --dry-run --Werror --style='{BasedOnStyle: Google, ColumnLimit: 120}' "${java[@]}"
@@ -173,6 +174,7 @@ stage_clients() {
     needs debug
     conformance unit
     .ci/node unit
+    ! has "the unit tests of Java" junit || .ci/java unit
     .ci/clients -m quick
 }
 
@@ -198,7 +200,7 @@ stage_e2e() {
 
 stage full manual 6 manual "the commands, examples and links of the manual"
 stage_manual() {
-    needs nextest protoc etcd postgres proxies node java curl namespaces optimized
+    needs nextest protoc etcd postgres proxies node maven curl namespaces optimized
     cargo test --locked --test tidy
     e2e "$e2e_of_manual"
     conformance -m manual

@@ -103,6 +103,11 @@ tool_llvm_tools() { [ -x "$(rustc --print target-libdir)/../bin/llvm-profdata" ]
 tool_nextest() { exists cargo-nextest || conda nextest cargo-nextest=0.9.132; }
 tool_shellcheck() { conda shell shellcheck=0.11 go-shfmt=3.13; }
 tool_clang_format() { conda clang-format clang-format=18.1.8; }
+# Their JDK stays off the path, where it would replace the machine's.
+tool_java_linters() {
+    local PATH=$PATH
+    conda java-linters openjdk=25 google-java-format=1.35.0 pmd=7.19.0
+}
 tool_libfuzzer() { debian '/usr/lib/llvm-*/lib/clang/*/lib/linux/libclang_rt.fuzzer_no_main-*' libclang-rt-dev; }
 # The etcd-client crate compiles .proto files, which import those of protobuf itself.
 tool_protoc() {
@@ -118,6 +123,14 @@ tool_postgres() { debian '/usr/lib/postgresql/*/bin/initdb' postgresql; }
 tool_proxies() { PATH=$PATH:/usr/sbin && debian nginx nginx && debian haproxy haproxy && debian openssl openssl; }
 tool_node() { debian node nodejs; }
 tool_java() { debian javac default-jdk-headless; }
+tool_junit() { tool_java && debian /usr/share/java/junit-platform-console.jar junit5; }
+tool_maven() {
+    tool_junit && debian mvn maven && debian /usr/share/java/surefire-junit-platform.jar libsurefire-java || return 1
+    local plugin
+    for plugin in compiler install jar resources; do
+        debian "/usr/share/maven-repo/org/apache/maven/plugins/maven-$plugin-plugin" "libmaven-$plugin-plugin-java" || return 1
+    done
+}
 tool_nftables() { tool_root && debian ip iproute2 && debian nft nftables; }
 tool_faketime() { debian faketime faketime; }
 tool_debootstrap() { debian debootstrap debootstrap; }

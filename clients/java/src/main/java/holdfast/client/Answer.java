@@ -1,0 +1,154 @@
+package holdfast.client;
+
+import holdfast.client.HoldfastException.Busy;
+import holdfast.client.HoldfastException.Exhausted;
+import holdfast.client.HoldfastException.InvalidArgument;
+import holdfast.client.HoldfastException.LockLost;
+import holdfast.client.HoldfastException.PermissionDenied;
+import holdfast.client.HoldfastException.Refused;
+import holdfast.client.HoldfastException.StaleToken;
+import holdfast.client.HoldfastException.Unauthenticated;
+import holdfast.client.HoldfastException.Unsupported;
+import holdfast.client.Request.Route;
+import java.util.Map;
+import java.util.stream.Stream;
+
+/**
+ * The end of one request, and what it means.
+ *
+ * @param status that of HTTP, or {@link #UNDONE} or {@link #BROKEN}
+ * @param text the body, or what has failed
+ * @param cluster the name that a member gives when the request has named another, or else empty
+ */
+record Answer(int status, String text, Json json, String cluster, boolean isFenceChecked) {
+  /** The request has certainly had no effect. */
+  static final int UNDONE = -1;
+
+  /** The request may have been sent, but has no answer. */
+  static final int BROKEN = 0;
+
+  private static final int MAX_SHOWN_CHARS = 500;
+
+  enum Verdict {
+    /** Every member would answer so, also if it is an error. */
+    SERVED,
+    /** Nothing was done, and another member may serve the request. */
+    UNDONE,
+    /** The same, because the member's release is too old. */
+    OLDER,
+    /** The request may have had its effect. */
+    UNKNOWN
+  }
+
+  static Answer of(int status, String text) {
+    return new Answer(status, text, Json.parse(text), "", false);
+  }
+
+  Verdict verdict(Route route) {
+    if (status == UNDONE || !cluster.isEmpty()) {
+      return Verdict.UNDONE;
+    } else if (isOlder(route)) {
+      return Verdict.OLDER;
+    } else if (status == 200) {
+      boolean isFromMember =
+          route.proof.isEmpty() ? json.value() instanceof Map : json.has(route.proof);
+      return isFromMember ? Verdict.SERVED : Verdict.UNKNOWN;
+    } else if (route == Route.RENEW) {
+      // No refusal of the whole request says anything about a hold.
+      return Verdict.UNDONE;
+    } else if (isCertificateRefused() || isAlarm()) {
+      return Verdict.SERVED;
+    } else if (!json.has("error")) {
+      return Verdict.UNKNOWN;
+    } else if (status == 429
+        || says("no leader", "not supported for learner", "revision of auth store is old")) {
+      return Verdict.UNDONE;
+    }
+    // 10 is gRPC's ABORTED.
+    return status >= 499 || "10".equals(json.text("code")) ? Verdict.UNKNOWN : Verdict.SERVED;
+  }
+
+  /** The exception for an error that was served. */
+  HoldfastException toException() {
+    String message = message();
+    if (isCertificateRefused()) {
+      return new Unauthenticated("keys need a login by password, not by certificate: " + message);
+    } else if (status == 401 || says("user name is empty")) {
+      return new Unauthenticated(message);
+    } else if (status == 403) {
+      return new PermissionDenied(message);
+    } else if (is("cluster_version")) {
+      return new Unsupported(message);
+    } else if (isAlarm()) {
+      return new Refused(message);
+    } else if ("STALE_TOKEN".equals(json.text("reason")) || says("stale fencing token")) {
+      return new StaleToken(message);
+    }
+    return switch (json.text("error")) {
+      case "busy" -> new Busy(message + holder());
+      case "exhausted" -> new Exhausted(message);
+      case "lost" -> new LockLost(message);
+      default -> new InvalidArgument(message);
+    };
+  }
+
+  /** Returns the body of a success, or throws the error. */
+  Json success() {
+    if (status != 200) {
+      throw toException();
+    }
+    return json;
+  }
+
+  boolean is(String error) {
+    return error.equals(json.text("error"));
+  }
+
+  boolean isWrongPassword() {
+    return status == 401 && !says("invalid auth token");
+  }
+
+  String message() {
+    if (!cluster.isEmpty()) {
+      return "the member belongs to the cluster " + cluster;
+    }
+    String whole =
+        json.has("message")
+            ? json.text("message")
+            : (status > BROKEN ? "HTTP " + status + " " : "") + text.strip();
+    return whole.substring(0, Math.min(whole.length(), MAX_SHOWN_CHARS));
+  }
+
+  private boolean isOlder(Route route) {
+    return switch (status) {
+      case 400 -> Stream.of("unknown field", "handle must be").anyMatch(message()::startsWith);
+      case 401 -> says("invalid auth token");
+      case 404 -> route == Route.QUESTION || route == Route.CANCEL;
+      default -> false;
+    };
+  }
+
+  /** 15 is gRPC's DATA_LOSS. */
+  private boolean isAlarm() {
+    return is("no_space")
+        || is("corrupt")
+        || is("cluster_version")
+        || says("database space exceeded")
+        || "15".equals(json.text("code"));
+  }
+
+  private boolean isCertificateRefused() {
+    return status == 400 && text.startsWith("CommonName");
+  }
+
+  private boolean says(String... phrases) {
+    return Stream.of(phrases).anyMatch(json.text("message")::contains);
+  }
+
+  private String holder() {
+    Json holder = json.get("holder");
+    return json.has("holder")
+        ? ": \"" + holder.text("owner") + "\" holds it with token " + holder.text("token")
+        : "";
+  }
+}

@@ -1,0 +1,25 @@
+package holdfast.client;
+
+/** The hold under which the work of a {@link Once} runs. The work must not close it. */
+public final class Attempt extends Held {
+  private final String id;
+  private final long number;
+
+  Attempt(Hold hold, String id) {
+    super(hold);
+    this.id = id;
+    number = hold.grant.integer("attempt");
+  }
+
+  /**
+   * The same in each attempt. Pass it to other systems, so that they can recognize a repetition.
+   */
+  public String id() {
+    return id;
+  }
+
+  /** Counts the attempts of all callers for this id, from 1. */
+  public long number() {
+    return number;
+  }
+}

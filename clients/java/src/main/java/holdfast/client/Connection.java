@@ -1,0 +1,22 @@
+package holdfast.client;
+
+import java.net.URI;
+import java.util.Map;
+
+/**
+ * The way to one member. No method is called on a thread of the application, but {@link #close}.
+ */
+interface Connection {
+  interface Dialer {
+    /** Does no I/O. The connection is made by its first request. */
+    Connection open(URI endpoint);
+  }
+
+  /**
+   * Sends the request with these headers. A failure is an answer too, and an interrupt hangs up.
+   */
+  Answer send(Request request, Map<String, String> headers) throws InterruptedException;
+
+  /** Does not block. */
+  void close();
+}

@@ -1,0 +1,154 @@
+package holdfast.client;
+
+import holdfast.client.HoldfastException.Closed;
+import holdfast.client.HoldfastException.StillHeld;
+import holdfast.client.HoldfastException.Unavailable;
+import holdfast.client.Request.Route;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CountDownLatch;
+
+/**
+ * The inside of one client, from its start to its close.
+ *
+ * <pre>
+ * Lock, Once - Wait - Hold, Keys - Calls - Lane -+
+ *                      |                         +- Cluster - Connection
+ *                    Holds ----- Renewer - Lane -+
+ * </pre>
+ *
+ * <p>One thread renews, and another one watches the deadlines. Neither runs code of the
+ * application.
+ */
+final class Core {
+  final Settings settings;
+  final Clock clock;
+  final Threads threads;
+  final Cluster cluster;
+  final Calls calls;
+  final Holds holds = new Holds(this::end);
+  final Renewer renewer;
+  private final Lane lane;
+  private volatile boolean hasWaitedInVain;
+
+  private Core(Context context, String name) {
+    settings = context.settings();
+    clock = context.clock();
+    threads = context.threads();
+    cluster = new Cluster(context, name);
+    lane = new Lane(cluster, () -> Clock.NEVER);
+    calls = new Calls(cluster, lane);
+    renewer = new Renewer(cluster, holds);
+  }
+
+  static Core connect(Context context) throws InterruptedException {
+    double deadline = context.clock().now() + context.settings().timeout;
+    Core core = null;
+    boolean isConnected = false;
+    try {
+      core = new Core(context, new Census(context).take(deadline));
+      var greeting = new Request(Route.GREETING, Map.of("handles", List.of()));
+      // A silent endpoint may have cost the census much of the time.
+      new Calls(core.cluster, core.renewer.lane)
+          .make(greeting, core.deadline(), () -> {})
+          .success();
+      core.start();
+      isConnected = true;
+      return core;
+    } finally {
+      if (!isConnected) {
+        context.threads().close();
+        if (core != null) {
+          core.holds.close();
+        }
+      }
+    }
+  }
+
+  /** The deadline of a call that begins now. */
+  double deadline() {
+    return clock.now() + settings.timeout;
+  }
+
+  /** Work that a close has stopped can still read. */
+  void requireRunning() {
+    if (isOver()) {
+      holds.requireOpen();
+    }
+  }
+
+  /** Whether a close has ended while places remained. */
+  boolean hasWaitedInVain() {
+    return hasWaitedInVain;
+  }
+
+  /**
+   * Removes a place in the background, where no interrupt can stop that, and then stops counting
+   * it. The latch opens at the end.
+   */
+  CountDownLatch leave(String name, Request request, Runnable check) {
+    var ended = new CountDownLatch(1);
+    // By then the place has expired, unless the cluster has had no leader for a whole TTL.
+    double deadline = clock.now() + 2 * cluster.timing.grantedTtl();
+    threads.execute(
+        () -> {
+          try {
+            Answer answer = Threads.uninterruptibly(() -> calls.make(request, deadline, check));
+            if (!answer.is("lost")) {
+              answer.success();
+            }
+          } catch (HoldfastException failure) {
+            threads.warn(
+                "unreleased",
+                "the place in " + name + " is left to expire: " + failure.getMessage());
+          } finally {
+            holds.leave();
+            ended.countDown();
+          }
+        });
+    return ended;
+  }
+
+  void close() {
+    holds.close();
+    holds.all().forEach(it -> it.stop(() -> new Closed("the client is closed")));
+    lane.endPauseBy(Clock.LONG_AGO);
+    double grace = settings.grace.orElse(cluster.timing.grantedTtl() / 5);
+    if (clock.awaitUninterruptibly(holds.drained, deadline() + grace)) {
+      return;
+    }
+    hasWaitedInVain = true;
+    List<String> names = holds.all().stream().filter(Hold::isWorking).map(it -> it.name).toList();
+    if (!names.isEmpty()) {
+      throw new StillHeld(
+          "the work under " + names + " has not returned, and keeps its lock until it does");
+    }
+    throw new Unavailable("no member has confirmed the releases: " + lane.trouble());
+  }
+
+  private void start() {
+    threads.repeat("holdfast-renewals", this::isOver, renewer::step);
+    threads.repeat("holdfast-deadlines", this::isOver, this::watchDeadlines);
+    Credentials credentials = cluster.context.credentials();
+    if (credentials.canChange()) {
+      threads.repeat("holdfast-files", this::isOver, () -> credentials.follow(clock, threads));
+    }
+  }
+
+  private boolean isOver() {
+    return holds.drained.getCount() == 0;
+  }
+
+  private void watchDeadlines() throws InterruptedException {
+    CountDownLatch change = holds.changed.next();
+    double now = clock.now();
+    holds.all().forEach(it -> it.inspect(now));
+    clock.awaitBriefly(change, holds.firstStopAt());
+  }
+
+  private void end() {
+    lane.close();
+    renewer.lane.close();
+    threads.close();
+  }
+}

@@ -1,0 +1,132 @@
+package holdfast.client;
+
+import holdfast.client.HoldfastException.LockLost;
+import holdfast.client.HoldfastException.Refused;
+import java.util.Map;
+import java.util.Optional;
+
+/**
+ * A client of one Holdfast cluster. Make one for the process, and share it between threads. It
+ * renews and releases its locks on daemon threads of its own, and moves to another member when one
+ * fails.
+ *
+ * <p>It logs warnings to the {@link System.Logger} {@code holdfast.client.EVENT}.
+ */
+public final class Holdfast implements AutoCloseable {
+  private static final double PAUSE_AFTER_REFUSAL = 1;
+
+  /** The holder of an election's lock, with its token as the term. */
+  public record Leader(String value, long term, String owner) {}
+
+  private final Core core;
+
+  Holdfast(Core core) {
+    this.core = core;
+  }
+
+  /** Connects as the environment variables say. {@link Options} names them. */
+  public static Holdfast connect() throws InterruptedException {
+    return connect(new Options());
+  }
+
+  /**
+   * Finds the cluster, and checks the login.
+   *
+   * @throws HoldfastException.Unsupported if the members are older than release 0.6.0
+   */
+  public static Holdfast connect(Options options) throws InterruptedException {
+    var settings = new Settings(options, System.getenv());
+    var credentials = new Credentials(settings);
+    var threads = new Threads();
+    var dialer = new HttpDialer(credentials::tls, threads);
+    dialer.warmUp();
+    return new Holdfast(
+        Core.connect(new Context(settings, credentials, Clock.SYSTEM, threads, dialer)));
+  }
+
+  /** Describes the exclusive lock of this name. */
+  public Lock lock(String name) {
+    return new Lock(core, Map.of("name", name), Clock.NEVER);
+  }
+
+  /** Describes a lock that readers share, and that excludes {@link #lock}. */
+  public Lock readLock(String name) {
+    return new Lock(core, Map.of("name", name, "shared", true), Clock.NEVER);
+  }
+
+  /** Describes one permit of a semaphore that has {@code limit}. */
+  public Lock semaphore(String name, int limit) {
+    return semaphore(name, limit, 1);
+  }
+
+  /** Describes {@code weight} permits of a semaphore that has {@code limit}. */
+  public Lock semaphore(String name, int limit, int weight) {
+    Settings.require(weight >= 1 && weight <= limit, "the weight must be from 1 to the limit");
+    return new Lock(core, Map.of("name", name, "limit", limit, "weight", weight), Clock.NEVER);
+  }
+
+  /** Describes the work with this id, such as a date. All ids of a name take turns at its lock. */
+  public Once once(String name, String id) {
+    return new Once(core, new OnceCall.Terms(name, id, OnceCall.DEFAULT_ATTEMPTS, null, 0, 0));
+  }
+
+  /**
+   * Campaigns with a value such as an address, and runs the task in each term, on this thread.
+   *
+   * <p>If the leadership is lost or asked for, the task is stopped. When it has returned, its
+   * exception is discarded and the campaign begins again. An interrupt of your own in between
+   * cannot be told from that of the stop, so {@link #close} is the sure way to end the loop from
+   * outside.
+   *
+   * <p>The loop also ends when a task that was not stopped returns or throws, and at a wrong login,
+   * right or argument. It outlasts outages and alarms.
+   */
+  public <E extends Exception> void lead(String name, String value, Task<Held, E> task)
+      throws E, InterruptedException {
+    while (true) {
+      Hold hold;
+      try {
+        hold =
+            new Wait(core, Map.of("name", name, "value", value), Clock.NEVER).run().holdOrThrow();
+      } catch (LockLost yielded) {
+        continue;
+      } catch (Refused alarm) {
+        core.clock.sleep(core.clock.now() + PAUSE_AFTER_REFUSAL, core.holds::requireOpen);
+        continue;
+      }
+      Outcome<Void> outcome =
+          hold.perform(
+              () -> {
+                task.run(new Held(hold));
+                return null;
+              });
+      hold.release();
+      if (outcome.failure() instanceof Error || !(hold.reasonToStop() instanceof LockLost)) {
+        outcome.<E>get();
+        return;
+      }
+    }
+  }
+
+  /** Returns the present leader of an election. */
+  public Optional<Leader> leader(String name) throws InterruptedException {
+    return new Keys(core, null).leader(name);
+  }
+
+  /** Returns the latest value of a key, as UTF-8. Writes need a {@link Held}. */
+  public Optional<String> get(String key) throws InterruptedException {
+    return new Keys(core, null).get(key);
+  }
+
+  /**
+   * Fails all waits, stops all work, and waits up to the grace and the timeout until the locks are
+   * released. An interrupt does not end that wait.
+   *
+   * @throws HoldfastException.StillHeld if work still runs. The client ends when that returns.
+   * @throws HoldfastException.Unavailable if releases are unanswered. The client keeps trying.
+   */
+  @Override
+  public void close() {
+    core.close();
+  }
+}

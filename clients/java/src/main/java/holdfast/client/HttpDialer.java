@@ -1,0 +1,203 @@
+package holdfast.client;
+
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.net.ConnectException;
+import java.net.InetAddress;
+import java.net.URI;
+import java.net.URISyntaxException;
+import java.net.UnknownHostException;
+import java.net.http.HttpClient;
+import java.net.http.HttpConnectTimeoutException;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.security.NoSuchAlgorithmException;
+import java.time.Duration;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.SSLHandshakeException;
+
+/**
+ * Connections by the JDK's HttpClient: HTTP/2 under TLS, and HTTP/1.1 without. Each has an
+ * HttpClient of its own, because none can be made to drop a socket that has become silent.
+ */
+final class HttpDialer implements Connection.Dialer {
+  /**
+   * The kernel repeats a SYN ever more rarely. But this also limits the handshake of a slow member.
+   */
+  private static final Duration CONNECT_TIMEOUT = Duration.ofSeconds(10);
+
+  private final Supplier<SSLContext> tls;
+  private final Threads threads;
+  private final Map<URI, Integer> turns = new ConcurrentHashMap<>();
+  private final Map<URI, InetAddress[]> lastAddresses = new ConcurrentHashMap<>();
+
+  HttpDialer(Supplier<SSLContext> tls, Threads threads) {
+    this.tls = tls;
+    this.threads = threads;
+  }
+
+  /** Loads the JDK's classes, which can take a cold JVM with little CPU longer than a call may. */
+  void warmUp() {
+    var builder = HttpClient.newBuilder().executor(threads);
+    SSLContext own = tls.get();
+    closeOrReport(closer((own == null ? builder : builder.sslContext(own)).build()));
+  }
+
+  @Override
+  public Connection open(URI endpoint) {
+    return new HttpConnection(endpoint);
+  }
+
+  /**
+   * HttpClient uses only the first address of a name, so connections take turns at the others. They
+   * use the last known addresses while the name cannot be looked up.
+   */
+  private URI choose(URI endpoint) throws UnknownHostException, URISyntaxException {
+    boolean isResolved = true;
+    try {
+      lastAddresses.put(endpoint, InetAddress.getAllByName(endpoint.getHost()));
+    } catch (UnknownHostException unknown) {
+      isResolved = false;
+      if (!lastAddresses.containsKey(endpoint)) {
+        throw unknown;
+      }
+    }
+    InetAddress[] addresses = lastAddresses.get(endpoint);
+    int turn = Math.floorMod(turns.merge(endpoint, 1, Integer::sum) - 1, addresses.length);
+    if (isResolved && turn == 0) {
+      return endpoint;
+    }
+    return new URI(
+        endpoint.getScheme(),
+        null,
+        addresses[turn].getHostAddress(),
+        endpoint.getPort(),
+        null,
+        null,
+        null);
+  }
+
+  private HttpClient build(URI endpoint, URI target) throws NoSuchAlgorithmException {
+    boolean isSecure = "https".equals(endpoint.getScheme());
+    var builder = HttpClient.newBuilder().executor(threads).connectTimeout(CONNECT_TIMEOUT);
+    builder.proxy(HttpClient.Builder.NO_PROXY);
+    builder.version(isSecure ? HttpClient.Version.HTTP_2 : HttpClient.Version.HTTP_1_1);
+    SSLContext own = tls.get();
+    SSLContext context = own == null ? SSLContext.getDefault() : own;
+    builder.sslContext(
+        target.equals(endpoint) ? context : NamedTls.of(context, endpoint.getHost()));
+    return builder.build();
+  }
+
+  /**
+   * Before Java 21 an HttpClient has no close, and keeps its thread and sockets until it is
+   * collected. An interrupt of that thread ends it earlier. Call this on the thread that has built
+   * the client.
+   */
+  private static AutoCloseable closer(HttpClient http) {
+    if (http instanceof AutoCloseable closeable) {
+      return closeable;
+    }
+    String name = http.toString().replaceFirst(".*\\((\\d+)\\)", "HttpClient-$1-SelectorManager");
+    Thread[] all = new Thread[2 * Thread.activeCount()];
+    for (int index = Thread.enumerate(all) - 1; index >= 0; index--) {
+      if (name.equals(all[index].getName())) {
+        return all[index]::interrupt;
+      }
+    }
+    return () -> {};
+  }
+
+  private void closeOrReport(AutoCloseable closer) {
+    try {
+      closer.close();
+    } catch (Exception fault) {
+      threads.warn("fault", "a connection is left open: " + fault);
+    }
+  }
+
+  private static String describe(Exception failure) {
+    Throwable root = failure;
+    while (root.getCause() != null) {
+      root = root.getCause();
+    }
+    if (failure instanceof ConnectException) {
+      return "cannot connect: " + (root.getMessage() == null ? "refused or unreachable" : root);
+    }
+    boolean isUntrusted =
+        failure instanceof SSLHandshakeException && failure.toString().contains("PKIX");
+    return failure + (isUntrusted ? "; set ETCDCTL_CACERT to the cluster's authority" : "");
+  }
+
+  private record Client(HttpClient http, URI target, AutoCloseable closer) {}
+
+  private final class HttpConnection implements Connection {
+    private final URI endpoint;
+    private Client client;
+    private boolean isClosed;
+
+    HttpConnection(URI endpoint) {
+      this.endpoint = endpoint;
+    }
+
+    @Override
+    public Answer send(Request request, Map<String, String> headers) throws InterruptedException {
+      try {
+        Client ready = client();
+        var post = HttpRequest.newBuilder(ready.target.resolve(request.route().path));
+        post.POST(HttpRequest.BodyPublishers.ofString(request.body()));
+        post.timeout(Duration.ofSeconds((long) (request.waitSeconds() + Timing.MAX_ANSWER)));
+        post.header("Content-Type", "application/json");
+        headers.forEach(post::header);
+        // sendAsync would need the common pool, which the application may fill.
+        var response = ready.http.send(post.build(), HttpResponse.BodyHandlers.ofString());
+        String cluster = response.headers().firstValue(Request.CLUSTER).orElse("");
+        boolean isChecked =
+            response.headers().firstValue("grpc-metadata-holdfast-fence-checked").isPresent();
+        return new Answer(
+            response.statusCode(),
+            response.body(),
+            Json.parse(response.body()),
+            cluster,
+            isChecked);
+      } catch (ConnectException
+          | HttpConnectTimeoutException
+          | UnknownHostException
+          | URISyntaxException
+          | NoSuchAlgorithmException unsent) {
+        return Answer.of(Answer.UNDONE, describe(unsent));
+      } catch (IOException | UncheckedIOException broken) {
+        return Answer.of(Answer.BROKEN, describe(broken));
+      }
+    }
+
+    /** The first request is alone on its connection, but the close can come at any time. */
+    private synchronized Client client()
+        throws IOException, URISyntaxException, NoSuchAlgorithmException {
+      if (isClosed) {
+        throw new ConnectException("the connection was given up");
+      }
+      if (client == null) {
+        URI target = choose(endpoint);
+        HttpClient http = build(endpoint, target);
+        client = new Client(http, target, closer(http));
+      }
+      return client;
+    }
+
+    @Override
+    public void close() {
+      threads.execute(this::closeNow);
+    }
+
+    private synchronized void closeNow() {
+      isClosed = true;
+      if (client != null) {
+        closeOrReport(client.closer);
+      }
+    }
+  }
+}

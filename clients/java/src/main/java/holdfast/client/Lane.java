@@ -1,0 +1,294 @@
+package holdfast.client;
+
+import holdfast.client.Answer.Verdict;
+import holdfast.client.Identity.Home;
+import java.net.URI;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.FutureTask;
+import java.util.function.Consumer;
+import java.util.function.DoubleSupplier;
+
+/**
+ * Keeps a member for requests, and searches for another one when that fails, once for all of them.
+ * The threads that want to send drive the search, so an idle client makes no connections.
+ *
+ * <p>Each request runs on a thread of the client, so an interrupt of its caller reaches no socket.
+ * A link gets a password only after it has named the client's cluster.
+ */
+final class Lane {
+  /** Further requests get a further link, because nginx allows only 128 streams on one. */
+  private static final int MAX_STREAMS = 100;
+
+  private final Cluster cluster;
+  private final Clock clock;
+  private final List<URI> endpoints;
+  private final DoubleSupplier stopAt;
+  private final Search search;
+  private final Signal changed = new Signal();
+  private final List<Link> links = new ArrayList<>();
+  private final List<Exchange> probes = new ArrayList<>();
+
+  /** Links whose members have only refused, by address. The search uses them again. */
+  private final Map<Integer, Link> refusing = new HashMap<>();
+
+  private String trouble = "no answer";
+  private boolean isClosed;
+
+  /** The supplier returns the time at which the first work that depends on this lane must stop. */
+  Lane(Cluster cluster, DoubleSupplier stopAt) {
+    this.cluster = cluster;
+    this.stopAt = stopAt;
+    clock = cluster.context.clock();
+    endpoints = cluster.context.settings().endpoints;
+    search = new Search(endpoints.size());
+  }
+
+  /**
+   * Sends the request if there is a member. Otherwise it searches for a moment, and returns null.
+   *
+   * @param then gets the exchange on its thread, unless that is aborted
+   */
+  Exchange trySend(Request request, Home home, double until, Consumer<Exchange> then)
+      throws InterruptedException {
+    CountDownLatch change;
+    double dueAt;
+    synchronized (this) {
+      Link link = usableLink();
+      if (link != null) {
+        return start(link, request, home, then);
+      }
+      search.begin(clock.now(), stopAt.getAsDouble()).ifPresent(address -> probe(address, home));
+      change = changed.next();
+      dueAt = search.dueAt();
+    }
+    clock.awaitBriefly(change, Math.min(until, dueAt));
+    return null;
+  }
+
+  synchronized void endPauseBy(double time) {
+    if (search.endPauseBy(time)) {
+      changed.fire();
+    }
+  }
+
+  /** The latest failure, for messages. */
+  synchronized String trouble() {
+    return trouble;
+  }
+
+  /** Each connection ends with its last request. */
+  synchronized void close() {
+    isClosed = true;
+    endSearch();
+    var open = List.copyOf(links);
+    links.clear();
+    open.forEach(this::closeIfUnused);
+  }
+
+  private Link usableLink() {
+    return links.stream().filter(it -> it.requests < MAX_STREAMS).findFirst().orElse(null);
+  }
+
+  private void probe(int address, Home home) {
+    Link link = refusing.remove(address);
+    if (link == null) {
+      link = new Link(address, cluster.context.dialer().open(endpoints.get(address)));
+    }
+    boolean isStarted = false;
+    try {
+      probes.add(start(link, Request.QUESTION, home, it -> {}));
+      isStarted = true;
+    } finally {
+      // The process may be unable to start a thread.
+      if (!isStarted) {
+        search.ended(address);
+      }
+    }
+  }
+
+  private Exchange start(Link link, Request request, Home home, Consumer<Exchange> then) {
+    var exchange = new Exchange(link, request, home, then);
+    cluster.context.threads().execute(exchange.task);
+    link.requests++;
+    return exchange;
+  }
+
+  /** The answer is null if the exchange was aborted. */
+  private synchronized void finish(Exchange exchange, Answer answer) {
+    Link link = exchange.link;
+    link.requests--;
+    boolean isProbe = probes.remove(exchange);
+    if (isProbe) {
+      search.ended(link.address);
+    }
+    if (answer != null && !isClosed) {
+      if (isProbe) {
+        probed(link, answer);
+      } else if (exchange.verdict() == Verdict.SERVED) {
+        served(link);
+      } else if (links.contains(link)) {
+        refused(link, answer, exchange.verdict());
+      }
+    }
+    closeIfUnused(link);
+    changed.fire();
+  }
+
+  private void probed(Link link, Answer answer) {
+    cluster.observe(link.address, answer);
+    if (!answer.cluster().equals(cluster.identity.home().name())) {
+      failed(link, answer.message());
+    } else if (usableLink() == null) {
+      links.add(link);
+    }
+  }
+
+  private void served(Link link) {
+    cluster.identity.served(clock.now());
+    // A late answer that comes before another member ends the search.
+    if (link.isLate && links.isEmpty()) {
+      links.add(link);
+    }
+    link.isLate = false;
+    link.hasMetWrongMember = false;
+    if (links.contains(link) && usableLink() != null) {
+      endSearch();
+    }
+  }
+
+  private void refused(Link link, Answer answer, Verdict verdict) {
+    cluster.observe(link.address, answer);
+    boolean isDirect = endpoints.size() >= Search.MIN_DIRECT_ADDRESSES;
+    boolean isWrongMember = verdict == Verdict.OLDER || !answer.cluster().isEmpty();
+    // A proxy that takes turns could give each question to one member, and each request to another.
+    if (!isDirect && isWrongMember && !link.hasMetWrongMember) {
+      link.hasMetWrongMember = true;
+      return;
+    }
+    links.remove(link);
+    boolean isFromOwnMember = answer.json().has("error") && answer.cluster().isEmpty();
+    if (isFromOwnMember && isDirect) {
+      refusing.putIfAbsent(link.address, link);
+    }
+    failed(link, answer.message());
+  }
+
+  private void failed(Link link, String why) {
+    trouble = endpoints.get(link.address) + ": " + why;
+    search.failed(clock.now(), stopAt.getAsDouble(), cluster.timing, Math.random());
+  }
+
+  private synchronized void giveUp(Link link) {
+    if (links.remove(link)) {
+      link.isLate = true;
+      failed(link, "no answer in time");
+      closeIfUnused(link);
+      changed.fire();
+    }
+  }
+
+  private void endSearch() {
+    search.served();
+    List.copyOf(probes).forEach(Exchange::abort);
+    var kept = List.copyOf(refusing.values());
+    refusing.clear();
+    kept.forEach(this::closeIfUnused);
+  }
+
+  private void closeIfUnused(Link link) {
+    if (link.requests == 0 && !links.contains(link) && !refusing.containsValue(link)) {
+      link.connection.close();
+    }
+  }
+
+  private static final class Link {
+    final int address;
+    final Connection connection;
+    int requests;
+    boolean isLate;
+    boolean hasMetWrongMember;
+
+    Link(int address, Connection connection) {
+      this.address = address;
+      this.connection = connection;
+    }
+  }
+
+  /** One request at one member. */
+  final class Exchange {
+    final Request request;
+    final Home home;
+    final double sentAt = clock.now();
+    final CountDownLatch ended = new CountDownLatch(1);
+    private final Link link;
+    private final FutureTask<Answer> task;
+    private volatile Answer answer;
+
+    private Exchange(Link link, Request request, Home home, Consumer<Exchange> then) {
+      this.link = link;
+      this.request = request;
+      this.home = home;
+      task =
+          new FutureTask<>(this::send) {
+            @Override
+            protected void done() {
+              end(then);
+            }
+          };
+    }
+
+    /** Null until it has ended, and if it was aborted. */
+    Answer answer() {
+      return answer;
+    }
+
+    Verdict verdict() {
+      return answer.verdict(request.route());
+    }
+
+    URI endpoint() {
+      return endpoints.get(link.address);
+    }
+
+    /** Further requests go to another member. This one continues. */
+    void markLate() {
+      giveUp(link);
+    }
+
+    /** Hangs up, unless the exchange has ended. */
+    void abort() {
+      task.cancel(true);
+    }
+
+    private Answer send() throws InterruptedException {
+      return request.route() == Request.Route.QUESTION
+          ? link.connection.send(request, request.headers())
+          : cluster.send(link.connection, request, home);
+    }
+
+    private void end(Consumer<Exchange> then) {
+      try {
+        answer = task.isCancelled() ? null : Threads.uninterruptibly(this::result);
+        finish(this, answer);
+        if (answer != null) {
+          then.accept(this);
+        }
+      } finally {
+        ended.countDown();
+      }
+    }
+
+    private Answer result() throws InterruptedException {
+      try {
+        return task.get();
+      } catch (ExecutionException fault) {
+        return Answer.of(Answer.BROKEN, fault.getCause().toString());
+      }
+    }
+  }
+}

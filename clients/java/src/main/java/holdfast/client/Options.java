@@ -1,0 +1,111 @@
+package holdfast.client;
+
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+
+/**
+ * The options of {@link Holdfast#connect(Options)}, which checks them. Each overrides its
+ * environment variable, and null restores the default.
+ */
+public final class Options {
+  List<String> endpoints;
+  Boolean listedOrder;
+  Duration ttl;
+  Duration grace;
+  Duration timeout;
+  Duration watchdog;
+  String owner;
+  String user;
+  String password;
+  Path passwordFile;
+  Path caCert;
+  Path cert;
+  Path key;
+
+  /** All members, as HOST:PORT or URLs. The default is ETCDCTL_ENDPOINTS, or 127.0.0.1:2379. */
+  public Options endpoints(String... endpoints) {
+    this.endpoints = endpoints == null ? null : List.of(endpoints);
+    return this;
+  }
+
+  /**
+   * Prefers the first endpoint, like HOLDFAST_ENDPOINT_ORDER=listed. By default, clients spread.
+   */
+  public Options listedOrder(boolean listedOrder) {
+    this.listedOrder = listedOrder;
+    return this;
+  }
+
+  /**
+   * The locks of a dead process are free after this time, in whole seconds. The default is 30 s.
+   */
+  public Options ttl(Duration ttl) {
+    this.ttl = ttl;
+    return this;
+  }
+
+  /**
+   * Work is stopped this long before its lock can expire: by default a fifth of the TTL, at most
+   * half.
+   */
+  public Options grace(Duration grace) {
+    this.grace = grace;
+    return this;
+  }
+
+  /** The time to connect, to try a lock, or to read or write. The default is 5 s. */
+  public Options timeout(Duration timeout) {
+    this.timeout = timeout;
+    return this;
+  }
+
+  /**
+   * Work that does not call {@link Held#progress} for this long loses its lock. By default it never
+   * does.
+   */
+  public Options watchdog(Duration watchdog) {
+    this.watchdog = watchdog;
+    return this;
+  }
+
+  /** The name that others see. The default is HOST:PID. */
+  public Options owner(String owner) {
+    this.owner = owner;
+    return this;
+  }
+
+  /** NAME or NAME:PASSWORD. The default is ETCDCTL_USER. */
+  public Options user(String user) {
+    this.user = user;
+    return this;
+  }
+
+  /** The default is ETCDCTL_PASSWORD. */
+  public Options password(String password) {
+    this.password = password;
+    return this;
+  }
+
+  /** Its first line is the password, and may change. The default is HOLDFAST_PASSWORD_FILE. */
+  public Options passwordFile(Path passwordFile) {
+    this.passwordFile = passwordFile;
+    return this;
+  }
+
+  /**
+   * The PEM file of the trusted authorities. The default is ETCDCTL_CACERT, or the JVM's trust
+   * store.
+   */
+  public Options caCert(Path caCert) {
+    this.caCert = caCert;
+    return this;
+  }
+
+  /** The PEM files of this client. The defaults are ETCDCTL_CERT and ETCDCTL_KEY. */
+  public Options identity(Path cert, Path key) {
+    this.cert = cert;
+    this.key = key;
+    return this;
+  }
+}

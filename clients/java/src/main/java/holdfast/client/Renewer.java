@@ -1,0 +1,105 @@
+package holdfast.client;
+
+import holdfast.client.Answer.Verdict;
+import holdfast.client.Identity.Home;
+import holdfast.client.Lane.Exchange;
+import holdfast.client.Request.Route;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CountDownLatch;
+
+/**
+ * Renews all holds together when the first is due, on a thread and a lane of its own. A round that
+ * is late continues beside the next one, and any answer counts from its own sending.
+ */
+final class Renewer {
+  /** The members' limit for one request. */
+  private static final int MAX_HANDLES = 256;
+
+  final Lane lane;
+  private final Cluster cluster;
+  private final Clock clock;
+  private final Holds holds;
+  private final Deque<List<Exchange>> lateRounds = new ArrayDeque<>();
+  private List<Exchange> round = List.of();
+  private double lateAt;
+  private boolean isRepeating;
+  private volatile double took;
+
+  Renewer(Cluster cluster, Holds holds) {
+    this.cluster = cluster;
+    this.holds = holds;
+    clock = cluster.context.clock();
+    lane = new Lane(cluster, holds::firstStopAt);
+  }
+
+  void step() throws InterruptedException {
+    CountDownLatch change = holds.changed.next();
+    double now = clock.now();
+    double dueAt =
+        holds.all().stream().mapToDouble(it -> it.lease.renewAt(now)).min().orElse(Clock.NEVER);
+    List<Exchange> open = round.stream().filter(it -> it.ended.getCount() > 0).toList();
+    if (now < dueAt) {
+      isRepeating = false;
+      abortLateRounds(0);
+      clock.awaitBriefly(change, dueAt);
+    } else if (open.isEmpty()) {
+      renew();
+    } else if (now < lateAt) {
+      clock.awaitBriefly(open.get(0).ended, lateAt);
+    } else {
+      open.forEach(Exchange::markLate);
+      lateRounds.add(open);
+      round = List.of();
+      abortLateRounds(Search.MAX_ATTEMPTS - 1);
+    }
+  }
+
+  private void renew() throws InterruptedException {
+    Home home = cluster.identity.home();
+    double now = clock.now();
+    holds.all().forEach(it -> it.inspect(now));
+    List<Hold> all =
+        holds.all().stream()
+            .filter(it -> it.home.equals(home) && it.lease.renewAt(now) < Clock.NEVER)
+            .toList();
+    var sent = new ArrayList<Exchange>();
+    round = sent;
+    for (int start = 0; start < all.size(); start += MAX_HANDLES) {
+      List<Hold> part = all.subList(start, Math.min(start + MAX_HANDLES, all.size()));
+      var request =
+          new Request(Route.RENEW, Map.of("handles", part.stream().map(it -> it.handle).toList()));
+      Exchange exchange = lane.trySend(request, home, Clock.NEVER, it -> apply(part, it));
+      if (exchange == null) {
+        break;
+      }
+      sent.add(exchange);
+    }
+    double patience = cluster.timing.renewalPatience(took);
+    double hedgingDelay = Timing.hedgingDelay(holds.firstStopAt() - now, Timing.MAX_DELAY);
+    lateAt = clock.now() + (isRepeating ? Math.min(patience, hedgingDelay) : patience);
+    isRepeating |= !sent.isEmpty();
+  }
+
+  private void apply(List<Hold> part, Exchange exchange) {
+    if (exchange.verdict() == Verdict.SERVED) {
+      double now = clock.now();
+      took = now - exchange.sentAt;
+      List<Json> answers = exchange.answer().json().list("holds");
+      for (int index = 0; index < part.size(); index++) {
+        Json answer = answers.size() == part.size() ? answers.get(index) : new Json(null);
+        part.get(index).renewed(answer, exchange.sentAt, now);
+      }
+      holds.changed.fire();
+    }
+  }
+
+  private void abortLateRounds(int kept) {
+    while (lateRounds.size() > kept) {
+      lateRounds.remove().forEach(Exchange::abort);
+    }
+  }
+}

@@ -1,0 +1,185 @@
+package holdfast.client;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import holdfast.client.HoldfastException.InvalidArgument;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.URI;
+import java.net.URISyntaxException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.OptionalDouble;
+
+/** The options, the variables and the defaults, combined and checked. */
+final class Settings {
+  private static final long MAX_TTL = (1L << 32) - 1;
+  private static final int DEFAULT_PORT = 2379;
+  private static final String DEFAULT_ENDPOINT = "127.0.0.1:2379";
+  private static final int MAX_OWNER_BYTES = 256;
+
+  /** In the order in which this client tries them. */
+  final List<URI> endpoints;
+
+  final long ttl;
+
+  /** By default it follows the granted TTL. */
+  final OptionalDouble grace;
+
+  final double timeout;
+  final double watchdog;
+  final String owner;
+
+  /** Empty without a login. */
+  final String user;
+
+  final String password;
+
+  // The paths are null where they are not set.
+  final Path passwordFile;
+  final Path caCert;
+  final Path cert;
+  final Path key;
+
+  private final Map<String, String> variables;
+
+  /** Throws {@link InvalidArgument}. */
+  Settings(Options options, Map<String, String> variables) {
+    this.variables = variables;
+    double askedTtl = positive("ttl", options.ttl, 30);
+    ttl = (long) askedTtl;
+    require(ttl == askedTtl && ttl <= MAX_TTL, "ttl must be whole seconds, below 2^32");
+    grace =
+        options.grace == null
+            ? OptionalDouble.empty()
+            : OptionalDouble.of(Clock.seconds(options.grace));
+    require(
+        grace.orElse(0) >= 0 && grace.orElse(0) <= askedTtl / 2,
+        "grace must be from 0 to half of the ttl of " + ttl + " s");
+    timeout = positive("timeout", options.timeout, 5);
+    watchdog = positive("watchdog", options.watchdog, Clock.NEVER);
+    owner = options.owner == null ? host() + ":" + ProcessHandle.current().pid() : options.owner;
+    require(
+        owner.getBytes(UTF_8).length <= MAX_OWNER_BYTES,
+        "owner must have at most " + MAX_OWNER_BYTES + " bytes");
+
+    String[] login = (options.user == null ? variable("ETCDCTL_USER") : options.user).split(":", 2);
+    boolean isGiven =
+        options.password != null
+            || options.passwordFile != null
+            || (options.user != null && login.length > 1);
+    String separate = isGiven ? options.password : variable("ETCDCTL_PASSWORD");
+    user = login[0];
+    password =
+        separate != null && !separate.isEmpty() ? separate : login.length > 1 ? login[1] : "";
+    passwordFile =
+        user.isEmpty() || (isGiven && options.passwordFile == null)
+            ? null
+            : path(options.passwordFile, "HOLDFAST_PASSWORD_FILE");
+    require(
+        passwordFile == null || password.isEmpty(),
+        "passwordFile or HOLDFAST_PASSWORD_FILE is set beside a password: set only one");
+    require(
+        user.isEmpty() || passwordFile != null || !password.isEmpty(),
+        "user " + user + " needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE");
+
+    caCert = path(options.caCert, "ETCDCTL_CACERT");
+    cert = path(options.cert, "ETCDCTL_CERT");
+    key = path(options.key, "ETCDCTL_KEY");
+    require(
+        (cert == null) == (key == null),
+        "give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
+    endpoints = endpoints(options);
+  }
+
+  static void require(boolean isValid, String message) {
+    if (!isValid) {
+      throw new InvalidArgument(message);
+    }
+  }
+
+  static double positive(String name, Duration given, double otherwise) {
+    double seconds = given == null ? otherwise : Clock.seconds(given);
+    require(seconds > 0, name + " must be more than 0 seconds");
+    return seconds;
+  }
+
+  private List<URI> endpoints(Options options) {
+    String listed =
+        options.endpoints == null
+            ? variable("ETCDCTL_ENDPOINTS")
+            : String.join(",", options.endpoints);
+    String transport = variable("ETCDCTL_INSECURE_TRANSPORT").toLowerCase(Locale.ROOT);
+    boolean prefersTls =
+        caCert != null || cert != null || List.of("0", "f", "false").contains(transport);
+    var found = new ArrayList<URI>();
+    for (String text :
+        (options.endpoints == null && listed.isEmpty() ? DEFAULT_ENDPOINT : listed).split(",")) {
+      if (!text.isBlank()) {
+        found.add(endpoint(text.strip(), prefersTls ? "https://" : "http://"));
+      }
+    }
+    require(!found.isEmpty(), "give at least one endpoint, such as " + DEFAULT_ENDPOINT);
+    if (!(options.listedOrder == null ? isListed() : options.listedOrder)) {
+      Collections.shuffle(found);
+    }
+    return List.copyOf(found);
+  }
+
+  private boolean isListed() {
+    String order = variable("HOLDFAST_ENDPOINT_ORDER");
+    require(
+        List.of("", "listed", "random").contains(order),
+        "HOLDFAST_ENDPOINT_ORDER is " + order + ": write listed or random");
+    return "listed".equals(order);
+  }
+
+  private static URI endpoint(String text, String scheme) {
+    require(!text.contains("@"), "an endpoint must not contain a login: give user and password");
+    String advice = "endpoint " + text + " must be HOST:PORT, or that after http:// or https://";
+    try {
+      var url = new URI(text.contains("://") ? text : scheme + text);
+      require(List.of("http", "https").contains(url.getScheme()) && url.getHost() != null, advice);
+      require(List.of("", "/").contains(url.getPath()) && url.getPort() <= 0xffff, advice);
+      return new URI(
+          url.getScheme(),
+          null,
+          url.getHost(),
+          url.getPort() < 0 ? DEFAULT_PORT : url.getPort(),
+          null,
+          null,
+          null);
+    } catch (URISyntaxException malformed) {
+      throw new InvalidArgument(advice, malformed);
+    }
+  }
+
+  private String variable(String name) {
+    return variables.getOrDefault(name, "");
+  }
+
+  private Path path(Path given, String name) {
+    if (given != null) {
+      return given.toAbsolutePath();
+    }
+    return variable(name).isEmpty() ? null : Path.of(variable(name)).toAbsolutePath();
+  }
+
+  /** The file spares a lookup, which can take seconds. */
+  private static String host() {
+    var file = Path.of("/proc/sys/kernel/hostname");
+    try {
+      return Files.exists(file)
+          ? Files.readString(file).strip()
+          : InetAddress.getLocalHost().getHostName();
+    } catch (IOException unknown) {
+      return "localhost";
+    }
+  }
+}

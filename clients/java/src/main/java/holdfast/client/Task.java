@@ -1,0 +1,8 @@
+package holdfast.client;
+
+/** {@link Work} without a result. It must wait for all that it has started on other threads. */
+@FunctionalInterface
+public interface Task<H extends Held, E extends Exception> {
+  /** Must stop soon after an interrupt. */
+  void run(H held) throws E, InterruptedException;
+}

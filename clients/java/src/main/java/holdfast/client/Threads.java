@@ -1,0 +1,110 @@
+package holdfast.client;
+
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import java.lang.System.Logger.Level;
+import java.util.concurrent.ArrayBlockingQueue;
+import java.util.concurrent.Executor;
+import java.util.concurrent.SynchronousQueue;
+import java.util.concurrent.ThreadPoolExecutor;
+import java.util.concurrent.locks.LockSupport;
+import java.util.function.BooleanSupplier;
+
+/**
+ * The client's own daemon threads. No task waits for another one or for a pool of the application.
+ * Their number follows that of the running calls and releases.
+ */
+final class Threads implements Executor {
+  private static final int IDLE_SECONDS = 60;
+  private static final long PAUSE_AFTER_FAULT_NANOS = 200_000_000;
+
+  /** While a log handler blocks, events beyond this number are dropped. */
+  private static final int MAX_QUEUED_EVENTS = 1024;
+
+  private final ThreadPoolExecutor pool =
+      new ThreadPoolExecutor(
+          0, Integer.MAX_VALUE, IDLE_SECONDS, SECONDS, new SynchronousQueue<>(), Threads::daemon);
+  private final ThreadPoolExecutor events =
+      new ThreadPoolExecutor(
+          0,
+          1,
+          IDLE_SECONDS,
+          SECONDS,
+          new ArrayBlockingQueue<>(MAX_QUEUED_EVENTS),
+          Threads::daemon,
+          new ThreadPoolExecutor.DiscardPolicy());
+
+  interface Blocking<T> {
+    T call() throws InterruptedException;
+  }
+
+  interface Step {
+    void run() throws InterruptedException;
+  }
+
+  @Override
+  public void execute(Runnable task) {
+    pool.execute(task);
+  }
+
+  /**
+   * Repeats the step on a thread of its own. Neither an interrupt nor a lack of memory ends that.
+   */
+  void repeat(String name, BooleanSupplier isOver, Step step) {
+    Thread thread =
+        daemon(
+            () -> {
+              while (!isOver.getAsBoolean()) {
+                try {
+                  step.run();
+                } catch (InterruptedException | RuntimeException | OutOfMemoryError fault) {
+                  warn("fault", name + " continues after " + fault);
+                  LockSupport.parkNanos(PAUSE_AFTER_FAULT_NANOS);
+                }
+              }
+            });
+    thread.setName(name);
+    thread.start();
+  }
+
+  /** Logs on another thread, so that a handler cannot delay a renewal. */
+  void warn(String event, String text) {
+    try {
+      events.execute(() -> System.getLogger("holdfast.client." + event).log(Level.WARNING, text));
+    } catch (OutOfMemoryError noThread) {
+      // The event stays in the queue until a later one can start the thread.
+    }
+  }
+
+  /** Lets each thread end with its task. */
+  void close() {
+    pool.setKeepAliveTime(1, NANOSECONDS);
+    events.setKeepAliveTime(1, NANOSECONDS);
+  }
+
+  /** Repeats a call that is interrupted, and restores the interrupt afterwards. */
+  static <T> T uninterruptibly(Blocking<T> blocking) {
+    boolean isInterrupted = false;
+    try {
+      while (true) {
+        try {
+          return blocking.call();
+        } catch (InterruptedException deferred) {
+          isInterrupted = true;
+        }
+      }
+    } finally {
+      if (isInterrupted) {
+        Thread.currentThread().interrupt();
+      }
+    }
+  }
+
+  private static Thread daemon(Runnable task) {
+    var thread = new Thread(null, task, "holdfast", 0, false);
+    thread.setDaemon(true);
+    thread.setPriority(Thread.NORM_PRIORITY);
+    return thread;
+  }
+}

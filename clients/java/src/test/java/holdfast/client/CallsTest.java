@@ -1,0 +1,152 @@
+package holdfast.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import holdfast.client.HoldfastException.Busy;
+import holdfast.client.HoldfastException.LockLost;
+import holdfast.client.HoldfastException.OutcomeUnknown;
+import holdfast.client.HoldfastException.StaleToken;
+import holdfast.client.HoldfastException.Unrecorded;
+import holdfast.client.HoldfastException.Unsupported;
+import holdfast.client.Request.Route;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import org.junit.jupiter.api.Test;
+
+/** Writes, once and the leader loop. */
+class CallsTest extends Scene {
+  @Test
+  void aWriteIsRepeatedOnlyIfItWasNotProcessed() throws Exception {
+    Held held = connect().lock("a").acquire();
+    when(it -> it.route() == Route.PUT && "a".equals(it.member()), request -> NO_LEADER);
+    held.put("key", "value");
+    assertEquals(2, seen(Route.PUT).size());
+    when(Route.PUT, request -> Answer.of(Answer.BROKEN, "reset"));
+    assertThrows(OutcomeUnknown.class, () -> held.put("key", "value"));
+    assertEquals(3, seen(Route.PUT).size());
+  }
+
+  @Test
+  void aDroppedFenceIsAnErrorAndARefusedOneIsALoss() throws Exception {
+    Held held = connect().lock("a").acquire();
+    when(Route.PUT, request -> Answer.of(200, "{\"header\": {}}"));
+    assertThrows(Unsupported.class, () -> held.put("key", "value"));
+    when(Route.PUT, request -> error(400, "", "holdfast: stale fencing token"));
+    assertThrows(StaleToken.class, () -> held.put("key", "value"));
+    assertThrows(LockLost.class, () -> held.put("key", "value"));
+    assertEquals(2, seen(Route.PUT).size());
+    assertThrows(LockLost.class, held::close);
+  }
+
+  @Test
+  void aTryOfABusyLockLeavesNothingToCancel() throws Exception {
+    Holdfast client = connect();
+    when(Route.ACQUIRE, request -> error(409, "busy", "not granted"));
+    assertEquals(Optional.empty(), client.lock("a").tryAcquire());
+    assertThrows(Busy.class, () -> client.lock("a").acquire(Duration.ZERO));
+    client.close();
+    assertEquals(List.of(), seen(Route.CANCEL));
+  }
+
+  @Test
+  void workThatReturnsInterruptedIsNoSuccess() throws Exception {
+    Once once = connect().once("a", "1").retryPause(Duration.ofMillis(1));
+    assertThrows(
+        InterruptedException.class, () -> once.run(attempt -> Thread.currentThread().interrupt()));
+    assertEquals(List.of("failed"), results());
+  }
+
+  @Test
+  void aResultIsOfferedThroughAnInterrupt() throws Exception {
+    Holdfast client = connect();
+    Thread caller = Thread.currentThread();
+    when(
+        it -> it.route() == Route.RELEASE && seen(Route.RELEASE).size() == 1,
+        request -> {
+          caller.interrupt();
+          return hang();
+        });
+    assertEquals(new Once.Done<>(true, 1, Optional.of(7)), client.once("a", "1").call(it -> 7));
+    assertTrue(Thread.interrupted());
+    assertEquals(List.of("succeeded", "succeeded"), results());
+  }
+
+  @Test
+  void anUnrecordedResultHidesNoExceptionOfTheWork() throws Exception {
+    Once once = connect().once("a", "1");
+    when(Route.RELEASE, request -> error(410, "lost", "gone"));
+    assertThrows(Unrecorded.class, () -> once.run(Held::check));
+    var failure =
+        assertThrows(
+            IOException.class,
+            () ->
+                once.run(
+                    attempt -> {
+                      throw new IOException("\ud800");
+                    }));
+    assertInstanceOf(Unrecorded.class, failure.getSuppressed()[0]);
+    assertTrue(seen(Route.RELEASE).stream().anyMatch(it -> "?".equals(it.body().text("detail"))));
+  }
+
+  @Test
+  void aPauseRepeatsAnExceptionButNoError() throws Exception {
+    Once once = connect().once("a", "1").retryPause(Duration.ofMillis(1));
+    assertThrows(
+        StackOverflowError.class,
+        () ->
+            once.run(
+                attempt -> {
+                  if (attempt.number() == 1) {
+                    throw new IOException();
+                  }
+                  throw new StackOverflowError();
+                }));
+    assertEquals(List.of("failed", "", "failed"), results());
+  }
+
+  @Test
+  void aLeaderThatIsAskedCampaignsAgainAfterItsWork() throws Exception {
+    var terms = new ArrayList<Long>();
+    when(
+        Route.RENEW,
+        request -> holds(request, Map.of("valid_seconds", TTL, "asked", Map.of("by", "me"))));
+    connect()
+        .lead(
+            "a",
+            "address",
+            term -> {
+              terms.add(term.token());
+              if (term.token() == 1) {
+                jump(2);
+                assertThrows(InterruptedException.class, Scene::hang);
+                assertEquals(List.of(), seen(Route.RELEASE));
+                script = request -> null;
+                Thread.currentThread().interrupt();
+              }
+            });
+    assertEquals(List.of(1L, 2L), terms);
+  }
+
+  @Test
+  void anOlderClusterIsUnsupported() {
+    when(
+        Route.GREETING,
+        request -> {
+          suspend(seen(Route.GREETING).size() > 1 ? 100 : 0);
+          return error(400, "bad_request", "unknown field \"handles\"");
+        });
+    assertTrue(assertThrows(Unsupported.class, this::connect).getMessage().contains("0.6.0"));
+    eventually(open::isEmpty);
+  }
+
+  private List<String> results() {
+    return seen(Route.RELEASE).stream().map(it -> it.body().text("result")).toList();
+  }
+}

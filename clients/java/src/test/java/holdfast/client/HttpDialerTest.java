@@ -1,0 +1,102 @@
+package holdfast.client;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.net.URI;
+import java.util.Map;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.Semaphore;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** The JDK's HttpClient before a socket on loopback. */
+@Timeout(120)
+class HttpDialerTest {
+  @Test
+  void aFullCommonPoolDelaysNoAnswer() throws Exception {
+    var blocked = new Semaphore(0);
+    for (int task = 0; task < ForkJoinPool.getCommonPoolParallelism(); task++) {
+      ForkJoinPool.commonPool().execute(blocked::acquireUninterruptibly);
+    }
+    try (var member = listen()) {
+      Connection connection = dial(member);
+      var call = Scene.start(() -> connection.send(Request.QUESTION, Map.of()));
+      try (Socket socket = member.accept()) {
+        answer(socket);
+        assertEquals("home", call.result().get().cluster());
+      }
+    } finally {
+      blocked.release(ForkJoinPool.getCommonPoolParallelism());
+    }
+  }
+
+  @Test
+  void aCloseEndsAnIdleSocket() throws Exception {
+    try (var member = listen()) {
+      Connection connection = dial(member);
+      var call = Scene.start(() -> connection.send(Request.QUESTION, Map.of()));
+      try (Socket socket = member.accept()) {
+        answer(socket);
+        call.result().get();
+        connection.close();
+        awaitEnd(socket);
+        // This also keeps the garbage collector from closing it.
+        assertEquals(Answer.UNDONE, connection.send(Request.QUESTION, Map.of()).status());
+      }
+    }
+  }
+
+  @Test
+  void anInterruptHangsUp() throws Exception {
+    try (var member = listen()) {
+      var call = Scene.start(() -> dial(member).send(Request.QUESTION, Map.of()));
+      try (Socket socket = member.accept()) {
+        assertEquals('P', socket.getInputStream().read());
+        call.thread().interrupt();
+        awaitEnd(socket);
+      }
+    }
+  }
+
+  @Test
+  void onlyARequestWithoutAConnectionIsCertainlyUndone() throws Exception {
+    Connection connection;
+    try (var member = listen()) {
+      connection = dial(member);
+      var call = Scene.start(() -> connection.send(Request.QUESTION, Map.of()));
+      try (Socket socket = member.accept()) {
+        assertEquals('P', socket.getInputStream().read());
+      }
+      assertEquals(Answer.BROKEN, call.result().get().status());
+    }
+    assertEquals(Answer.UNDONE, connection.send(Request.QUESTION, Map.of()).status());
+  }
+
+  private static ServerSocket listen() throws IOException {
+    return new ServerSocket(0, 1, InetAddress.getByName("127.0.0.1"));
+  }
+
+  private static Connection dial(ServerSocket member) {
+    return new HttpDialer(() -> null, new Threads())
+        .open(URI.create("http://127.0.0.1:" + member.getLocalPort()));
+  }
+
+  private static void answer(Socket socket) throws IOException {
+    assertEquals('P', socket.getInputStream().read());
+    socket
+        .getOutputStream()
+        .write(
+            "HTTP/1.1 503 X\r\nholdfast-cluster: home\r\ncontent-length: 0\r\n\r\n"
+                .getBytes(UTF_8));
+  }
+
+  private static void awaitEnd(Socket socket) throws IOException {
+    socket.setSoTimeout(60_000);
+    socket.getInputStream().readAllBytes();
+  }
+}

@@ -1,0 +1,232 @@
+package holdfast.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertSame;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import holdfast.client.HoldfastException.LockLost;
+import holdfast.client.Request.Route;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.net.SocketException;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Semaphore;
+import org.junit.jupiter.api.Test;
+
+/** Interrupts, pools and futures. */
+class ThreadsOfWorkTest extends Scene {
+  @Test
+  void aCancelledTaskKeepsItsLockUntilItReturns() throws Exception {
+    Holdfast client = connect();
+    var working = new Semaphore(0);
+    var mayReturn = new Semaphore(0);
+    var task =
+        start(
+            () ->
+                client
+                    .lock("a")
+                    .call(
+                        held -> {
+                          working.release();
+                          mayReturn.acquireUninterruptibly();
+                          return held.isValid();
+                        }));
+    working.acquire();
+    task.thread().interrupt();
+    renewAfter(STOP - 100);
+    renewAfter(STOP - 100);
+    assertEquals(List.of(), seen(Route.RELEASE));
+    mayReturn.release();
+    assertTrue(task.result().get());
+    assertEquals(1, seen(Route.RELEASE).size());
+  }
+
+  @Test
+  void workRunsOnTheCallersThread() throws Exception {
+    assertSame(Thread.currentThread(), connect().lock("a").call(held -> Thread.currentThread()));
+  }
+
+  @Test
+  void anInterruptedWaitLeavesTheQueue() throws Exception {
+    Holdfast client = connect();
+    when(Route.ACQUIRE, request -> hang());
+    var waiter = start(client.lock("a")::acquire);
+    String id = await(Route.ACQUIRE).body().text("request_id");
+    waiter.thread().interrupt();
+    assertInstanceOf(
+        InterruptedException.class,
+        assertThrows(ExecutionException.class, waiter.result()::get).getCause());
+    assertEquals(id, await(Route.CANCEL).body().text("request_id"));
+    assertTrue(core.holds.all().isEmpty());
+  }
+
+  @Test
+  void anInterruptAroundTheGrantLeavesNoPlace() throws Exception {
+    Holdfast client = connect();
+    Thread caller = Thread.currentThread();
+    when(
+        Route.ACQUIRE,
+        request -> {
+          caller.interrupt();
+          return null;
+        });
+    assertThrows(InterruptedException.class, () -> client.lock("a").run(held -> hang()));
+    client.close();
+    assertEquals(1, seen(Route.CANCEL).size() + seen(Route.RELEASE).size());
+  }
+
+  @Test
+  void anInterruptedThreadReleasesAndKeepsItsInterrupt() throws Exception {
+    Held held = connect().lock("a").acquire();
+    Thread.currentThread().interrupt();
+    held.close();
+    assertTrue(Thread.interrupted());
+    assertEquals(1, seen(Route.RELEASE).size());
+  }
+
+  @Test
+  void aLossInterruptsTheWorkAndIsThrown() throws Exception {
+    Holdfast client = connect();
+    var lost =
+        assertThrows(
+            LockLost.class,
+            () ->
+                client
+                    .lock("a")
+                    .run(
+                        held -> {
+                          takeAway();
+                          hang();
+                        }));
+    assertInstanceOf(InterruptedException.class, lost.getCause());
+    eventually(() -> events.contains("lost"));
+  }
+
+  @Test
+  void theCallbackEndsAReadFromASocketAndNoInterruptRemains() throws Exception {
+    Holdfast client = connect();
+    var loopback = InetAddress.getLoopbackAddress();
+    try (var database = new ServerSocket(0, 1, loopback);
+        var socket = new Socket(loopback, database.getLocalPort())) {
+      var lost =
+          assertThrows(
+              LockLost.class,
+              () ->
+                  client
+                      .lock("a")
+                      .run(
+                          held -> {
+                            held.onLost(Scene::hang);
+                            held.onLost(socket::close);
+                            takeAway();
+                            socket.getInputStream().read();
+                          }));
+      assertInstanceOf(SocketException.class, lost.getCause());
+      assertFalse(Thread.interrupted());
+    }
+  }
+
+  @Test
+  void aLossLeavesTheApplicationsOwnInterrupt() throws Exception {
+    Held held = connect().lock("a").acquire();
+    Thread.currentThread().interrupt();
+    takeAway();
+    eventually(() -> !held.isValid());
+    assertThrows(LockLost.class, held::close);
+    assertTrue(Thread.interrupted());
+  }
+
+  @Test
+  void anEnclosingHoldKeepsItsInterrupt() throws Exception {
+    Holdfast client = connect();
+    Held outer = client.lock("outer").acquire();
+    Held inner = client.lock("inner").acquire();
+    when(
+        Route.RENEW,
+        request ->
+            ok(
+                Map.of(
+                    "holds",
+                    request.body().list("handles").stream()
+                        .map(it -> "h2".equals(it.value()) ? Map.of("error", "lost") : Map.of())
+                        .toList())));
+    jump(RENEWAL_DUE);
+    eventually(() -> !inner.isValid());
+    jump(STOP);
+    assertFalse(outer.isValid());
+    assertThrows(LockLost.class, inner::close);
+    assertTrue(Thread.currentThread().isInterrupted());
+    assertThrows(LockLost.class, outer::close);
+    assertFalse(Thread.interrupted());
+  }
+
+  @Test
+  void aDetachedHoldInterruptsNoThreadAndIsClosedByAnother() throws Exception {
+    Held held = connect().lock("a").acquire();
+    held.detach();
+    takeAway();
+    eventually(() -> !held.isValid());
+    assertFalse(Thread.interrupted());
+    start(() -> assertThrows(LockLost.class, held::close)).result().get();
+    held.close();
+  }
+
+  @Test
+  void aHoldWhoseThreadHasDiedIsReportedAndKept() throws Exception {
+    Holdfast client = connect();
+    Held held = start(client.lock("a")::acquire).result().get();
+    eventually(() -> events.contains("abandoned"));
+    renewAfter(STOP - 100);
+    renewAfter(STOP - 100);
+    held.check();
+    held.close();
+    assertEquals(1, seen(Route.RELEASE).size());
+  }
+
+  @Test
+  void workThatReturnsAFutureKeepsItsLockUntilThatEnds() throws Exception {
+    Holdfast client = connect();
+    var future = new CompletableFuture<Void>();
+    var call = start(() -> client.once("a", "1").call(attempt -> future));
+    eventually(() -> future.getNumberOfDependents() > 0);
+    renewAfter(RENEWAL_DUE);
+    assertEquals(List.of(), seen(Route.RELEASE));
+    future.completeExceptionally(new IOException("broken"));
+    assertInstanceOf(
+        CompletionException.class,
+        assertThrows(ExecutionException.class, call.result()::get).getCause());
+    assertEquals("failed", await(Route.RELEASE).body().text("result"));
+  }
+
+  @Test
+  void aSuspensionIsNoticedByACheckAtOnceAndByAnInterruptSoon() throws Exception {
+    Holdfast client = connect();
+    Held checked = client.lock("a").acquire();
+    checked.detach();
+    Held interrupted = client.lock("b").acquire();
+    suspend(STOP);
+    assertThrows(LockLost.class, checked::check);
+    assertThrows(InterruptedException.class, Scene::hang);
+    assertFalse(interrupted.isValid());
+  }
+
+  @Test
+  void anInterruptOfTheClientsOwnThreadsEndsNoRenewal() throws Exception {
+    Held held = connect().lock("a").acquire();
+    Thread.getAllStackTraces().keySet().stream()
+        .filter(it -> it.getName().startsWith("holdfast-"))
+        .forEach(Thread::interrupt);
+    renewAfter(STOP - 100);
+    renewAfter(STOP - 100);
+    held.check();
+  }
+}

@@ -1,0 +1,142 @@
+"""What only clients/java has: its jar, its page of the guide, and its use of the JDK's HTTP client.
+
+Its interrupts and threads are in its unit tests.
+"""
+
+import os
+import shutil
+from pathlib import Path
+from zipfile import ZipFile
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from cluster import Cluster
+from drivers import ROOT, THIN_CLIENTS, Driver, lock
+from inbox import eventually, in_some_round
+from test_certificates import Certificate, authority
+from test_manual import blocks, run
+
+pytestmark = pytest.mark.skipif("java" not in THIN_CLIENTS, reason="needs the Java client")
+
+PACKAGE = ROOT / "clients/java"
+GUIDE = ROOT / "docs/guide/java.md"
+# These flags make a short run cheaper.
+CHEAP_JVM = {"JDK_JAVA_OPTIONS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
+APPLICATION = """<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>example</groupId><artifactId>example</artifactId><version>1</version>
+  <properties><maven.compiler.release>17</maven.compiler.release></properties>
+  <dependencies>{dependency}</dependencies>
+  <build><plugins>
+    <plugin><artifactId>maven-resources-plugin</artifactId><version>3.3.0</version></plugin>
+    <plugin><artifactId>maven-compiler-plugin</artifactId><version>3.10.1</version></plugin>
+  </plugins></build>
+</project>"""
+
+
+def example_program(snippets: list[str]) -> str:
+    """Runs the guide's whole program, and then each snippet in a block of its own."""
+    steps = ["Example.main(arguments);"]
+    for snippet in snippets:
+        end = "timer.submit(() -> {}).get(); timer.shutdown();" if "timer" in snippet else ""
+        steps.append(f"try (var hf = holdfast.client.Holdfast.connect()) {{ {snippet} {end} }}")
+    main = "public static void main(String[] arguments) throws Exception"
+    return f"class All {{ {main} {{ {''.join(steps)} }} }}"
+
+
+@pytest.mark.manual
+def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster) -> None:
+    # Debian's plugins stand in for the public repository.
+    repository = tmp_path / "repository"
+    shutil.copytree("/usr/share/maven-repo", repository, copy_function=os.symlink)
+    maven = ("mvn", "--batch-mode", "--offline", f"-Dmaven.repo.local={repository}")
+    source = Path(shutil.copytree(PACKAGE, tmp_path / "source"))
+    assert "Failures: 0, Errors: 0" in run(single, source, *maven, "install", **CHEAP_JVM)
+    shutil.rmtree(source)
+    (jar,) = repository.glob("holdfast/holdfast-client/*/*.jar")
+    with ZipFile(jar) as archive:
+        assert {it.partition("/")[0] for it in archive.namelist()} == {"META-INF", "holdfast"}
+
+    application = tmp_path / "application"
+    (code := application / "src/main/java").mkdir(parents=True)
+    (dependency,) = blocks("xml", GUIDE)
+    (application / "pom.xml").write_text(APPLICATION.format(dependency=dependency))
+    whole, *snippets = blocks("java", GUIDE)
+    (readme,) = blocks("java", PACKAGE / "README.md")
+    (code / "Example.java").write_text(whole)
+    (code / "All.java").write_text(example_program([*snippets, readme.replace("hf", "own")]))
+    run(single, application, *maven, "compile", **CHEAP_JVM)
+
+    def run_all() -> None:
+        single.etcdctl("del", "--prefix", "")
+        command = ("java", "--class-path", f"{jar}:target/classes", "All")
+        output = run(single, application, *command, **CHEAP_JVM)
+        for printed in ("slot 0", "closing 2030-01", "leading ", "reporting"):
+            assert printed in output
+
+    in_some_round(run_all)
+    keys = single.etcdctl("get", "--prefix", "--keys-only", "").split()
+    assert [it for it in keys if ".once/" not in it] == ["checked/42", "paid/42"]
+
+
+def test_every_address_of_a_name_is_tried_and_only_the_name_is_verified(tmp_path: Path) -> None:
+    hosts = tmp_path / "hosts"
+    # The member's certificate has localhost and 127.0.0.1. Nothing listens on 127.0.0.2.
+    hosts.write_text("127.0.0.2 localhost other\n127.0.0.3 localhost\n127.0.0.1 other\n")
+    lookups = {"JDK_JAVA_OPTIONS": f"-Djdk.net.hosts.file={hosts}"}
+    with Cluster(members=1, tls=True) as cluster:
+        (endpoint,) = cluster.endpoints
+        proxy = cluster.proxy(endpoint, "127.0.0.3")
+        driver = cluster.connect("java", ETCDCTL_ENDPOINTS=f"localhost:{proxy.port}", **lookups)
+        driver.hold(lock("a")).release().succeeds()
+        misnamed = endpoint.replace("127.0.0.1", "other")
+        driver = cluster.launch("java", ETCDCTL_ENDPOINTS=misnamed, **lookups)
+        driver.start("connect", owner="java", timeout=10).fails("unavailable")
+
+
+@pytest.mark.parametrize("kind", ["ec", "rsa"])
+def test_a_key_without_the_envelope_of_pkcs8_logs_in(tmp_path: Path, kind: str) -> None:
+    key = (
+        ec.generate_private_key(ec.SECP256R1())
+        if kind == "ec"
+        else rsa.generate_private_key(65537, 2048)
+    )
+    root = authority(None)
+    bare = key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
+    files = {"ca": root.pem, "cert": Certificate(root, key=key).pem, "key": bare}
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    with Cluster(members=1, client_certificates=True) as cluster:
+        with open(cluster.state["ca"], "ab") as trusted:
+            trusted.write(root.pem)
+        cluster.do("restart", member=0)
+        identity = {"ETCDCTL_CERT": str(tmp_path / "cert"), "ETCDCTL_KEY": str(tmp_path / "key")}
+        cluster.connect("java", **identity).hold(lock("a")).release().succeeds()
+
+
+def http_clients(driver: Driver) -> int:
+    """Each HttpClient has a thread, and an epoll descriptor."""
+    descriptors = Path(f"/proc/{driver.process.pid}/fd").iterdir()
+    return sum("eventpoll" in os.path.realpath(it) for it in descriptors)
+
+
+def test_replaced_connections_and_a_closed_client_leave_nothing_open() -> None:
+    with Cluster(members=1, tls=True) as cluster:
+        (proxy,) = cluster.proxies()
+        # No collection closes anything.
+        driver = cluster.connect("java", [proxy], ttl=600, JDK_JAVA_OPTIONS="-Xmn500m")
+        held = driver.hold(lock("a"))
+        for _ in range(3):
+            before = len(proxy.accepted)
+            proxy.refuses = True
+            proxy.lead_to(cluster.endpoints[0])
+            read = held.guard("get", key="k")
+            eventually("it reconnects", lambda least=before + 3: len(proxy.accepted) > least)
+            proxy.refuses = False
+            read.succeeds()
+        eventually("each lane has one", lambda: http_clients(driver) == 2)
+        held.release().succeeds()
+        driver.run("close")
+        eventually("none is left", lambda: http_clients(driver) == 0)
