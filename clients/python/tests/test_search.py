@@ -281,6 +281,14 @@ def test_the_reuse_of_a_connection_is_no_failure() -> None:
     assert bench.until(steps.Dial) == 0.1
 
 
+def test_a_member_that_always_invites_a_reuse_causes_no_busy_loop() -> None:
+    bench, found = broken(Bench("a").wait()), []
+    for _ in range(6):
+        bench.step(steps.Failed(bench.search.attempts[0], errors.TokenRefused(), stays=True))
+        found.append(bench.until(steps.Dial))
+    assert found == [0, 0.1, 0, 0.1, 0, 0.2]
+
+
 def test_an_open_that_fails_backs_off() -> None:
     bench = Bench()
     bench.step(steps.Use(1))

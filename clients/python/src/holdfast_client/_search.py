@@ -69,6 +69,8 @@ class Search:
         #: When the next attempt begins, unless the hedging delay decides that.
         self._retry_at: float | None = None
         self._failures_in_round = 0
+        #: Whether the latest failure has not counted, because its connection is reused.
+        self._was_free = False
         self._is_superseded = False
         #: The index of the endpoint that has the next turn.
         self._turn = 0
@@ -161,9 +163,9 @@ class Search:
         self._turn_to(attempt.endpoint, beyond=0 if stays or has_ended else 1)
         if attempt in self.attempts:
             self.attempts.remove(attempt)
-        is_reused = stays and self.is_running() and self.need is not Need.LOGIN
-        if is_reused or (has_ended and self.need is Need.ATTACH):
-            # Neither can repeat: a connection is reused once, and a session ends once.
+        # Never twice in a row, because the member may close each connection that it has refused.
+        self._was_free = stays and self.is_running() and not self._was_free
+        if self._was_free or (has_ended and self.need is Need.ATTACH):
             self._retry_at = now
             return
         if isinstance(error, errors.Superseded) and self._racers():
