@@ -226,16 +226,11 @@ impl Config {
     /// How long cancelled work may take to stop: without renewals, a lock counts as lost this long before its lease
     /// can end. The default is a fifth of the granted TTL, and the most is half.
     pub fn grace(self, grace: Duration) -> Config {
-        self.grace_for_ttl(move |_| grace)
+        self.with_grace(Grace::new(move |_| grace))
     }
 
-    /// Derives the grace from the TTL that the cluster grants.
-    pub(crate) fn grace_for_ttl(
-        mut self,
-        grace: impl Fn(Duration) -> Duration + Send + Sync + 'static,
-    ) -> Config {
-        self.grace = Grace::new(grace);
-        self
+    pub(crate) fn with_grace(self, grace: Grace) -> Config {
+        Config { grace, ..self }
     }
 
     /// The time limit of calls that wait for no other client, such as connecting, a try and a put. The default is

@@ -45,6 +45,8 @@ pub(crate) struct Connection {
     pub address: SocketAddr,
     /// The name of the member's cluster, for which all calls are meant. Empty if it was not asked.
     pub cluster: String,
+    /// Whether the member was not asked for that name.
+    pub is_assumed: bool,
     /// Ends its reads and streams.
     pub abandoned: watch::Sender<bool>,
     /// Each watch has a permit.
@@ -59,6 +61,7 @@ impl Connection {
             url,
             address,
             cluster: cluster.to_owned(),
+            is_assumed: false,
             abandoned: watch::Sender::default(),
             lasting_streams: Arc::new(Semaphore::new(MAX_LASTING_STREAMS)),
             is_spent: AtomicBool::new(false),
@@ -83,7 +86,8 @@ impl Connection {
         let channel = endpoint(&url).connect_with_connector(once).boxed().await;
         let channel = channel.map_err(|it| Status::unavailable(root_cause(&it)))?;
         let mut connection = Connection::new(channel, url, address, assumed.unwrap_or("?"));
-        if assumed.is_none() {
+        connection.is_assumed = assumed.is_some();
+        if !connection.is_assumed {
             connection.cluster = connection.ask_for_cluster().await?;
         }
         Ok(connection)

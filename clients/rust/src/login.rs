@@ -19,7 +19,8 @@ use crate::pb::etcd::{AuthenticateRequest, AuthenticateResponse};
 
 /// A login waits behind those of a whole fleet, and a new one would go to the end of that queue.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// While logins are slow, calls try one connection after another. Beyond so many, they wait for the oldest login.
+/// While logins are slow, calls try one connection after another. Beyond so many, a login replaces the newest, so
+/// that the others keep their places in the queue.
 const MAX_LOGINS: usize = 8;
 /// No other login joins one that tries a new password, so it is given up sooner.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -138,11 +139,14 @@ impl Login {
                 }
                 state.running.retain(|it| !it.task.is_finished());
                 let has_own = state.running.iter().any(|it| it.is_on(connection));
-                if !has_own && state.running.len() < MAX_LOGINS {
+                if !has_own {
+                    if state.running.len() == MAX_LOGINS {
+                        state.running.pop().expect("there are many").task.abort();
+                    }
                     state.running.push(self.begin(connection));
                 }
                 let own = state.running.iter().find(|it| it.is_on(connection));
-                own.unwrap_or(&state.running[0]).result.clone()
+                own.expect("it was added").result.clone()
             };
             result.await?;
         }

@@ -20,12 +20,12 @@ pub use crate::password::Password;
 pub use crate::route::with_default_port;
 pub use crate::system::boot_time;
 
-/// Derives the grace of a command from the TTL that the cluster grants.
+/// Gives the library the grace of a command for each TTL. The command stops its job itself.
 pub fn with_grace(
     config: crate::Config,
     for_ttl: impl Fn(std::time::Duration) -> std::time::Duration + Send + Sync + 'static,
 ) -> crate::Config {
-    config.grace_for_ttl(for_ttl)
+    config.with_grace(crate::machine::Grace::new(for_ttl).supervised())
 }
 
 /// The record and the steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.

@@ -281,8 +281,8 @@ impl Machine {
         let stays = stays || error.reason() == Reason::SessionEnded;
         self.drop_stream();
         self.conclude_failure(id, endpoint, error);
-        // The search for a late stream is running already.
-        if is_late && !stays && !is_refused {
+        // The search for a successor is running already.
+        if (is_late || self.search.is_moving()) && !stays && !is_refused {
             return;
         }
         self.search.give_turn_to(if stays { endpoint } else { endpoint + 1 });

@@ -402,6 +402,10 @@ impl Machine {
         self.status.cluster = cluster;
     }
 
+    pub(crate) fn ttl(&self) -> Duration {
+        self.ttl
+    }
+
     pub(crate) fn has_places(&self) -> bool {
         self.requests.has_places()
     }

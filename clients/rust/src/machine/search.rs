@@ -112,6 +112,11 @@ impl Search {
         self.turn = endpoint;
     }
 
+    /// Whether an attempt to move runs, and another is due after it.
+    pub fn is_moving(&self) -> bool {
+        self.need == Some(Need::Move) && !self.attempts.is_empty() && self.next_at.is_some()
+    }
+
     fn has_racers(&self) -> bool {
         self.attempts.iter().any(|attempt| attempt.is_racing)
     }
@@ -171,7 +176,9 @@ impl Machine {
             self.attempt_failed(id, silence(), false);
         }
         let need = self.need();
-        if std::mem::replace(&mut self.search.need, need) != need {
+        let before = std::mem::replace(&mut self.search.need, need);
+        // The attempts of a move also serve when the stream breaks meanwhile.
+        if before != need && (before, need) != (Some(Need::Move), Some(Need::Attach)) {
             self.drop_attempts(|_| true);
             self.search.begun = 0;
             if matches!(need, Some(Need::Move | Need::Login)) {
@@ -192,11 +199,9 @@ impl Machine {
 
     /// Begins an attempt, unless the most that are allowed run already.
     fn dial(&mut self, need: Need) {
-        let endpoints = &self.settings.endpoints;
         let latest = self.search.attempts.last().filter(|it| it.id == self.search.last_id);
         if let (Some(slow), Need::Open | Need::Attach) = (latest, need) {
-            let at = endpoints[slow.endpoint % endpoints.len()].clone();
-            self.status.failures.insert(at, silence().detail());
+            self.note_failure(slow.endpoint, &silence());
         }
         let addresses = self.addresses();
         let most = if addresses < FEWEST_MEMBERS { MAX_PROXIED_ATTEMPTS } else { addresses };
@@ -206,7 +211,7 @@ impl Machine {
         }
         let endpoint = match (need, &self.connection.stream) {
             (Need::Login, Some(stream)) => stream.endpoint,
-            _ => self.search.next_endpoint(endpoints.len()),
+            _ => self.search.next_endpoint(self.settings.endpoints.len()),
         };
         self.status.refusal = None;
         self.search.begun += 1;
@@ -241,6 +246,10 @@ impl Machine {
             return self.open(attempt);
         };
         let has_racers = self.search.has_racers();
+        // As for an Open, the next one gets twice the time of the one that it replaces.
+        if let Some(race) = self.search.race.as_ref().filter(|_| has_racers && offer.runs_alone) {
+            self.connection.last_answer_time = self.now - race.first_sent_at;
+        }
         let joins = |race: &Race| has_racers && !race.is_superseded && !offer.runs_alone;
         let race = self.search.race.take().filter(joins).unwrap_or_else(|| {
             self.drop_stream();
@@ -252,7 +261,10 @@ impl Machine {
         self.search.race = Some(race);
         self.search.attempts.iter_mut().for_each(|it| it.is_racing |= it.id == id);
         self.orders.push(Order::Begin { attempt: id, endpoint: attempt.endpoint, first });
-        if self.search.need.replace(Need::Attach) != Some(Need::Attach) {
+        let before = self.search.need.replace(Need::Attach);
+        if offer.runs_alone {
+            self.search.next_at = Some(self.late_after(self.now));
+        } else if before != Some(Need::Attach) || self.search.next_at.is_none() {
             self.hedge();
         }
     }
@@ -285,7 +297,7 @@ impl Machine {
         if let Some(stream) = stream {
             stream.has_old_password = false;
         }
-        if stays || has_ended {
+        if (stays || has_ended) && self.search.need != Some(Need::Move) {
             self.search.turn = attempt.endpoint;
         }
         match self.search.need {

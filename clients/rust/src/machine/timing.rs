@@ -24,17 +24,27 @@ const FIRST_IDLE_DELAY: Duration = Duration::from_secs(2);
 /// The longest hedging delay without holds, and so their longest backoff.
 const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
 
-/// The grace for a granted TTL.
+/// How long before the lease can end its work must stop, for a granted TTL.
 #[derive(Clone)]
-pub(crate) struct Grace(Arc<dyn Fn(Duration) -> Duration + Send + Sync>);
+pub(crate) struct Grace {
+    for_ttl: Arc<dyn Fn(Duration) -> Duration + Send + Sync>,
+    /// Whether the caller stops the work itself. Its holds then last as long as the lease, so that it can follow a
+    /// renewal that comes while the work stops.
+    is_supervised: bool,
+}
 
 impl Grace {
     pub fn new(for_ttl: impl Fn(Duration) -> Duration + Send + Sync + 'static) -> Grace {
-        Grace(Arc::new(for_ttl))
+        Grace { for_ttl: Arc::new(for_ttl), is_supervised: false }
     }
 
+    pub fn supervised(self) -> Grace {
+        Grace { is_supervised: true, ..self }
+    }
+
+    /// How long before the end of the lease the library cancels its holds.
     pub fn for_ttl(&self, ttl: Duration) -> Duration {
-        (self.0)(ttl)
+        if self.is_supervised { Duration::ZERO } else { (self.for_ttl)(ttl) }
     }
 }
 
@@ -56,6 +66,13 @@ impl Machine {
         self.ttl.min(MAX_CLOCK_TTL)
     }
 
+    /// The time until the work of the holders must stop. `None` if there is no such work.
+    fn remaining(&self) -> Option<Duration> {
+        let lease = self.status.lease.filter(|_| self.requests.has_holders())?;
+        let stop_at = lease.until().saturating_sub((self.grace.for_ttl)(lease.ttl));
+        stop_at.checked_sub(self.now)
+    }
+
     /// When the Ping after this confirmed renewal is due.
     pub(super) fn renewal_after(&self, confirmed_at: Duration) -> Duration {
         let waiting = self.settings.waiting_ping_interval.filter(|_| self.requests.has_waiters());
@@ -69,7 +86,11 @@ impl Machine {
     /// When the answer to a question is late. A cluster that was slow before gets twice its last time.
     pub(super) fn late_after(&self, asked_at: Duration) -> Duration {
         // Holds need the rest of their time for a search.
-        let most = if self.requests.has_holders() { self.clock_ttl() / 3 } else { ATTEMPT_TIME };
+        let most = match self.requests.has_holders() {
+            true => self.clock_ttl() / 3,
+            false if self.is_closing() => Duration::ZERO,
+            false => ATTEMPT_TIME,
+        };
         let grown = most.min(2 * self.connection.last_answer_time);
         let limit = self.settings.answer_timeout.unwrap_or(self.clock_ttl() / 6);
         let usual = asked_at.saturating_add(limit.max(grown));
@@ -83,8 +104,8 @@ impl Machine {
     /// How long the latest attempt has before another one joins it, in a search that has `lasted` so long.
     pub(super) fn hedging_delay(&self, lasted: Duration) -> Duration {
         let option = self.settings.answer_timeout.unwrap_or(Duration::MAX);
-        let delay = match self.cancel_at().filter(|_| self.requests.has_holders()) {
-            Some(cancel_at) => option.min(cancel_at.saturating_sub(self.now) / 3),
+        let delay = match self.remaining() {
+            Some(remaining) => option.min(remaining / 3),
             None => lasted.clamp(option.min(FIRST_IDLE_DELAY), MAX_IDLE_DELAY),
         };
         delay.max(MIN_DELAY)

@@ -184,7 +184,7 @@ impl Session {
         let fits =
             |it: &mut Arc<Connection>| it.url == *url && addresses.first() == Some(&it.address);
         let unused = locked(&self.route.state).unused.extract_if(.., fits).next();
-        if let Some(connection) = unused {
+        if let Some(connection) = unused.filter(|it| assumed.is_some() || !it.is_assumed) {
             dialer.addresses.avoid(connection.address);
             return Ok(connection);
         }

@@ -227,7 +227,7 @@ impl Session {
             core.lines.refused_at = None;
         }
         if let Some(login) = &line.link.login {
-            login.set_patience(self.ttl());
+            login.set_patience(core.machine.ttl());
         }
         self.link.send_replace(Some(line.link.clone()));
         locked(&self.calls).endpoint = line.endpoint;

@@ -161,9 +161,9 @@ impl Session {
         self.forks.clone().detected_fork()
     }
 
-    /// The TTL that the cluster has granted, or else the one to ask for.
+    /// The latest TTL that the cluster has granted, or else the one to ask for.
     pub fn ttl(&self) -> Duration {
-        self.status.borrow().lease.map_or(self.setup.settings.ttl, |lease| lease.ttl)
+        self.core().machine.ttl()
     }
 
     pub fn grace(&self) -> Duration {
@@ -300,6 +300,8 @@ impl Session {
     }
 
     fn signal(&self, core: &mut Core, signal: Signal) {
+        // A lookup may have found more.
+        core.machine.set_addresses(self.count_addresses());
         let orders = core.machine.signal((self.setup.clock)(), signal);
         self.conclude(core, orders);
     }

@@ -148,6 +148,23 @@ fn an_attempt_that_runs_alone_replaces_the_racers() {
     scene.advance();
     let offer = Offer { only_keeps: false, runs_alone: true };
     assert_eq!(scene.signal(Signal::Connected(3, offer)), "drop 2, attach 3");
+    // It gets twice the 6.7 s of its predecessor, although the hedging delay is 4.4 s by now.
+    let began = scene.now;
+    scene.advance();
+    assert_eq!((scene.now - began).as_secs(), 13);
+}
+
+#[test]
+fn a_supervised_grace_paces_the_search_but_cancels_nothing() {
+    let grace = Grace::new(|_| Duration::from_secs(12)).supervised();
+    let mut scene = Scene::new(Machine::racing(settings(), grace));
+    scene.step(Event::Enter(1, lock("x")));
+    scene.receive(attached(7, 1));
+    assert_eq!(scene.receive(granted(1, 5)), "1 granted");
+    scene.at(15.0).fail(Reason::NoLeader);
+    let pauses = pauses(&mut scene, 45);
+    assert!(scene.now < Duration::from_millis(45_200), "{pauses:?}");
+    assert_eq!(scene.at(56.0).receive(with_ttl(60, 0)), "");
 }
 
 /// The times in milliseconds at which attempts begin in the next `seconds`, if none is ever connected.
@@ -265,4 +282,12 @@ fn a_stopping_member_is_left_only_for_one_that_accepts() {
     assert_eq!(scene.advance(), "ping 1");
     assert_eq!(scene.signal(Signal::Stopping(1)), "connect 1");
     assert_eq!(scene.connect(4), "drop 1, attach 2");
+}
+
+#[test]
+fn an_attempt_to_move_goes_on_when_the_stream_breaks() {
+    let mut scene = manual(Scene::holding(settings()));
+    assert_eq!(scene.at(2.0).signal(Signal::Stopping(1)), "connect 1");
+    assert!(!scene.step(refusal(1, Reason::Stopping)).contains("drop 2"));
+    assert_eq!(scene.connect(2), "attach 2");
 }
