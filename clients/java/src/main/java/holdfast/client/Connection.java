@@ -3,9 +3,7 @@ package holdfast.client;
 import java.net.URI;
 import java.util.Map;
 
-/**
- * The way to one member. No method is called on a thread of the application, but {@link #close}.
- */
+/** The way to one member. Only the client's own threads send on it. */
 interface Connection {
   interface Dialer {
     /** Does no I/O. The connection is made by its first request. */

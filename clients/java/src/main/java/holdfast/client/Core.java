@@ -42,16 +42,15 @@ final class Core {
   }
 
   static Core connect(Context context) throws InterruptedException {
-    double deadline = context.clock().now() + context.settings().timeout;
+    double deadline = context.clock().now() + context.settings().connectTimeout;
     Core core = null;
     boolean isConnected = false;
     try {
       core = new Core(context, new Census(context).take(deadline));
       var greeting = new Request(Route.GREETING, Map.of("handles", List.of()));
       // A silent endpoint may have cost the census much of the time.
-      new Calls(core.cluster, core.renewer.lane)
-          .make(greeting, core.deadline(), () -> {})
-          .success();
+      double greetedBy = Math.max(deadline, core.deadline());
+      new Calls(core.cluster, core.renewer.lane).make(greeting, greetedBy, () -> {}).success();
       core.start();
       isConnected = true;
       return core;

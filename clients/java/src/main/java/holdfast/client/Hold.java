@@ -71,8 +71,9 @@ final class Hold {
     }
     if (lease.loss(now) != null && !isLossReported.getAndSet(true)) {
       stop(this::lost);
-      core.threads.warn(
-          "lost", lost().getMessage() + "; the last failure was " + core.renewer.lane.trouble());
+      boolean isOutage = Lease.NOT_RENEWED.equals(lease.loss(now));
+      String cause = isOutage ? "; the last failure was " + core.renewer.lane.trouble() : "";
+      core.threads.warn("lost", lost().getMessage() + cause);
     }
     Thread worker = thread;
     if (worker != null && !worker.isAlive() && !isDeathReported.getAndSet(true)) {

@@ -7,6 +7,8 @@ package holdfast.client;
  * release, unless the cluster has ended the hold or the watchdog has fired.
  */
 final class Lease {
+  static final String NOT_RENEWED = "it was not renewed in time";
+
   /** A transfer gives a leader 5 s to receive its request, which comes with a renewal. */
   private static final double MAX_LEADER_INTERVAL = 2;
 
@@ -101,7 +103,7 @@ final class Lease {
 
   private void expire(double now) {
     if (now >= stopAt()) {
-      lose("it was not renewed in time");
+      lose(NOT_RENEWED);
     }
     if (isWorking && now >= progressAt + watchdog) {
       lose("the watchdog has seen no progress for " + watchdog + " s");

@@ -54,7 +54,10 @@ public final class Options {
     return this;
   }
 
-  /** The time to connect, to try a lock, or to read or write. The default is 5 s. */
+  /**
+   * The time to connect, to try a lock, or to read or write. The default is 5 s, but 20 s to
+   * connect.
+   */
   public Options timeout(Duration timeout) {
     this.timeout = timeout;
     return this;
