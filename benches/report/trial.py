@@ -7,7 +7,7 @@ and syncs are those while one member is out, and otherwise those after the fault
 
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from crowd import Crowd, Tally
@@ -210,7 +210,7 @@ class Trial:
         self.relay.delay_seconds = ANSWER_SECONDS
         course = self._watch(seconds)
         self.relay.delay_seconds = 0
-        opened = connections_text(self.relay.take_connections())
+        opened = connections_text(self.relay.take_connections(), self.crowd.kinds)
         course.evidence = f"answers were {ANSWER_SECONDS} s late; {opened}"
         return course
 
@@ -222,7 +222,8 @@ class Trial:
             self._await_health(member)
         course = self._watch(seconds)
         counts = self.relay.take_connections()
-        course.evidence = f"two were down for {NO_QUORUM_SECONDS} s; {connections_text(counts)}"
+        opened = connections_text(counts, self.crowd.kinds)
+        course.evidence = f"two were down for {NO_QUORUM_SECONDS} s; {opened}"
         course.has_missed = max(counts) > MOST_CONNECTIONS
         return course
 
@@ -295,8 +296,10 @@ def is_stopped(pid: int) -> bool:
     return process_fields(pid)[0] == "T"
 
 
-def connections_text(counts: list[int]) -> str:
-    return f"a client opened {sum(counts) / len(counts):.1f} connections, at most {max(counts)}"
+def connections_text(counts: list[int], kinds: Sequence[str]) -> str:
+    """`counts` has those of each client, and their kinds take turns."""
+    most = (f"{kind} {max(counts[at :: len(kinds)])}" for at, kind in enumerate(kinds))
+    return f"a client opened {sum(counts) / len(counts):.1f} connections, at most {', '.join(most)}"
 
 
 def with_role(found: dict[int, Metrics], role: str) -> int:
