@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -106,11 +107,14 @@ class Traps:
         os.mkfifo(self._files["PIPE"])
         self.rival = cluster.connect("threads")
 
-    def hold(self, mode: str, ttl: int = TTL, **variables: str) -> Call:
+    def start(self, mode: str, ttl: int = TTL, **variables: str) -> Call:
         variables = self._cluster.variables | self._files | {"TTL": str(ttl)} | variables
         driver = Driver("node", variables, [NODE, self._program, mode])
         self._cluster.callback(driver.kill)
-        call = Call(driver, "work")
+        return Call(driver, "work")
+
+    def hold(self, mode: str, ttl: int = TTL, **variables: str) -> Call:
+        call = self.start(mode, ttl, **variables)
         call.granted()
         return call
 
@@ -154,6 +158,19 @@ def test_the_watchdog_frees_the_lock_of_a_loop_that_is_blocked_for_ever(traps: T
     held = traps.hold("stuck")
     assert traps.rival.hold(lock("stuck")).token > held.token
     assert held.driver.process.poll() is None
+
+
+def test_a_leader_loop_outlasts_a_term_that_is_lost_before_it_begins(
+    single: Cluster, traps: Traps
+) -> None:
+    leader = traps.start("candidate")
+    single.await_places("candidate", 1)
+    single.etcdctl("del", "--prefix", "candidate/")
+    # The worker notices that at one of its next renewals.
+    time.sleep(TTL)
+    traps.finish()
+    leader.granted()
+    leader.succeeds()
 
 
 def test_a_dead_worker_loses_all_holds_at_once(traps: Traps) -> None:

@@ -146,7 +146,8 @@ export class Client implements AsyncDisposable {
       try {
         hold = await this.#hold({ name, value }, { signal });
       } catch (error) {
-        const passes = error instanceof Refused || error instanceof Unavailable;
+        // A term can be lost before it begins, if the event loop is blocked.
+        const passes = [LockLost, Refused, Unavailable].some((it) => error instanceof it);
         if (!passes || signal?.aborted) throw error;
         await this.#pause(clock.now() + CAMPAIGN_PAUSE_MS, signal);
         continue;

@@ -9,7 +9,8 @@ const ttlMs = Number(process.env.TTL) * 1000;
 const POOL_THREADS = 4;
 
 /** @type {(event: string, fields?: object) => void} */
-const print = (event, fields) => writeSync(1, `${JSON.stringify({ id: "work", event, ...fields })}\n`);
+const print = (event, fields) =>
+  writeSync(1, `${JSON.stringify({ id: "work", event, ...fields })}\n`);
 /** @type {(ms?: number) => void} */
 const block = (ms) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
 const isFinished = () => existsSync(process.env.FINISH);
@@ -39,6 +40,8 @@ const works = {
     await sleep(2 ** 30, null, { signal });
   },
   idle() {},
+  // Its event loop is blocked before its first term.
+  candidate() {},
 };
 
 const hf = await connect({
@@ -46,11 +49,15 @@ const hf = await connect({
   timeoutMs: 20_000,
   watchdogMs: mode === "stuck" ? 1000 : undefined,
 });
+/** @type {(held: import("holdfast-client").Guard) => unknown} */
+function work(held) {
+  print("granted", { token: held.token });
+  return works[mode](held);
+}
 try {
-  await hf.lock(mode, (held) => {
-    print("granted", { token: held.token });
-    return works[mode](held);
-  });
+  const call = mode === "candidate" ? hf.lead(mode, work) : hf.lock(mode, work);
+  while (mode === "candidate" && !isFinished()) block(20);
+  await call;
   print("done");
 } catch (error) {
   print("done", { error: error.code, message: error.message });
