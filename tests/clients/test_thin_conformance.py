@@ -180,6 +180,21 @@ def test_stopped_work_is_no_success(drivers: list[Driver]) -> None:
         completes(working(once(driver, "stopped"), 2))
 
 
+def test_a_failure_that_cannot_be_recorded_is_still_the_works_error(
+    cluster: Cluster, client: str, name: str
+) -> None:
+    proxy = cluster.proxy(cluster.endpoints[0])
+    driver = cluster.connect(client, [proxy])
+    call = working(once(driver, "1", name, fail=True, retry_pause=0.01))
+    # No renewal can then report the loss before the work ends.
+    proxy.cut()
+    cluster.etcdctl("del", "--prefix", f"{name}/")
+    call.release().next("stopped")
+    proxy.heal()
+    assert call.fails("other")["message"] == "the work has failed"
+    driver.log.next("unrecorded")
+
+
 def test_a_failure_is_recorded_before_the_pause_and_then_repeated(drivers: list[Driver]) -> None:
     pause = 2
     for driver in drivers:

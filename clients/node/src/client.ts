@@ -188,14 +188,15 @@ export class Client implements AsyncDisposable {
       const hold = turn;
       const ending = await run(hold, work);
       const hasFailed = "error" in ending;
-      const retries = hasFailed && !ending.isStopped && pauseMs > 0 && hold.attempt < attempts;
+      const keeps = hasFailed && !ending.isStopped && pauseMs > 0 && hold.attempt < attempts;
+      let retries = false;
       try {
-        if (!ending.loss) await this.#record(hold, ending, retries, offerMs);
+        if (!ending.loss) retries = (await this.#record(hold, ending, keeps, offerMs)) && keeps;
         if (retries) await this.#pause(Math.min(clock.now() + pauseMs, endAt), signal);
       } finally {
         await hold.release();
       }
-      if (!retries || clock.now() >= endAt) {
+      if (!hasFailed || !retries || clock.now() >= endAt) {
         return { ran: true, attempt: hold.attempt, value: resultOf(hold, ending) };
       }
       turn = await this.#enter(terms, { signal, waitMs: Math.max(endAt - clock.now(), 0) }).catch(
@@ -301,7 +302,13 @@ export class Client implements AsyncDisposable {
     throw hold.signal.reason;
   }
 
-  async #record<T>(hold: Hold, ending: Ending<T>, keeps: boolean, offerMs: number): Promise<void> {
+  /** Returns whether the result is recorded. Only an unrecorded success is an error of its own. */
+  async #record<T>(
+    hold: Hold,
+    ending: Ending<T>,
+    keeps: boolean,
+    offerMs: number,
+  ): Promise<boolean> {
     const outcome: Outcome = { result: "succeeded" };
     const hasFailed = "error" in ending || ending.isStopped;
     if (hasFailed) {
@@ -314,12 +321,14 @@ export class Client implements AsyncDisposable {
     if (keeps) outcome.keep_lock = true;
     try {
       await this.#bridge.call("record", hold.number, outcome, offerMs);
+      return true;
     } catch (error) {
       const text =
         `the work has ${outcome.result}, but ${hold.name}.once/${hold.id} may not show that, ` +
         `so another caller may repeat it: ${messageOf(error)}`;
       this.#log("unrecorded", text);
-      throw new Unrecorded(text, { cause: "error" in ending ? ending.error : error });
+      if (hasFailed) return false;
+      throw new Unrecorded(text, { cause: error });
     }
   }
 
