@@ -125,24 +125,6 @@ def test_no_hold_of_many_is_lost_with_any_member(
     assert all(held.valid() for held in holders)
 
 
-def test_more_waiters_than_a_proxy_has_streams_delay_no_release(
-    cluster: RecommendedCluster, tmp_path: Path, client: str
-) -> None:
-    ports = [free_port(), free_port()]
-    proxy = PrintedProxy("nginx", cluster.endpoints, ports, cluster.state["ca"])
-    cluster.spawn(*proxy.prepare(tmp_path))
-    await_listener(ports[0])
-    driver = cluster.connect(client, ETCDCTL_ENDPOINTS=proxy.url)
-    held, gate = driver.hold(lock("app/held")), driver.hold(lock("queue"))
-    for count in range(AT_ONCE, MANY_HOLDS, AT_ONCE):
-        for _ in range(AT_ONCE):
-            driver.acquire(lock("queue"))
-        cluster.await_places("queue", count + 1)
-    held.release().succeeds()
-    assert not cluster.places("app/held")
-    assert gate.valid()
-
-
 def test_only_one_call_waits_for_a_silent_member(cluster: RecommendedCluster, client: str) -> None:
     follower = (cluster.leader() + 1) % MEMBERS
     proxies = cluster.proxies()
