@@ -68,6 +68,10 @@ func (m *Machine) lateAt() time.Duration {
 	if !m.expecting {
 		return usual
 	}
+	if m.closing && !m.holds() {
+		// Close has a time limit, which must leave room for another member.
+		slow = 0
+	}
 	return min(usual, max(m.sentAt, m.expectingSince)+max(m.settings.Patience, slow))
 }
 

@@ -80,3 +80,11 @@ func TestARequestWithoutAnAnswerFindsASilentMemberSoon(t *testing.T) {
 		s.due(12*second, Late{})
 	}
 }
+
+func TestASlowAnswerDoesNotDelayClosing(t *testing.T) {
+	s := opening(t, Settings{})
+	s.Step(5*second, Received{s.stream, wire.Attached{Lease: 7, TTLSeconds: 60}})
+	s.at(5*second, Close{}, send(wire.Close{}))
+	s.due(6*second, ping(1))
+	s.due(8*second, Late{})
+}

@@ -53,7 +53,7 @@ type search struct {
 	attempts []*attempt
 	// nextAt is when a further attempt is due.
 	beganAt, nextAt time.Duration
-	// begun counts the attempts for this need, and failures those of this round.
+	// begun counts the attempts for this need, and failures those of this round. Neither counts a reuse.
 	begun, failures int
 	// isSuperseded means that the cluster has applied the racers' epoch already.
 	isSuperseded bool
@@ -218,8 +218,8 @@ func (m *Machine) sendFirst(a *attempt) {
 	if !m.hasRacers() || m.search.isSuperseded {
 		m.openRace()
 	}
-	if m.search.need == NeedLogin {
-		// The time of the login is no reason to hedge.
+	if m.search.need != NeedAttach {
+		// The time beside a stream that has worked is no reason to hedge.
 		a.slowAt = m.now + m.hedgingDelay()
 		m.search.nextAt = a.slowAt
 	}
@@ -281,6 +281,7 @@ func (m *Machine) attemptFailed(a *attempt, broken Broken) {
 		m.search.isSuperseded = true
 	case broken.Stays && !m.search.hasStayed:
 		m.search.nextAt, m.search.hasStayed = m.now, true
+		m.search.begun--
 	default:
 		m.backOff(broken.Fault == Rejected)
 	}

@@ -224,3 +224,21 @@ func TestASlowLoginForANewPasswordIsNotHedged(t *testing.T) {
 	s.at(4*second, Tick{}, Send{1, wire.Ping{ID: 1}})
 	s.at(4*second, Connected{Stream: 2}, Drop{Stream: 1}, attachOn(2, 2))
 }
+
+func TestAReuseCostsAMoveNoAddress(t *testing.T) {
+	s := searcher(t, 3)
+	s.at(second, Received{1, wire.Move{Stopping: true}}, Begin{2, NeedMove, 1})
+	s.at(second, Broken{Stream: 2, Stays: true}, Drop{Stream: 2}, Begin{3, NeedMove, 1})
+	s.at(second, Broken{Stream: 3}, Drop{Stream: 3}, Begin{4, NeedMove, 1})
+	s.at(second, Broken{Stream: 4}, Drop{Stream: 4})
+	// The stopping member has a turn only when its stream has ended.
+	s.at(2*second, Broken{Stream: 1}, Drop{Stream: 1}, begin(5))
+}
+
+func TestTheAttachOfAMoveHasItsOwnHedgingDelay(t *testing.T) {
+	s := searcher(t, 2)
+	s.at(second, Received{1, wire.Move{Stopping: true}}, Begin{2, NeedMove, 1})
+	s.at(4*second, Connected{Stream: 2}, Send{1, wire.Ping{ID: 1}})
+	s.at(4*second, Accepted{2}, Drop{Stream: 1}, attachOn(2, 2))
+	s.due(5800*milli, Late{2}, begin(3))
+}

@@ -17,7 +17,8 @@ import (
 const (
 	// A login waits behind those of a whole fleet, and a new one would go to the end of that queue.
 	loginTimeout = 2 * time.Minute
-	// Calls move to a new connection every few seconds meanwhile. Beyond maxLogins, they wait for the oldest.
+	// Calls move to a new connection every few seconds meanwhile. Beyond maxLogins, a login replaces the newest, so that
+	// the others keep their places in the queue.
 	maxLogins = 8
 )
 
@@ -39,7 +40,7 @@ type login struct {
 	running []*check
 }
 
-// A check is one call of Authenticate. It outlasts its callers, until any has succeeded.
+// A check is one call of Authenticate. It outlasts its callers, until any has succeeded or it is replaced.
 type check struct {
 	conn   *conn
 	cancel context.CancelFunc
@@ -111,7 +112,7 @@ func (l *login) loggedIn(ctx context.Context, conn *conn) (*string, *Error) {
 		case <-ctx.Done():
 		}
 		l.mu.Lock()
-		if l.token == nil && awaited.conn == conn && awaited.failure != nil {
+		if l.token == nil && awaited.failure != nil {
 			return nil, awaited.failure.before()
 		}
 	}
@@ -124,23 +125,30 @@ func (l *login) joinOrBegin(conn *conn) *check {
 		return l.running[at]
 	}
 	if len(l.running) >= maxLogins {
-		return l.running[0]
+		// Its callers must fail, or they would replace this one in turn.
+		newest := l.running[len(l.running)-1]
+		l.end(newest, Silence(newest.conn.url.String()))
 	}
 	ctx, cancel := context.WithTimeoutCause(context.Background(), loginTimeout, ErrSilent)
 	own := &check{conn: conn, cancel: cancel, done: make(chan struct{})}
 	l.running = append(l.running, own)
 	go func() {
-		defer cancel()
 		failure := l.logIn(ctx, conn)
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		if at := slices.Index(l.running, own); at >= 0 {
-			own.failure = failure
-			close(own.done)
-			l.running = slices.Delete(l.running, at, at+1)
-		}
+		l.end(own, failure)
 	}()
 	return own
+}
+
+// end wakes the callers of a login, unless it has ended already. It needs mu.
+func (l *login) end(ended *check, failure *Error) {
+	if at := slices.Index(l.running, ended); at >= 0 {
+		l.running = slices.Delete(l.running, at, at+1)
+		ended.failure = failure
+		ended.cancel()
+		close(ended.done)
+	}
 }
 
 func (l *login) logIn(ctx context.Context, conn *conn) *Error {
@@ -179,11 +187,10 @@ func (l *login) adopt(token *string, passwords *password.Source, line string) {
 	if passwords.NoteAccepted(line) {
 		l.hasSwitched = true
 	}
-	for _, check := range l.running {
-		check.cancel()
-		close(check.done)
+	l.token = token
+	for len(l.running) > 0 {
+		l.end(l.running[0], nil)
 	}
-	l.token, l.running = token, nil
 }
 
 func authenticate(ctx context.Context, conn *conn, request []byte) (*string, *Error) {
