@@ -303,6 +303,15 @@ def test_closing_waits_for_no_pause() -> None:
     assert bench.did(steps.Begin)
 
 
+def test_a_slow_answer_does_not_delay_closing() -> None:
+    bench = Bench(ttl=60).hold()
+    bench.until(steps.Send)
+    bench.receive(pb.Renewed(1), after=5)
+    bench.step(steps.Shutdown())
+    bench.step(steps.Release(1))
+    assert bench.until(steps.Overdue) == 2
+
+
 # Moves.
 
 
@@ -328,3 +337,36 @@ def test_a_move_continues_as_a_race_once_its_stream_is_closed() -> None:
     assert [it.error for it in bench.did(steps.Disconnect)] == [None]
     next_attempt(bench)
     assert (first_message(bench), running(bench)) == (pb.Attach(7, 2), "ba")
+
+
+def moving() -> Bench:
+    """A holder at a, whose attempt to move connects to b."""
+    bench = Bench("abc").hold()
+    bench.connects = False
+    bench.receive(pb.Move(stopping=True))
+    return bench
+
+
+def test_the_attempts_of_a_move_continue_when_the_stream_breaks() -> None:
+    bench = moving()
+    (attempt,) = bench.search.attempts
+    bench.fail(on=bench.machine.stream)
+    assert bench.search.attempts == [attempt]
+    bench.step(steps.Found(attempt))
+    assert first_message(bench) == pb.Attach(7, 2)
+
+
+def test_a_reuse_costs_a_move_no_address() -> None:
+    bench = moving()
+    bench.step(steps.Failed(bench.search.attempts[0], errors.OtherCluster("foreign"), stays=True))
+    assert running(bench) == "b"
+    bench.fail()
+    assert running(bench) == "c"
+
+
+def test_a_slow_login_for_a_new_password_is_not_hedged() -> None:
+    bench = Bench("abc").wait()
+    bench.connects = False
+    bench.step(steps.NewPassword())
+    bench.step(steps.Found(bench.search.attempts[0]), after=2.5)
+    assert bench.until(steps.Dial) == 2.5

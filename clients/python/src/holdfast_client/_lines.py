@@ -79,6 +79,7 @@ class Lines:
         line = self._running[attempt]
         line.was_attached = True
         if line.connection:
+            line.connection.is_verified = True
             self._route.note_home(line.connection)
         if line.login and not line.attempt.only_keeps:
             self.login, self._token, self._refused_at = line.login, line.token, -inf

@@ -15,7 +15,8 @@ from ._waiting import Changes
 _LOGIN_SECONDS = 120.0
 #: No other login joins one that tries a new password, so it is given up sooner.
 _SWITCH_SECONDS = 15.0
-#: Calls leave a silent connection after seconds, and each new one logs in. Then they wait.
+#: Calls leave a silent connection after seconds, and each new one logs in. Beyond so many, a login
+#: replaces the newest, so that the others keep their places in the queue.
 _MOST_LOGINS = 8
 
 
@@ -35,14 +36,9 @@ class Login:
     async def metadata(self, connection: Connection) -> Metadata:
         """Returns the metadata for a call. Without a token, it logs in on a verified connection."""
         while (token := self.token) is None:
-            running = self._running.copy()
-            if connection not in running and len(running) < _MOST_LOGINS:
-                running[connection] = Task(connection.loop, self._race(connection))
-                self._running[connection] = running[connection]
-            task = running.get(connection) or next(iter(running.values()))
+            task = self._running.get(connection) or self._begin(connection)
             await connection.loop.until(task.ended, task.is_done)
-            if connection in running:
-                task.result()
+            task.result()
         return token
 
     def should_replace(self, remembered: Metadata) -> bool:
@@ -61,18 +57,36 @@ class Login:
                 raise errors.NotApplied(PASSING_REFUSAL) from None
             self._changes.notify()
 
+    def _begin(self, connection: Connection) -> Task[None]:
+        for newest in list(self._running.copy())[_MOST_LOGINS - 1 :]:
+            # Its task may belong to the other thread, so it ends itself.
+            self._running.pop(newest, None)
+            self._changes.notify()
+        task = self._running[connection] = Task(connection.loop, self._race(connection))
+        return task
+
     async def _race(self, connection: Connection) -> None:
-        """Ends with the first token from any connection, or with the error of this one."""
-        loop = connection.loop
+        """Ends with the first token from any connection. Fails with this one, or if replaced."""
+        loop, task = connection.loop, connection.loop.current
+
+        def is_replaced() -> bool:
+            return self._running.get(connection) is not task
+
         own = Task(loop, self._log_in(connection))
         own.ended.listeners.add(self._changes.notify)
         try:
-            await loop.until(self._changes, lambda: self.token is not None or own.is_done())
+            await loop.until(
+                self._changes, lambda: self.token is not None or own.is_done() or is_replaced()
+            )
             if self.token is None and own.has_failed():
                 own.result()
+            if self.token is None and is_replaced():
+                # Otherwise its callers would replace the other login in turn.
+                raise errors.NotApplied("no answer in time")
         finally:
             own.cancel()
-            del self._running[connection]
+            if not is_replaced():
+                self._running.pop(connection, None)
 
     async def _log_in(self, connection: Connection) -> None:
         passwords = self.passwords

@@ -247,8 +247,9 @@ class Machine:
             since = max(since, stream.heard_at)
         least = timing.slow_answer_limit(self.ttl, self._took, bool(self._holding))
         usual = since + max(timing.answer_limit(self.ttl), least)
-        # A long TTL must not keep a caller at a silent member.
-        for_caller = max(since, self._expecting_since) + max(self._settings.patience, least)
+        # A long TTL must not keep a caller at a silent member, nor a slow answer one that closes.
+        patience = max(self._settings.patience, 0 if self._closing else least)
+        for_caller = max(since, self._expecting_since) + patience
         return min(usual, for_caller) + stream.starved
 
     def _stalled_at(self) -> float:

@@ -125,12 +125,15 @@ class Route:
             connection.retire()
             self.note_foreign(connection, name)
             raise errors.NotApplied(f"it belongs to the cluster {name}, not to {self.home}")
-        connection.cluster, self.home = name, max(self.home, name, key=len)
+        connection.cluster, connection.is_verified = name, True
+        self.home = max(self.home, name, key=len)
         self.note_home(connection)
 
     def note_home(self, connection: Connection) -> None:
-        """Records that the cluster which the connection names has answered on it."""
-        connection.is_verified = True
+        """Records an answer to a call that has named the cluster.
+
+        That does not verify the connection, because a foreign member of 0.3.0 ignores the name.
+        """
         if self.is_home(connection):
             self._absent.clear()
             if self._is_inquiring():

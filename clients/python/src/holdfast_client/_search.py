@@ -85,6 +85,9 @@ class Search:
         """Begins, continues or ends the search. `present` has the stream that it would replace."""
         if need is self.need:
             return
+        if (self.need, need) == (Need.MOVE, Need.ATTACH) and self.attempts:
+            self.need = need
+            return
         has_session_ended = (self.need, need) == (Need.ATTACH, Need.OPEN)
         if self.need and not has_session_ended:
             self.end()
@@ -143,6 +146,9 @@ class Search:
         is_new = self._is_superseded or not racers
         if is_new:
             self.attempts = [it for it in self.attempts if it not in racers]
+        if self.need is not Need.ATTACH:
+            # The time beside a stream that has worked is no reason to hedge.
+            self._latest_at, self._retry_at = now, None
         attempt.sent_at = now
         attempt.first_sent_at = now if is_new else racers[0].first_sent_at
         self.need, self._is_superseded = Need.ATTACH, False
@@ -163,8 +169,13 @@ class Search:
         self._turn_to(attempt.endpoint, beyond=0 if stays or has_ended else 1)
         if attempt in self.attempts:
             self.attempts.remove(attempt)
+        elif self.attempts and not stays and not has_ended:
+            # The search for a successor of this stream is running already.
+            return
         # Never twice in a row, because the member may close each connection that it has refused.
         self._was_free = stays and self.is_running() and not self._was_free
+        if self._was_free and self.need is Need.MOVE:
+            self._tried.remove(attempt.endpoint)
         if self._was_free or (has_ended and self.need is Need.ATTACH):
             self._retry_at = now
             return
