@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from drivers import Call, Driver, Want, lock
+from drivers import COMMANDS, Call, Driver, Want, lock
 from inbox import PATIENCE, eventually, now, patience
 from scripted import ENDPOINTS, NO_LEADER, PROBE, Server, Status, Stream
 
@@ -43,6 +43,8 @@ class Scene:
         self.server = Server(endpoints)
         # Further variables for the client.
         self.variables: dict[str, str] = {}
+        # The beginning of a command that runs it.
+        self.prefix: list[str] = []
         # The time and the length of each jump.
         self._jumps: list[tuple[float, float]] = []
         self._sockets = ExitStack()
@@ -63,7 +65,8 @@ class Scene:
             variables["ETCDCTL_USER"] = f"app:{PASSWORD}"
         if self.defect:
             variables["HOLDFAST_CLIENT_DEFECT"] = self.defect
-        self.driver = Driver(self.client, variables | self.variables)
+        command = self.prefix + COMMANDS[self.client]
+        self.driver = Driver(self.client, variables | self.variables, command)
 
     def connect(self, *, login: bool = False, **options: float | None) -> None:
         """Starts the client and opens its session. None leaves an option to the client."""

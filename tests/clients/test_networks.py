@@ -2,6 +2,7 @@
 
 import subprocess
 import time
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from urllib.request import urlopen
@@ -14,12 +15,14 @@ from cluster import (
     ETCDCTL,
     MEMBERS,
     Cluster,
+    Proxy,
     RecommendedCluster,
     await_listener,
     free_port,
 )
 from drivers import CLIENTS, COMMANDS, PROGRAM, Driver, lock
 from inbox import eventually
+from scene import Scene
 from test_command_safety import await_output, grant_lease
 
 # Above the 1,000 requests after which nginx sends GOAWAY.
@@ -246,6 +249,27 @@ def test_each_address_of_a_name_is_tried(cluster: Cluster, tmp_path: Path) -> No
         assert listing.wait() == 0
         proxy.heal()
     assert command.poll() is None
+
+
+def test_a_client_with_one_name_moves_with_its_holds_from_a_member_that_stops(
+    client: str, tmp_path: Path
+) -> None:
+    hosts, port = [f"127.0.0.{number}" for number in (2, 3, 4)], free_port()
+    with Scene(client, endpoints=len(hosts)) as scene, ExitStack() as proxies:
+        for endpoint, host in zip(scene.server.endpoints, hosts, strict=True):
+            proxies.callback(Proxy(endpoint, host, port).close)
+        scene.prefix = with_hosts(tmp_path, "".join(f"{host} members.test\n" for host in hosts))
+        scene.variables = {"ETCDCTL_ENDPOINTS": f"members.test:{port}"}
+        scene.connect()
+        held, enter = scene.hold("a", token=5)
+        former = scene.stream
+        assert former.metadata["holdfast-can-move"] == "1"
+        former.send("move", stopping=True)
+        assert scene.accept("attach").endpoint != former.endpoint
+        scene.stream.grant(enter, token=5)
+        scene.stream.attached()
+        scene.settle()
+        assert held.valid()
 
 
 @pytest.mark.parametrize("name", ["pod.members", "*.members"])
