@@ -46,6 +46,7 @@ import rates
 import rivals
 import secure
 import steady
+import thin
 from members import ROOT, touch_memory
 
 PAGE = ROOT / "docs/reference/performance.md"
@@ -76,7 +77,8 @@ def parser_for(tables: Iterable[str]) -> argparse.ArgumentParser:
     option("--rounds", type=fleet.positive, default=5, help="of which the median counts (5)")
     option("--minutes", type=fleet.positive, default=10, help="of the table steady")
     option("--sessions", type=int, default=10_000, help="with 100 locks each")
-    option("--ttl", type=int, default=10, help="of those sessions, in seconds")
+    option("--holds", type=fleet.positive, default=200, help="of the table thin (200)")
+    option("--ttl", type=int, default=10, help="of those sessions and holds, in seconds")
     option("--backups", type=Path, default="/dev/shm", help="a folder off the members' disk")
     option(
         "--case",
@@ -114,6 +116,7 @@ def main() -> None:
         "outliers": lambda: million.outliers(setup, locks, options.backups),
         "network": lambda: network.distances(setup),
         "failover": lambda: failover.pauses(setup),
+        "thin": lambda: thin.holds(setup, options.holds, options.ttl),
         "idle": lambda: costs.idle(setup),
         "restart": lambda: costs.restart(setup, locks),
         "go": lambda: go.cycles(setup),
