@@ -34,6 +34,12 @@ impl Client {
         Client { name, rng, record, members, member, channel: None, calls: 0 }
     }
 
+    /// Another client on the same host, with its own member.
+    pub fn twin(&mut self) -> Client {
+        let name = format!("{}-twin", self.name);
+        Client::new(name, self.rng.random(), self.members, self.record.clone())
+    }
+
     pub fn is_stopping(&self) -> bool {
         self.record.stopping.get()
     }

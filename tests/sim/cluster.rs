@@ -197,6 +197,8 @@ pub enum Scenario {
     Sessions,
     /// Callers over plain HTTP, under faults that leave their outcome unknown, and others.
     Polls,
+    /// Thin clients over plain HTTP, with many holds and with `once`, under the same faults.
+    Thin,
     /// Sessions with many places expire together. With odd seeds the leader dies at about that time.
     Expiry,
     /// Members with unequal timers, under faults that last while a majority must serve.
@@ -314,7 +316,9 @@ impl Run {
         self.spawn_client(sim, "observer", track_leader);
         self.spawn_client(sim, "witness", workloads::witness);
         self.wait_until_all_serve(sim, "beginning", STARTUP_TIMEOUT)?;
-        if matches!(scenario, Scenario::Sessions | Scenario::Polls) && seed.is_multiple_of(2) {
+        if matches!(scenario, Scenario::Sessions | Scenario::Polls | Scenario::Thin)
+            && seed.is_multiple_of(2)
+        {
             self.spawn_client(sim, "administrator", workloads::require_logins);
             let has_logins = &self.cluster.record.has_logins;
             self.wait(sim, "enabling authentication", STARTUP_TIMEOUT, || has_logins.get())?;
@@ -325,6 +329,7 @@ impl Run {
             Scenario::Holds => self.run_holds(sim)?,
             Scenario::Sessions => self.run_sessions(sim)?,
             Scenario::Polls => self.run_polls(sim)?,
+            Scenario::Thin => self.run_thin(sim)?,
             Scenario::Expiry => self.run_expiry(sim, seed)?,
             Scenario::Liveness => self.run_liveness(sim)?,
             Scenario::Transfer => self.run_transfer(sim)?,

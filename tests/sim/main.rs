@@ -10,12 +10,14 @@
 //! cargo test --test sim -- --holds N       the same for clients of Hold and Acquire
 //! cargo test --test sim -- --sessions N    the same for the client library in all its modes
 //! cargo test --test sim -- --polls N       the same for callers over plain HTTP
+//! cargo test --test sim -- --thin N        the same for thin clients, with many holds and with `once`
 //! cargo test --test sim -- --expiry N      the same for many sessions that expire together
 //! cargo test --test sim -- --liveness N    the same for a majority that must serve while other faults last
 //! cargo test --test sim -- --transfer N    the same for a leader whose only follower receives the state
 //! cargo test --test sim -- --split N       the same for simultaneous candidates on very slow disks
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //! cargo test --test sim -- --only-polls    the same for `--polls`
+//! cargo test --test sim -- --only-thin     the same for `--thin`
 //! cargo test --test sim -- --only-liveness the same for `--liveness`
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: two short runs]
@@ -85,6 +87,8 @@ fn main() -> ExitCode {
         seeds.map(Run::Sessions).collect()
     } else if has_flag("--only-polls") {
         seeds.map(Run::Polls).collect()
+    } else if has_flag("--only-thin") {
+        seeds.map(Run::Thin).collect()
     } else if has_flag("--only-liveness") {
         seeds.map(Run::Liveness).collect()
     } else if count.is_some() {
@@ -112,6 +116,8 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     let others = runs.len();
     let sessions = (seeds.start..).flat_map(|seed| [Run::Sessions(seed), Run::Polls(seed)]);
     runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
+    // An odd step, so that every second one has logins.
+    runs.extend(seeds.clone().step_by(3).map(Run::Thin));
     runs.extend(corpus);
     // The corpus may have some of the same seeds.
     runs.sort_unstable();
@@ -134,6 +140,7 @@ enum Run {
     Holds(u64),
     Sessions(u64),
     Polls(u64),
+    Thin(u64),
     Expiry(u64),
     Liveness(u64),
     Transfer(u64),
@@ -150,6 +157,7 @@ impl Run {
             "--holds" => Some(Run::Holds as fn(u64) -> Run),
             "--sessions" => Some(Run::Sessions as fn(u64) -> Run),
             "--polls" => Some(Run::Polls as fn(u64) -> Run),
+            "--thin" => Some(Run::Thin as fn(u64) -> Run),
             "--expiry" => Some(Run::Expiry as fn(u64) -> Run),
             "--liveness" => Some(Run::Liveness as fn(u64) -> Run),
             "--transfer" => Some(Run::Transfer as fn(u64) -> Run),
@@ -167,6 +175,7 @@ impl Run {
         | Run::Holds(seed)
         | Run::Sessions(seed)
         | Run::Polls(seed)
+        | Run::Thin(seed)
         | Run::Expiry(seed)
         | Run::Liveness(seed)
         | Run::Transfer(seed)
@@ -184,6 +193,7 @@ impl fmt::Display for Run {
             Run::Holds(seed) => write!(f, "--holds {seed}"),
             Run::Sessions(seed) => write!(f, "--sessions {seed}"),
             Run::Polls(seed) => write!(f, "--polls {seed}"),
+            Run::Thin(seed) => write!(f, "--thin {seed}"),
             Run::Expiry(seed) => write!(f, "--expiry {seed}"),
             Run::Liveness(seed) => write!(f, "--liveness {seed}"),
             Run::Transfer(seed) => write!(f, "--transfer {seed}"),
@@ -219,6 +229,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Holds(seed) => cluster::run(seed, Scenario::Holds),
         Run::Sessions(seed) => cluster::run(seed, Scenario::Sessions),
         Run::Polls(seed) => cluster::run(seed, Scenario::Polls),
+        Run::Thin(seed) => cluster::run(seed, Scenario::Thin),
         Run::Expiry(seed) => cluster::run(seed, Scenario::Expiry),
         Run::Liveness(seed) => cluster::run(seed, Scenario::Liveness),
         Run::Transfer(seed) => cluster::run(seed, Scenario::Transfer),

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use holdfast_rules::membership::{self, Assumptions};
 use holdfast_rules::watches::{self, Event, Step, WatchSpec, Witness};
-use holdfast_rules::{Call, Change, History, Request, Response, polls};
+use holdfast_rules::{Call, Change, History, Request, Response, polls, runs};
 
 use crate::client::now;
 use crate::member;
 use crate::timeline::Timeline;
-use crate::workloads::Polls;
+use crate::workloads::{Polls, THIN_PREFIX, Thin};
 
 /// One stream of a watcher on one member.
 #[derive(Debug)]
@@ -43,6 +43,7 @@ pub struct Record {
     pub witnessed: RefCell<Witnessed>,
     pub watch_streams: RefCell<Vec<WatchStream>>,
     pub polls: RefCell<Polls>,
+    pub thin: RefCell<Thin>,
     /// Set once authentication is on.
     pub has_logins: Cell<bool>,
     /// When a client first received each revision, in a header or an event.
@@ -114,15 +115,21 @@ impl Record {
                 call.response = Response::Unknown;
             }
         }
-        // The keys that Lock creates have no value.
-        let history = History::new(&calls, &witnessed.changes)
-            .with_untracked(|change| !change.deleted && change.value.is_empty());
+        // The keys that Lock creates have no value. The writes of thin clients have their own rules.
+        let history = History::new(&calls, &witnessed.changes).with_untracked(|change| {
+            !change.deleted && (change.value.is_empty() || change.key.starts_with(THIN_PREFIX))
+        });
         let timeline = Timeline::new(self, now);
         let (mut violations, mut rules) =
             (holdfast_rules::check(&history, &timeline).1, BTreeSet::new());
         let mut holds = self.polls.borrow().holds.clone();
         holds.retain(|hold| hold.token <= witnessed.revision());
         violations.extend(polls::check(&holds, &history, &timeline).err());
+        if self.last_revision.get().is_some_and(|last| last <= witnessed.revision()) {
+            let parse = |value: &str| serde_json::from_str(value).ok();
+            violations
+                .extend(runs::check(&self.thin.borrow().runs, &history, &timeline, parse).err());
+        }
         violations.retain(|violation| rules.insert(violation.rule));
         if !violations.is_empty() {
             return Err(violations

@@ -19,6 +19,10 @@ const SESSION_FAULTS: usize = 4;
 /// The locks of the callers over HTTP. Each has two callers.
 const POLLED_LOCKS: usize = 8;
 const POLL_FAULTS: usize = 3;
+const THIN_CANDIDATES: usize = 3;
+const CALLERS_PER_JOB: usize = 2;
+/// The time before each fault of thin clients, in which several attempts follow each other.
+const THIN_CALM: Duration = Duration::from_secs(8);
 
 impl Run {
     pub(super) fn run_faults(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
@@ -128,6 +132,40 @@ impl Run {
         let polls = self.cluster.record.polls.borrow();
         if polls.holds.len() < POLLED_LOCKS / 2 || polls.kept == 0 || polls.repeated == 0 {
             return Err(format!("the run proved nothing: {polls:?}"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn run_thin(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
+        self.spawn_client(sim, "kv", workloads::kv);
+        for n in 0..THIN_CANDIDATES {
+            self.spawn_client(sim, &format!("thin{n}"), workloads::thin_candidates);
+        }
+        for n in 0..CALLERS_PER_JOB * workloads::JOBS.len() {
+            let work = move |client| workloads::job_callers(client, n / CALLERS_PER_JOB);
+            self.spawn_client(sim, &format!("caller{n}"), work);
+        }
+        for round in 0..POLL_FAULTS {
+            self.advance(sim, THIN_CALM)?;
+            let members = self.cluster.members();
+            let follower = (self.find_leader(sim)? + self.rng.random_range(1..members)) % members;
+            let injected = match round {
+                1 => TimedFault::against_proposals(&mut self.rng, follower),
+                _ => TimedFault::draw(&mut self.rng, &self.cluster),
+            };
+            self.inject(sim, &injected)?;
+        }
+        let thin = self.cluster.record.thin.borrow();
+        let counts = [
+            thin.runs.works.iter().filter(|work| work.is_confirmed).count(),
+            thin.runs.done.len() + thin.runs.exhausted.len(),
+            thin.mixed_renewals,
+            thin.fenced_writes,
+            thin.lost_answers,
+            thin.late_copies,
+        ];
+        if counts.contains(&0) {
+            return Err(format!("the run proved nothing: {thin:?}"));
         }
         Ok(())
     }

@@ -46,15 +46,15 @@ pub struct Polls {
     pub busy_until: Duration,
 }
 
-struct Answer {
-    status: StatusCode,
-    body: Value,
+pub(super) struct Answer {
+    pub status: StatusCode,
+    pub body: Value,
     /// When the request was sent.
-    sent: Duration,
+    pub sent: Duration,
 }
 
 impl Answer {
-    fn valid_until(&self) -> Duration {
+    pub fn valid_until(&self) -> Duration {
         let seconds = self.body["valid_seconds"].as_f64().expect("a grant has its validity");
         self.sent + Duration::from_secs_f64(seconds)
     }
@@ -139,9 +139,14 @@ async fn hold(client: &mut Client, name: &str, grant: Answer) {
 }
 
 /// Returns `None` if the request has to be repeated, and then chooses another member at random.
-async fn post(client: &mut Client, verb: &str, body: &Value, patience: Duration) -> Option<Answer> {
+pub(super) async fn post(
+    client: &mut Client,
+    verb: &str,
+    body: &Value,
+    patience: Duration,
+) -> Option<Answer> {
     let call = format!("{} m{} {verb} {body}", client.name, client.member());
-    match timeout(patience, exchange(client, verb, body)).await {
+    match timeout(patience, send(client, &format!("/v1/locks/{verb}"), None, body)).await {
         Ok(Ok(answer)) => {
             let answered = format!("{call} -> {} {}", answer.status, answer.body);
             client.record.log(&answered);
@@ -161,9 +166,16 @@ async fn post(client: &mut Client, verb: &str, body: &Value, patience: Duration)
     None
 }
 
-async fn exchange(client: &mut Client, verb: &str, body: &Value) -> Result<Answer, Box<dyn Error>> {
-    let mut request =
-        http::Request::post(format!("/v1/locks/{verb}")).header(CONTENT_TYPE, "application/json");
+pub(super) async fn send(
+    client: &mut Client,
+    path: &str,
+    fence: Option<&str>,
+    body: &Value,
+) -> Result<Answer, Box<dyn Error>> {
+    let mut request = http::Request::post(path).header(CONTENT_TYPE, "application/json");
+    if let Some(fence) = fence {
+        request = request.header("holdfast-fence", fence);
+    }
     if client.record.has_logins.get() {
         let login = STANDARD.encode(format!("{USER}:{PASSWORD}"));
         request = request.header(AUTHORIZATION, format!("Basic {login}"));

@@ -23,6 +23,7 @@ use holdfast_state::machine::{
     Command, Compare, CompareResult, CompareTarget, Fence, Fenced, KvWrite, Put, Rejection, Reply,
     Right, SessionRejection, Txn, TxnOp,
 };
+use holdfast_state::mutant;
 use holdfast_state::types::{KeyRange, LeaseId};
 
 /// How often one call reads the record and tries to write it. Only a copy of the call or an operator can interfere.
@@ -116,7 +117,11 @@ impl Polled {
         let token = grant.token;
         for _ in 0..MAX_WRITES {
             let stored = self.read(plan);
-            let (attempt, crashed) = match stored.record_of(token) {
+            let mut own = stored.record_of(token);
+            if mutant::is("repeated-start-counts") {
+                own.take_if(|own| own.state == State::Started);
+            }
+            let (attempt, crashed) = match own {
                 Some(own) if own.state == State::Started => {
                     if let Some(lease) = self.lease_of_start(plan, token) {
                         self.node.lease_renew(lease).await?;
@@ -223,8 +228,11 @@ impl Polled {
         let value = Some(record.to_bytes().into());
         let put = TxnOp::Put(Put { key, value, lease: Some(lease), prev_kv: false });
         let txn = Txn { compares: vec![unchanged], success: vec![put], failure: Vec::new() };
-        let fence = Fence { name: plan.name.clone().into(), token: record.token };
-        let command = Command::Fenced(Fenced { fences: vec![fence], write: KvWrite::Txn(txn) });
+        let mut fences = vec![Fence { name: plan.name.clone().into(), token: record.token }];
+        if mutant::is("late-result-unfenced") {
+            fences.clear();
+        }
+        let command = Command::Fenced(Fenced { fences, write: KvWrite::Txn(txn) });
         match Box::pin(self.node.propose_for(self.caller.clone(), command)).await {
             Ok(Applied { reply: Reply::Txn(reply), .. }) => Ok(reply.succeeded),
             Ok(other) => unreachable!("a transaction was answered with {:?}", other.reply),
@@ -284,7 +292,10 @@ impl Hold {
         let (session, plan) = (&self.session, &run.plan);
         for _ in 0..MAX_WRITES {
             // Before the record is read, because a copy of this call may write the result and release meanwhile.
-            let holds = session.holds_here(self.token)?;
+            let mut holds = session.holds_here(self.token)?;
+            if mutant::is("late-result-unfenced") {
+                holds = true;
+            }
             let stored = session.read(plan);
             let start = match stored.record_of(self.token) {
                 Some(own) if own.state != State::Started => {

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::{Grant, Hold, is_polled_epoch};
 use crate::node::{Cadence, Failure, Node};
 use holdfast_state::machine::Right;
+use holdfast_state::mutant;
 
 /// When a renewal is proposed.
 #[derive(Clone, Copy, PartialEq)]
@@ -94,7 +95,11 @@ impl Hold {
     ) -> impl Future<Output = Result<Leases, Failure>> + use<> {
         let Hold { session, token, run } = self;
         let place = session.node.lease_renew_by(session.lease, tick);
-        let record_lease = run.as_ref().and_then(|run| session.lease_of_start(&run.plan, *token));
+        let mut record_lease =
+            run.as_ref().and_then(|run| session.lease_of_start(&run.plan, *token));
+        if mutant::is("record-lease-unrenewed") {
+            record_lease = None;
+        }
         let record = record_lease.map(|lease| session.node.lease_renew_by(lease, tick));
         async move {
             let ttl_seconds = place.await?;

@@ -11,6 +11,7 @@
 //! | [`locks`] | one holder at a time, in queue order, until it releases the lock or its lease ends |
 //! | [`sessions`] | the same for readers, semaphores and requests for several locks, as the client library reports them |
 //! | [`polls`] | a lock that was granted over plain HTTP lasts for as long as its answers have promised |
+//! | [`runs`] | the records of `once` agree with their locks, and with the answers over plain HTTP |
 //! | [`tenures`] | a holder with default settings keeps its lock when any one member fails |
 //! | [`waiters`] | waiters are woken in time, and abandoned calls leave no key |
 //! | [`elections`] | the reported leader is the first key of the queue |
@@ -33,6 +34,7 @@ pub mod locks;
 pub mod membership;
 pub mod polls;
 pub mod revisions;
+pub mod runs;
 pub mod sessions;
 pub mod tenures;
 pub mod transactions;

@@ -51,6 +51,8 @@ pub enum Rule {
     ValidTogether,
     /// A fenced database accepts all holders, and no former holder after a conflicting successor.
     Database,
+    /// The record of `once` follows its attempts, and the answers to callers follow the record.
+    Once,
 }
 
 impl Rule {

@@ -8,6 +8,7 @@ mod membership;
 mod order;
 mod polls;
 mod renewals;
+mod runs;
 mod scenario;
 mod sessions;
 mod tenures;
