@@ -1,6 +1,5 @@
 """The abilities of the thin clients on a healthy cluster, mostly by the tests of the libraries."""
 
-
 import pytest
 
 import test_abilities as abilities
