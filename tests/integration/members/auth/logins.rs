@@ -69,6 +69,10 @@ async fn all_entrances_share_one_check_that_outlives_its_caller() {
     let login = json!({"name": "u", "password": "new"});
     let answer = gateway::begin(member, "/v3/auth/authenticate", "", &login).await.rest().await;
     assert!(answer["token"].is_string(), "{answer}");
+    let headers = format!("Content-Type: application/json\r\nAuthorization: {}\r\n", basic("new"));
+    let key = json!({"key": STANDARD.encode("rw")});
+    let answer = gateway::begin(member, "/v3/kv/put", &headers, &key).await.rest().await;
+    assert!(answer["header"].is_object(), "{answer}");
     assert_eq!(node.password_checks(), before + 1);
 }
 
@@ -122,6 +126,26 @@ async fn a_changed_password_is_refused_although_it_is_cached_or_being_checked() 
 
 #[tokio::test]
 #[ignore = "real clock"]
+async fn a_voucher_stands_for_one_user_and_ends_with_its_password() {
+    let cluster = cluster(1, &FLAGS).await;
+    let (member, node) = (&cluster[0], cluster[0].node());
+    guard(&member.connect().await).await;
+    let user = |token: &str| {
+        let credentials =
+            holdfast_member::node::Credentials { token: Some(token), certified: None };
+        node.caller_now(credentials).ok().and_then(|caller| caller.user().map(str::to_owned))
+    };
+    let caller = node.caller_by_password(None, None, "u", PASSWORD).await.unwrap();
+    let voucher = node.voucher(&caller).unwrap();
+    assert_eq!(user(&voucher).as_deref(), Some("u"));
+    // The names u and root in base64.
+    assert_eq!(user(&voucher.replace(":dQ:", ":cm9vdA:")), None);
+    change_password(node).await;
+    assert_eq!(user(&voucher), None);
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
 async fn the_last_token_of_an_http_hold_only_renews_and_releases_it() {
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());
@@ -137,6 +161,12 @@ async fn the_last_token_of_an_http_hold_only_renews_and_releases_it() {
     let two = call("acquire", &first, &json!({"name": "rw2"})).await.unwrap();
     call("renew", &second, &two).await.unwrap();
     node.expire_tokens();
+
+    let headers = format!("Content-Type: application/json\r\nAuthorization: Bearer {first}\r\n");
+    let both = json!({"handles": [one["handle"], two["handle"]]});
+    let answer = gateway::begin(member, "/v1/locks/renew", &headers, &both).await.rest().await;
+    let errors = [0, 1].map(|hold| answer["holds"][hold]["error"].as_str());
+    assert_eq!(errors, [None, Some("unauthenticated")], "{answer}");
 
     let refused = Err("unauthenticated".to_owned());
     call("renew", &first, &one).await.unwrap();
