@@ -21,6 +21,11 @@ import java.util.concurrent.CountDownLatch;
  * application.
  */
 final class Core {
+  /**
+   * A JVM needs about a second of CPU for its first handshakes, and may have a small share of one.
+   */
+  private static final double MIN_CONNECT_TIMEOUT = 20;
+
   final Settings settings;
   final Clock clock;
   final Threads threads;
@@ -42,7 +47,8 @@ final class Core {
   }
 
   static Core connect(Context context) throws InterruptedException {
-    double deadline = context.clock().now() + context.settings().connectTimeout;
+    double deadline =
+        context.clock().now() + Math.max(context.settings().timeout, MIN_CONNECT_TIMEOUT);
     Core core = null;
     boolean isConnected = false;
     try {

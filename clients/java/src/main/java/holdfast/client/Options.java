@@ -54,10 +54,7 @@ public final class Options {
     return this;
   }
 
-  /**
-   * The time to connect, to try a lock, or to read or write. The default is 5 s, but 20 s to
-   * connect.
-   */
+  /** The time to try a lock, read or write: by default 5 s. Connecting gets at least 20 s. */
   public Options timeout(Duration timeout) {
     this.timeout = timeout;
     return this;

@@ -34,9 +34,6 @@ final class Settings {
 
   final double timeout;
 
-  /** Its default is longer, because a JVM needs about a second of CPU for its first handshakes. */
-  final double connectTimeout;
-
   /** Infinite without a watchdog. */
   final double watchdog;
 
@@ -69,7 +66,7 @@ final class Settings {
         grace.orElse(0) >= 0 && grace.orElse(0) <= askedTtl / 2,
         "grace must be from 0 to half of the ttl of " + ttl + " s");
     timeout = positive("timeout", options.timeout, 5);
-    connectTimeout = positive("timeout", options.timeout, 20);
+
     watchdog = positive("watchdog", options.watchdog, Clock.NEVER);
     owner = options.owner == null ? host() + ":" + ProcessHandle.current().pid() : options.owner;
     require(

@@ -50,6 +50,26 @@ class UpkeepTest extends Scene {
   }
 
   @Test
+  void waitersBeyondTheStreamsOfOneConnectionDelayNoRelease() throws Exception {
+    Holdfast client = connect();
+    Held held = client.lock("a").acquire();
+    when(Route.ACQUIRE, request -> hang());
+    for (int waiter = 0; waiter < 130; waiter++) {
+      start(client.lock("a")::acquire);
+    }
+    eventually(() -> seen(Route.ACQUIRE).size() > 130);
+    held.close();
+    assertEquals(
+        100,
+        seen(Route.ACQUIRE).stream()
+            .skip(1)
+            .limit(130)
+            .filter(it -> "a".equals(it.member()))
+            .count());
+    assertEquals("b", await(Route.RELEASE).member());
+  }
+
+  @Test
   void onlyTheFirstCallWaitsForASilentMember() throws Exception {
     Holdfast client = connect();
     client.get("key");
