@@ -7,6 +7,7 @@
 mod liveness;
 mod scenarios;
 mod split_vote;
+mod storm;
 mod transfer;
 
 use std::cell::{Cell, RefCell};
@@ -207,6 +208,8 @@ pub enum Scenario {
     Transfer,
     /// Several members stand for election at once, on very slow disks.
     SplitVote,
+    /// A fleet of sessions, whose connections cost time, under an outage without a quorum.
+    Storm,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -239,6 +242,7 @@ pub fn run(seed: u64, scenario: Scenario) -> Outcome {
     match scenario {
         Scenario::Liveness => liveness::vary(&mut setup, &mut rng),
         Scenario::Transfer => transfer::vary(&mut setup),
+        Scenario::Storm => setup.members = storm::MEMBERS,
         _ => {}
     }
     let segments = setup.sizes.log_segments_kept + rng.random_range(3..8);
@@ -334,6 +338,7 @@ impl Run {
             Scenario::Liveness => self.run_liveness(sim)?,
             Scenario::Transfer => self.run_transfer(sim)?,
             Scenario::SplitVote => self.run_split_vote(sim)?,
+            Scenario::Storm => self.run_storm(sim, seed)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();

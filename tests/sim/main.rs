@@ -15,6 +15,7 @@
 //! cargo test --test sim -- --liveness N    the same for a majority that must serve while other faults last
 //! cargo test --test sim -- --transfer N    the same for a leader whose only follower receives the state
 //! cargo test --test sim -- --split N       the same for simultaneous candidates on very slow disks
+//! cargo test --test sim -- --storm N       the same for 200 sessions that reconnect during and after an outage
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //! cargo test --test sim -- --only-polls    the same for `--polls`
 //! cargo test --test sim -- --only-thin     the same for `--thin`
@@ -31,6 +32,7 @@ mod determinism;
 mod extra_member;
 mod faults;
 mod founders;
+mod handshakes;
 mod member;
 mod record;
 mod throttle;
@@ -113,6 +115,7 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     runs.extend(seeds.clone().step_by(10).map(Run::Founders));
     runs.extend(seeds.clone().step_by(10).map(Run::Transfer));
     runs.extend(seeds.clone().step_by(10).map(Run::Split));
+    runs.extend(seeds.clone().step_by(10).map(Run::Storm));
     let others = runs.len();
     let sessions = (seeds.start..).flat_map(|seed| [Run::Sessions(seed), Run::Polls(seed)]);
     runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
@@ -145,6 +148,7 @@ enum Run {
     Liveness(u64),
     Transfer(u64),
     Split(u64),
+    Storm(u64),
 }
 
 impl Run {
@@ -162,6 +166,7 @@ impl Run {
             "--liveness" => Some(Run::Liveness as fn(u64) -> Run),
             "--transfer" => Some(Run::Transfer as fn(u64) -> Run),
             "--split" => Some(Run::Split as fn(u64) -> Run),
+            "--storm" => Some(Run::Storm as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -179,7 +184,8 @@ impl Run {
         | Run::Expiry(seed)
         | Run::Liveness(seed)
         | Run::Transfer(seed)
-        | Run::Split(seed)) = self;
+        | Run::Split(seed)
+        | Run::Storm(seed)) = self;
         seed
     }
 }
@@ -198,6 +204,7 @@ impl fmt::Display for Run {
             Run::Liveness(seed) => write!(f, "--liveness {seed}"),
             Run::Transfer(seed) => write!(f, "--transfer {seed}"),
             Run::Split(seed) => write!(f, "--split {seed}"),
+            Run::Storm(seed) => write!(f, "--storm {seed}"),
         }
     }
 }
@@ -234,6 +241,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Liveness(seed) => cluster::run(seed, Scenario::Liveness),
         Run::Transfer(seed) => cluster::run(seed, Scenario::Transfer),
         Run::Split(seed) => cluster::run(seed, Scenario::SplitVote),
+        Run::Storm(seed) => cluster::run(seed, Scenario::Storm),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

@@ -3,6 +3,7 @@
 mod compact;
 mod election;
 mod expiry;
+mod fleet;
 mod hold;
 mod kv;
 mod lease;
@@ -20,6 +21,7 @@ mod witness;
 pub use compact::compact;
 pub use election::{candidates, observers, win_free_election};
 pub use expiry::{Expiry, expire_together};
+pub use fleet::Fleet;
 pub use hold::{acquirers, holders};
 pub use kv::{bulk, fill, kv, put, put_request, reads};
 pub use lease::{leases, renew_late, renew_on_time, renew_once};

@@ -74,7 +74,7 @@ pub(super) fn now() -> Duration {
     turmoil::sim_elapsed().unwrap_or_else(determinism::elapsed)
 }
 
-struct Shared(Rc<Record>);
+pub(super) struct Shared(pub Rc<Record>);
 
 impl Recorder for Shared {
     fn now(&self) -> Duration {
