@@ -144,3 +144,44 @@ test("a stale fence ends the hold, and a dropped fence is an error", async () =>
   await assert.rejects(world.service.put("k", VALUE, held.hold), { code: "stale" });
   assert.equal(held.isValid(), false);
 });
+
+test("a try and a release do not wait for the end of a backoff that a waiter has caused", async () => {
+  const world = await World.connected();
+  const { hold } = await world.hold();
+  world.script = ({ body }) => (body.name === "refused" ? problem(429, "overloaded") : undefined);
+  world.acquire({ name: "refused" });
+  const rounds = () => Math.floor(world.received("acquire").length / 3);
+  const awaitLongBackoff = async () => {
+    await world.clock.advance(2 * TTL_MS);
+    for (const before = rounds(); rounds() === before; ) await world.clock.advance(100);
+  };
+  await awaitLongBackoff();
+  await world.during(2_500, world.service.release(hold));
+  await awaitLongBackoff();
+  await world.during(2_500, world.acquire({ name: "b" }, 0).granted);
+});
+
+test("a refused call backs off while other calls are served", async () => {
+  const world = await World.connected();
+  world.script = ({ verb, at }) => {
+    if (verb !== "acquire") return undefined;
+    return pauseUntil(world.clock, at + 20).then(() => problem(429, "overloaded"));
+  };
+  world.acquire();
+  const endAt = world.clock.now() + 5_000;
+  const reading = (async () => {
+    while (world.clock.now() < endAt) {
+      await world.service.get("k");
+      await pauseUntil(world.clock, world.clock.now() + 10);
+    }
+  })();
+  await world.during(5_100, reading);
+  assert.ok(world.received("acquire").length <= 12);
+});
+
+test("a request that is too large is the caller's error, and no sign of an older member", async () => {
+  const world = await World.connected();
+  const text = "the body is incomplete, or has more than 16384 bytes";
+  world.script = () => problem(400, "bad_request", text);
+  await assert.rejects(world.during(0, world.acquire().granted), { code: "invalid" });
+});

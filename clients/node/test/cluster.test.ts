@@ -102,3 +102,13 @@ test("a password that has never worked fails at once", async () => {
   accepting(world, "new");
   await assert.rejects(world.during(0, world.service.connect()), { code: "unauthenticated" });
 });
+
+test("a write passes an older member that refuses a certificate beside the password", async () => {
+  const world = await World.connected();
+  const { hold } = await world.hold();
+  const body = { message: "CommonName of client sending a request against gateway is ignored" };
+  world.script = ({ member }) => (member === "a" ? { status: 400, headers: {}, body } : undefined);
+  await world.during(0, world.service.put("k", new Uint8Array(), hold));
+  const members = world.received("txn").map((it) => it.member);
+  assert.deepEqual([members, world.events()], [["a", "b"], []]);
+});

@@ -1,6 +1,6 @@
 // Sends requests with the cluster's name and the login, and repeats them through outages.
 
-import { type Clock, newController, onAbort } from "../clock.js";
+import { type Clock, newController, onAbort, pauseUntil } from "../clock.js";
 import {
   LockLost,
   messageOf,
@@ -12,7 +12,7 @@ import {
 import type { Home } from "./home.js";
 import { Lane, type Link, type Network } from "./lane.js";
 import type { Passwords } from "./passwords.js";
-import { callPatience } from "./timing.js";
+import { callPatience, callPause } from "./timing.js";
 import type { Request, Response, Verdict } from "./wire.js";
 import { CLUSTER, clusterOf, judge, NEEDS_RELEASE, NotSent } from "./wire.js";
 
@@ -41,7 +41,7 @@ export class Caller {
   readonly lane: Lane;
   readonly #clock: Clock;
   readonly #home: Home;
-  readonly #ttlMs: number;
+  readonly #settings: Network["settings"];
 
   constructor(
     network: Network,
@@ -50,7 +50,7 @@ export class Caller {
     this.lane = new Lane(network);
     this.#clock = network.clock;
     this.#home = network.home;
-    this.#ttlMs = network.settings.ttlMs;
+    this.#settings = network.settings;
   }
 
   /** Returns the first answer of a member, or throws its refusal. */
@@ -58,8 +58,12 @@ export class Caller {
     const over = newController();
     const forget = onAbort(call.signal, () => over.abort(call.signal?.reason));
     const cancelTimer = this.#clock.at(call.endAt, () => over.abort(this.#timeoutError()));
+    const { endpoints, timeoutMs } = this.#settings;
+    const began = this.#clock.now();
+    // A call must not run out of time in a backoff that other calls have caused.
+    this.lane.endPauseBy(began + timeoutMs / 2);
     try {
-      for (;;) {
+      for (let attempts = 1; ; attempts++) {
         const link = await this.lane.link(over.signal);
         const sent = { sentAt: this.#clock.now(), cluster: this.#home.name };
         if (call.cluster && call.cluster !== sent.cluster) {
@@ -70,6 +74,11 @@ export class Caller {
         if (verdict.kind === "refusal") throw verdict.error;
         if (call.isWrite && verdict.mayBeProcessed) {
           throw new OutcomeUnknown(`the write may have taken effect: ${verdict.text}`);
+        }
+        // The lane backs off only while all its calls fail, and members may refuse just this one.
+        const retryAt = sent.sentAt + callPause(sent.sentAt - began);
+        if (attempts >= endpoints.length && retryAt > this.#clock.now()) {
+          await pauseUntil(this.#clock, retryAt, over.signal);
         }
       }
     } finally {
@@ -99,7 +108,7 @@ export class Caller {
     let cancelTimer = () => {};
     // Other answers on the link can raise the patience meanwhile.
     const watch = () => {
-      const patience = callPatience(this.#ttlMs, link.tookMs);
+      const patience = callPatience(this.#settings.ttlMs, link.tookMs);
       if (clock.now() < dueAt + patience) {
         cancelTimer = clock.at(dueAt + patience, watch);
         return;

@@ -22,7 +22,7 @@ export interface Link {
 }
 
 export interface Network {
-  settings: Pick<Settings, "endpoints" | "ttlMs">;
+  settings: Pick<Settings, "endpoints" | "ttlMs" | "timeoutMs">;
   clock: Clock;
   dial: Dial;
   home: Home;
@@ -100,6 +100,13 @@ export class Lane {
     this.#searchBegan = undefined;
     this.#failuresInRound = 0;
     this.#attemptDue = 0;
+    this.#advance();
+  }
+
+  /** Lets the next attempt begin by `time`, without forgetting the failures. */
+  endPauseBy(time: number): void {
+    if (time >= this.#attemptDue) return;
+    this.#attemptDue = time;
     this.#advance();
   }
 

@@ -10,6 +10,7 @@ export const MAX_HEDGED = 8;
 export const LEAST_DIRECT_ADDRESSES = 3;
 const LEAST_DELAY_MS = 100;
 const IDLE_HEDGING_MS = { least: 2_000, most: 10_000 };
+const MAX_CALL_PAUSE_MS = 1_000;
 const JITTER = 0.25;
 
 export function timed(ttlMs: number): number {
@@ -27,6 +28,11 @@ export function backoff(lastedMs: number, leftMs: number, ttlMs: number): number
   const grown = Math.max(lastedMs, LEAST_DELAY_MS);
   const pause = Math.min(grown, timed(ttlMs) / 3, hedgingDelay(lastedMs, leftMs));
   return pause * (1 - JITTER * Math.random());
+}
+
+/** The least time between the attempts of one call, once it has tried each address. */
+export function callPause(lastedMs: number): number {
+  return Math.min(Math.max(lastedMs, LEAST_DELAY_MS), MAX_CALL_PAUSE_MS);
 }
 
 /** When a renewal is late, if the one before it took `tookMs`. */

@@ -84,7 +84,7 @@ export const NEEDS_RELEASE = "all members must run Holdfast 0.6.0 or later";
 /** A member refuses it with the name of its cluster. That needs no login and no leader. */
 export const QUESTION: Request = { path: "/v1/locks/renew", headers: { [CLUSTER]: "?" } };
 
-const OLDER = /^unknown field|^the body is incomplete|^handle must be|invalid auth token$/;
+const OLDER = /^unknown field|^handle must be|invalid auth token$/;
 const NOT_PROCESSED =
   /(no leader|not supported for learner|too many requests|revision (of auth store|in header) is old)$/;
 const GRPC = {
@@ -110,7 +110,7 @@ export function judge(request: Request, response: Response): Verdict {
     return { kind: "failure", text, isOlder: true };
   }
   const isJson = String(response.headers["content-type"]).startsWith("application/json");
-  if (!isJson) return judgeText(response);
+  if (!isJson) return judgeText(request, response);
   const isOfLocks = request.path.startsWith("/v1/locks/");
   const isAnswer = status === 200 || (isOfLocks && (status === 409 || status === 410));
   if (isAnswer) return { kind: "answer", ...response };
@@ -120,8 +120,10 @@ export function judge(request: Request, response: Response): Verdict {
 }
 
 /** With one exception, only a proxy answers without JSON. */
-function judgeText({ status, body }: Response): Verdict {
+function judgeText({ headers }: Request, { status, body }: Response): Verdict {
   if (body.message?.startsWith("CommonName of client")) {
+    // Only an older member refuses a certificate that comes with a password.
+    if (headers?.authorization) return { kind: "failure", text: body.message, isOlder: true };
     const text = "keys need a login by password, because their routes accept no certificate";
     return { kind: "refusal", error: new Unauthenticated(text) };
   }
