@@ -16,11 +16,14 @@ import java.util.stream.Stream;
 /**
  * The end of one request, and what it means.
  *
- * @param status that of HTTP, or {@link #UNDONE} or {@link #BROKEN}
+ * @param status that of HTTP, or {@link #OLDER}, {@link #UNDONE} or {@link #BROKEN}
  * @param text the body, or what has failed
  * @param cluster the name that a member gives when the request has named another, or else empty
  */
 record Answer(int status, String text, Json json, String cluster, boolean isFenceChecked) {
+  /** The member has refused what a newer one would serve. */
+  static final int OLDER = -2;
+
   /** The request has certainly had no effect. */
   static final int UNDONE = -1;
 
@@ -121,6 +124,7 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
 
   private boolean isOlder(Route route) {
     return switch (status) {
+      case OLDER -> true;
       case 400 -> Stream.of("unknown field", "handle must be").anyMatch(message()::startsWith);
       case 401 -> says("invalid auth token");
       case 404 -> route == Route.QUESTION || route == Route.CANCEL;
@@ -137,7 +141,7 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
         || "15".equals(json.text("code"));
   }
 
-  private boolean isCertificateRefused() {
+  boolean isCertificateRefused() {
     return status == 400 && text.startsWith("CommonName");
   }
 

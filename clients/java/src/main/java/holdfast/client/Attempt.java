@@ -1,6 +1,6 @@
 package holdfast.client;
 
-/** The hold under which the work of a {@link Once} runs. The work must not close it. */
+/** The hold under which the work of a {@link Once} runs. */
 public final class Attempt extends Held {
   private final String id;
   private final long number;
@@ -21,5 +21,11 @@ public final class Attempt extends Held {
   /** Counts the attempts of all callers for this id, from 1. */
   public long number() {
     return number;
+  }
+
+  /** Does nothing. The call releases the lock when it has recorded the result. */
+  @Override
+  public void close() {
+    // A release without a result would let successful work run again.
   }
 }

@@ -56,8 +56,9 @@ final class Calls {
     int spareAttempts = cluster.context.settings().endpoints.size();
     double beganAt = clock.now();
 
-    // A short call must not fail only because of a pause that an earlier outage has caused.
-    lane.endPauseBy((beganAt + deadline) / 2);
+    // A caller must not run out of time in a backoff that other calls have caused.
+    double patience = Math.min(deadline - beganAt, cluster.context.settings().timeout);
+    lane.endPauseBy(beganAt + patience / 2);
     while (true) {
       Exchange exchange = send(call, deadline, trouble);
       if (!await(call, exchange, deadline)) {

@@ -53,7 +53,10 @@ final class Cluster {
       byte[] login = (context.settings().user + ":" + password).getBytes(UTF_8);
       headers.put("Authorization", "Basic " + Base64.getEncoder().encodeToString(login));
       answer = connection.send(request, headers);
-      if (!answer.isWrongPassword()) {
+      if (answer.isCertificateRefused()) {
+        // Only an older member refuses a certificate that comes with a password.
+        return Answer.of(Answer.OLDER, answer.message());
+      } else if (!answer.isWrongPassword()) {
         boolean isProven = answer.status() == 200 || answer.status() == 409;
         if (isProven && passwords.accepted(password, refused, clock.now())) {
           warnOfRefusal("the last one stays in use");

@@ -10,6 +10,9 @@ import java.util.function.Consumer;
  * <p>The work is <em>stopped</em> if the lock is lost, if a leader is asked to step down, or if the
  * client is closed. That interrupts the thread that has acquired the lock, and calls {@link
  * #onLost}. Only a fence keeps work out that ignores this.
+ *
+ * <p>The end of stopped work clears the interrupt, and throws the reason for the stop. A thread has
+ * only one flag, so that also clears an interrupt of your own that has come after the stop's.
  */
 public sealed class Held implements AutoCloseable permits Attempt {
   /** Another client's request to release the lock. */

@@ -1,5 +1,6 @@
 package holdfast.client;
 
+import holdfast.client.HoldfastException.InvalidArgument;
 import holdfast.client.HoldfastException.LockLost;
 import holdfast.client.Identity.Home;
 import holdfast.client.Lane.Exchange;
@@ -7,6 +8,8 @@ import holdfast.client.Request.Route;
 import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
@@ -77,13 +80,8 @@ final class Hold {
     }
     Thread worker = thread;
     if (worker != null && !worker.isAlive() && !isDeathReported.getAndSet(true)) {
-      core.threads.warn(
-          "abandoned",
-          "the thread "
-              + worker.getName()
-              + " has ended without closing "
-              + name
-              + ", which stays held");
+      String text = "the thread %s has ended without closing %s, which stays held";
+      core.threads.warn("abandoned", text.formatted(worker.getName(), name));
     }
   }
 
@@ -129,6 +127,14 @@ final class Hold {
    */
   <T> Outcome<T> perform(Callable<T> work) {
     Outcome<T> outcome = reasonToStop() == null ? Outcome.of(work) : new Outcome<>(null, null);
+    if (outcome.value() instanceof Future || outcome.value() instanceof CompletionStage) {
+      // A future that is cancelled or times out ends before its task, so this work never ends.
+      detach();
+      throw new InvalidArgument(
+          "work must wait for its tasks, and not return a future; as its task may still run, "
+              + name
+              + " stays held until this process ends");
+    }
     HoldfastException stop = endWork();
     return stop == null ? outcome : outcome.stoppedBy(stop);
   }
@@ -160,11 +166,11 @@ final class Hold {
   }
 
   /**
-   * Returns false if it was called before. It waits for the answer up to the timeout, so that the
-   * caller's next try finds the lock free.
+   * Returns false if the work has not ended, or if it was called before. It waits for the answer up
+   * to the timeout, so that the caller's next try finds the lock free.
    */
   boolean release() {
-    if (isReleased.getAndSet(true)) {
+    if (isWorking || isReleased.getAndSet(true)) {
       return false;
     }
     boolean isGone = lease.isOver();
@@ -198,14 +204,8 @@ final class Hold {
   private void noteAsk(Json answer) {
     var ask = new Held.Ask(answer.get("asked").text("by"), answer.get("asked").text("reason"));
     if (answer.has("asked") && asked.complete(ask) && isLeader) {
-      stop(
-          () ->
-              new LockLost(
-                  ask.by()
-                      + " has asked the leader of "
-                      + name
-                      + " to step down: "
-                      + ask.reason()));
+      String text = "%s has asked the leader of %s to step down: %s";
+      stop(() -> new LockLost(text.formatted(ask.by(), name, ask.reason())));
     }
   }
 

@@ -2,6 +2,7 @@ package holdfast.client;
 
 import holdfast.client.HoldfastException.LockLost;
 import holdfast.client.HoldfastException.Refused;
+import java.net.InetAddress;
 import java.util.Map;
 import java.util.Optional;
 
@@ -38,8 +39,7 @@ public final class Holdfast implements AutoCloseable {
     var settings = new Settings(options, System.getenv());
     var credentials = new Credentials(settings);
     var threads = new Threads();
-    var dialer = new HttpDialer(credentials::tls, threads);
-    dialer.warmUp();
+    var dialer = new HttpDialer(InetAddress::getAllByName, credentials::tls, threads);
     return new Holdfast(
         Core.connect(new Context(settings, credentials, Clock.SYSTEM, threads, dialer)));
   }
@@ -74,9 +74,8 @@ public final class Holdfast implements AutoCloseable {
    * Campaigns with a value such as an address, and runs the task in each term, on this thread.
    *
    * <p>If the leadership is lost or asked for, the task is stopped. When it has returned, its
-   * exception is discarded and the campaign begins again. An interrupt of your own in between
-   * cannot be told from that of the stop, so {@link #close} is the sure way to end the loop from
-   * outside.
+   * exception is discarded and the campaign begins again. That can clear an interrupt of your own,
+   * as {@link Held} explains, so {@link #close} is the sure way to end the loop from outside.
    *
    * <p>The loop also ends when a task that was not stopped returns or throws, and at a wrong login,
    * right or argument. It outlasts outages and alarms.

@@ -1,17 +1,14 @@
 package holdfast.client;
 
 /** The base of this library's exceptions. A cancelled call throws {@link InterruptedException}. */
+@SuppressWarnings("serial") // No release promises to read the serialized form of another.
 public abstract sealed class HoldfastException extends RuntimeException {
-  private static final long serialVersionUID = 1;
-
   HoldfastException(String message) {
     super(message);
   }
 
   /** Others have held the lock for the whole wait. */
   public static final class Busy extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     Busy(String message) {
       super(message);
     }
@@ -21,8 +18,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
    * The hold has ended, so its work must stop. The cause is what the work has thrown, if anything.
    */
   public static sealed class LockLost extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     LockLost(String message) {
       super(message);
     }
@@ -30,8 +25,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The cluster has refused a fenced call, because its hold has ended. Nothing was written. */
   public static final class StaleToken extends LockLost {
-    private static final long serialVersionUID = 1;
-
     StaleToken(String message) {
       super(message);
     }
@@ -39,8 +32,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** No member has answered in time. */
   public static sealed class Unavailable extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     Unavailable(String message) {
       super(message);
     }
@@ -48,8 +39,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** A write may have taken effect, or may still do so. Read before you repeat it. */
   public static final class OutcomeUnknown extends Unavailable {
-    private static final long serialVersionUID = 1;
-
     OutcomeUnknown(String message) {
       super(message);
     }
@@ -57,8 +46,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The login is missing or wrong. */
   public static final class Unauthenticated extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     Unauthenticated(String message) {
       super(message);
     }
@@ -66,8 +53,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The user lacks a right. The lock NAME needs readwrite on the prefix NAME/. */
   public static final class PermissionDenied extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     PermissionDenied(String message) {
       super(message);
     }
@@ -75,8 +60,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** An argument, an option or a variable is wrong. */
   public static final class InvalidArgument extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     InvalidArgument(String message) {
       super(message);
     }
@@ -89,8 +72,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The cluster is full or damaged, and refuses the call until an operator acts. */
   public static sealed class Refused extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     Refused(String message) {
       super(message);
     }
@@ -98,8 +79,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The cluster is too old, is etcd, or is behind a proxy that drops fences. */
   public static final class Unsupported extends Refused {
-    private static final long serialVersionUID = 1;
-
     Unsupported(String message) {
       super(message);
     }
@@ -107,8 +86,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The id of a {@link Once} has no attempt left. The work has not run in this call. */
   public static final class Exhausted extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     Exhausted(String message) {
       super(message);
     }
@@ -116,8 +93,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The work of a {@link Once} has succeeded, but may not be recorded, so it can run again. */
   public static final class Unrecorded extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     Unrecorded(String message) {
       super(message);
     }
@@ -125,8 +100,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** The client is closed. */
   public static final class Closed extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     Closed(String message) {
       super(message);
     }
@@ -134,8 +107,6 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** Work outlasts the closing of its client. Its lock is renewed until it returns. */
   public static final class StillHeld extends HoldfastException {
-    private static final long serialVersionUID = 1;
-
     StillHeld(String message) {
       super(message);
     }

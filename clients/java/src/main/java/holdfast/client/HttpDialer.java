@@ -1,5 +1,7 @@
 package holdfast.client;
 
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.net.ConnectException;
@@ -15,6 +17,9 @@ import java.security.NoSuchAlgorithmException;
 import java.time.Duration;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.TimeoutException;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLHandshakeException;
@@ -29,21 +34,23 @@ final class HttpDialer implements Connection.Dialer {
    */
   private static final Duration CONNECT_TIMEOUT = Duration.ofSeconds(10);
 
+  /** A name with known addresses gets this long, so that a hanging name server costs no hold. */
+  private static final long MAX_LOOKUP_MILLIS = 100;
+
+  interface Resolver {
+    InetAddress[] lookUp(String host) throws UnknownHostException, InterruptedException;
+  }
+
+  private final Resolver resolver;
   private final Supplier<SSLContext> tls;
   private final Threads threads;
   private final Map<URI, Integer> turns = new ConcurrentHashMap<>();
   private final Map<URI, InetAddress[]> lastAddresses = new ConcurrentHashMap<>();
 
-  HttpDialer(Supplier<SSLContext> tls, Threads threads) {
+  HttpDialer(Resolver resolver, Supplier<SSLContext> tls, Threads threads) {
+    this.resolver = resolver;
     this.tls = tls;
     this.threads = threads;
-  }
-
-  /** Loads the JDK's classes, which can take a cold JVM with little CPU longer than a call may. */
-  void warmUp() {
-    var builder = HttpClient.newBuilder().executor(threads);
-    SSLContext own = tls.get();
-    closeOrReport(closer((own == null ? builder : builder.sslContext(own)).build()));
   }
 
   @Override
@@ -55,14 +62,20 @@ final class HttpDialer implements Connection.Dialer {
    * HttpClient uses only the first address of a name, so connections take turns at the others. They
    * use the last known addresses while the name cannot be looked up.
    */
-  private URI choose(URI endpoint) throws UnknownHostException, URISyntaxException {
+  private URI choose(URI endpoint)
+      throws UnknownHostException, URISyntaxException, InterruptedException {
+    boolean isKnown = lastAddresses.containsKey(endpoint);
+    var lookup =
+        new FutureTask<>(() -> lastAddresses.put(endpoint, resolver.lookUp(endpoint.getHost())));
+    threads.execute(lookup);
     boolean isResolved = true;
     try {
-      lastAddresses.put(endpoint, InetAddress.getAllByName(endpoint.getHost()));
-    } catch (UnknownHostException unknown) {
+      lookup.get(isKnown ? MAX_LOOKUP_MILLIS : Long.MAX_VALUE, MILLISECONDS);
+    } catch (ExecutionException | TimeoutException failure) {
       isResolved = false;
-      if (!lastAddresses.containsKey(endpoint)) {
-        throw unknown;
+      if (!isKnown) {
+        throw (UnknownHostException)
+            new UnknownHostException(failure.getMessage()).initCause(failure);
       }
     }
     InetAddress[] addresses = lastAddresses.get(endpoint);
@@ -70,14 +83,8 @@ final class HttpDialer implements Connection.Dialer {
     if (isResolved && turn == 0) {
       return endpoint;
     }
-    return new URI(
-        endpoint.getScheme(),
-        null,
-        addresses[turn].getHostAddress(),
-        endpoint.getPort(),
-        null,
-        null,
-        null);
+    String address = addresses[turn].getHostAddress();
+    return new URI(endpoint.getScheme(), null, address, endpoint.getPort(), null, null, null);
   }
 
   private HttpClient build(URI endpoint, URI target) throws NoSuchAlgorithmException {
@@ -109,14 +116,6 @@ final class HttpDialer implements Connection.Dialer {
       }
     }
     return () -> {};
-  }
-
-  private void closeOrReport(AutoCloseable closer) {
-    try {
-      closer.close();
-    } catch (Exception fault) {
-      threads.warn("fault", "a connection is left open: " + fault);
-    }
   }
 
   private static String describe(Exception failure) {
@@ -176,7 +175,7 @@ final class HttpDialer implements Connection.Dialer {
 
     /** The first request is alone on its connection, but the close can come at any time. */
     private synchronized Client client()
-        throws IOException, URISyntaxException, NoSuchAlgorithmException {
+        throws IOException, URISyntaxException, NoSuchAlgorithmException, InterruptedException {
       if (isClosed) {
         throw new ConnectException("the connection was given up");
       }
@@ -195,8 +194,12 @@ final class HttpDialer implements Connection.Dialer {
 
     private synchronized void closeNow() {
       isClosed = true;
-      if (client != null) {
-        closeOrReport(client.closer);
+      try {
+        if (client != null) {
+          client.closer.close();
+        }
+      } catch (Exception fault) {
+        threads.warn("fault", "a connection is left open: " + fault);
       }
     }
   }

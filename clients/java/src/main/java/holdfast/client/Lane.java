@@ -18,7 +18,9 @@ import java.util.function.DoubleSupplier;
  * The threads that want to send drive the search, so an idle client makes no connections.
  *
  * <p>Each request runs on a thread of the client, so an interrupt of its caller reaches no socket.
- * A link gets a password only after it has named the client's cluster.
+ * A link gets a password only after its first socket has named the client's cluster. HttpClient
+ * opens further sockets to that address without the question. Each request names the cluster, so a
+ * foreign member there receives the password, but does nothing.
  */
 final class Lane {
   /** Further requests get a further link, because nginx allows only 128 streams on one. */

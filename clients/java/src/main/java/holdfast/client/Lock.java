@@ -36,11 +36,6 @@ public final class Lock {
     return new Held(await(wait).holdOrThrow());
   }
 
-  /** The same as {@code waitAtMost(wait).acquire()}. */
-  public Held acquire(Duration wait) throws InterruptedException {
-    return waitAtMost(wait).acquire();
-  }
-
   /**
    * Takes the lock if it is free. The result is empty only if the cluster has said that it is not.
    */

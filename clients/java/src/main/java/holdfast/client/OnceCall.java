@@ -98,18 +98,6 @@ final class OnceCall {
   }
 
   private <T> Outcome<T> attempt(Hold hold, Work<Attempt, T, ?> work) {
-    if (hold.grant.has("crashed")) {
-      Json crashed = hold.grant.get("crashed");
-      core.threads.warn(
-          "crashed",
-          "attempt "
-              + crashed.text("attempt")
-              + " of "
-              + label()
-              + " by "
-              + crashed.text("owner")
-              + " has recorded no result, and is repeated");
-    }
     Outcome<T> outcome = hold.perform(() -> work.call(new Attempt(hold, terms.id)));
     // Cancelled work may have given up half way.
     boolean isCancelled = outcome.failure() == null && Thread.interrupted();
@@ -141,10 +129,8 @@ final class OnceCall {
       offer(hold, new Request(Route.RELEASE, fields));
     } catch (HoldfastException refusal) {
       String text =
-          "the result of "
-              + label()
-              + " may not be recorded, so it can run again: "
-              + refusal.getMessage();
+          "the result of %s %s may not be recorded, so it can run again: %s"
+              .formatted(terms.name, terms.id, refusal.getMessage());
       core.threads.warn("unrecorded", text);
       if (failure == null) {
         throw (Unrecorded) new Unrecorded(text).initCause(refusal);
@@ -189,9 +175,5 @@ final class OnceCall {
     // The encoding replaces half a surrogate pair, for which a member would refuse the result.
     return new String(
         text.substring(0, Math.min(text.length(), MAX_DETAIL_CHARS)).getBytes(UTF_8), UTF_8);
-  }
-
-  private String label() {
-    return terms.name + " " + terms.id;
   }
 }

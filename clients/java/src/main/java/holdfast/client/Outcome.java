@@ -1,24 +1,13 @@
 package holdfast.client;
 
 import java.util.concurrent.Callable;
-import java.util.concurrent.CancellationException;
-import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.CompletionException;
-import java.util.concurrent.CompletionStage;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.Future;
 
 /** How work has ended: with a value, or else with a failure. */
 record Outcome<T>(T value, Throwable failure) {
-  /**
-   * Runs the work. If that returns a future, it ends only with that future, also after an
-   * interrupt.
-   */
   @SuppressWarnings("PMD.AvoidCatchingGenericException") // The caller throws it again.
   static <T> Outcome<T> of(Callable<T> work) {
     try {
-      T value = work.call();
-      return new Outcome<>(value, awaitIfFuture(value));
+      return new Outcome<>(work.call(), null);
     } catch (Throwable failure) {
       return new Outcome<>(null, failure);
     }
@@ -39,31 +28,5 @@ record Outcome<T>(T value, Throwable failure) {
       throw (E) failure;
     }
     return value;
-  }
-
-  private static Throwable awaitIfFuture(Object value) {
-    if (value instanceof CompletionStage<?> stage) {
-      // Not every stage supports toCompletableFuture.
-      var ended = new CompletableFuture<Throwable>();
-      stage.whenComplete((ignored, failure) -> ended.complete(failure));
-      Throwable failure = ended.join();
-      return failure == null || failure instanceof CompletionException
-          ? failure
-          : new CompletionException(failure);
-    }
-    return value instanceof Future<?> future
-        ? Threads.uninterruptibly(() -> failureOf(future))
-        : null;
-  }
-
-  private static Throwable failureOf(Future<?> future) throws InterruptedException {
-    try {
-      future.get();
-      return null;
-    } catch (ExecutionException failed) {
-      return new CompletionException(failed.getCause());
-    } catch (CancellationException cancelled) {
-      return cancelled;
-    }
   }
 }

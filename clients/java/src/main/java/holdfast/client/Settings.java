@@ -151,14 +151,8 @@ final class Settings {
       var url = new URI(text.contains("://") ? text : scheme + text);
       require(List.of("http", "https").contains(url.getScheme()) && url.getHost() != null, advice);
       require(List.of("", "/").contains(url.getPath()) && url.getPort() <= 0xffff, advice);
-      return new URI(
-          url.getScheme(),
-          null,
-          url.getHost(),
-          url.getPort() < 0 ? DEFAULT_PORT : url.getPort(),
-          null,
-          null,
-          null);
+      int port = url.getPort() < 0 ? DEFAULT_PORT : url.getPort();
+      return new URI(url.getScheme(), null, url.getHost(), port, null, null, null);
     } catch (URISyntaxException malformed) {
       throw new InvalidArgument(advice, malformed);
     }

@@ -1,6 +1,6 @@
 package holdfast.client;
 
-/** {@link Work} without a result. It must wait for all that it has started on other threads. */
+/** {@link Work} without a result. It must wait for all that it starts. */
 @FunctionalInterface
 public interface Task<H extends Held, E extends Exception> {
   /** Must stop soon after an interrupt. */

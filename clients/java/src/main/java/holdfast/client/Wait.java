@@ -89,6 +89,7 @@ final class Wait implements Calls.Call {
       Answer answer = exchange.answer();
       if (answer.status() == 200) {
         core.cluster.timing = new Timing(answer.json().number("ttl_seconds"));
+        warnOfCrash(answer.json());
         var hold = new Hold(core, terms, exchange);
         // The next poll renews a grant that was long on its way.
         if (hold.lease.isFresh(core.clock.now())) {
@@ -102,6 +103,17 @@ final class Wait implements Calls.Call {
       } else if (isCandidate && answer.json().has("asked")) {
         throw new LockLost("the candidate for " + name + " was asked to yield");
       }
+    }
+  }
+
+  /** Only the first answer with a grant of once names the attempt that has crashed. */
+  private void warnOfCrash(Json grant) {
+    if (grant.has("crashed")) {
+      Json crashed = grant.get("crashed");
+      String text =
+          "attempt %s of %s %s by %s has recorded no result, and is repeated"
+              .formatted(crashed.text("attempt"), name, terms.get("once"), crashed.text("owner"));
+      core.threads.warn("crashed", text);
     }
   }
 }

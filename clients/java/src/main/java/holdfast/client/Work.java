@@ -1,9 +1,9 @@
 package holdfast.client;
 
 /**
- * Work under a lock, which runs on the caller's thread. If it returns a Future or a
- * CompletionStage, the call waits for that and keeps the lock, and throws its failure in a
- * CompletionException.
+ * Work under a lock, which runs on the caller's thread, and must wait for all that it starts. If it
+ * returns a Future or a CompletionStage, whose end does not prove that of its task, the call throws
+ * {@link HoldfastException.InvalidArgument} and does not release the lock.
  */
 @FunctionalInterface
 public interface Work<H extends Held, T, E extends Exception> {

@@ -6,9 +6,11 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import holdfast.client.HoldfastException.Busy;
+import holdfast.client.HoldfastException.InvalidArgument;
 import holdfast.client.HoldfastException.LockLost;
 import holdfast.client.HoldfastException.OutcomeUnknown;
 import holdfast.client.HoldfastException.StaleToken;
+import holdfast.client.HoldfastException.Unauthenticated;
 import holdfast.client.HoldfastException.Unrecorded;
 import holdfast.client.HoldfastException.Unsupported;
 import holdfast.client.Request.Route;
@@ -22,6 +24,9 @@ import org.junit.jupiter.api.Test;
 
 /** Writes, once and the leader loop. */
 class CallsTest extends Scene {
+  private static final Answer NO_CERTIFICATE =
+      Answer.of(400, "CommonName of client sending a request against gateway is ignored");
+
   @Test
   void aWriteIsRepeatedOnlyIfItWasNotProcessed() throws Exception {
     Held held = connect().lock("a").acquire();
@@ -50,7 +55,7 @@ class CallsTest extends Scene {
     Holdfast client = connect();
     when(Route.ACQUIRE, request -> error(409, "busy", "not granted"));
     assertEquals(Optional.empty(), client.lock("a").tryAcquire());
-    assertThrows(Busy.class, () -> client.lock("a").acquire(Duration.ZERO));
+    assertThrows(Busy.class, client.lock("a").waitAtMost(Duration.ZERO)::acquire);
     client.close();
     assertEquals(List.of(), seen(Route.CANCEL));
   }
@@ -144,6 +149,48 @@ class CallsTest extends Scene {
         });
     assertTrue(assertThrows(Unsupported.class, this::connect).getMessage().contains("0.6.0"));
     eventually(open::isEmpty);
+  }
+
+  @Test
+  void workThatClosesItsAttemptHasItsResultRecorded() throws Exception {
+    connect().once("a", "1").run(Attempt::close);
+    assertEquals(List.of("succeeded"), results());
+  }
+
+  @Test
+  void aCrashIsReportedThoughItsGrantIsAskedForAgain() throws Exception {
+    Holdfast client = connect();
+    var crashed = Map.of("attempt", 1, "owner", "other");
+    when(
+        it -> it.route() == Route.ACQUIRE && seen(Route.ACQUIRE).size() == 1,
+        request ->
+            ok(Map.of("handle", "h", "ttl_seconds", TTL, "valid_seconds", 1, "crashed", crashed)));
+    client.once("a", "1").run(Held::check);
+    eventually(() -> events.contains("crashed"));
+  }
+
+  @Test
+  void aWritePassesAnOlderMemberThatRefusesACertificateBesideThePassword() throws Exception {
+    options.user("name:password");
+    Held held = connect().lock("a").acquire();
+    when(it -> it.route() == Route.PUT && "a".equals(it.member()), request -> NO_CERTIFICATE);
+    held.put("key", "value");
+    assertEquals(List.of("a", "b"), seen(Route.PUT).stream().map(Seen::member).toList());
+  }
+
+  @Test
+  void aCertificateAloneIsNoLoginForKeys() throws Exception {
+    Holdfast client = connect();
+    when(Route.GET, request -> NO_CERTIFICATE);
+    assertThrows(Unauthenticated.class, () -> client.get("key"));
+  }
+
+  @Test
+  void aRequestThatIsTooLargeIsNoSignOfAnOlderMember() throws Exception {
+    Holdfast client = connect();
+    String text = "the body is incomplete, or has more than 16384 bytes";
+    when(Route.ACQUIRE, request -> error(400, "bad_request", text));
+    assertThrows(InvalidArgument.class, client.lock("a")::acquire);
   }
 
   private List<String> results() {

@@ -11,6 +11,7 @@ import java.net.URI;
 import java.util.Map;
 import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicBoolean;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
@@ -77,12 +78,31 @@ class HttpDialerTest {
     assertEquals(Answer.UNDONE, connection.send(Request.QUESTION, Map.of()).status());
   }
 
+  @Test
+  void aHangingNameServerLeavesTheKnownAddressInUse() throws Exception {
+    var isFirst = new AtomicBoolean(true);
+    HttpDialer.Resolver resolver =
+        host -> isFirst.getAndSet(false) ? InetAddress.getAllByName("127.0.0.1") : Scene.hang();
+    var dialer = new HttpDialer(resolver, () -> null, new Threads());
+    try (var member = listen()) {
+      member.setSoTimeout(60_000);
+      var endpoint = URI.create("http://localhost:" + member.getLocalPort());
+      for (int connection = 0; connection < 2; connection++) {
+        var call = Scene.start(() -> dialer.open(endpoint).send(Request.QUESTION, Map.of()));
+        try (Socket socket = member.accept()) {
+          answer(socket);
+          assertEquals("home", call.result().get().cluster());
+        }
+      }
+    }
+  }
+
   private static ServerSocket listen() throws IOException {
     return new ServerSocket(0, 1, InetAddress.getByName("127.0.0.1"));
   }
 
   private static Connection dial(ServerSocket member) {
-    return new HttpDialer(() -> null, new Threads())
+    return new HttpDialer(InetAddress::getAllByName, () -> null, new Threads())
         .open(URI.create("http://127.0.0.1:" + member.getLocalPort()));
   }
 

@@ -7,19 +7,21 @@ import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import holdfast.client.HoldfastException.InvalidArgument;
 import holdfast.client.HoldfastException.LockLost;
 import holdfast.client.Request.Route;
-import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
 import java.net.SocketException;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.FutureTask;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
 
 /** Interrupts, pools and futures. */
@@ -193,18 +195,26 @@ class ThreadsOfWorkTest extends Scene {
   }
 
   @Test
-  void workThatReturnsAFutureKeepsItsLockUntilThatEnds() throws Exception {
+  void workThatReturnsAFutureIsRefusedAndKeepsItsLock() throws Exception {
     Holdfast client = connect();
-    var future = new CompletableFuture<Void>();
-    var call = start(() -> client.once("a", "1").call(attempt -> future));
-    eventually(() -> future.getNumberOfDependents() > 0);
-    renewAfter(RENEWAL_DUE);
+    var cancelled = new FutureTask<>(() -> 1);
+    cancelled.cancel(true);
+    var timedOut = new CompletableFuture<Integer>().completeOnTimeout(1, 0, TimeUnit.SECONDS);
+    var holds = new ArrayList<Held>();
+    for (Object future : List.of(cancelled, timedOut, new CompletableFuture<>())) {
+      assertThrows(
+          InvalidArgument.class, () -> client.lock("a").call(it -> holds.add(it) ? future : null));
+      assertThrows(
+          InvalidArgument.class,
+          () -> client.once("a", "1").call(it -> holds.add(it) ? future : null));
+    }
+    renewAfter(STOP - 100);
+    renewAfter(STOP - 100);
+    holds.forEach(Held::check);
     assertEquals(List.of(), seen(Route.RELEASE));
-    future.completeExceptionally(new IOException("broken"));
-    assertInstanceOf(
-        CompletionException.class,
-        assertThrows(ExecutionException.class, call.result()::get).getCause());
-    assertEquals("failed", await(Route.RELEASE).body().text("result"));
+    takeAway();
+    eventually(() -> holds.stream().noneMatch(Held::isValid));
+    assertFalse(Thread.interrupted());
   }
 
   @Test

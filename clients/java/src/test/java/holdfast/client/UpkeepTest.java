@@ -16,6 +16,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -186,6 +187,54 @@ class UpkeepTest extends Scene {
     isAway.set(false);
     jump(Timing.MAX_DELAY);
     released.await();
+  }
+
+  @Test
+  void aReleaseShortensABackoffThatAWaiterHasCaused() throws Exception {
+    options.timeout(Duration.ofSeconds(4));
+    connect();
+    var lane = new Lane(core.cluster, () -> Clock.NEVER);
+    var calls = new Calls(core.cluster, lane);
+    when(
+        Route.ACQUIRE,
+        request -> {
+          suspend(Timing.MAX_DELAY);
+          return error(429, "overloaded", "too many waiters");
+        });
+    // Both calls end after one round of refusals, so that no thread drives the search.
+    Runnable check =
+        () -> {
+          if (seen(Route.ACQUIRE).size() >= 3) {
+            throw new Closed("enough");
+          }
+        };
+    var acquire = new Request(Route.ACQUIRE, Map.of());
+    var release = new Request(Route.RELEASE, Map.of());
+    assertThrows(Closed.class, () -> calls.make(acquire, Clock.NEVER, check));
+    assertThrows(Closed.class, () -> calls.make(release, core.clock.now() + 2 * TTL, check));
+    suspend(2);
+    seen.clear();
+    lane.trySend(release, core.cluster.identity.home(), Clock.LONG_AGO, it -> {});
+    eventually(() -> !seen.isEmpty());
+  }
+
+  @Test
+  void aRefusedCallBacksOffWhileOthersAreServed() throws Exception {
+    Holdfast client = connect();
+    var times = new CopyOnWriteArrayList<Double>();
+    when(
+        Route.ACQUIRE,
+        request -> {
+          suspend(times.isEmpty() ? 1 : 0);
+          times.add(core.clock.now());
+          return times.size() < 5 ? error(429, "overloaded", "too many waiters") : null;
+        });
+    var waiter = start(client.lock("a")::acquire);
+    while (!waiter.result().isDone()) {
+      client.get("key");
+      Thread.sleep(5);
+    }
+    assertTrue(times.get(4) - times.get(3) >= 1);
   }
 
   @Test
