@@ -176,18 +176,19 @@ async fn waiters_and_watches_leave_a_member_that_falls_silent() {
         let endpoints = format!("{},{at}", proxy.address());
         let mut watch = Running::spawn(&endpoints, &["locks", "watch", command[1], "--json"]);
         watch.line().await.expect("the present state");
-        // With this TTL only a probe can detect the silence.
         let mut waiter =
             Running::spawn(&endpoints, &[command, &["--ttl=1h", "--", "sh", "-c", WAITS]].concat());
         queued(&cluster.channel(0), command[1], &[key.clone().into()]).await;
         proxy.silence();
         holder.unblock().await;
-        let moved = async {
-            waiter.line().await.expect("the standby takes over");
-            while watch.line().await.expect("it follows").contains(&key) {}
-        };
+        let followed = async { while watch.line().await.expect("it follows").contains(&key) {} };
         // Less than the 20 s after which the connection itself fails.
-        timeout(Duration::from_secs(15), moved).await.expect("both move to the next endpoint");
+        let followed = timeout(Duration::from_secs(15), followed);
+        // The longest TTL counts as 60 s, so the waiter's renewal is due after 15 s, and late after 10 s more.
+        let granted = timeout(2 * LIMIT, waiter.lines.next_line());
+        let (followed, granted) = tokio::join!(followed, granted);
+        followed.expect("the watch moves to the next endpoint");
+        granted.expect("the waiter moves too").unwrap().expect("the standby takes over");
     };
     join_all(COMMANDS.map(moves)).await;
 }
