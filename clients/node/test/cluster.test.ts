@@ -103,6 +103,38 @@ test("a password that has never worked fails at once", async () => {
   await assert.rejects(world.during(0, world.service.connect()), { code: "unauthenticated" });
 });
 
+test("a refused password names its user and its file", async () => {
+  const text = "the user or the password is wrong: send a user and its password, or a bearer token";
+  const refusal = "the cluster refuses the user app or its password";
+  for (const [login, message] of [
+    [{ password: "old" }, refusal],
+    [{ passwordFile: "/password" }, `${refusal} in /password`],
+  ] as const) {
+    const world = new World({ user: "app", ...login });
+    world.script = () => problem(401, "unauthenticated", text);
+    const failure = { code: "unauthenticated", message };
+    await assert.rejects(world.during(0, world.service.connect()), failure);
+  }
+});
+
+test("without any answer, the error names the variable of the endpoints", async () => {
+  const world = new World({ endpoints: "a" });
+  world.down.add("a");
+  const failure = { code: "unavailable", message: /refused; check .* ETCDCTL_ENDPOINTS$/ };
+  await assert.rejects(world.during(5_000, world.service.connect()), failure);
+});
+
+test("a broken connection suggests TLS only if it is plain", async () => {
+  for (const [endpoints, message] of [
+    ["http://a", /ECONNRESET; the member may need https/],
+    ["https://a", /ECONNRESET; check/],
+  ] as const) {
+    const world = new World({ endpoints });
+    world.resetting.add("a");
+    await assert.rejects(world.during(5_000, world.service.connect()), { message });
+  }
+});
+
 test("a write passes an older member that refuses a certificate beside the password", async () => {
   const world = await World.connected();
   const { hold } = await world.hold();

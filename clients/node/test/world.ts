@@ -69,6 +69,8 @@ export class World {
   /** Members that refuse connections, and those that answer nothing. */
   readonly down = new Set<string>();
   readonly silent = new Set<string>();
+  /** Members that accept a connection, and then break it. */
+  readonly resetting = new Set<string>();
   /** The members of other clusters than `home`. */
   readonly clusters = new Map<string, string>();
   script: Script = () => undefined;
@@ -136,6 +138,7 @@ export class World {
 
   async #serve(member: string, { path, body = {}, headers = {} }: Request): Promise<Response> {
     if (this.down.has(member)) throw new NotSent("the connection is refused");
+    if (this.resetting.has(member)) throw new Error("read ECONNRESET");
     const login = headers.authorization && atob(headers.authorization.replace("Basic ", ""));
     const isQuestion = headers["holdfast-cluster"] === "?";
     const verb = isQuestion ? "question" : (path.split("/").at(-1) as string);

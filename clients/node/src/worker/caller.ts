@@ -141,6 +141,12 @@ export class Caller {
       passwords.noteRefused(password, this.#clock.now());
       error = verdict.error;
     }
+    // A member's text names no user, and advises a token, which this client cannot send.
+    if (error.message.includes("the password is wrong")) {
+      const file = this.#settings.login?.file;
+      const source = file ? ` in ${file}` : "";
+      error = new Unauthenticated(`the cluster refuses the user ${user} or its password${source}`);
+    }
     const mayRecover = passwords.mayRecover(this.#clock.now());
     return mayRecover ? { kind: "failure", text: error.message } : { kind: "refusal", error };
   }

@@ -4,7 +4,7 @@ import { type Clock, deferred, newController, pauseUntil } from "../clock.js";
 import { InvalidArgument, messageOf, Unavailable, Unsupported } from "../errors.js";
 import type { Settings } from "../settings.js";
 import { backoff } from "./timing.js";
-import { clusterOf, type Dial, NEEDS_RELEASE, QUESTION } from "./wire.js";
+import { clusterOf, type Dial, NEEDS_RELEASE, NotSent, QUESTION } from "./wire.js";
 
 /** A sole address may be a proxy, so it is asked on this many connections. */
 const QUESTIONS_OF_SOLE = 5;
@@ -26,6 +26,7 @@ export async function findCluster(settings: Settings, dial: Dial, clock: Clock):
   const began = clock.now();
   const endAt = began + timeoutMs;
   let error: Error = new Unavailable(`no member has answered in time: ${endpoints.join(", ")}`);
+  let hasAnswer = false;
   while (clock.now() < endAt) {
     const { answers, error: latest } = await askAll(asked, needed, endAt, dial, clock);
     if (new Set(answers.map((it) => it.name)).size > 1) {
@@ -33,11 +34,13 @@ export async function findCluster(settings: Settings, dial: Dial, clock: Clock):
       throw new InvalidArgument(`the endpoints reach several clusters: ${[...list].join(", ")}`);
     }
     if (answers[0] && answers.length >= needed) return answers[0].name;
+    hasAnswer ||= answers.length > 0;
     error = latest ?? error;
     const pause = backoff(clock.now() - began, Infinity, ttlMs);
     await pauseUntil(clock, Math.min(clock.now() + pause, endAt));
   }
-  throw error;
+  if (hasAnswer || !(error instanceof Unavailable)) throw error;
+  throw new Unavailable(`${error.message}; check the endpoints or ETCDCTL_ENDPOINTS`);
 }
 
 async function askAll(
@@ -59,7 +62,7 @@ async function askAll(
       if (name) tally.answers.push({ endpoint, name });
       else tally.error = namelessError(endpoint, response.status);
     } catch (error) {
-      tally.error = new Unavailable(`no member has answered: ${endpoint}: ${messageOf(error)}`);
+      tally.error = connectionError(endpoint, error);
     }
     connection.retire();
     if (over.signal.aborted || tally.answers.length < needed) return;
@@ -71,6 +74,13 @@ async function askAll(
   over.abort();
   for (const cancel of timers) cancel();
   return result;
+}
+
+function connectionError(endpoint: string, error: unknown): Error {
+  // A port with TLS accepts a plain connection, and then breaks it.
+  const mayNeedTls = endpoint.startsWith("http:") && !(error instanceof NotSent);
+  const advice = mayNeedTls ? "; the member may need https" : "";
+  return new Unavailable(`no member has answered: ${endpoint}: ${messageOf(error)}${advice}`);
 }
 
 function namelessError(endpoint: string, status: number): Error {

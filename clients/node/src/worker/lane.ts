@@ -22,7 +22,7 @@ export interface Link {
 }
 
 export interface Network {
-  settings: Pick<Settings, "endpoints" | "ttlMs" | "timeoutMs">;
+  settings: Pick<Settings, "endpoints" | "ttlMs" | "timeoutMs" | "login">;
   clock: Clock;
   dial: Dial;
   home: Home;

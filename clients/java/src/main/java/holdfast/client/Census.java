@@ -3,6 +3,7 @@ package holdfast.client;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import holdfast.client.HoldfastException.InvalidArgument;
+import holdfast.client.HoldfastException.Unavailable;
 import holdfast.client.Request.Route;
 import java.net.URI;
 import java.util.ArrayList;
@@ -62,9 +63,19 @@ final class Census {
       questions.forEach(it -> it.cancel(true));
     }
     if (votes.size() <= (endpoints.size() > 1 ? 0 : QUESTIONS / 2)) {
-      throw trouble.toException("no answer from " + endpoints);
+      HoldfastException failure = trouble.toException("no answer from " + endpoints);
+      throw votes.isEmpty() && failure instanceof Unavailable
+          ? new Unavailable(failure.getMessage() + "; check the endpoints or ETCDCTL_ENDPOINTS")
+          : failure;
     }
     return votes.get(0).cluster;
+  }
+
+  /** A port with TLS accepts a plain connection, and then breaks it. */
+  private static Answer suggestTls(URI endpoint, Answer answer) {
+    return answer.status() == Answer.BROKEN && "http".equals(endpoint.getScheme())
+        ? Answer.of(Answer.BROKEN, answer.message() + "; the member may need https")
+        : answer;
   }
 
   /** Asks until it has a name, or is interrupted. */
@@ -78,7 +89,7 @@ final class Census {
         if (!answer.cluster().isEmpty()) {
           return new Vote(endpoint, answer.cluster());
         }
-        trouble.add(endpoint, answer, answer.verdict(Route.QUESTION));
+        trouble.add(endpoint, suggestTls(endpoint, answer), answer.verdict(Route.QUESTION));
       } finally {
         connection.close();
       }

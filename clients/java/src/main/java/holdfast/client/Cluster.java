@@ -71,7 +71,20 @@ final class Cluster {
     if (isOutage && isNews) {
       warnOfRefusal("correct it before the locks are lost");
     }
-    return isOutage ? Answer.of(Answer.UNDONE, answer.message()) : answer;
+    Answer refusal = nameLogin(answer);
+    return isOutage ? Answer.of(Answer.UNDONE, refusal.message()) : refusal;
+  }
+
+  /** A member's text names no user, and advises a token, which this client cannot send. */
+  private Answer nameLogin(Answer refusal) {
+    if (!refusal.json().text("message").contains("the password is wrong")) {
+      return refusal;
+    }
+    Settings settings = context.settings();
+    String source = settings.passwordFile == null ? "" : " in " + settings.passwordFile;
+    String message = "the cluster refuses the user " + settings.user + " or its password" + source;
+    var body = Map.of("error", "unauthenticated", "message", message);
+    return Answer.of(refusal.status(), Json.write(body));
   }
 
   private void warnOfRefusal(String advice) {

@@ -15,6 +15,8 @@ import holdfast.client.HoldfastException.Unrecorded;
 import holdfast.client.HoldfastException.Unsupported;
 import holdfast.client.Request.Route;
 import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -26,6 +28,24 @@ import org.junit.jupiter.api.Test;
 class CallsTest extends Scene {
   private static final Answer NO_CERTIFICATE =
       Answer.of(400, "CommonName of client sending a request against gateway is ignored");
+
+  @Test
+  void aRefusedPasswordNamesItsUserAndItsFile() throws Exception {
+    String text =
+        "the user or the password is wrong: send a user and its password, or a bearer token";
+    when(Route.GREETING, request -> error(401, "unauthenticated", text));
+    String refusal = "the cluster refuses the user app or its password";
+    options.user("app:hidden");
+    assertEquals(refusal, assertThrows(Unauthenticated.class, this::connect).getMessage());
+    Path file = Files.writeString(Files.createTempFile("password", ""), "hidden");
+    try {
+      options.user("app").passwordFile(file);
+      var failure = assertThrows(Unauthenticated.class, this::connect);
+      assertEquals(refusal + " in " + file, failure.getMessage());
+    } finally {
+      Files.delete(file);
+    }
+  }
 
   @Test
   void aWriteIsRepeatedOnlyIfItWasNotProcessed() throws Exception {
