@@ -42,7 +42,8 @@ def tool(folder: Path, *command: str | Path) -> str:
 
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    packed, folder = tmp_path_factory.mktemp("packed"), tmp_path_factory.mktemp("project")
+    packed = tmp_path_factory.mktemp("packed") / "missing"
+    folder = tmp_path_factory.mktemp("project")
     subprocess.run([ROOT / ".ci/node", "pack", packed], check=True)
     (folder / "package.json").write_text('{"type": "module", "private": true}')
     (command,) = blocks("sh", GUIDE)
