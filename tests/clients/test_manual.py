@@ -125,7 +125,9 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
         assert "running 1 test" in run(single, tmp_path, "./examples", f"m{number}::")
 
 
-@pytest.mark.parametrize(("page", "shown"), [("shell", "exit code 0"), ("http", '"revision"')])
+@pytest.mark.parametrize(
+    ("page", "shown"), [("shell", "exit code 0"), ("http", '"revision"'), ("http", "reporting")]
+)
 def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> None:
     script = "".join(blocks("sh", ROOT / f"docs/guide/{page}.md"))
     assert shown in run(single, tmp_path, "bash", "-euc", script, HOST=single.endpoints[0])
