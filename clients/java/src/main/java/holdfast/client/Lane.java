@@ -97,6 +97,8 @@ final class Lane {
   }
 
   private void probe(int address, Home home) {
+    // Behind a proxy, a silent member of the client's cluster may take turns with a foreign one.
+    probes.forEach(silent -> cluster.identity.observe(silent.link.address, "", clock.now()));
     Link link = refusing.remove(address);
     if (link == null) {
       link = new Link(address, cluster.context.dialer().open(endpoints.get(address)));
