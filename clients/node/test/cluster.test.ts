@@ -12,6 +12,14 @@ test("no password is sent to endpoints of two clusters", async () => {
   assert.ok(world.received("question").every((it) => it.password === undefined));
 });
 
+test("a foreign member that answers just after the others is noticed", async () => {
+  const world = new World();
+  world.clusters.set("c", "other");
+  world.delaysMs.set("c", 10);
+  const failure = { code: "invalid", message: /c:2379 is in other/ };
+  await assert.rejects(world.during(10, world.service.connect()), failure);
+});
+
 test("a silent or an older member does not prevent the start, but an older cluster does", async () => {
   const mixed = new World();
   mixed.silent.add("a");

@@ -1,7 +1,7 @@
 // The worker's logic before scripted members, on a clock that only the test moves.
 
 import { setImmediate as settle } from "node:timers/promises";
-import { type Clock, unlessAborted } from "../src/clock.js";
+import { type Clock, pauseUntil, unlessAborted } from "../src/clock.js";
 import { Lease } from "../src/lease.js";
 import type { Notice, Service, Terms } from "../src/messages.js";
 import { type Options, resolveSettings } from "../src/settings.js";
@@ -71,6 +71,8 @@ export class World {
   readonly silent = new Set<string>();
   /** Members that accept a connection, and then break it. */
   readonly resetting = new Set<string>();
+  /** Members that take this long to answer. */
+  readonly delaysMs = new Map<string, number>();
   /** The members of other clusters than `home`. */
   readonly clusters = new Map<string, string>();
   script: Script = () => undefined;
@@ -146,6 +148,8 @@ export class World {
     const request: Received = { member, verb, body: { ...body }, password, at: this.clock.now() };
     this.#received.push(request);
     if (this.silent.has(member)) return silence();
+    const delayMs = this.delaysMs.get(member);
+    if (delayMs) await pauseUntil(this.clock, this.clock.now() + delayMs);
     const cluster = this.clusters.get(member) ?? "home";
     if (headers["holdfast-cluster"] !== cluster)
       return json(503, {}, { "holdfast-cluster": cluster });

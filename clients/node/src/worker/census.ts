@@ -10,6 +10,8 @@ import { clusterOf, type Dial, NEEDS_RELEASE, NotSent, QUESTION } from "./wire.j
 const QUESTIONS_OF_SOLE = 5;
 /** After the first answer, a silent address delays the start by no more than this. */
 const STRAGGLER_MS = 2_000;
+/** After most have answered, the others get the timeout divided by this. */
+const STRAGGLERS = 50;
 
 interface Tally {
   answers: { endpoint: string; name: string }[];
@@ -25,10 +27,11 @@ export async function findCluster(settings: Settings, dial: Dial, clock: Clock):
   const needed = isSole ? Math.ceil(QUESTIONS_OF_SOLE / 2) : 1;
   const began = clock.now();
   const endAt = began + timeoutMs;
+  const limits = { endAt, stragglingMs: timeoutMs / STRAGGLERS };
   let error: Error = new Unavailable(`no member has answered in time: ${endpoints.join(", ")}`);
   let hasAnswer = false;
   while (clock.now() < endAt) {
-    const { answers, error: latest } = await askAll(asked, needed, endAt, dial, clock);
+    const { answers, error: latest } = await askAll(asked, needed, limits, dial, clock);
     if (new Set(answers.map((it) => it.name)).size > 1) {
       const list = new Set(answers.map((it) => `${it.endpoint} is in ${it.name}`));
       throw new InvalidArgument(`the endpoints reach several clusters: ${[...list].join(", ")}`);
@@ -46,7 +49,7 @@ export async function findCluster(settings: Settings, dial: Dial, clock: Clock):
 async function askAll(
   asked: string[],
   needed: number,
-  endAt: number,
+  { endAt, stragglingMs }: { endAt: number; stragglingMs: number },
   dial: Dial,
   clock: Clock,
 ): Promise<Tally> {
@@ -66,8 +69,8 @@ async function askAll(
     }
     connection.retire();
     if (over.signal.aborted || tally.answers.length < needed) return;
-    if (tally.answers.length > asked.length / 2) enough.resolve();
-    else timers.push(clock.at(clock.now() + STRAGGLER_MS, enough.resolve));
+    const waitMs = tally.answers.length > asked.length / 2 ? stragglingMs : STRAGGLER_MS;
+    timers.push(clock.at(clock.now() + waitMs, enough.resolve));
   }
   await Promise.race([enough.promise, Promise.all(asked.map(ask))]);
   const result = { answers: [...tally.answers], error: tally.error };

@@ -18,6 +18,9 @@ final class Census {
   /** A sole endpoint may be a proxy, so it is asked on this many connections. */
   private static final int QUESTIONS = 5;
 
+  /** After most have answered, the others get the time limit divided by this. */
+  private static final int STRAGGLERS = 50;
+
   private record Vote(URI endpoint, String cluster) {
     @Override
     public String toString() {
@@ -44,7 +47,8 @@ final class Census {
     var votes = new ArrayList<Vote>();
     try {
       double until = deadline;
-      while (votes.size() <= asked.size() / 2) {
+      double straggling = (deadline - clock.now()) / STRAGGLERS;
+      while (votes.size() < asked.size()) {
         Future<Vote> answer = answers.poll((long) ((until - clock.now()) * 1e9), NANOSECONDS);
         if (answer == null) {
           break;
@@ -53,7 +57,9 @@ final class Census {
         if (votes.stream().map(Vote::cluster).distinct().count() > 1) {
           throw new InvalidArgument("the endpoints reach different clusters: " + votes);
         }
-        if (endpoints.size() > 1) {
+        if (votes.size() > asked.size() / 2) {
+          until = Math.min(until, clock.now() + straggling);
+        } else if (endpoints.size() > 1) {
           until = Math.min(until, clock.now() + Timing.PROMPT);
         }
       }
