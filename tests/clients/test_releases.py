@@ -32,7 +32,9 @@ pytestmark = [
 
 def test_its_examples_are_unchanged(release: str) -> None:
     """So test_examples.py runs them on today's libraries."""
-    paths = ["clients/*/examples/*", ":!clients/rust/examples/driver.rs"]
+    # These two are no recipes, but parts of this suite and of the benchmarks.
+    tools = [f":!clients/rust/examples/{name}.rs" for name in ("driver", "fleet")]
+    paths = ["clients/*/examples/*", *tools]
     subprocess.run(
         ["git", "diff", "--exit-code", "--diff-filter=a", COMMITS[release], "--", *paths],
         cwd=ROOT,
