@@ -213,7 +213,7 @@ fn hide_sync_program() {
 
 fn main() -> ExitCode {
     delay_memory_purge();
-    // A member enables huge pages later, once its data would fill several of them: `node/health/memory.rs`.
+    // A member enables huge pages later, once its data would fill several of them: `node/memory/huge_pages.rs`.
     use_huge_pages(false);
     // SAFETY: no other threads exist yet.
     unsafe { cli::remove_empty_env_vars() }

@@ -14,7 +14,8 @@
 //! | [`membership`] | changes of the members, and whether this one may participate |
 //! | [`leadership`] | elections, heartbeats, transfer of leadership |
 //! | [`compaction`] | removal of old key history and old log entries |
-//! | [`health`] | disk, memory, divergence from other members, metrics |
+//! | [`memory`] | what fits into memory, and alarm NOSPACE |
+//! | [`health`] | disk, divergence from other members, metrics |
 //! | [`upgrade`] | the cluster version |
 //! | [`lifecycle`] | start and stop, and the data directory |
 
@@ -29,6 +30,7 @@ mod leadership;
 mod leases;
 mod lifecycle;
 mod membership;
+mod memory;
 mod observer;
 mod proposals;
 mod reads;
@@ -52,12 +54,10 @@ use tokio_util::task::TaskTracker;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
-pub use compaction::when_full::NEARLY_FULL_PERCENT;
 pub use health::certificates::CertificateExpiry;
 pub use health::disk_space::{DiskSpace, DiskState};
 pub use health::drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
 pub use health::locks::{LockCounts, LockMeters};
-pub use health::memory::{data_memory_limit, process_memory_limit};
 pub use health::meters::Meters;
 pub use health::sessions::{DEFAULT_SESSION_TTL_SECONDS, MAX_STREAMS};
 pub use health::stats::NodeStats;
@@ -74,6 +74,8 @@ pub use lifecycle::{bootstrap, log_dir, restore, stopped_member};
 pub use membership::false_founder::refuse_false_founder;
 pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
+pub use memory::policy::{data_memory_limit, process_memory_limit};
+pub use memory::store_size::NEARLY_FULL_PERCENT;
 pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
 pub use reads::jobs::{Job, JobRun, JobState};
@@ -235,6 +237,7 @@ pub(crate) struct Shared {
     pub removed: watch::Sender<bool>,
     pub contacts: contacts::Contacts,
     pub space: space::Space,
+    memory: Arc<memory::Memory>,
     pub divergence: divergence::DivergenceState,
     drift: health::drift::DriftState,
     pub auth: auth::AuthState,
@@ -245,13 +248,14 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// The initial state for `machine` and the `state` that it was loaded with.
-    pub fn new(
+    fn new(
         me: MemberId,
         machine: &Machine,
         state: &RaftState,
         clock: &Arc<dyn Clock>,
         auth: AuthSettings,
         meters: Arc<Meters>,
+        memory: Arc<memory::Memory>,
     ) -> Shared {
         let applied = state.applied.map_or(0, |applied| applied.index);
         let shared = Shared {
@@ -274,6 +278,7 @@ impl Shared {
             removed: watch::Sender::new(false),
             contacts: contacts::Contacts::default(),
             space: space::Space::default(),
+            memory,
             divergence: divergence::DivergenceState::default(),
             drift: Default::default(),
             auth: auth::AuthState::new(auth, clock.clone(), machine),
@@ -282,6 +287,7 @@ impl Shared {
         };
         shared.retired.replace(machine.retired_members());
         shared.space.record(machine);
+        shared.memory.record(machine);
         shared.divergence.record(applied, machine.digest());
         shared
     }
@@ -336,8 +342,6 @@ pub struct Node {
     is_simulated: bool,
     /// Whether the cluster version must not rise.
     holds_version: bool,
-    /// Whether to compact before history fills the store. `None`: as the cluster does by default.
-    compact_when_full: Option<bool>,
 }
 
 impl Node {

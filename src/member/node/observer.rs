@@ -109,6 +109,7 @@ pub(super) fn observer(
                 position
             }
         };
+        shared.memory.record(machine);
         shared.divergence.record(position.index, machine.digest());
         // Usually there are no receivers. Skip the notification then, because it is not free.
         shared.applied.send_if_modified(|applied| {
@@ -148,7 +149,15 @@ mod tests {
         let (me, mut machine) = (MemberId(1), Machine::new());
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
         let (state, auth) = (RaftState::default(), AuthSettings::default());
-        let shared = Arc::new(Shared::new(me, &machine, &state, &clock, auth, Arc::default()));
+        let shared = Arc::new(Shared::new(
+            me,
+            &machine,
+            &state,
+            &clock,
+            auth,
+            Arc::default(),
+            Arc::default(),
+        ));
         let mut observer = observer(me, shared.clone(), Arc::default(), ledger(&machine));
         let position = Position { term: 1, index: 7 };
         let applied = shared.applied.subscribe();
@@ -170,7 +179,8 @@ mod tests {
         let (me, machine) = (MemberId(1), Machine::new());
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
         let (state, auth) = (RaftState::default(), AuthSettings::default());
-        let shared = Shared::new(me, &machine, &state, &clock, auth, Arc::default());
+        let shared =
+            Shared::new(me, &machine, &state, &clock, auth, Arc::default(), Arc::default());
         let compacted = Arc::new(Notify::new());
         let mut observer = observer(me, Arc::new(shared), compacted.clone(), ledger(&machine));
         let position = Position { term: 1, index: 7 };

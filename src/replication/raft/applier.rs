@@ -8,6 +8,9 @@
 //! stops meanwhile, its next start applies those entries again. No timer is needed: while a lease exists,
 //! the leader appends an entry each second.
 //!
+//! Compacted records are removed in the background. A member that catches up outruns that, and at a start it has not begun.
+//! So while memory is short, the applier removes records itself, in proportion to what it adds.
+//!
 //! A *long entry* deletes so many keys that its member may miss heartbeats. The leader sends the commit index before it
 //! begins. So the followers apply the entry at the same time, and wait for the leader ([`ApplyTimes::explains_silence`]).
 
@@ -31,6 +34,7 @@ use crate::blocking::blocking;
 use holdfast_state::clock::Clock;
 use holdfast_state::machine::{
     Command, CommandEntry, Fault, Machine, Outcome, Position, SessionAction, SessionCommand,
+    Turnover,
 };
 use holdfast_state::metrics::{Counter, Gauge, return_unused_memory};
 use holdfast_state::mutant;
@@ -54,6 +58,14 @@ const MAX_OPEN_BYTES: usize = 768 << 10;
 
 /// About what a small command stores.
 const USUAL_CHANGE_BYTES: usize = 320;
+
+/// While memory is short, the applier scans this much for compacted records for each byte that it adds. So they are gone
+/// long before a store is refilled, whereas a lock waits for only a few dozen.
+pub const SCANNED_PER_ADDED_BYTE: u64 = 16;
+/// It does so whenever it has added this much, because asking whether memory is short takes a system call.
+const FREEING_INTERVAL_BYTES: u64 = 64 << 10;
+/// The records after which it asks again, and waits for the state writer.
+const FREEING_BATCH: usize = 2_000;
 
 /// What the observer receives for each applied entry.
 pub enum Observed<'a> {
@@ -121,6 +133,10 @@ pub struct Applier {
     log_retention: Arc<LogRetention>,
     /// `None` where memory is not limited.
     memory_limit: Option<MemoryLimit>,
+    /// Whether memory is so short that writes must wait for the removal of compacted records.
+    frees_first: Box<dyn Fn() -> bool + Send + Sync>,
+    /// How much had been added to the store when that was last considered.
+    freed_at_bytes: u64,
     /// Needed if large entries arrive as stubs.
     log: Option<LogStore>,
 }
@@ -149,6 +165,8 @@ impl Applier {
         timing: ApplyTiming,
     ) -> Applier {
         let (log_retention, memory_limit, unsent, stays_open) = Default::default();
+        let freed_at_bytes =
+            machine.lock().unwrap_or_else(PoisonError::into_inner).turnover().added_bytes;
         Applier {
             machine,
             writer,
@@ -160,6 +178,8 @@ impl Applier {
             timing,
             log_retention,
             memory_limit,
+            frees_first: Box::new(|| false),
+            freed_at_bytes,
             log: None,
         }
     }
@@ -167,6 +187,12 @@ impl Applier {
     /// Adds a memory limit for received states.
     pub fn with_memory_limit(self, memory_limit: MemoryLimit) -> Applier {
         Applier { memory_limit: Some(memory_limit), ..self }
+    }
+
+    /// Lets writes wait for the removal of compacted records while `frees_first` returns true.
+    #[doc(hidden)]
+    pub fn freeing_first_if(self, frees_first: Box<dyn Fn() -> bool + Send + Sync>) -> Applier {
+        Applier { frees_first, ..self }
     }
 
     /// Reads the entries that arrive as stubs from `log`.
@@ -326,7 +352,27 @@ impl Applier {
         Ok(scrubbed)
     }
 
-    pub fn turnover(&self) -> holdfast_state::machine::Turnover {
+    /// Removes compacted records for what the latest entries have added, if memory is short. Their batch must be persisted.
+    async fn free_memory(&mut self) -> io::Result<()> {
+        let Turnover { added_bytes, scanned_bytes, .. } = self.turnover();
+        let new_bytes = added_bytes - self.freed_at_bytes;
+        if new_bytes < FREEING_INTERVAL_BYTES {
+            return Ok(());
+        }
+        self.freed_at_bytes = added_bytes;
+        let goal_bytes = scanned_bytes + SCANNED_PER_ADDED_BYTE * new_bytes;
+        while self.turnover().scanned_bytes < goal_bytes
+            && self.machine.lock().unwrap_or_else(PoisonError::into_inner).can_scrub()
+            && (self.frees_first)()
+        {
+            self.scrub(FREEING_BATCH).await?;
+            // The engine loads the pages from which it removes records, so they must not pile up in its queue.
+            self.writer.inspect(|_| ()).await?;
+        }
+        Ok(())
+    }
+
+    pub fn turnover(&self) -> Turnover {
         self.machine.lock().unwrap_or_else(PoisonError::into_inner).turnover()
     }
 
@@ -430,11 +476,13 @@ impl RaftStateMachine<Raft> for Applier {
             if since_yield >= WORK_PER_YIELD {
                 since_yield = 0;
                 self.persist(std::mem::take(&mut batch)).await?;
+                self.free_memory().await?;
                 tokio::task::yield_now().await;
             }
         }
         if since_yield > 0 {
             self.persist(batch).await?;
+            self.free_memory().await?;
         }
         Ok(())
     }
@@ -504,6 +552,7 @@ impl RaftStateMachine<Raft> for Applier {
         .await?;
 
         self.state = state;
+        self.freed_at_bytes = machine.turnover().added_bytes;
         let former = {
             let mut shared = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
             let former = shared.exchange(machine);

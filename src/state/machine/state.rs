@@ -345,7 +345,13 @@ impl Machine {
         self.scrubber.run(&self.history, budget, batch)
     }
 
-    /// The size of the compacted records that [`Machine::scrub`] can remove now. They still take memory.
+    /// Whether [`Machine::scrub`] would make progress now.
+    #[doc(hidden)]
+    pub fn can_scrub(&self) -> bool {
+        self.scrubber.has_work(&self.history) && !self.history.is_pinned()
+    }
+
+    /// The size of the compacted records that [`Machine::scrub`] has yet to remove. They still take memory.
     pub fn pending_removal_bytes(&self) -> u64 {
         self.scrubber.pending_bytes(&self.history, &self.space)
     }

@@ -1,8 +1,8 @@
 //! Removes compacted history from memory and disk, in small batches between applied entries.
 //!
 //! Batches are small, so that clients' writes are not delayed. They grow only while the removal falls behind the
-//! writes, or behind a further compaction. They have their full size while the member is short of memory or disk.
-//! The scheduler makes the pauses between them.
+//! writes, or behind a further compaction. They have their full size during alarm NOSPACE, and while the disk is short.
+//! The scheduler makes the pauses between them. While memory is short, the applier removes records too.
 
 use std::sync::Arc;
 use std::time::Duration;

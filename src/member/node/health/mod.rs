@@ -1,8 +1,7 @@
 //! A member's self-monitoring and statistics.
 //!
-//! - [`disk_space`], [`memory`]: refuse writes before either runs out;
+//! - [`disk_space`]: refuses writes before the disk is full;
 //! - [`sessions`]: how many sessions fit;
-//! - [`no_space`]: raises and clears alarm NOSPACE;
 //! - [`disk_stall`]: a disk that hangs;
 //! - [`divergence`]: whether all members computed the same state;
 //! - [`drift`]: whether the settings still fit the cluster;
@@ -16,9 +15,7 @@ pub(super) mod divergence;
 pub(super) mod drift;
 pub(super) mod last_backup;
 pub(super) mod locks;
-pub(super) mod memory;
 pub(super) mod meters;
-pub(super) mod no_space;
 pub(super) mod sessions;
 pub(super) mod stats;
 

@@ -20,7 +20,6 @@ use crate::node::health::disk_space::{DiskMonitor, DiskSpace};
 use crate::node::health::disk_stall::StallMonitor;
 use crate::node::health::last_backup::LastBackup;
 use crate::node::health::locks::LockLedger;
-use crate::node::health::memory::{new_client_budget, second_state_fits};
 use crate::node::leadership::LeadershipState;
 use crate::node::leadership::reluctance::Reluctance;
 use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
@@ -28,6 +27,7 @@ use crate::node::membership::earlier_copy::{EarlierCopyCheck, StoredProgress};
 use crate::node::membership::false_founder::{Founding, refuse_false_founder};
 use crate::node::membership::replacement::ReplacementCheck;
 use crate::node::membership::{MembershipState, joining};
+use crate::node::memory::Memory;
 use crate::node::observer::observer;
 use crate::node::proposals::ProposalState;
 use crate::node::reads::read_index::Reader;
@@ -179,7 +179,11 @@ async fn assemble(
     let next_index = state.applied.map_or(0, |applied| applied.index + 1);
     let store = machine.store();
     let auth = settings.auth.clone();
-    let shared = Arc::new(Shared::new(me, &machine, &state, &platform.clock, auth, meters.clone()));
+    let is_simulated = platform.vfs.simulated_time().is_some();
+    let memory = Arc::new(Memory::new(&settings.limits, settings.compact_when_full, is_simulated));
+    let shared =
+        Shared::new(me, &machine, &state, &platform.clock, auth, meters.clone(), memory.clone());
+    let shared = Arc::new(shared);
     let compacted = Arc::new(Notify::new());
     // A crash may have left compacted history that is not removed yet.
     compacted.notify_one();
@@ -197,10 +201,10 @@ async fn assemble(
     };
     let applier =
         Applier::new(machine.clone(), state, writer.clone(), home.clone(), observer, timing);
-    let max_process_bytes = settings.limits.process_bytes;
-    let fits_in_memory =
-        Arc::new(move |data_bytes| second_state_fits(data_bytes, max_process_bytes));
+    let (for_snapshots, for_entries) = (memory.clone(), memory.clone());
+    let fits_in_memory = Arc::new(move |bytes| bytes <= for_snapshots.decide().snapshot_bytes);
     let applier = applier.with_memory_limit(MemoryLimit { fits_in_memory, restart });
+    let applier = applier.freeing_first_if(Box::new(move || for_entries.decide().frees_first));
     let incarnation = shared.incarnation.clone();
     if incarnation.applied().is_none() {
         incarnation.read_log(&log, next_index).await.map_err(StartError::Log)?;
@@ -247,7 +251,7 @@ async fn assemble(
     let disk_state = disk.subscribe();
     let node = Arc::new(Node {
         limits: settings.limits.clone(),
-        client_budget: new_client_budget(&settings.limits, shared.space.used_bytes()),
+        client_budget: memory.new_client_budget(),
         proposals: ProposalState::new(first_call.call, on_refused),
         identity,
         clock: platform.clock,
@@ -281,9 +285,8 @@ async fn assemble(
             disk,
             stall,
         },
-        is_simulated: platform.vfs.simulated_time().is_some(),
+        is_simulated,
         holds_version: settings.holds_version,
-        compact_when_full: settings.compact_when_full,
     });
     let mut tasks = Tasks::default();
     let (decided, participation) = watch::channel(Participation::Pending);
@@ -356,7 +359,6 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.clone().remove_compacted_history(compacted));
     tasks.spawn(node.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
     tasks.spawn(node.clone().run_memory_check());
-    tasks.spawn(node.clone().run_session_pool());
     tasks.spawn(node.client_budget().clone().keep_descriptors_free());
     tasks.spawn(node.clone().run_space_check());
     tasks.spawn(node.clone().run_contact_check());

@@ -11,7 +11,7 @@ use super::data_dir::DataDir;
 use super::settings::{Platform, Settings};
 use super::start_error::StartError;
 use crate::node::Meters;
-use crate::node::health::memory::prepare_for_load;
+use crate::node::memory::huge_pages::prepare_for_load;
 use holdfast_replication::blocking::blocking;
 use holdfast_replication::raft::applier::Applier;
 use holdfast_replication::raft::log_store::{LogOptions, LogStore, WriterMode};

@@ -1,7 +1,7 @@
 //! Checks commands against the alarms, the quota and the memory of this member before they are proposed.
 //!
 //! A command that exceeds the quota or the memory waits for a compaction, or raises alarm NOSPACE
-//! (`health/no_space.rs`). Each member has its own limits, so the replicated state must not depend on them, except for the alarm.
+//! (`memory/no_space.rs`). Each member has its own limits, so the replicated state must not depend on them, except for the alarm.
 //!
 //! The state machine itself enforces the alarms, at the same entry on every member. The check here only keeps commands
 //! that it would reject out of the log. Commands that are in flight when the alarm is raised can still exceed the
@@ -11,7 +11,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::node::health::no_space::Pressure;
+use crate::node::memory::no_space::Pressure;
 use crate::node::{Failure, Node};
 use holdfast_state::machine::{AlarmKinds, Command, Machine, Principal, Rejection};
 
@@ -19,7 +19,6 @@ use holdfast_state::machine::{AlarmKinds, Command, Machine, Principal, Rejection
 #[derive(Debug, Default)]
 pub struct Space {
     used_bytes: AtomicU64,
-    added_bytes: AtomicU64,
     no_space: AtomicBool,
     corrupt: AtomicBool,
     pub(in crate::node) pressure: tokio::sync::Mutex<Pressure>,
@@ -30,7 +29,6 @@ impl Space {
     pub fn record(&self, machine: &Machine) {
         let AlarmKinds { no_space, corrupt } = machine.alarm_kinds();
         self.used_bytes.store(machine.used_bytes(), Ordering::Relaxed);
-        self.added_bytes.store(machine.turnover().added_bytes, Ordering::Relaxed);
         self.no_space.store(no_space, Ordering::Relaxed);
         self.corrupt.store(corrupt, Ordering::Relaxed);
     }
@@ -38,11 +36,6 @@ impl Space {
     /// The size of keys, history and leases, as of the newest entry applied here.
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Ordering::Relaxed)
-    }
-
-    /// The size of all records that were added since the state was loaded, including compacted ones.
-    pub(in crate::node) fn added_bytes(&self) -> u64 {
-        self.added_bytes.load(Ordering::Relaxed)
     }
 
     /// Whether the alarm NOSPACE is raised.

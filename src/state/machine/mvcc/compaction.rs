@@ -57,9 +57,13 @@ impl Scrubber {
         }
     }
 
-    /// The size of the compacted records that are being removed. Zero while a pin prevents that.
+    pub(crate) fn has_work(&self, history: &History) -> bool {
+        self.scrubbed_to < history.compacted()
+    }
+
+    /// The size of the compacted records that are not removed yet.
     pub(crate) fn pending_bytes(&self, history: &History, space: &Space) -> u64 {
-        if history.is_pinned() || self.scrubbed_to >= history.compacted() {
+        if !self.has_work(history) {
             return 0;
         }
         space.compacted_bytes.saturating_sub(self.removed_bytes)
@@ -70,10 +74,10 @@ impl Scrubber {
     /// nothing while the history is pinned.
     pub fn run(&mut self, history: &History, budget: usize, batch: &mut Batch) -> bool {
         if history.is_pinned() {
-            return self.scrubbed_to < history.compacted();
+            return self.has_work(history);
         }
         let mut remaining = budget.max(1);
-        while self.scrubbed_to < history.compacted() {
+        while self.has_work(history) {
             let pass = self.pass.get_or_insert_with(|| Pass {
                 target: history.compacted(),
                 next: Revision::first_of(self.scrubbed_to),
@@ -154,7 +158,8 @@ mod tests {
             let freed_bytes = used_bytes - machine.used_bytes();
             assert_eq!(machine.pending_removal_bytes(), freed_bytes);
             let pin = machine.history.pin();
-            assert_eq!(machine.pending_removal_bytes(), 0);
+            assert!(machine.scrub(6, &mut Batch::default()));
+            assert_eq!(machine.pending_removal_bytes(), freed_bytes);
             drop(pin);
             assert!(machine.scrub(6, &mut Batch::default()));
             assert_eq!(machine.pending_removal_bytes(), freed_bytes / 2);

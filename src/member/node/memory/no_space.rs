@@ -8,14 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::memory::is_full;
-use crate::node::compaction::when_full::{NEARLY_FULL_PERCENT, PROCESS_FULL_PERCENT, percent};
-use crate::node::{Failure, Node};
+use super::policy::Room;
+use super::store_size::{NEARLY_FULL_PERCENT, percent};
+use crate::node::{Failure, Node, locked};
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::machine::{
     Alarm, AlarmAction, AlarmKind, Command, Rejection, Reply, SELF_CLEARING_SINCE,
 };
-use holdfast_state::metrics::anonymous_memory_bytes;
 use holdfast_state::types::text::{byte_size, printable};
 use holdfast_state::types::{CHANGE, MemberId};
 
@@ -97,7 +96,7 @@ impl Node {
         tracing::warn!(
             target: CHANGE,
             used_bytes = self.used_bytes(),
-            process_bytes = anonymous_memory_bytes(),
+            process_bytes = self.shared.memory.measure().process_bytes,
             limit_bytes,
             "the process nearly fills the memory of this member: raising alarm NOSPACE; {}",
             self.no_space_cure()
@@ -183,8 +182,13 @@ impl Node {
             let check = async {
                 let mut pressure = self.shared.space.pressure.lock().await;
                 self.warn_if_nearly_full(&mut pressure);
-                self.compact_if_nearly_full().await?;
-                self.compact_for_memory_or_disk(&mut shortage).await?;
+                let memory = &self.shared.memory;
+                // Records may have been removed or pinned since the last entry.
+                memory.record(&self.machine());
+                locked(&memory.sample).is_leader = self.role().leading.is_some();
+                let decision = memory.decide_unless(|it| it.compaction.is_some());
+                self.compact_as_decided(&decision).await?;
+                self.compact_for_disk(&mut shortage).await?;
                 let members = self.alarms_to_clear(&mut absent_since);
                 self.clear_if_room(members, &mut pressure).await
             };
@@ -248,13 +252,7 @@ impl Node {
                 return Ok(false);
             }
         }
-        let is_process_full = |limit_bytes| {
-            let client_bytes = self.client_budget.used_bytes() as u64;
-            is_full(
-                anonymous_memory_bytes(),
-                percent(limit_bytes, PROCESS_FULL_PERCENT) + client_bytes,
-            )
-        };
-        Ok(!self.process_limit_bytes().is_some_and(is_process_full))
+        let decision = self.shared.memory.decide_unless(|it| it.room < Room::Enough);
+        Ok(decision.room == Room::Enough)
     }
 }

@@ -1,0 +1,141 @@
+//! Completes the sample of a member that has a memory limit, and carries out the policy's decision, ten times a second.
+//!
+//! Local writes are checked against the size of the store before they are proposed (`proposals/space.rs`). This check also
+//! stops the writes of other members, and data that take more memory than their size.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::huge_pages::HugePages;
+use super::policy::{Decision, Room};
+use super::saturating_usize;
+use crate::node::{Failure, Node, locked};
+use holdfast_replication::budget::Budget;
+use holdfast_state::clock::time_to_aligned_tick;
+use holdfast_state::machine::Command;
+
+/// The time between two checks. Members write far less than the spare memory in this time.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The interval while no entry is applied: only reads allocate memory then.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// For this many checks, memory that clients have freed may still be resident.
+const PEAK_CHECKS: usize = 15;
+
+/// How far a member has come.
+#[derive(Clone, Copy)]
+struct Progress {
+    index: u64,
+    revision: i64,
+    store_bytes: u64,
+}
+
+impl Progress {
+    /// Under load, one entry has hundreds of commands.
+    fn writes_since(self, before: Progress) -> u64 {
+        self.index.abs_diff(before.index).max(self.revision.abs_diff(before.revision))
+    }
+}
+
+/// The peaks of the client budget in the latest checks, newest first.
+#[derive(Default)]
+struct Peaks(VecDeque<usize>);
+
+impl Peaks {
+    /// How much of the process's memory may be due to clients.
+    fn client_bytes(&mut self, budget: &Budget) -> u64 {
+        let newest_bytes = budget.take_peak_bytes();
+        self.0.truncate(PEAK_CHECKS - 1);
+        self.0.push_front(newest_bytes);
+        let recent_bytes = self.0.iter().max().map_or(0, |peak| budget.limit_bytes().min(*peak));
+        recent_bytes.max(newest_bytes) as u64
+    }
+}
+
+impl Node {
+    /// The bound on the memory that clients occupy.
+    pub fn client_budget(&self) -> &Arc<Budget> {
+        &self.client_budget
+    }
+
+    /// Refuses a delete or a revoke that this member would not survive. Expiries and the commands of sessions always pass.
+    pub(in crate::node) fn check_deletion_memory(&self, command: &Command) -> Result<(), Failure> {
+        if matches!(command, Command::LeaseExpire { .. } | Command::Session(_)) {
+            return Ok(());
+        }
+        let deletes = command.bulk_deletes();
+        if deletes.is_empty() {
+            return Ok(());
+        }
+        let needed_bytes = self.machine().deletion_bytes_of(&deletes);
+        let is_admitted = self.shared.memory.admits_deletion(needed_bytes);
+        if is_admitted { Ok(()) } else { Err(Failure::DeleteTooLarge) }
+    }
+
+    /// Runs as long as the member.
+    pub(in crate::node) async fn run_memory_check(self: Arc<Self>) {
+        let Some(memory_bytes) = self.limits.memory_bytes else { return };
+        let (memory, budget) = (&self.shared.memory, &self.client_budget);
+        let (mut peaks, mut huge_pages) = (Peaks::default(), HugePages::default());
+        let mut checked = self.progress();
+        loop {
+            let before = std::mem::replace(&mut checked, self.progress());
+            let writes = checked.writes_since(before);
+            let growth_bytes = checked.store_bytes.saturating_sub(before.store_bytes);
+            let (client_bytes, is_leader) =
+                (peaks.client_bytes(budget), self.role().leading.is_some());
+            {
+                let mut sample = locked(&memory.sample);
+                sample.client_bytes = client_bytes;
+                sample.pooled_bytes = budget.pooled_bytes() as u64;
+                sample.is_leader = is_leader;
+                sample.write_bytes = growth_bytes / writes.max(1);
+            }
+            huge_pages.adapt(writes, memory.measure().process_bytes, self.limits.total_bytes);
+            // The alarm only stops growth, so without growth it would be no cure.
+            let may_raise = growth_bytes > 0 && !self.shared.space.is_alarmed();
+            let raises = |decision: &Decision| may_raise && decision.room == Room::None;
+            let decision = memory
+                .decide_unless(|it| raises(it) || it.compaction.is_some() || it.message_bytes == 0);
+            limit_clients(budget, &decision);
+            // After a failure, the next check repeats each of these.
+            if self.leader().is_some() {
+                if raises(&decision) {
+                    self.on_memory_full(decision.full_bytes).await;
+                }
+                _ = self.with_timeout(self.compact_as_decided(&decision)).await;
+                if self.used_bytes() > memory_bytes && !self.shared.space.is_alarmed() {
+                    _ = self.with_timeout(self.make_room(0, memory_bytes)).await;
+                }
+            }
+            if writes > 0 {
+                tokio::time::sleep(INTERVAL).await;
+            }
+            self.wait_for_entry_after(checked.index).await;
+        }
+    }
+
+    fn progress(&self) -> Progress {
+        let (index, revision) = (self.applied_index(), self.store.revision());
+        Progress { index, revision, store_bytes: self.used_bytes() }
+    }
+
+    /// Waits up to [`IDLE_INTERVAL`] for the applied index to differ from `known`.
+    async fn wait_for_entry_after(&self, known: u64) {
+        // Subscribe only for this wait, because a subscriber costs a notification per applied entry.
+        let mut applied = self.shared.applied.subscribe();
+        let timeout = time_to_aligned_tick(self.clock.as_ref(), IDLE_INTERVAL);
+        _ = tokio::time::timeout(timeout, applied.wait_for(|index| *index != known)).await;
+    }
+}
+
+fn limit_clients(budget: &Budget, decision: &Decision) {
+    budget.set_limit_bytes(saturating_usize(decision.client_bytes));
+    budget.set_session_pool(
+        saturating_usize(decision.session_bytes),
+        saturating_usize(decision.client_bytes_beside_sessions),
+    );
+    if decision.message_bytes == 0 {
+        budget.shed();
+    }
+}

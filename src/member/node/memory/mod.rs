@@ -1,0 +1,117 @@
+//! Keeps the cluster's data and the clients within the memory of this member.
+//!
+//! All data is in memory. If a member reached its limit, the kernel would kill it, and again after each restart.
+//!
+//! - [`policy`] makes every decision, from one sample of the member. [`Memory`] keeps that sample.
+//! - [`check`] carries the decisions out while entries are applied, and [`no_space`] raises and clears alarm NOSPACE.
+//! - [`store_size`] calculates how much history must go.
+//! - [`huge_pages`] trades memory for speed.
+
+mod check;
+pub(super) mod huge_pages;
+pub(super) mod no_space;
+pub(super) mod policy;
+pub(super) mod store_size;
+
+use std::sync::{Arc, Mutex};
+
+use self::policy::{BASE_BYTES, Capacity, Decision, Sample, decide};
+use self::store_size::StoreSize;
+use crate::node::{Limits, locked};
+use holdfast_replication::budget::Budget;
+use holdfast_state::machine::Machine;
+use holdfast_state::metrics::{anonymous_memory_bytes, return_unused_memory};
+
+/// The latest sample of this member, from which anyone can get a decision without waiting for the applier.
+#[derive(Default)]
+pub(in crate::node) struct Memory {
+    capacity: Capacity,
+    /// `None`: as the cluster does by default.
+    compact_when_full: Option<bool>,
+    /// The members of a simulation share one process, so their memory is calculated.
+    is_simulated: bool,
+    /// Without the memory of the process, which each decision measures.
+    sample: Mutex<Sample>,
+}
+
+impl Memory {
+    pub fn new(limits: &Limits, compact_when_full: Option<bool>, is_simulated: bool) -> Memory {
+        let (capacity, sample) = (Capacity::new(limits), Mutex::default());
+        Memory { capacity, compact_when_full, is_simulated, sample }
+    }
+
+    /// The size that the store may reach on this member.
+    pub fn store_limit_bytes(&self) -> Option<u64> {
+        self.capacity.store_bytes
+    }
+
+    pub fn store_size(&self, machine: &Machine) -> StoreSize {
+        StoreSize {
+            used_bytes: machine.used_bytes(),
+            live_bytes: machine.live_bytes(),
+            compacts: self.compact_when_full.unwrap_or_else(|| machine.compacts_by_default()),
+        }
+    }
+
+    /// Updates the sample, after an entry or a removal of compacted records.
+    pub fn record(&self, machine: &Machine) {
+        let mut sample = locked(&self.sample);
+        sample.store = self.store_size(machine);
+        sample.garbage_bytes = machine.pending_removal_bytes();
+        sample.is_pinned = machine.is_history_pinned();
+        sample.deletion_bytes = machine.deletion_bytes();
+        sample.cluster_sessions = machine.session_count() as u64;
+    }
+
+    /// The decision for this moment. It takes a system call.
+    pub fn decide(&self) -> Decision {
+        decide(&self.measure(), self.capacity)
+    }
+
+    /// As [`Memory::decide`], but a decision that `costs` something is made again after the allocator has returned the
+    /// memory that it does not use.
+    pub fn decide_unless(&self, costs: impl FnOnce(&Decision) -> bool) -> Decision {
+        let decision = self.decide();
+        if !costs(&decision) {
+            return decision;
+        }
+        return_unused_memory();
+        self.decide()
+    }
+
+    /// Whether a client's delete may take `bytes`.
+    pub fn admits_deletion(&self, bytes: u64) -> bool {
+        let is_refused = |decision: &Decision| bytes > decision.deletion_bytes;
+        !is_refused(&self.decide_unless(is_refused))
+    }
+
+    /// The bound on the memory of clients. [`check`] keeps its limits up to date.
+    pub fn new_client_budget(self: &Arc<Self>) -> Arc<Budget> {
+        let memory = self.clone();
+        let has_room = move |bytes| memory.admits_message(bytes);
+        Budget::new(saturating_usize(self.decide().client_bytes), Box::new(has_room))
+    }
+
+    fn admits_message(&self, bytes: usize) -> bool {
+        let decision = self.decide_unless(|it| bytes as u64 >= it.ample_bytes);
+        // `ulimit -d` also counts the address space that the allocator does not use. This touches no page.
+        let mut probe = Vec::<u8>::new();
+        (bytes as u64) < decision.message_bytes
+            && std::hint::black_box(&mut probe).try_reserve_exact(bytes).is_ok()
+    }
+
+    fn measure(&self) -> Sample {
+        let sample = *locked(&self.sample);
+        let process_bytes = if self.is_simulated {
+            let store_bytes = sample.store.used_bytes + sample.garbage_bytes;
+            BASE_BYTES + store_bytes + sample.client_bytes + sample.pooled_bytes
+        } else {
+            anonymous_memory_bytes().unwrap_or(0)
+        };
+        Sample { process_bytes, ..sample }
+    }
+}
+
+fn saturating_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX / 8)
+}
