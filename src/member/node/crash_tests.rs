@@ -20,14 +20,18 @@ use tokio::sync::watch;
 
 use super::lifecycle::data_dir::DataDir;
 use super::*;
-use holdfast_replication::raft::applier::{self, Applier, ApplyTiming, MemoryLimit, ScrubProgress};
+use holdfast_replication::raft::applier::{
+    self, Applier, ApplyTiming, MemoryLimit, ScrubProgress, SharedMachine,
+};
 use holdfast_replication::raft::log_store::{LogOptions, LogStore, WriterMode};
 use holdfast_replication::raft::types::{LogEntry, LogId, Payload, Raft, Vote};
 use holdfast_state::clock::ManualClock;
 use holdfast_state::machine::testing::sessions::{WRITE, enter, leave, open};
 use holdfast_state::machine::{Command, CommandEntry, Origin, Position, Put};
 use holdfast_state::metrics::Gauge;
-use holdfast_state::storage::{Batch, Engines, Memory, MemoryEngines, StateDir, WriterOptions};
+use holdfast_state::storage::{
+    Batch, Engines, Memory, MemoryEngines, StateDir, StateWriter, WriterOptions,
+};
 use holdfast_state::types::Timestamp;
 use holdfast_state::vfs::{MemVfs, Survival, Vfs};
 

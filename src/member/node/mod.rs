@@ -1,28 +1,46 @@
 //! One member of the cluster.
 //!
-//! [`Node`] provides everything that clients and operators can request from a member. Its parts:
+//! [`Node`] provides everything that clients and operators can request from a member. It wires its parts together, and
+//! most of its methods are [`delegations`]. Each part owns its state and its background tasks. It is handed the
+//! [`Replica`], and otherwise only parts from earlier rows:
+//!
+//! | part | module | | is handed |
+//! | --- | --- | --- | --- |
+//! | [`Replica`] | [`replica`] | identity, role, Raft handle and applied state | |
+//! | [`Reader`] | [`reads`] | the barrier for linearizable reads | |
+//! | [`WriteLimit`] | [`proposals`] | limits the writes in flight | |
+//! | [`Router`] | [`proposals`] | puts commands into the log | `Reader`, `WriteLimit` |
+//! | [`Compactor`] | [`compaction`] | removes old key history and log entries | `Router` |
+//! | [`MemoryGuard`] | [`memory`] | what fits, and alarm NOSPACE | `Reader`, `Router`, `Compactor` |
+//! | [`Proposer`] | [`proposals`] | admits and proposes commands | `WriteLimit`, `Router`, `MemoryGuard` |
+//! | [`AutoCompactor`] | [`compaction`] | compacts on a schedule | `Proposer` |
+//! | [`Logins`] | [`auth`] | tokens, and calls in the name of a user | `Reader`, `Proposer` |
+//! | [`Leases`] | [`leases`] | keep-alives and expiry | `Reader`, `Proposer` |
+//! | [`Pinger`] | [`membership`] | which members answer | `Router` |
+//! | [`WallClock`] | [`leadership`] | the time of day | `Proposer` |
+//! | [`Leadership`] | [`leadership`] | elections, heartbeats, transfers | `Pinger` |
+//! | [`Members`] | [`membership`] | changes of the members | `Reader`, `Proposer`, `Pinger`, `Leadership` |
+//! | [`Upgrade`] | [`upgrade`] | raises the cluster version | `Proposer`, `WallClock` |
+//! | [`Divergence`] | [`health`] | whether all members computed the same state | `Proposer`, `Leadership` |
+//! | [`DiskGuard`] | [`health`] | a disk that is full or stalled | `Leadership` |
+//! | [`DriftCheck`] | [`health`] | whether the settings still fit the cluster | |
+//! | [`SessionIntake`] | [`health`] | how many sessions fit | |
+//!
+//! The other modules:
 //!
 //! | module | |
 //! | --- | --- |
-//! | [`proposals`] | commands on their way into the log, and their outcomes |
-//! | [`observer`] | passes applied entries to the other parts, and to the calls that wait for them |
-//! | [`reads`] | linearizable reads, and reads of queues and alarms |
-//! | [`leases`] | keep-alives and expiry of leases |
+//! | [`lifecycle`] | start and stop, the wiring of the parts, and the data directory |
+//! | [`observer`] | passes applied entries to the parts, and to the calls that wait for them |
+//! | [`reads`] | reads of queues, jobs, usage and alarms |
 //! | [`waiters`] | Lock and Campaign calls that wait for their turn |
 //! | [`session_changes`] | wakes the streams of sessions |
-//! | [`auth`] | logins, tokens, and calls in the name of a user |
-//! | [`membership`] | changes of the members, and whether this one may participate |
-//! | [`leadership`] | elections, heartbeats, transfer of leadership |
-//! | [`compaction`] | removal of old key history and old log entries |
-//! | [`memory`] | what fits into memory, and alarm NOSPACE |
-//! | [`health`] | disk, divergence from other members, metrics |
-//! | [`upgrade`] | the cluster version |
-//! | [`lifecycle`] | start and stop, and the data directory |
 
 mod auth;
 mod compaction;
 #[cfg(test)]
 mod crash_tests;
+mod delegations;
 #[cfg(test)]
 mod golden_tests;
 mod health;
@@ -36,19 +54,18 @@ mod proposals;
 mod reads;
 #[cfg(test)]
 mod recovery_tests;
+mod replica;
 mod session_changes;
 mod status;
 mod upgrade;
 mod waiters;
 
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
@@ -88,28 +105,38 @@ pub(crate) use session_changes::ChangedRequests;
 pub use upgrade::Support;
 pub use waiters::{BecameFirst, Waiter, Waiters};
 
-use health::divergence;
-use leadership::role;
-use membership::contacts;
-use proposals::{calls, space};
+use auth::Logins;
+use compaction::Compactor;
+use compaction::auto::AutoCompactor;
+use health::DiskGuard;
+use health::certificates::Certificates;
+use health::divergence::Divergence;
+use health::drift::DriftCheck;
+use health::last_backup::LastBackup;
+use health::locks::LockLedger;
+use health::sessions::SessionIntake;
+use leadership::Leadership;
+use leadership::wall_clock::WallClock;
+use leases::Leases;
+use membership::Members;
+use membership::contacts::Pinger;
+use memory::MemoryGuard;
+use proposals::Router;
+use proposals::propose::Proposer;
+use proposals::write_limit::WriteLimit;
+use reads::lock_list::LockLister;
+use reads::read_index::Reader;
+use replica::Replica;
+use session_changes::SessionChanges;
+use upgrade::Upgrade;
 
-use holdfast_replication::fair::{self, Scheduler};
-use holdfast_replication::raft::applier::SharedMachine;
 use holdfast_replication::raft::failover::FailoverCounts;
 use holdfast_replication::raft::incarnation::IncarnationCheck;
-use holdfast_replication::raft::links::{Links, Peer, RemovedMembers};
-use holdfast_replication::raft::peer_service::RaftHandle;
-use holdfast_replication::raft::snapshot::RaftState;
-use holdfast_replication::raft::traffic::Traffic;
-use holdfast_replication::raft::types::{Membership, PeerNode, is_learner};
+use holdfast_replication::raft::links::RemovedMembers;
 use holdfast_replication::watch::Hub;
-use holdfast_state::clock::{Clock, Entropy};
-use holdfast_state::machine::{ClusterVersion, Image, Machine, Rejection, Reply, Store, View};
-use holdfast_state::storage::StateWriter;
+use holdfast_state::clock::Clock;
+use holdfast_state::machine::{Image, Machine, Rejection, Reply, Store};
 use holdfast_state::types::{ClusterId, LeaseId, MemberId};
-
-/// After this time a call times out even if entries still cross a slow link.
-const MAX_SLOW_CALL: Duration = Duration::from_secs(600);
 
 /// Why a call has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -207,209 +234,71 @@ pub struct Status {
     pub is_learner: bool,
 }
 
-/// State that the applier publishes to the rest of the member. Can be read without locking the machine.
-pub(crate) struct Shared {
-    pub role: role::RoleTracker,
-    pub calls: calls::Calls,
-    pub hub: Hub,
-    /// The index of the newest entry applied here.
-    pub applied: watch::Sender<u64>,
-    /// The index of the newest entry of several commands of which any is applied.
-    applying: AtomicU64,
-    /// Wakes the router, because openraft has refused a proposal that may be repeated.
-    pub refused: Notify,
-    /// Wakes the router, because a proposal could not be sent.
-    pub unsent: Notify,
-    /// Wakes the lessor, because a lease may end earlier than expected, or this member has become the leader.
-    pub lessor: Notify,
-    pub waiters: Waiters,
-    sessions: session_changes::SessionChanges,
-    lock_lister: reads::lock_list::LockLister,
-    scheduler: Arc<Scheduler>,
-    pub meters: Arc<Meters>,
-    /// As of the newest change applied here.
-    pub membership: watch::Sender<Membership>,
-    /// Whether this member is a learner.
-    pub learner: watch::Sender<bool>,
-    /// The members that were removed. Their calls are refused.
-    pub retired: Arc<RemovedMembers>,
-    /// Whether this member was removed.
-    pub removed: watch::Sender<bool>,
-    pub contacts: contacts::Contacts,
-    pub space: space::Space,
-    memory: Arc<memory::Memory>,
-    pub divergence: divergence::DivergenceState,
-    drift: health::drift::DriftState,
-    pub auth: auth::AuthState,
-    /// The version that all members support.
-    pub version: watch::Sender<ClusterVersion>,
-    pub incarnation: Arc<IncarnationCheck>,
-}
-
-impl Shared {
-    /// The initial state for `machine` and the `state` that it was loaded with.
-    fn new(
-        me: MemberId,
-        machine: &Machine,
-        state: &RaftState,
-        clock: &Arc<dyn Clock>,
-        auth: AuthSettings,
-        meters: Arc<Meters>,
-        memory: Arc<memory::Memory>,
-    ) -> Shared {
-        let applied = state.applied.map_or(0, |applied| applied.index);
-        let shared = Shared {
-            role: role::RoleTracker::new(me, clock.clone()),
-            calls: calls::Calls::default(),
-            hub: Hub::new(machine.store()),
-            applied: watch::Sender::new(applied),
-            applying: AtomicU64::new(applied),
-            refused: Notify::new(),
-            unsent: Notify::new(),
-            lessor: Notify::new(),
-            waiters: Waiters::default(),
-            sessions: Default::default(),
-            lock_lister: Default::default(),
-            scheduler: Scheduler::new(clock.clone()),
-            meters,
-            membership: watch::Sender::new(state.membership.clone()),
-            learner: watch::Sender::new(is_learner(&state.membership, me.0)),
-            retired: Arc::default(),
-            removed: watch::Sender::new(false),
-            contacts: contacts::Contacts::default(),
-            space: space::Space::default(),
-            memory,
-            divergence: divergence::DivergenceState::default(),
-            drift: Default::default(),
-            auth: auth::AuthState::new(auth, clock.clone(), machine),
-            version: watch::Sender::new(machine.version()),
-            incarnation: Arc::new(IncarnationCheck::new(machine.incarnation())),
-        };
-        shared.retired.replace(machine.retired_members());
-        shared.space.record(machine);
-        shared.memory.record(machine);
-        shared.divergence.record(applied, machine.digest());
-        shared
-    }
-
-    /// The index that another member must apply to see all that the locked machine shows. The applier unlocks the
-    /// machine between the commands of an entry, so this can be ahead of the applied index.
-    fn visible_index(&self) -> u64 {
-        self.applying.load(Ordering::Relaxed).max(*self.applied.borrow())
-    }
-
-    /// Updates the cluster version. Returns whether it has risen.
-    pub fn on_version(&self, machine: &Machine) -> bool {
-        let version = machine.version();
-        self.version.send_if_modified(|known| std::mem::replace(known, version) != version)
-    }
-
-    /// Updates the membership, after a change was applied or a state was installed.
-    pub fn on_membership(&self, me: MemberId, membership: Membership, machine: &Machine) {
-        self.retired.replace(machine.retired_members());
-        if machine.retired_members().contains(&me) {
-            self.removed.send_replace(true);
-        }
-        let learner = is_learner(&membership, me.0);
-        self.learner.send_if_modified(|was| std::mem::replace(was, learner) != learner);
-        self.membership.send_replace(membership);
-    }
-}
-
 /// This member. Used behind an `Arc`.
 pub struct Node {
-    identity: Identity,
-    limits: Limits,
-    clock: Arc<dyn Clock>,
-    entropy: Arc<dyn Entropy>,
-    raft: RaftHandle,
-    links: Arc<Links>,
-    machine: SharedMachine,
-    store: Store,
-    shared: Arc<Shared>,
-    writer: Arc<StateWriter>,
-    stopping: watch::Sender<bool>,
-    /// Tasks that continue after their client has disconnected. The shutdown waits for them.
-    background: TaskTracker,
-    proposals: proposals::ProposalState,
-    reader: reads::read_index::Reader,
-    renewals: leases::renewal::Renewals,
-    membership: membership::MembershipState,
-    leadership: leadership::LeadershipState,
-    health: health::HealthState,
-    client_budget: Arc<holdfast_replication::budget::Budget>,
-    /// Whether this member runs in a simulation, which has only one thread.
-    is_simulated: bool,
-    /// Whether the cluster version must not rise.
-    holds_version: bool,
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    write_limit: Arc<WriteLimit>,
+    router: Arc<Router>,
+    compactor: Arc<Compactor>,
+    memory_guard: Arc<MemoryGuard>,
+    proposer: Arc<Proposer>,
+    auto_compactor: Arc<AutoCompactor>,
+    logins: Arc<Logins>,
+    leases: Arc<Leases>,
+    pinger: Arc<Pinger>,
+    wall_clock: Arc<WallClock>,
+    leadership: Arc<Leadership>,
+    members: Arc<Members>,
+    upgrade: Arc<Upgrade>,
+    divergence: Arc<Divergence>,
+    disk_guard: Arc<DiskGuard>,
+    drift: DriftCheck,
+    intake: SessionIntake,
+    certificates: Certificates,
+    last_backup: Arc<LastBackup>,
+    hub: Hub,
+    waiters: Arc<Waiters>,
+    sessions: Arc<SessionChanges>,
+    lock_lister: Arc<LockLister>,
+    locks: Arc<LockLedger>,
 }
 
 impl Node {
     pub fn identity(&self) -> &Identity {
-        &self.identity
+        &self.replica.identity
     }
 
     pub fn limits(&self) -> &Limits {
-        &self.limits
+        &self.replica.limits
     }
 
     /// The header for a response that is sent now.
     pub fn header(&self) -> Header {
         Header {
-            cluster_id: self.identity.cluster_id,
-            member_id: self.identity.member_id,
-            revision: self.store.revision(),
-            raft_term: client_term(self.shared.role.get().term),
+            cluster_id: self.replica.identity.cluster_id,
+            member_id: self.replica.identity.member_id,
+            revision: self.replica.store.revision(),
+            raft_term: client_term(self.role().term),
         }
     }
 
-    /// The state applied here at this moment.
-    pub fn view(&self) -> View {
-        self.store.view()
-    }
-
     pub fn store(&self) -> Store {
-        self.store.clone()
+        self.replica.store.clone()
     }
 
     pub fn hub(&self) -> &Hub {
-        &self.shared.hub
-    }
-
-    pub fn role(&self) -> Role {
-        self.shared.role.get()
-    }
-
-    pub fn watch_role(&self) -> watch::Receiver<Role> {
-        self.shared.role.subscribe()
-    }
-
-    pub fn leader(&self) -> Option<MemberId> {
-        if *self.leadership.has_leader.borrow() { self.role().leader } else { None }
-    }
-
-    /// False while this member has no leader that a quorum follows.
-    pub fn has_leader(&self) -> watch::Receiver<bool> {
-        self.leadership.has_leader.clone()
-    }
-
-    pub fn meters(&self) -> &Meters {
-        &self.shared.meters
+        &self.hub
     }
 
     /// The members that were removed. Their calls must be refused.
     pub fn retired(&self) -> &Arc<RemovedMembers> {
-        &self.shared.retired
+        &self.replica.shared.retired
     }
 
     /// The cluster's incarnation, for checking calls from other members.
     pub fn incarnation(&self) -> &Arc<IncarnationCheck> {
-        &self.shared.incarnation
-    }
-
-    /// The traffic between this member and the others.
-    pub fn traffic(&self) -> &Arc<Traffic> {
-        self.links.traffic()
+        &self.replica.shared.incarnation
     }
 
     /// Metrics of the detection of dead leaders.
@@ -418,126 +307,62 @@ impl Node {
     }
 
     pub fn clock(&self) -> &Arc<dyn Clock> {
-        &self.clock
+        &self.replica.clock
     }
 
     pub fn waiters(&self) -> &Waiters {
-        &self.shared.waiters
+        &self.waiters
     }
 
     /// For tasks that may outlive the call that started them.
     pub fn background(&self) -> &TaskTracker {
-        &self.background
-    }
-
-    /// Runs `task` in [`Node::background`], as work of the current client.
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.background.spawn(fair::inherit(Box::pin(task)));
-    }
-
-    pub fn scheduler(&self) -> &Arc<Scheduler> {
-        &self.shared.scheduler
-    }
-
-    /// Becomes true when the member starts to stop: streams end, and calls are refused.
-    pub fn stopping(&self) -> watch::Receiver<bool> {
-        self.stopping.subscribe()
-    }
-
-    /// No entry is applied while the guard exists. Other layers use [`reads::queries`].
-    fn machine(&self) -> MutexGuard<'_, Machine> {
-        locked(&self.machine)
+        &self.replica.background
     }
 
     /// For tests: the machine itself.
     #[doc(hidden)]
     pub fn inspect(&self) -> MutexGuard<'_, Machine> {
-        self.machine()
+        self.replica.machine()
     }
 
     /// An immutable image of the whole applied state, and its index in the log.
     pub fn image(&self) -> (Image, u64) {
-        let machine = self.machine();
+        let machine = self.replica.machine();
         // Consistent, because the applier updates the index while it has the machine locked.
-        (machine.image(), *self.shared.applied.borrow())
+        (machine.image(), *self.replica.shared.applied.borrow())
     }
 
     /// Makes the state durable. Its size on disk is up to date afterwards.
     pub async fn flush_state(&self) -> Result<(), Failure> {
-        self.writer.flush().await.map(drop).map_err(|_| Failure::Stopping)
-    }
-
-    /// The size of keys, history and leases, as of the newest entry applied here.
-    pub fn used_bytes(&self) -> u64 {
-        self.shared.space.used_bytes()
-    }
-
-    pub fn links_to(&self, member: MemberId) -> Option<Peer> {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
-        let node = membership.membership().get_node(&member.0)?;
-        self.links.peer(member.0, node).ok()
+        self.replica.writer.flush().await.map(drop).map_err(|_| Failure::Stopping)
     }
 
     /// A random positive id. A collision with an existing lease is very unlikely.
     pub fn new_lease_id(&self) -> LeaseId {
-        LeaseId(((self.entropy.random_u64() >> 1) as i64).max(1))
+        LeaseId(((self.replica.entropy.random_u64() >> 1) as i64).max(1))
     }
 
     /// A random number. A collision with another call is very unlikely.
     pub fn new_claim(&self) -> u64 {
-        self.entropy.random_u64()
+        self.replica.entropy.random_u64()
     }
 
     pub fn status(&self) -> Status {
-        let metrics = self.raft.metrics();
+        let metrics = self.replica.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let in_use = self.shared.space.used_bytes();
+        let in_use = self.replica.shared.space.used_bytes();
         Status {
             leader: self.leader(),
             raft_term: client_term(metrics.current_term),
             raft_index: metrics.last_log_index.unwrap_or(0),
-            applied_index: *self.shared.applied.borrow(),
+            applied_index: *self.replica.shared.applied.borrow(),
             // The compressed state on disk can be smaller than in memory, but monitoring expects the size in
             // use to be a part of the total size.
-            db_size_bytes: self.writer.size_bytes().max(in_use),
+            db_size_bytes: self.replica.writer.size_bytes().max(in_use),
             db_size_in_use_bytes: in_use,
-            quota_bytes: self.limits.quota_bytes,
-            is_learner: *self.shared.learner.borrow(),
+            quota_bytes: self.replica.limits.quota_bytes,
+            is_learner: *self.replica.shared.learner.borrow(),
         }
-    }
-
-    /// Runs `call` with the server's call timeout.
-    async fn with_timeout<T>(
-        &self,
-        call: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        tokio::select! {
-            biased;
-            result = call => result,
-            () = self.call_timeout() => Err(Failure::TimedOut),
-        }
-    }
-
-    /// Returns when a call that begins now times out. While entries cross a slow link, the timeout starts anew.
-    pub(crate) async fn call_timeout(&self) {
-        let (timeout, began) = (self.limits.call_timeout, tokio::time::Instant::now());
-        tokio::time::sleep(timeout).await;
-        while let Some(age) = self.traffic().slow_transfers.age().filter(|age| *age < timeout)
-            && began.elapsed() < MAX_SLOW_CALL
-            && !self.disk_stalled()
-        {
-            tokio::time::sleep(timeout - age).await;
-        }
-    }
-
-    /// The other members that can become leader.
-    fn other_voters(&self) -> Vec<(u64, PeerNode)> {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
-        let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let others = membership.nodes().filter(|(id, _)| **id != self.identity.member_id.0);
-        others.filter(|(id, _)| voters.contains(id)).map(|(id, node)| (*id, node.clone())).collect()
     }
 }
 

@@ -5,20 +5,55 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
-use crate::node::Shared;
+use crate::node::Waiters;
+use crate::node::auth::AuthState;
+use crate::node::health::divergence::DivergenceState;
 use crate::node::health::locks::LockLedger;
-use crate::node::proposals::calls::Answer;
+use crate::node::memory::Memory;
+use crate::node::proposals::calls::{Answer, Calls};
+use crate::node::reads::lock_list::LockLister;
+use crate::node::replica::Shared;
+use crate::node::session_changes::SessionChanges;
 use holdfast_replication::raft::applier::{Observed, Observer};
+use holdfast_replication::watch::Hub;
 use holdfast_state::machine::{Command, Effect, SessionAction, SessionCommand};
 use holdfast_state::types::MemberId;
 
+/// The state of the other parts that applied entries change. It exists before the parts do, which need Raft.
+#[derive(Clone)]
+pub(super) struct Recipients {
+    pub shared: Arc<Shared>,
+    pub calls: Arc<Calls>,
+    pub hub: Hub,
+    pub waiters: Arc<Waiters>,
+    pub sessions: Arc<SessionChanges>,
+    pub lock_lister: Arc<LockLister>,
+    pub locks: Arc<LockLedger>,
+    pub auth: Arc<AuthState>,
+    pub memory: Arc<Memory>,
+    pub divergence: Arc<DivergenceState>,
+    /// Notified when a lease may end earlier than expected.
+    pub lessor: Arc<Notify>,
+    /// Notified when there is compacted history to remove.
+    pub compacted: Arc<Notify>,
+}
+
 /// Passes each applied entry to the parts of the member that need it.
-pub(super) fn observer(
-    me: MemberId,
-    shared: Arc<Shared>,
-    compacted: Arc<Notify>,
-    locks: Arc<LockLedger>,
-) -> Observer {
+pub(super) fn observer(me: MemberId, recipients: Recipients) -> Observer {
+    let Recipients {
+        shared,
+        calls,
+        hub,
+        waiters,
+        sessions,
+        lock_lister,
+        locks,
+        auth,
+        memory,
+        divergence,
+        lessor,
+        compacted,
+    } = recipients;
     // Outcomes of local calls, held back until all commands of their log entry are applied.
     let mut outcomes = Vec::<(u64, Answer)>::new();
     Box::new(move |machine, applied| {
@@ -27,23 +62,23 @@ pub(super) fn observer(
             Observed::Entry { position, entry, outcome, is_last } => {
                 match &outcome.reply {
                     Ok(reply) => shared.meters.count(reply),
-                    Err(rejection) => shared.auth.on_rejection(rejection),
+                    Err(rejection) => auth.on_rejection(rejection),
                 }
                 locks.on_entry(machine, entry, &outcome);
-                shared.hub.publish(outcome.revision, &outcome.events);
-                shared.lock_lister.on_outcome(&outcome);
-                shared.waiters.on_effects(&outcome.effects, outcome.revision);
+                hub.publish(outcome.revision, &outcome.events);
+                lock_lister.on_outcome(&outcome);
+                waiters.on_effects(&outcome.effects, outcome.revision);
                 if let Command::ExpireRequests(requests) = &entry.command {
-                    shared.sessions.on_expiry(machine, requests);
+                    sessions.on_expiry(machine, requests);
                 }
-                shared.sessions.on_effects(&outcome.effects);
+                sessions.on_effects(&outcome.effects);
                 if outcome.effects.iter().any(|effect| matches!(effect, Effect::LeaseHeld { .. })) {
-                    shared.lessor.notify_one();
+                    lessor.notify_one();
                 }
                 match &entry.command {
                     Command::Compact { .. } | Command::DropTombstones => compacted.notify_one(),
                     // Leases may expire again.
-                    Command::Alarm(_) => shared.lessor.notify_one(),
+                    Command::Alarm(_) => lessor.notify_one(),
                     Command::RaiseVersion(_) => {
                         if shared.on_version(machine) && entry.origin.member == me {
                             let version = machine.version();
@@ -53,20 +88,20 @@ pub(super) fn observer(
                                 "the cluster version has risen: members of earlier releases can no longer participate"
                             );
                         }
-                        shared.lock_lister.restart();
+                        lock_lister.restart();
                     }
                     Command::PublishMember { .. } => {
                         shared.incarnation.set_applied(machine.incarnation());
                     }
                     Command::Auth(change) if outcome.reply.is_ok() => {
-                        shared.auth.on_change(machine, change);
+                        auth.on_change(machine, change);
                     }
                     Command::Session(SessionCommand {
                         lease,
                         action: SessionAction::Enter(_),
                         ..
                     }) => {
-                        shared.auth.on_request(machine, *lease);
+                        auth.on_request(machine, *lease);
                     }
                     _ => {}
                 }
@@ -96,21 +131,21 @@ pub(super) fn observer(
                 shared.on_membership(me, membership, machine);
                 locks.rebuild(machine);
                 // Before watchers are woken, because their users may have lost rights.
-                shared.auth.on_installed(machine);
-                shared.hub.reset();
-                shared.divergence.reset();
-                shared.waiters.on_installed();
-                shared.lock_lister.restart();
+                auth.on_installed(machine);
+                hub.reset();
+                divergence.reset();
+                waiters.on_installed();
+                lock_lister.restart();
                 shared.on_version(machine);
                 shared.incarnation.set_applied(machine.incarnation());
-                shared.calls.fail_sent();
+                calls.fail_sent();
                 // The state may contain compacted history that is not removed yet.
                 compacted.notify_one();
                 position
             }
         };
-        shared.memory.record(machine);
-        shared.divergence.record(position.index, machine.digest());
+        memory.record(machine);
+        divergence.record(position.index, machine.digest());
         // Usually there are no receivers. Skip the notification then, because it is not free.
         shared.applied.send_if_modified(|applied| {
             *applied = position.index;
@@ -119,7 +154,7 @@ pub(super) fn observer(
         // Answer only after the index is published. The caller may pass the index to other members as
         // applied.
         for (call, outcome) in outcomes.drain(..) {
-            shared.calls.answer(call, outcome);
+            calls.answer(call, outcome);
         }
         shared.role.on_applied(position.term, machine.now());
     })
@@ -138,8 +173,28 @@ mod tests {
     use holdfast_state::storage::Batch;
     use holdfast_state::types::Timestamp;
 
-    fn ledger(machine: &Machine) -> Arc<LockLedger> {
-        Arc::new(LockLedger::new(Origin::default(), &[], machine))
+    fn recipients(me: MemberId, machine: &Machine) -> Recipients {
+        let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
+        Recipients {
+            shared: Arc::new(Shared::new(
+                me,
+                machine,
+                &RaftState::default(),
+                &clock,
+                Arc::default(),
+            )),
+            calls: Arc::default(),
+            hub: Hub::new(machine.store()),
+            waiters: Arc::default(),
+            sessions: Arc::default(),
+            lock_lister: Arc::default(),
+            locks: Arc::new(LockLedger::new(Origin::default(), &[], machine)),
+            auth: Arc::new(AuthState::new(AuthSettings::default(), clock, machine)),
+            memory: Arc::default(),
+            divergence: Arc::default(),
+            lessor: Arc::default(),
+            compacted: Arc::default(),
+        }
     }
 
     /// A reader that waits for the entry must see all of it, and a caller may pass the entry's index to
@@ -147,21 +202,12 @@ mod tests {
     #[test]
     fn an_entry_of_several_commands_counts_as_applied_after_the_last() {
         let (me, mut machine) = (MemberId(1), Machine::new());
-        let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
-        let (state, auth) = (RaftState::default(), AuthSettings::default());
-        let shared = Arc::new(Shared::new(
-            me,
-            &machine,
-            &state,
-            &clock,
-            auth,
-            Arc::default(),
-            Arc::default(),
-        ));
-        let mut observer = observer(me, shared.clone(), Arc::default(), ledger(&machine));
+        let recipients = recipients(me, &machine);
+        let Recipients { shared, calls, .. } = recipients.clone();
+        let mut observer = observer(me, recipients);
         let position = Position { term: 1, index: 7 };
         let applied = shared.applied.subscribe();
-        let mut answer = shared.calls.open(3, Default::default(), None, None).expect("a call");
+        let mut answer = calls.open(3, Default::default(), None, None).expect("a call");
         for is_last in [false, true] {
             let origin = Origin { member: me, call: if is_last { 4 } else { 3 } };
             let entry =
@@ -177,12 +223,9 @@ mod tests {
     #[test]
     fn compacted_history_that_comes_with_a_state_is_removed() {
         let (me, machine) = (MemberId(1), Machine::new());
-        let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
-        let (state, auth) = (RaftState::default(), AuthSettings::default());
-        let shared =
-            Shared::new(me, &machine, &state, &clock, auth, Arc::default(), Arc::default());
-        let compacted = Arc::new(Notify::new());
-        let mut observer = observer(me, Arc::new(shared), compacted.clone(), ledger(&machine));
+        let recipients = recipients(me, &machine);
+        let compacted = recipients.compacted.clone();
+        let mut observer = observer(me, recipients);
         let position = Position { term: 1, index: 7 };
         observer(&machine, Observed::Other { position, membership: None });
         assert!(compacted.notified().now_or_never().is_none());

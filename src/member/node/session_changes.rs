@@ -72,7 +72,7 @@ impl Inbox {
 impl Node {
     /// Collects the changes from now on. It misses those of an installed snapshot, which a leader never receives.
     pub(crate) fn changed_requests(&self, lease: LeaseId) -> ChangedRequests<'_> {
-        let all = &self.shared.sessions;
+        let all = &self.sessions;
         let key = (lease, all.next_number.fetch_add(1, Ordering::Relaxed));
         let inbox = Arc::<Inbox>::default();
         locked(&all.streams).insert(key, inbox.clone());

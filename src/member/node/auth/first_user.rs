@@ -6,12 +6,13 @@
 
 use std::time::Duration;
 
-use crate::node::{Failure, Node};
+use super::Logins;
+use crate::node::Failure;
 use holdfast_state::machine::{AuthChange, AuthRejection, Command, PasswordHash, ROOT, Rejection};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-impl Node {
+impl Logins {
     /// Tries until it is done.
     pub(in crate::node) async fn create_root(&self, hash: &PasswordHash) {
         let mut was_missing = false;
@@ -24,7 +25,7 @@ impl Node {
     /// Several members may run this at once. Each step is harmless twice, and refused once authentication is on.
     async fn try_root(&self, hash: &PasswordHash, was_missing: &mut bool) -> Result<(), Failure> {
         let root = || ROOT.to_owned();
-        self.read_barrier().await?;
+        self.reader.read_barrier().await?;
         *was_missing |= self.auth().user(ROOT).is_none();
         for change in [
             AuthChange::UserAdd { name: root(), password_hash: Some(hash.clone()) },
@@ -34,7 +35,7 @@ impl Node {
             AuthChange::UserGrantRole { user: root(), role: root() },
             AuthChange::Enable,
         ] {
-            let has_served = self.members().iter().any(|it| !it.client_urls.is_empty());
+            let has_served = self.replica.members().iter().any(|it| !it.client_urls.is_empty());
             if self.auth_enabled() {
                 break;
             } else if has_served && !*was_missing {
@@ -44,7 +45,7 @@ impl Node {
                 );
                 break;
             }
-            match self.propose(None, Command::Auth(change)).await {
+            match self.proposer.propose(None, Command::Auth(change)).await {
                 Ok(_)
                 | Err(Failure::Rejected(Rejection::Auth(
                     AuthRejection::UserExists | AuthRejection::RoleExists,

@@ -1,5 +1,5 @@
 //! Checks and hashes passwords, and issues tokens. Every password that a client presents goes through
-//! [`Node::caller_by_password`].
+//! [`Logins::caller_by_password`].
 
 use std::net::SocketAddr;
 
@@ -8,8 +8,8 @@ use futures::channel::oneshot;
 use tokio::time::Instant;
 
 use super::passwords::{AccountName, Fingerprint, Lookup, Source};
-use super::{Caller, Proof, hash_token, old_revision_error};
-use crate::node::{Failure, Node, locked, until_true};
+use super::{Caller, Logins, Proof, hash_token, old_revision_error};
+use crate::node::{Failure, locked, until_true};
 use holdfast_replication::fair::{self, Resource};
 use holdfast_replication::payer::Standing;
 use holdfast_state::clock::Entropy;
@@ -74,30 +74,31 @@ impl Attempt<'_> {
     }
 }
 
-impl Node {
+impl Logins {
     /// Verifies the password, and issues a token.
     pub async fn log_in(&self, name: &str, password: String) -> Result<String, LoginFailure> {
         self.log_in_from(None, name, &password).await
     }
 
-    /// As [`Node::log_in`], for the caller at the address `client`.
+    /// As [`Logins::log_in`], for the caller at the address `client`.
     pub async fn log_in_from(
         &self,
         client: Option<SocketAddr>,
         name: &str,
         password: &str,
     ) -> Result<String, LoginFailure> {
-        self.read_barrier().await.map_err(LoginFailure::Failed)?;
-        let deadline = Instant::now() + self.limits.call_timeout;
+        self.reader.read_barrier().await.map_err(LoginFailure::Failed)?;
+        let deadline = Instant::now() + self.replica.limits.call_timeout;
         while Instant::now() < deadline {
             let caller = self.caller_by_password(client, None, name, password).await?;
             let is_old = caller.has_used_old_password();
             let auth_revision = caller.auth.ok_or_else(disabled_error)?.revision();
-            if let Some(jwt) = &self.shared.auth.settings.jwt {
-                let token = jwt.sign_login(name, auth_revision, is_old, self.clock.wall_ms());
+            if let Some(jwt) = &self.state.settings.jwt {
+                let token =
+                    jwt.sign_login(name, auth_revision, is_old, self.replica.clock.wall_ms());
                 return token.ok_or(LoginFailure::CannotSign);
             }
-            let random = || self.entropy.random_u64();
+            let random = || self.replica.entropy.random_u64();
             let random = format!("{:016x}{:016x}", random(), random());
             let token_sha256 = hash_token(&random);
             let user = name.to_owned();
@@ -107,8 +108,8 @@ impl Node {
                 }
                 false => AuthChange::Authenticate { user, token_sha256, auth_revision },
             };
-            match self.propose(Some(Principal::Server), Command::Auth(proof)).await {
-                Ok(_) => return Ok(format!("{random}.{}", self.applied_index())),
+            match self.proposer.propose(Some(Principal::Server), Command::Auth(proof)).await {
+                Ok(_) => return Ok(format!("{random}.{}", self.replica.applied_index())),
                 Err(failure) if failure == old_revision_error() => {}
                 Err(failure) => return Err(LoginFailure::Failed(failure)),
             }
@@ -136,7 +137,7 @@ impl Node {
         let caller = tokio::select! {
             biased;
             caller = self.verify(attempt) => caller?,
-            () = self.call_timeout() => return Err(LoginFailure::Failed(Failure::TimedOut)),
+            () = self.replica.call_timeout() => return Err(LoginFailure::Failed(Failure::TimedOut)),
         };
         if caller.has_used_old_password() {
             attempt.log_old_password();
@@ -150,8 +151,7 @@ impl Node {
             let hashes = self.stored_hashes(attempt)?;
             let account = hashes.first().map(|_| attempt.name.to_owned());
             let login = self.fingerprint(attempt, &hashes);
-            let found =
-                locked(&self.shared.auth.passwords).look_up(&account, login, attempt.source);
+            let found = locked(&self.state.passwords).look_up(&account, login, attempt.source);
             if account.is_some() && !matches!(found, Lookup::Hit(_)) {
                 // Not the user's own share, because the password may be wrong. Holders do not queue behind guesses.
                 let standing =
@@ -191,14 +191,15 @@ impl Node {
             return Err(LoginFailure::Passwordless);
         }
         // After an outage, the leader may not have ended it yet.
-        let old = user.old_password.iter().filter(|old| !old.is_due(self.clock.wall_ms()));
+        let old = user.old_password.iter().filter(|old| !old.is_due(self.replica.clock.wall_ms()));
         Ok(user.password_hash.iter().chain(old.map(|old| &old.hash)).cloned().collect())
     }
 
     /// Its key is secret, so the time of a comparison reveals nothing about a password.
     fn fingerprint(&self, attempt: Attempt<'_>, hashes: &[PasswordHash]) -> Fingerprint {
-        let new_key = || hmac::Key::new(hmac::HMAC_SHA256, &random_bytes(self.entropy.as_ref()));
-        let key = self.shared.auth.fingerprint_key.get_or_init(new_key);
+        let new_key =
+            || hmac::Key::new(hmac::HMAC_SHA256, &random_bytes(self.replica.entropy.as_ref()));
+        let key = self.state.fingerprint_key.get_or_init(new_key);
         let mut context = hmac::Context::with_key(key);
         let hashes = hashes.iter().map(|hash| hash.0.as_bytes());
         for part in hashes.chain([attempt.name.as_bytes(), attempt.password]) {
@@ -217,20 +218,21 @@ impl Node {
         login: Fingerprint,
         verdict: oneshot::Sender<Option<PasswordHash>>,
     ) {
-        let (shared, mut stopping) = (self.shared.clone(), self.stopping());
-        let cost = shared.auth.settings.bcrypt_cost;
+        let (state, mut stopping) = (self.state.clone(), self.replica.stopping());
+        let cost = state.settings.bcrypt_cost;
         let password = attempt.password.to_vec();
-        let check = run_bcrypt(self.is_simulated, move || matching_hash(&password, hashes, cost));
+        let check =
+            run_bcrypt(self.replica.is_simulated, move || matching_hash(&password, hashes, cost));
         let log_refusal = attempt.refusal_log();
-        self.spawn(async move {
+        self.replica.spawn(async move {
             let checked = tokio::select! {
                 biased;
                 () = until_true(&mut stopping) => Err(Failure::Stopping),
                 checked = check => checked,
             };
             // Locked first, so that a change of the password either shows here or removes the entry afterwards.
-            let mut passwords = locked(&shared.auth.passwords);
-            let auth = shared.auth.table.load();
+            let mut passwords = locked(&state.passwords);
+            let auth = state.table.load();
             let is_valid = |hash: &PasswordHash| {
                 account.as_ref().is_some_and(|name| has_password(&auth, name, hash))
             };
@@ -250,14 +252,14 @@ impl Node {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(PasswordFailure::TooLong { max_bytes: MAX_PASSWORD_BYTES });
         }
-        let cost = self.shared.auth.settings.bcrypt_cost;
-        let salt = random_bytes(self.entropy.as_ref());
-        let hashed = run_bcrypt(self.is_simulated, move || {
+        let cost = self.state.settings.bcrypt_cost;
+        let salt = random_bytes(self.replica.entropy.as_ref());
+        let hashed = run_bcrypt(self.replica.is_simulated, move || {
             let hash = bcrypt::hash_with_salt(password.as_bytes(), cost, salt);
             // The same version as etcd.
             hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA))
         });
-        let hash = self.with_timeout(hashed).await.map_err(PasswordFailure::Failed)?;
+        let hash = self.replica.with_timeout(hashed).await.map_err(PasswordFailure::Failed)?;
         Ok(PasswordHash(hash.expect("the cost is within bcrypt's range")))
     }
 
@@ -265,15 +267,14 @@ impl Node {
     pub async fn is_password_of(&self, name: &str, password: String) -> Result<bool, Failure> {
         let hashes =
             Vec::from_iter(self.auth().user(name).and_then(|user| user.password_hash.clone()));
-        let cost = self.shared.auth.settings.bcrypt_cost;
+        let cost = self.state.settings.bcrypt_cost;
         let check = move || matching_hash(password.as_bytes(), hashes, cost).is_some();
-        self.with_timeout(run_bcrypt(self.is_simulated, check)).await
+        self.replica.with_timeout(run_bcrypt(self.replica.is_simulated, check)).await
     }
 
     /// For tests: how many checks with bcrypt this member has begun.
-    #[doc(hidden)]
     pub fn password_checks(&self) -> usize {
-        locked(&self.shared.auth.passwords).misses
+        locked(&self.state.passwords).misses
     }
 }
 

@@ -46,7 +46,10 @@ pub use self::login::{LoginFailure, PasswordFailure};
 use self::pacing::Pacer;
 use self::passwords::Passwords;
 use self::tokens::{MAX_TOKENS, TokenHash, Tokens, hash_token};
-use super::{Failure, Node, locked};
+use super::{Failure, locked};
+use crate::node::proposals::propose::Proposer;
+use crate::node::reads::read_index::Reader;
+use crate::node::replica::Replica;
 use holdfast_replication::fair;
 use holdfast_replication::payer::{Payer, Standing};
 use holdfast_state::clock::Clock;
@@ -196,7 +199,12 @@ impl AuthState {
         }
     }
 
-    fn is_enabled(&self) -> bool {
+    /// Users and roles, as applied here.
+    pub fn table(&self) -> Arc<Auth> {
+        self.table.load_full()
+    }
+
+    pub fn is_enabled(&self) -> bool {
         self.enabled.load(Ordering::Acquire)
     }
 }
@@ -289,7 +297,24 @@ fn standing(auth: &Auth, name: &str) -> Standing {
     if is_root { Standing::Administrator } else { Standing::User }
 }
 
-impl Node {
+/// Logs users in, authenticates callers, and proposes commands in their name.
+pub(super) struct Logins {
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    proposer: Arc<Proposer>,
+    state: Arc<AuthState>,
+}
+
+impl Logins {
+    pub fn new(
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        proposer: Arc<Proposer>,
+        state: Arc<AuthState>,
+    ) -> Logins {
+        Logins { replica, reader, proposer, state }
+    }
+
     /// Counts the current connection for the user of the session that it has attached. Returns whether that exists here.
     pub fn charge_user_of_session(&self, lease: LeaseId) -> bool {
         let Some(name) = self.session_user(lease) else { return false };
@@ -299,12 +324,12 @@ impl Node {
 
     /// Whether authentication is enabled, as of the newest entry applied here.
     pub fn auth_enabled(&self) -> bool {
-        self.shared.auth.is_enabled()
+        self.state.is_enabled()
     }
 
     /// Users and roles, as applied here.
     pub fn auth(&self) -> Arc<Auth> {
-        self.shared.auth.table.load_full()
+        self.state.table()
     }
 
     /// Authenticates the caller. Waits if its token is not stored here yet.
@@ -323,34 +348,34 @@ impl Node {
         _ = self.catch_up_with_token(token).await;
     }
 
-    /// After an error of [`Node::read_barrier`] the token may be valid, and another member may accept it.
+    /// After an error of [`Reader::read_barrier`] the token may be valid, and another member may accept it.
     pub async fn catch_up_with_token(&self, token: Option<&str>) -> Result<(), Failure> {
         let Some(token) = token else { return Ok(()) };
         if mutant::is("token-ignored-before-enable") && !self.auth_enabled() {
             return Ok(());
         }
-        if let Some(jwt) = &self.shared.auth.settings.jwt
+        if let Some(jwt) = &self.state.settings.jwt
             && !self.auth_enabled()
-            && let Some(bearer) = jwt.bearer(token, self.clock.wall_ms())
+            && let Some(bearer) = jwt.bearer(token, self.replica.clock.wall_ms())
             // AuthDisable raises the revision, so this token stems from an AuthEnable that is not applied here.
             && bearer.auth_revision >= self.auth().revision()
         {
-            return self.read_barrier().await;
+            return self.reader.read_barrier().await;
         }
         let index = token.rsplit_once('.').and_then(|(_, index)| index.parse().ok());
         if let Some(index) = index
-            && index > self.applied_index()
+            && index > self.replica.applied_index()
         {
             return tokio::select! {
                 biased;
-                applied = self.wait_applied(index) => applied,
-                caught_up = self.read_barrier() => caught_up,
+                applied = self.replica.wait_applied(index) => applied,
+                caught_up = self.reader.read_barrier() => caught_up,
             };
         }
         Ok(())
     }
 
-    /// Like [`Node::caller`], without waiting.
+    /// Like [`Logins::caller`], without waiting.
     pub fn caller_now(&self, credentials: Credentials<'_>) -> Result<Caller, Failure> {
         let token = credentials.token.filter(|token| !token.is_empty());
         let certified = credentials.certified.filter(|_| token.is_none());
@@ -359,13 +384,13 @@ impl Node {
             // Unlike a token, a certificate does not show that this member is behind. It is kept for that case.
             return Ok(Caller { proof: certificate, ..Caller::default() });
         }
-        self.caller_with(match (token, &self.shared.auth.settings.jwt) {
+        self.caller_with(match (token, &self.state.settings.jwt) {
             (None, _) => certificate,
             (Some(token), _) if token.starts_with(vouchers::PREFIX) => {
                 Some(self.redeem(token).ok_or(Failure::InvalidToken)?)
             }
             (Some(token), Some(jwt)) => {
-                let bearer = jwt.bearer(token, self.clock.wall_ms());
+                let bearer = jwt.bearer(token, self.replica.clock.wall_ms());
                 Some(Proof::Signed(bearer.ok_or(Failure::InvalidToken)?))
             }
             (Some(token), None) => {
@@ -387,8 +412,8 @@ impl Node {
         };
         let name = match &proof {
             Proof::Token(token) => {
-                let state = &self.shared.auth;
-                let (now, ttl) = (self.clock.monotonic(), state.settings.token_ttl);
+                let state = &self.state;
+                let (now, ttl) = (self.replica.clock.monotonic(), state.settings.token_ttl);
                 let user = locked(&state.tokens).use_token(token, now, ttl);
                 user.ok_or(Failure::InvalidToken)?
             }
@@ -418,7 +443,7 @@ impl Node {
         let unchanged = match &caller.auth {
             None => !self.auth_enabled(),
             Some(then) => {
-                let now = self.shared.auth.table.load();
+                let now = self.state.table.load();
                 let is_same_user = |name| then.user(name) == now.user(name);
                 then.revision() == now.revision() || caller.user().is_some_and(is_same_user)
             }
@@ -431,7 +456,7 @@ impl Node {
         if caller.auth.is_none() {
             return Ok(());
         }
-        Ok(caller.access()?.lease(right, self.machine().leases(), id)?)
+        Ok(caller.access()?.lease(right, self.replica.machine().leases(), id)?)
     }
 }
 

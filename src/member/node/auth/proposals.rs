@@ -11,13 +11,13 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 
-use super::{Caller, Proof, old_revision_error};
-use crate::node::{Applied, Failure, Node};
+use super::{AuthState, Caller, Logins, Proof, old_revision_error};
+use crate::node::{Applied, Failure};
 use holdfast_state::machine::{AuthChange, AuthRejection, Command, Principal, Rejection};
 use holdfast_state::mutant;
 
-impl Node {
-    /// Like [`Node::propose`], in the name of a client.
+impl Logins {
+    /// Like [`Proposer::propose`](crate::node::Proposer::propose), in the name of a client.
     ///
     /// # Errors
     ///
@@ -28,23 +28,23 @@ impl Node {
         command: Command,
     ) -> Result<Applied, Failure> {
         if caller.proof.is_none() {
-            return self.propose(None, command).await;
+            return self.proposer.propose(None, command).await;
         }
         let mut first_repeated_at = None;
         loop {
-            match self.propose(caller.principal.take(), command.clone()).await {
+            match self.proposer.propose(caller.principal.take(), command.clone()).await {
                 Err(failure) if caller.is_outdated_by(&failure) => {}
                 other => return other,
             }
             caller = self.caller_with(caller.proof)?;
             let first_repeated_at = first_repeated_at.get_or_insert_with(Instant::now);
-            if first_repeated_at.elapsed() >= self.limits.call_timeout {
+            if first_repeated_at.elapsed() >= self.replica.limits.call_timeout {
                 return Err(Failure::TooManyRequests);
             }
         }
     }
 
-    /// Like [`Node::propose_for`], without a timeout.
+    /// Like [`Logins::propose_for`], without a timeout.
     pub async fn propose_untimed_for(
         &self,
         caller: &Caller,
@@ -52,7 +52,7 @@ impl Node {
     ) -> Result<Applied, Failure> {
         let mut caller = caller.clone();
         loop {
-            match self.propose_untimed(caller.principal.take(), command.clone()).await {
+            match self.proposer.propose_untimed(caller.principal.take(), command.clone()).await {
                 Err(failure) if caller.is_outdated_by(&failure) => {}
                 other => return other,
             }
@@ -60,7 +60,7 @@ impl Node {
         }
     }
 
-    /// Like [`Node::propose_for`], for a change of users or roles.
+    /// Like [`Logins::propose_for`], for a change of users or roles.
     ///
     /// # Errors
     ///
@@ -74,7 +74,7 @@ impl Node {
         if caller.check_admin().is_err() {
             return self.propose_for(caller, Command::Auth(change)).await;
         }
-        let turn = tokio::time::timeout(self.limits.call_timeout, self.shared.auth.pacer.turn());
+        let turn = tokio::time::timeout(self.replica.limits.call_timeout, self.state.pacer.turn());
         let _turn = turn.await.map_err(|_| Failure::TooManyRequests)?;
         // The login may have ended during the wait. A signed token is not checked again, because each change voids it.
         let caller = match caller.proof {
@@ -83,14 +83,15 @@ impl Node {
         };
         self.propose_for(caller, Command::Auth(change)).await
     }
+}
 
+impl AuthState {
     /// `principal` at the latest revision of users and roles, if its login is certain to be valid there.
     pub(in crate::node) fn refreshed(&self, mut principal: Option<Principal>) -> Option<Principal> {
         if let Some(Principal::User { auth_revision, .. }) = &mut principal {
-            let state = &self.shared.auth;
             // Read in the opposite order of their writes.
-            let latest = state.table.load().revision();
-            let mut logins_ended_at = state.logins_ended_at.load(Ordering::SeqCst);
+            let latest = self.table.load().revision();
+            let mut logins_ended_at = self.logins_ended_at.load(Ordering::SeqCst);
             if mutant::is("ended-login-refreshed") {
                 logins_ended_at = 0;
             }

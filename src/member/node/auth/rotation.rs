@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Caller, Proof};
-use crate::node::{Failure, Node};
+use super::{Caller, Logins, Proof};
+use crate::node::Failure;
 use holdfast_replication::fair::{self, Resource};
 use holdfast_state::machine::{AuthChange, Command, Principal};
 use holdfast_state::types::CHANGE;
@@ -22,15 +22,15 @@ impl Caller {
     }
 }
 
-impl Node {
+impl Logins {
     /// The deadline of a password that is kept for at least `seconds` from now, in seconds since the Unix epoch.
     pub fn password_deadline(&self, seconds: u64) -> u64 {
-        self.clock.wall_ms().div_ceil(1_000) + seconds
+        self.replica.clock.wall_ms().div_ceil(1_000) + seconds
     }
 
     /// Ends the old passwords whose deadline has passed. The leader calls this regularly.
     pub(in crate::node) async fn end_old_passwords(&self) {
-        let (auth, now_ms) = (self.auth(), self.clock.wall_ms());
+        let (auth, now_ms) = (self.auth(), self.replica.clock.wall_ms());
         let due = auth.users().filter_map(|(name, user)| {
             let old = user.old_password.as_ref().filter(|old| old.is_due(now_ms))?;
             Some((name.to_owned(), old.replaced_at))
@@ -38,8 +38,8 @@ impl Node {
         for (name, replaced_at) in Vec::from_iter(due) {
             let account = escaped(name.as_bytes());
             let end = Command::Auth(AuthChange::UserEndOldPassword { name, replaced_at });
-            let _turn = self.shared.auth.pacer.turn().await;
-            if let Err(failure) = self.propose(Some(Principal::Server), end).await {
+            let _turn = self.state.pacer.turn().await;
+            if let Err(failure) = self.proposer.propose(Some(Principal::Server), end).await {
                 tracing::debug!(%failure, account, "an old password is not ended yet");
                 return;
             }
@@ -52,7 +52,7 @@ impl Node {
         if self.auth().users().all(|(_, user)| user.old_password.is_none()) {
             return Ok(BTreeMap::new());
         }
-        let count = self.machine().old_logins();
+        let count = self.replica.machine().old_logins();
         fair::on_thread(Resource::Reading, count).await.map_err(|_| Failure::Stopping)
     }
 }

@@ -4,14 +4,14 @@
 //! have to log in at once. Instead a session stores the hash of its last token, which is good for all of its commands
 //! as long as the session lasts, and for nothing else.
 
-use super::{AuthState, Caller, Credentials, Proof, TokenHash, hash_token};
-use crate::node::{Failure, Node, locked};
+use super::{AuthState, Caller, Credentials, Logins, Proof, TokenHash, hash_token};
+use crate::node::{Failure, locked};
 use holdfast_state::machine::{ACCOUNTS_SINCE, LASTING_SESSIONS_SINCE, Machine, SessionAction};
 use holdfast_state::mutant;
 use holdfast_state::types::LeaseId;
 
-impl Node {
-    /// As [`Node::caller_now`], for a command or a renewal of the session on `lease`.
+impl Logins {
+    /// As [`Logins::caller_now`], for a command or a renewal of the session on `lease`.
     pub fn session_caller(
         &self,
         credentials: Credentials<'_>,
@@ -23,25 +23,22 @@ impl Node {
     }
 
     /// What makes the session on `lease` remember the token in `credentials`, if it should and does not yet.
-    pub(crate) fn new_login(
-        &self,
-        credentials: Credentials<'_>,
-        lease: LeaseId,
-    ) -> Option<SessionAction> {
-        let token = self.token_hash(credentials).filter(|_| self.supports(LASTING_SESSIONS_SINCE));
+    pub fn new_login(&self, credentials: Credentials<'_>, lease: LeaseId) -> Option<SessionAction> {
+        let token =
+            self.token_hash(credentials).filter(|_| self.replica.supports(LASTING_SESSIONS_SINCE));
         let token_sha256 = token.filter(|token| self.remembered_user(lease, token).is_none())?;
-        let auth_revision = match &self.shared.auth.settings.jwt {
-            Some(jwt) => jwt.password_revision(credentials.token?, self.clock.wall_ms()),
-            None => locked(&self.shared.auth.tokens).auth_revision(&token_sha256),
+        let auth_revision = match &self.state.settings.jwt {
+            Some(jwt) => jwt.password_revision(credentials.token?, self.replica.clock.wall_ms()),
+            None => locked(&self.state.tokens).auth_revision(&token_sha256),
         };
-        Some(match auth_revision.filter(|_| self.supports(ACCOUNTS_SINCE)) {
+        Some(match auth_revision.filter(|_| self.replica.supports(ACCOUNTS_SINCE)) {
             Some(auth_revision) => SessionAction::RememberLoginAt { token_sha256, auth_revision },
             None => SessionAction::RememberLogin { token_sha256 },
         })
     }
 
     pub(super) fn remembered_user(&self, lease: LeaseId, token: &TokenHash) -> Option<String> {
-        let machine = self.machine();
+        let machine = self.replica.machine();
         let (remembered, user) = machine.session_login(lease)?;
         if mutant::is("any-token-attaches") {
             return Some(user.to_owned());
@@ -50,9 +47,8 @@ impl Node {
     }
 
     /// For tests: forgets all tokens, as if they had expired.
-    #[doc(hidden)]
     pub fn expire_tokens(&self) {
-        *locked(&self.shared.auth.tokens) = Default::default();
+        *locked(&self.state.tokens) = Default::default();
     }
 
     /// `None` also for a signed token that has expired.
@@ -61,10 +57,15 @@ impl Node {
         if mutant::is("session-outlasts-exp") {
             return Some(hash_token(token.rsplit_once('.')?.0));
         }
-        if let Some(jwt) = &self.shared.auth.settings.jwt {
-            jwt.bearer(token, self.clock.wall_ms())?;
+        if let Some(jwt) = &self.state.settings.jwt {
+            jwt.bearer(token, self.replica.clock.wall_ms())?;
         }
         Some(hash_token(token.rsplit_once('.')?.0))
+    }
+
+    /// `None` if the lease has no session.
+    pub fn session_user(&self, lease: LeaseId) -> Option<String> {
+        self.replica.machine().session(lease).map(|session| session.user.clone())
     }
 }
 

@@ -2,12 +2,12 @@
 
 use tokio::sync::watch;
 
-use super::{Caller, Proof};
-use crate::node::{Failure, Node, locked};
+use super::{Caller, Logins, Proof};
+use crate::node::{Failure, locked};
 use holdfast_state::machine::{AuthRejection, Principal, Rejection};
 
 impl Caller {
-    /// The user to keep for [`Node::present_rights`].
+    /// The user to keep for [`Logins::present_rights`].
     pub fn stream_user(&self) -> Option<Principal> {
         match &self.proof {
             // A certificate stands for any user of its name, also for a later one.
@@ -19,10 +19,10 @@ impl Caller {
     }
 }
 
-impl Node {
+impl Logins {
     /// Changes whenever a caller may have lost a right, before any later entry is applied.
     pub fn revocations(&self) -> watch::Receiver<()> {
-        self.shared.auth.revocations.subscribe()
+        self.state.revocations.subscribe()
     }
 
     /// The rights that `user` has now.
@@ -34,7 +34,7 @@ impl Node {
         let auth = self.auth();
         let mut principal = user.cloned().filter(|_| auth.is_enabled());
         if let Some(Principal::User { name, auth_revision }) = &mut principal {
-            let added_at = locked(&self.shared.auth.users_added_at).get(name).copied();
+            let added_at = locked(&self.state.users_added_at).get(name).copied();
             if added_at > Some(*auth_revision) {
                 return Err(Rejection::from(AuthRejection::PermissionDenied).into());
             }

@@ -9,27 +9,26 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::login::random_bytes;
-use super::{Caller, Proof};
-use crate::node::Node;
+use super::{Caller, Logins, Proof};
 use holdfast_state::machine::PasswordHash;
 
 /// No other token has a colon.
 pub(super) const PREFIX: &str = "voucher:";
 
-impl Node {
+impl Logins {
     /// A token that stands for `caller` on this member. `None` unless it has logged in with a password.
-    #[doc(hidden)]
     pub fn voucher(&self, caller: &Caller) -> Option<String> {
         let Some(Proof::Password(name, hash)) = &caller.proof else { return None };
-        let new_key = || hmac::Key::new(hmac::HMAC_SHA256, &random_bytes(self.entropy.as_ref()));
-        let key = self.shared.auth.voucher_key.get_or_init(new_key);
+        let new_key =
+            || hmac::Key::new(hmac::HMAC_SHA256, &random_bytes(self.replica.entropy.as_ref()));
+        let key = self.state.voucher_key.get_or_init(new_key);
         let mac = URL_SAFE_NO_PAD.encode(hmac::sign(key, &signed_bytes(name, hash)));
         Some(format!("{PREFIX}{}:{mac}", URL_SAFE_NO_PAD.encode(name)))
     }
 
     /// `None` if this member has not issued `voucher`, or its user no longer has that password.
     pub(super) fn redeem(&self, voucher: &str) -> Option<Proof> {
-        let key = self.shared.auth.voucher_key.get()?;
+        let key = self.state.voucher_key.get()?;
         let (name, mac) = voucher.strip_prefix(PREFIX)?.split_once(':')?;
         let name = String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?;
         let mac = URL_SAFE_NO_PAD.decode(mac).ok()?;

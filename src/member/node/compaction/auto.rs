@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::{Failure, Node, until_true};
+use crate::node::proposals::propose::Proposer;
+use crate::node::replica::Replica;
+use crate::node::{Failure, until_true};
 use holdfast_state::machine::{Command, Principal, Rejection};
 
 /// For long retention periods, the time between two compactions.
@@ -114,23 +116,37 @@ fn interval(retention: Duration) -> Duration {
     retention.min(MAX_INTERVAL)
 }
 
-impl Node {
+/// Compacts the key history on a schedule.
+pub(in crate::node) struct AutoCompactor {
+    replica: Arc<Replica>,
+    proposer: Arc<Proposer>,
+}
+
+impl AutoCompactor {
+    pub fn new(replica: Arc<Replica>, proposer: Arc<Proposer>) -> AutoCompactor {
+        AutoCompactor { replica, proposer }
+    }
+
     /// Compacts according to the schedule while this member leads. Runs as long as the member.
     pub(in crate::node) async fn run_auto_compaction(self: Arc<Self>, mode: AutoCompaction) {
-        let mut schedule = Schedule::new(mode, self.clock.monotonic());
-        let mut stopping = self.stopping.subscribe();
+        let mut schedule = Schedule::new(mode, self.replica.clock.monotonic());
+        let mut stopping = self.replica.stopping();
         loop {
-            schedule.record(self.store.revision());
+            schedule.record(self.replica.store.revision());
             tokio::select! {
                 () = tokio::time::sleep(schedule.pause()) => {}
                 () = until_true(&mut stopping) => return,
             }
-            if self.role().leading.is_none() {
+            if self.replica.role().leading.is_none() {
                 continue;
             }
-            let now = self.clock.monotonic();
-            let Some(revision) = schedule.due(now, self.store.revision()) else { continue };
-            match self.propose(Some(Principal::Server), Command::Compact { revision }).await {
+            let now = self.replica.clock.monotonic();
+            let Some(revision) = schedule.due(now, self.replica.store.revision()) else { continue };
+            match self
+                .proposer
+                .propose(Some(Principal::Server), Command::Compact { revision })
+                .await
+            {
                 Ok(_) => {
                     tracing::info!(revision, retention = ?mode, "compacted");
                     schedule.done(now, revision);

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::node::{Node, until_true};
+use super::Compactor;
+use crate::node::until_true;
 use holdfast_replication::raft::applier::{Applier, ScrubProgress};
 use holdfast_state::machine::Turnover;
 use holdfast_state::metrics::request_memory_return;
@@ -56,20 +57,20 @@ impl Arrears {
     }
 }
 
-impl Node {
+impl Compactor {
     /// Removes compacted history whenever `wanted` is notified. Runs as long as the member.
     pub(in crate::node) async fn remove_compacted_history(self: Arc<Self>, wanted: Arc<Notify>) {
-        let mut stopping = self.stopping.subscribe();
+        let mut stopping = self.replica.stopping();
         loop {
             tokio::select! {
                 () = wanted.notified() => {}
                 () = until_true(&mut stopping) => return,
             }
-            let _removing = self.meters().removing_history.enter();
+            let _removing = self.replica.meters().removing_history.enter();
             let (mut arrears, mut speed_up, mut stored_bytes) = (Arrears::default(), 1, 0);
             loop {
-                let (batch, clock) = (SCRUB_BATCH * speed_up as usize, self.clock.clone());
-                let step = self.raft.with_state_machine(move |applier: &mut Applier| {
+                let (batch, clock) = (SCRUB_BATCH * speed_up as usize, self.replica.clock.clone());
+                let step = self.replica.raft.with_state_machine(move |applier: &mut Applier| {
                     Box::pin(async move {
                         let started_at = clock.monotonic();
                         let step = applier.scrub(batch).await;
@@ -93,15 +94,15 @@ impl Node {
                 }
                 if turnover.scanned_bytes.abs_diff(stored_bytes) >= SCRUB_UNSTORED_BYTES {
                     stored_bytes = turnover.scanned_bytes;
-                    if self.writer.inspect(|_| ()).await.is_err() {
+                    if self.replica.writer.inspect(|_| ()).await.is_err() {
                         return;
                     }
                 }
                 // The state writer takes about as long as the applier.
                 let took = (2 * took).clamp(SCRUB_STEPS.0, SCRUB_STEPS.1) / speed_up;
-                self.scheduler().give_way(took, self.store.revision()).await;
+                self.replica.scheduler().give_way(took, self.replica.store.revision()).await;
             }
-            if self.writer.inspect(|_| ()).await.is_err() {
+            if self.replica.writer.inspect(|_| ()).await.is_err() {
                 return;
             }
             request_memory_return();

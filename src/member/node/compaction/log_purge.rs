@@ -16,7 +16,8 @@ use std::sync::Arc;
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::node::{Node, Sizes};
+use super::Compactor;
+use crate::node::Sizes;
 use holdfast_replication::raft::log_retention::LogRetention;
 use holdfast_replication::raft::log_store::LogStore;
 use holdfast_state::clock::time_to_aligned_tick;
@@ -59,24 +60,27 @@ impl LogBounds {
     }
 }
 
-impl Node {
+impl Compactor {
     /// Purges the log periodically. Runs until the log or raft stops.
     pub(in crate::node) async fn run_log_purge(
-        self: Arc<Node>,
+        self: Arc<Self>,
         store: LogStore,
         retention: Arc<LogRetention>,
         sizes: Sizes,
     ) {
         let mut reported = 0;
         loop {
-            tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), sizes.purge_interval))
-                .await;
+            tokio::time::sleep(time_to_aligned_tick(
+                self.replica.clock.as_ref(),
+                sizes.purge_interval,
+            ))
+            .await;
             // These fail only if the log has stopped, which `Faults` reports.
             let Ok(surplus) = store.surplus(sizes.log_segments_kept) else { return };
             let Ok(bytes) = store.size_bytes() else { return };
             let log = self.log_bounds(surplus, &retention);
             if surplus.is_some_and(|surplus| log.covered < surplus)
-                && self.raft.trigger().snapshot().await.is_err()
+                && self.replica.raft.trigger().snapshot().await.is_err()
             {
                 return;
             }
@@ -86,7 +90,7 @@ impl Node {
                 false => log.purgeable(&sizes),
             };
             let Some(last) = last else { continue };
-            if self.raft.trigger().purge_log(last).await.is_err() {
+            if self.replica.raft.trigger().purge_log(last).await.is_err() {
                 return;
             }
             if is_too_long
@@ -111,10 +115,10 @@ impl Node {
     }
 
     fn log_bounds(&self, surplus: Option<u64>, retention: &LogRetention) -> LogBounds {
-        let metrics = self.raft.metrics();
+        let metrics = self.replica.raft.metrics();
         let metrics = metrics.borrow_watched();
         let purged = metrics.purged.map(|purged| purged.index);
-        let timeout = CONTACT_TIMEOUTS * self.limits.election_timeout;
+        let timeout = CONTACT_TIMEOUTS * self.replica.limits.election_timeout;
         let is_in_contact = |id: &u64| {
             let acked = metrics.heartbeat.as_ref().and_then(|acked| *acked.get(id)?);
             acked.is_some_and(|at| at.elapsed() <= timeout)
@@ -142,7 +146,7 @@ impl Node {
         }
         // After a start, openraft counts the entries that were replayed from the log as a snapshot. They are
         // only in memory.
-        snapshot.min(*self.writer.durable().borrow())
+        snapshot.min(*self.replica.writer.durable().borrow())
     }
 }
 

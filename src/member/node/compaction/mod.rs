@@ -9,3 +9,22 @@ pub(super) mod auto;
 mod history;
 pub(super) mod log_purge;
 pub(super) mod when_full;
+
+use std::sync::Arc;
+
+use crate::node::memory::Memory;
+use crate::node::proposals::Router;
+use crate::node::replica::Replica;
+
+/// Compacts the key history and purges the log.
+pub(super) struct Compactor {
+    replica: Arc<Replica>,
+    router: Arc<Router>,
+    memory: Arc<Memory>,
+}
+
+impl Compactor {
+    pub fn new(replica: Arc<Replica>, router: Arc<Router>, memory: Arc<Memory>) -> Compactor {
+        Compactor { replica, router, memory }
+    }
+}

@@ -8,11 +8,12 @@
 
 use std::time::Duration;
 
+use super::Compactor;
+use crate::node::Failure;
 use crate::node::health::disk_space::COMPACT_BELOW_BYTES;
 use crate::node::memory::policy::{Compaction, Decision};
 use crate::node::memory::store_size::{NEARLY_FULL_PERCENT, StoreSize};
-use crate::node::{Failure, Node};
-use holdfast_state::machine::{Command, DROP_TOMBSTONES_SINCE, Principal, Rejection, Reply};
+use holdfast_state::machine::{Command, DROP_TOMBSTONES_SINCE, Rejection};
 
 /// The time to remove compacted records and to return their space.
 const RELIEF_PAUSE: Duration = Duration::from_secs(15);
@@ -26,19 +27,15 @@ pub(in crate::node) struct DiskShortage {
     next_check: Duration,
 }
 
-impl Node {
+impl Compactor {
     pub fn store_size(&self) -> StoreSize {
-        self.shared.memory.store_size(&self.machine())
-    }
-
-    /// The size that the store may reach on this member: the smaller of its quota and its memory for data.
-    pub fn store_limit_bytes(&self) -> Option<u64> {
-        self.shared.memory.store_limit_bytes()
+        self.memory.store_size(&self.replica.machine())
     }
 
     /// Whether an alarm or the disk waits for the space of compacted records.
     pub(super) fn is_short_of_room(&self) -> bool {
-        self.shared.space.is_alarmed() || self.disk().free_bytes < COMPACT_BELOW_BYTES
+        self.replica.shared.space.is_alarmed()
+            || self.replica.disk().free_bytes < COMPACT_BELOW_BYTES
     }
 
     pub(in crate::node) async fn compact_as_decided(
@@ -59,13 +56,13 @@ impl Node {
         if let Some(target_bytes) = shortage.and_then(|it| self.store_size().due(it.limit_bytes)) {
             self.compact_to(target_bytes, "disk").await?;
         }
-        let (now, free_bytes) = (self.clock.monotonic(), self.disk().free_bytes);
+        let (now, free_bytes) = (self.replica.clock.monotonic(), self.replica.disk().free_bytes);
         if shortage.is_some_and(|known| now < known.next_check) {
             return Ok(());
         }
         let missing_bytes = COMPACT_BELOW_BYTES.saturating_sub(free_bytes);
         if let Some(target_bytes) =
-            self.store_size().relieving(missing_bytes, self.writer.size_bytes())
+            self.store_size().relieving(missing_bytes, self.replica.writer.size_bytes())
         {
             let limit_bytes = target_bytes / NEARLY_FULL_PERCENT * 100;
             *shortage = Some(DiskShortage { limit_bytes, next_check: now + RELIEF_PAUSE });
@@ -85,13 +82,13 @@ impl Node {
         nearly_full: &'static str,
     ) -> Result<(), Failure> {
         let (used_bytes, revision) = {
-            let machine = self.machine();
+            let machine = self.replica.machine();
             (machine.used_bytes(), machine.compaction_leaving(target_bytes))
         };
         if let Some(revision) = revision {
-            match self.call_as_server(Command::Compact { revision }).await {
+            match self.router.call_as_server(Command::Compact { revision }).await {
                 Ok(_) => {
-                    self.meters().space_compactions.increment();
+                    self.replica.meters().space_compactions.increment();
                     tracing::info!(
                         revision,
                         used_bytes,
@@ -105,19 +102,16 @@ impl Node {
                 Err(failure) => return Err(failure),
             }
         }
-        if self.used_bytes() > target_bytes { self.drop_tombstones().await } else { Ok(()) }
+        if self.replica.used_bytes() > target_bytes { self.drop_tombstones().await } else { Ok(()) }
     }
 
     /// Frees the tombstones that a compaction at the newest revision has kept.
     pub(in crate::node) async fn drop_tombstones(&self) -> Result<(), Failure> {
-        if self.supports(DROP_TOMBSTONES_SINCE) && self.machine().has_compacted_tombstones() {
-            self.call_as_server(Command::DropTombstones).await?;
+        if self.replica.supports(DROP_TOMBSTONES_SINCE)
+            && self.replica.machine().has_compacted_tombstones()
+        {
+            self.router.call_as_server(Command::DropTombstones).await?;
         }
         Ok(())
-    }
-
-    /// Proposes a command that takes no space, while another one may wait for it.
-    pub(in crate::node) async fn call_as_server(&self, command: Command) -> Result<Reply, Failure> {
-        Ok(Box::pin(self.call(Some(Principal::Server), command)).await?.reply?)
     }
 }

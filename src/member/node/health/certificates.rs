@@ -1,8 +1,9 @@
 //! When the certificates of this member expire. The server reads them and publishes them here.
 
-use std::sync::atomic::Ordering;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::node::{Node, locked};
+use crate::node::locked;
 
 /// The end of a certificate that this member uses. Times are seconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,22 +15,28 @@ pub struct CertificateExpiry {
     pub warn_at: u64,
 }
 
-impl Node {
+#[derive(Default)]
+pub(in crate::node) struct Certificates {
+    expiries: Mutex<Vec<CertificateExpiry>>,
+    has_refused_files: AtomicBool,
+}
+
+impl Certificates {
     /// One for each file of certificates. Empty without TLS.
     pub fn certificates(&self) -> Vec<CertificateExpiry> {
-        locked(&self.health.certificates).clone()
+        locked(&self.expiries).clone()
     }
 
     /// Whether the TLS files have faults that those in use do not have.
     pub fn has_refused_files(&self) -> bool {
-        self.health.has_refused_files.load(Ordering::Relaxed)
+        self.has_refused_files.load(Ordering::Relaxed)
     }
 
     pub fn set_refused_files(&self, has_any: bool) {
-        self.health.has_refused_files.store(has_any, Ordering::Relaxed);
+        self.has_refused_files.store(has_any, Ordering::Relaxed);
     }
 
     pub fn set_certificates(&self, certificates: Vec<CertificateExpiry>) {
-        *locked(&self.health.certificates) = certificates;
+        *locked(&self.expiries) = certificates;
     }
 }

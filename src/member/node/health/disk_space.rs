@@ -23,7 +23,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::node::{Node, until_true};
+use super::DiskGuard;
+use crate::node::until_true;
 use holdfast_state::types::CHANGE;
 use holdfast_state::vfs::Vfs;
 
@@ -173,23 +174,19 @@ fn report(state: DiskState) {
     }
 }
 
-impl Node {
-    pub fn disk(&self) -> DiskState {
-        self.health.disk.state()
-    }
-
+impl DiskGuard {
     /// Hands over leadership to a voter with enough disk space whenever this member leads and is low on space.
     pub(in crate::node) async fn run_disk_space_check(self: Arc<Self>) {
-        let mut disk = self.health.disk.subscribe();
-        let mut stopping = self.stopping.subscribe();
-        let me = self.identity.member_id;
+        let mut disk = self.replica.disk.subscribe();
+        let mut stopping = self.replica.stopping();
+        let me = self.replica.identity.member_id;
         let attempts = async {
             while disk.wait_for(|state| state.room < DiskSpace::Enough).await.is_ok() {
-                if self.role().leader == Some(me) {
+                if self.replica.role().leader == Some(me) {
                     let eligible = self.voters_with_disk_space().await;
                     if !eligible.is_empty() {
                         tracing::warn!(target: CHANGE, "moving leadership to a member whose disk has room");
-                        self.hand_over_among(|id| eligible.contains(&id)).await;
+                        self.leadership.hand_over_among(|id| eligible.contains(&id)).await;
                     }
                 }
                 tokio::time::sleep(HAND_OVER_INTERVAL).await;
@@ -203,8 +200,8 @@ impl Node {
 
     /// The other voters that are reachable and have enough disk space.
     async fn voters_with_disk_space(&self) -> BTreeSet<u64> {
-        let requests = self.other_voters().into_iter().map(|(id, node)| async move {
-            let mut client = self.links.peer(id, &node).ok()?.forward();
+        let requests = self.replica.other_voters().into_iter().map(|(id, node)| async move {
+            let mut client = self.replica.links.peer(id, &node).ok()?.forward();
             let encoded = holdfast_replication::raft::frame::encode(&()).ok()?;
             let response = tokio::time::timeout(SPACE_QUERY_TIMEOUT, client.room(encoded)).await;
             let has_space =

@@ -23,7 +23,8 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::node::{Node, until_true};
+use super::DiskGuard;
+use crate::node::until_true;
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::types::CHANGE;
 use holdfast_state::vfs::DiskActivity;
@@ -98,29 +99,24 @@ impl WaitTimer {
     }
 }
 
-impl Node {
-    /// Whether this member's disk has made no progress for longer than an election takes.
-    pub fn disk_stalled(&self) -> bool {
-        self.health.stall.is_stalled()
-    }
-
+impl DiskGuard {
     /// Monitors the disk, and moves leadership to another member while it is stalled. Runs as long as the
     /// member.
     pub(in crate::node) async fn run_disk_stall_check(self: Arc<Self>) {
-        let limit = self.limits.election_timeout;
-        let mut stopping = self.stopping.subscribe();
+        let limit = self.replica.limits.election_timeout;
+        let mut stopping = self.replica.stopping();
         let mut waits = WaitTimer::default();
         let mut heartbeats_stopped = false;
         let mut checks = CHECKS_PER_LIMIT;
         loop {
-            let pause = time_to_aligned_tick(self.clock.as_ref(), limit / checks);
+            let pause = time_to_aligned_tick(self.replica.clock.as_ref(), limit / checks);
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = until_true(&mut stopping) => return,
             }
-            let wait = self.writer.waits();
+            let wait = self.replica.writer.waits();
             let is_idle = wait.is_none()
-                && [&*self.health.stall.log, self.writer.work()]
+                && [&*self.replica.stall.log, self.replica.writer.work()]
                     .iter()
                     .all(|it| it.elapsed().is_none());
             checks = if is_idle && !heartbeats_stopped {
@@ -128,22 +124,25 @@ impl Node {
             } else {
                 CHECKS_PER_LIMIT
             };
-            let waited = waits.time(wait, self.clock.monotonic());
-            let stalled = find_stall(&self.health.stall.log, self.writer.work(), waited, limit);
+            let waited = waits.time(wait, self.replica.clock.monotonic());
+            let stalled =
+                find_stall(&self.replica.stall.log, self.replica.writer.work(), waited, limit);
             self.report_stall(stalled);
             if stalled.is_none() {
                 heartbeats_stopped = false;
                 continue;
             }
-            let leads = self.role().leader == Some(self.identity.member_id);
-            if !leads || self.raft.voter_ids().count() == 1 {
+            let leads = self.replica.role().leader == Some(self.replica.identity.member_id);
+            if !leads || self.replica.raft.voter_ids().count() == 1 {
                 continue;
             }
             tokio::select! {
-                () = self.hand_over() => {}
+                () = self.leadership.hand_over() => {}
                 () = until_true(&mut stopping) => return,
             }
-            if self.role().leader == Some(self.identity.member_id) && !heartbeats_stopped {
+            if self.replica.role().leader == Some(self.replica.identity.member_id)
+                && !heartbeats_stopped
+            {
                 // After the start of a transfer, openraft accepts no proposals and sends no heartbeats in this term.
                 // The other members have to elect a leader.
                 tracing::warn!(target: CHANGE,
@@ -156,15 +155,16 @@ impl Node {
     }
 
     fn report_stall(&self, stalled: Option<StallKind>) {
-        if self.health.stall.stalled.swap(stalled.is_some(), Ordering::Relaxed) == stalled.is_some()
+        if self.replica.stall.stalled.swap(stalled.is_some(), Ordering::Relaxed)
+            == stalled.is_some()
         {
             return;
         }
-        self.health.stall.changed.notify_one();
+        self.replica.stall.changed.notify_one();
         match stalled {
             Some(stalled) => {
-                self.meters().disk_stalls.increment();
-                let limit_ms = self.limits.election_timeout.as_millis();
+                self.replica.meters().disk_stalls.increment();
+                let limit_ms = self.replica.limits.election_timeout.as_millis();
                 tracing::warn!(target: CHANGE,
                     ?stalled,
                     limit_ms,

@@ -22,7 +22,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use crate::node::{Node, locked, until_true};
+use crate::node::leadership::Leadership;
+use crate::node::membership::contacts::Contacts;
+use crate::node::proposals::propose::Proposer;
+use crate::node::replica::Replica;
+use crate::node::{locked, until_true};
 use holdfast_replication::raft::frame;
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::machine::{
@@ -89,7 +93,7 @@ impl RecentCheckpoints {
 #[derive(Debug, Default)]
 pub struct DivergenceState {
     recent: Mutex<RecentCheckpoints>,
-    /// Set when a comparison shows that this member may serve clients. [`Node::wait_until_compared`] clears it
+    /// Set when a comparison shows that this member may serve clients. [`Divergence::wait_until_compared`] clears it
     /// before waiting.
     compared: watch::Sender<bool>,
     /// Notified when the member waits for `compared`.
@@ -176,43 +180,61 @@ fn compare_checkpoints(
     undecided.unwrap_or(Verdict::Unknown)
 }
 
-impl Node {
+/// Compares this member's state with that of the others.
+pub(in crate::node) struct Divergence {
+    replica: Arc<Replica>,
+    proposer: Arc<Proposer>,
+    leadership: Arc<Leadership>,
+    contacts: Arc<Contacts>,
+    state: Arc<DivergenceState>,
+}
+
+impl Divergence {
+    pub fn new(
+        replica: Arc<Replica>,
+        proposer: Arc<Proposer>,
+        leadership: Arc<Leadership>,
+        contacts: Arc<Contacts>,
+        state: Arc<DivergenceState>,
+    ) -> Divergence {
+        Divergence { replica, proposer, leadership, contacts, state }
+    }
+
     /// Becomes `Some` when this member must stop.
     pub(in crate::node) fn watch_divergence(&self) -> watch::Receiver<Option<String>> {
-        self.shared.divergence.fault.subscribe()
+        self.state.fault.subscribe()
     }
 
     /// This member's checkpoints, for another member.
     pub(in crate::node) fn checkpoints(&self) -> Checkpoints {
-        let checkpoints = locked(&self.shared.divergence.recent).all();
+        let checkpoints = locked(&self.state.recent).all();
         Checkpoints { version: DIGEST_VERSION, checkpoints }
     }
 
     /// Returns once a comparison has shown that this member may serve clients, or after a while without a
     /// result. Does not return for a member that must stop.
     pub async fn wait_until_compared(&self) {
-        self.shared.divergence.compared.send_replace(false);
-        self.shared.divergence.awaited.notify_one();
-        let mut compared = self.shared.divergence.compared.subscribe();
+        self.state.compared.send_replace(false);
+        self.state.awaited.notify_one();
+        let mut compared = self.state.compared.subscribe();
         let _ = tokio::time::timeout(FIRST_COMPARISON_TIMEOUT, until_true(&mut compared)).await;
-        if self.shared.divergence.differs.load(Ordering::Relaxed) {
+        if self.state.differs.load(Ordering::Relaxed) {
             std::future::pending().await
         }
     }
 
     /// Compares this member with the others periodically. Runs until the member must stop.
     pub(in crate::node) async fn run_divergence_check(self: Arc<Self>) {
-        let mut stopping = self.stopping.subscribe();
+        let mut stopping = self.replica.stopping();
         let mut undecided_rounds = 0;
         let mut first_rounds = 0;
         let mut known_to_differ = BTreeSet::new();
         let mut agreed_on = None;
         loop {
-            if self.machine().digest().is_none() {
+            if self.replica.machine().digest().is_none() {
                 self.begin_digest().await;
             }
-            let now =
-                (locked(&self.shared.divergence.recent).newest, self.shared.contacts.changes());
+            let now = (locked(&self.state.recent).newest, self.contacts.changes());
             let verdict = if first_rounds == 0 && agreed_on == Some(now) {
                 Verdict::Agrees { except: BTreeSet::new() }
             } else {
@@ -226,9 +248,9 @@ impl Node {
             };
             match verdict {
                 Verdict::Agrees { except } => {
-                    self.shared.divergence.compared.send_replace(true);
+                    self.state.compared.send_replace(true);
                     for member in except.difference(&known_to_differ) {
-                        let member = self.member_name(*member);
+                        let member = self.replica.member_name(*member);
                         tracing::error!(member, "a member's state differs from the majority's");
                     }
                     self.raise_diverged(&except).await;
@@ -240,15 +262,15 @@ impl Node {
                 }
                 Verdict::Undecided { .. } | Verdict::Unknown => {}
             }
-            let awaited = first_rounds > 0 && !*self.shared.divergence.compared.borrow();
+            let awaited = first_rounds > 0 && !*self.state.compared.borrow();
             first_rounds = if awaited { first_rounds - 1 } else { 0 };
             let pause = match awaited {
                 true => FIRST_INTERVAL,
-                false => time_to_aligned_tick(self.clock.as_ref(), INTERVAL),
+                false => time_to_aligned_tick(self.replica.clock.as_ref(), INTERVAL),
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = self.shared.divergence.awaited.notified() => first_rounds = FIRST_ROUNDS,
+                () = self.state.awaited.notified() => first_rounds = FIRST_ROUNDS,
                 () = until_true(&mut stopping) => return,
             }
         }
@@ -257,16 +279,16 @@ impl Node {
     /// Compares checkpoints with the other voters. The flag is true if all of them match this member's newest
     /// checkpoint.
     async fn compare(&self) -> (Verdict, bool) {
-        let me = self.identity.member_id;
+        let me = self.replica.identity.member_id;
         let (voters, others) = {
-            let metrics = self.raft.server_metrics();
+            let metrics = self.replica.raft.server_metrics();
             let membership = metrics.borrow_watched().membership_config.clone();
             let voters: BTreeSet<MemberId> = membership.voter_ids().map(MemberId).collect();
             let others: Vec<MemberId> = voters.iter().copied().filter(|id| *id != me).collect();
             (voters, others)
         };
         let requests = others.into_iter().map(async |id| {
-            let mut client = self.links_to(id)?.forward();
+            let mut client = self.replica.links_to(id)?.forward();
             let encoded = frame::encode(&()).ok()?;
             let response =
                 tokio::time::timeout(RESPONSE_TIMEOUT, client.checkpoints(encoded)).await;
@@ -276,7 +298,7 @@ impl Node {
         let others: BTreeMap<MemberId, Vec<Checkpoint>> =
             futures::future::join_all(requests).await.into_iter().flatten().collect();
         // Read last, so that it contains all entries that the others have applied.
-        let mine = locked(&self.shared.divergence.recent).all();
+        let mine = locked(&self.state.recent).all();
         let has_newest = |id| match (mine.last(), others.get(id)) {
             (Some(newest), Some(theirs)) => theirs.contains(newest),
             _ => false,
@@ -288,7 +310,7 @@ impl Node {
     /// Starts a digest on all members together. Needed if a release without digests has written this state.
     async fn begin_digest(&self) {
         let begin = Command::Alarm(AlarmAction::BeginDigest);
-        if let Err(failure) = self.propose(None, begin).await {
+        if let Err(failure) = self.proposer.propose(None, begin).await {
             tracing::debug!(%failure, "starting the state digest failed; trying again");
         }
     }
@@ -296,29 +318,29 @@ impl Node {
     /// Stops this member, because a majority has a different state. From now on it answers no calls. It exits
     /// after the alarm is raised.
     async fn stop_diverged(&self, index: u64) {
-        let member = self.identity.member_id;
+        let member = self.replica.identity.member_id;
         tracing::error!(
             index,
-            member = self.identity.name,
+            member = self.replica.identity.name,
             "this member's state differs from the majority's: raising alarm CORRUPT and stopping"
         );
-        self.shared.divergence.differs.store(true, Ordering::Relaxed);
-        self.stop();
-        self.hand_over().await;
+        self.state.differs.store(true, Ordering::Relaxed);
+        self.replica.stop();
+        self.leadership.hand_over().await;
         self.raise(Alarm { member, kind: self.kind_for_minority() }).await;
         let reason = format!(
             "its state differs from the majority's, seen at entry {index}; remove this member, empty its \
              data directory, add it again, and disarm the alarm CORRUPT"
         );
-        self.shared.divergence.fault.send_replace(Some(reason));
+        self.state.fault.send_replace(Some(reason));
     }
 
     /// The alarm for a member that differs from the majority. Earlier releases only support the alarm that
     /// stops all writes.
     fn kind_for_minority(&self) -> AlarmKind {
-        let needed = Alarm { member: self.identity.member_id, kind: AlarmKind::Diverged };
+        let needed = Alarm { member: self.replica.identity.member_id, kind: AlarmKind::Diverged };
         let needed = Command::Alarm(AlarmAction::Raise(needed));
-        match self.check_version(&needed) {
+        match self.replica.check_version(&needed) {
             Ok(()) => AlarmKind::Diverged,
             Err(_) => AlarmKind::Corrupt,
         }
@@ -327,12 +349,13 @@ impl Node {
     /// If this member leads, raises the alarm for the members in `differ`. They may have exited before they
     /// could do it.
     async fn raise_diverged(&self, differ: &BTreeSet<MemberId>) {
-        let leads = self.role().leading.is_some();
+        let leads = self.replica.role().leading.is_some();
         if !leads || self.kind_for_minority() != AlarmKind::Diverged {
             return;
         }
         for member in differ {
             let is_raised = self
+                .replica
                 .machine()
                 .alarms()
                 .any(|raised| raised.member == *member && raised.kind != AlarmKind::NoSpace);
@@ -343,15 +366,16 @@ impl Node {
     }
 
     async fn report_undecided(&self, index: u64, with: &BTreeSet<MemberId>) {
-        let member = self.identity.member_id;
+        let member = self.replica.identity.member_id;
         let alarm = Alarm { member, kind: AlarmKind::Corrupt };
-        if self.machine().alarms().any(|raised| raised == alarm) {
+        if self.replica.machine().alarms().any(|raised| raised == alarm) {
             return;
         }
         tracing::error!(
             index,
-            member = self.identity.name,
-            with = with.iter().map(|id| self.member_name(*id)).collect::<Vec<_>>().join(","),
+            member = self.replica.identity.name,
+            with =
+                with.iter().map(|id| self.replica.member_name(*id)).collect::<Vec<_>>().join(","),
             "members' states differ, and there is no majority for either: raising alarm CORRUPT; find out which \
              member is wrong, replace it, and disarm the alarm"
         );
@@ -360,6 +384,7 @@ impl Node {
 
     async fn raise(&self, alarm: Alarm) {
         let raise = self
+            .proposer
             .propose_untimed(Some(Principal::Server), Command::Alarm(AlarmAction::Raise(alarm)));
         match tokio::time::timeout(RAISE_DEADLINE, raise).await {
             Ok(Ok(_)) => {}

@@ -49,18 +49,18 @@ impl LastBackup {
 impl Node {
     /// When this member last sent a whole snapshot as a backup, in seconds since the Unix epoch.
     pub fn last_backup(&self) -> Option<u64> {
-        Some(self.health.last_backup.seconds.load(Ordering::Relaxed)).filter(|at| *at > 0)
+        Some(self.last_backup.seconds.load(Ordering::Relaxed)).filter(|at| *at > 0)
     }
 
     /// The same for any member, also one that is gone. Before cluster version 3, only this one counts.
     pub fn last_backup_of_cluster(&self) -> Option<u64> {
-        self.machine().last_backup().max(self.last_backup())
+        self.replica.machine().last_backup().max(self.last_backup())
     }
 
     /// Records a backup here and in the replicated state.
     pub fn announce_backup(self: Arc<Self>) -> impl Future<Output = Result<(), Failure>> {
         self.record_backup();
-        let note = Note::Backup { unix_seconds: self.clock.wall_ms() / 1_000 };
+        let note = Note::Backup { unix_seconds: self.replica.clock.wall_ms() / 1_000 };
         async move {
             if self.supports(NOTES_SINCE) {
                 self.propose(None, Command::Note(note)).await?;
@@ -71,10 +71,10 @@ impl Node {
 
     /// Records that a backup was sent now.
     pub fn record_backup(&self) {
-        let last = self.health.last_backup.clone();
-        last.seconds.store(self.clock.wall_ms() / 1_000, Ordering::Relaxed);
+        let last = self.last_backup.clone();
+        last.seconds.store(self.replica.clock.wall_ms() / 1_000, Ordering::Relaxed);
         let simulated = last.vfs.simulated_time().is_some();
-        self.background.spawn(blocking(simulated, move || {
+        self.replica.background.spawn(blocking(simulated, move || {
             last.save();
             Ok(())
         }));

@@ -308,7 +308,7 @@ fn log_loss(
 impl Node {
     /// The holders and waiters of all locks and elections, as of the newest entry applied here.
     pub fn lock_counts(&self) -> LockCounts {
-        let all = self.health.locks.counts(self.cluster_time()).into_iter();
+        let all = self.locks.counts(self.cluster_time()).into_iter();
         all.fold(LockCounts::default(), |sum, counts| LockCounts {
             held: sum.held + counts.held,
             waiters: sum.waiters + counts.waiters,
@@ -319,19 +319,19 @@ impl Node {
 
     /// The statistics for each listed prefix, and for all other locks under the empty one.
     pub fn locks_by_prefix(&self) -> Vec<(&LockMeters, LockCounts)> {
-        let ledger = &self.health.locks;
+        let ledger = &self.locks;
         ledger.meters.iter().zip(ledger.counts(self.cluster_time())).collect()
     }
 
     /// For each prefix, the longest wait of a client that is no standby of an election.
     pub fn longest_blocked(&self) -> Vec<Duration> {
         let now = self.cluster_time();
-        locked(&self.health.locks.ages).iter().map(|ages| ages.blocked.oldest(now)).collect()
+        locked(&self.locks.ages).iter().map(|ages| ages.blocked.oldest(now)).collect()
     }
 
     /// The writes through this member that were refused because of a stale fencing token.
     pub fn refused_fences(&self) -> u64 {
-        self.health.locks.refused_fences.get()
+        self.locks.refused_fences.get()
     }
 }
 

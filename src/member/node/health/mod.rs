@@ -19,16 +19,19 @@ pub(super) mod meters;
 pub(super) mod sessions;
 pub(super) mod stats;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-pub(super) struct HealthState {
-    pub locks: Arc<locks::LockLedger>,
-    pub certificates: Mutex<Vec<certificates::CertificateExpiry>>,
-    pub has_refused_files: std::sync::atomic::AtomicBool,
-    pub welcomes_sessions: std::sync::atomic::AtomicBool,
-    pub default_session_ttl_seconds: std::sync::atomic::AtomicI64,
-    pub move_requests: Arc<holdfast_state::metrics::Counter>,
-    pub last_backup: Arc<last_backup::LastBackup>,
-    pub disk: disk_space::DiskMonitor,
-    pub stall: disk_stall::StallMonitor,
+use crate::node::leadership::Leadership;
+use crate::node::replica::Replica;
+
+/// Moves the leadership away from a disk that is full or stalled.
+pub(super) struct DiskGuard {
+    replica: Arc<Replica>,
+    leadership: Arc<Leadership>,
+}
+
+impl DiskGuard {
+    pub fn new(replica: Arc<Replica>, leadership: Arc<Leadership>) -> DiskGuard {
+        DiskGuard { replica, leadership }
+    }
 }

@@ -42,34 +42,35 @@ impl Node {
     pub fn stats(&self) -> NodeStats {
         let status = self.status();
         let committed = {
-            let metrics = self.raft.metrics();
+            let metrics = self.replica.raft.metrics();
             let metrics = metrics.borrow_watched();
             let known = metrics.cluster_committed.map(|committed| committed.index);
             known.unwrap_or(0).max(status.applied_index)
         };
         let role = self.role();
         let (keys, alarms, history_holds) = {
-            let machine = self.machine();
+            let machine = self.replica.machine();
             (machine.live_keys(), machine.alarms().collect(), machine.history_pins())
         };
         let others = self.members().into_iter().map(|member| member.id);
-        let others = others.filter(|id| *id != self.identity.member_id);
-        let peers = others.map(|id| (id, self.shared.contacts.since(id).is_some())).collect();
+        let others = others.filter(|id| *id != self.replica.identity.member_id);
+        let peers = others.map(|id| (id, self.pinger.contacts.since(id).is_some())).collect();
         NodeStats {
             has_leader: status.leader.is_some(),
-            is_leader: status.leader.is_some() && role.leader == Some(self.identity.member_id),
+            is_leader: status.leader.is_some()
+                && role.leader == Some(self.replica.identity.member_id),
             is_learner: status.is_learner,
             committed_index: committed,
             applied_index: status.applied_index,
-            proposals_pending: self.shared.calls.len(),
-            writes_waiting: self.writes_waiting(),
+            proposals_pending: self.router.calls.len(),
+            writes_waiting: self.write_limit.writes_waiting(),
             db_size_bytes: status.db_size_bytes,
             db_size_in_use_bytes: status.db_size_in_use_bytes,
-            disk_bytes: self.writer.size_bytes(),
+            disk_bytes: self.replica.writer.size_bytes(),
             quota_bytes: status.quota_bytes,
             alarms,
-            revision: self.store.revision(),
-            compacted: self.store.compacted(),
+            revision: self.replica.store.revision(),
+            compacted: self.replica.store.compacted(),
             keys,
             watches: self.hub().stats(),
             disk: self.disk(),

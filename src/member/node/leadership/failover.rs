@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::Node;
+use super::Leadership;
 use holdfast_replication::raft::failover::PreVotes;
 
 /// The length of a turn, as a fraction of the election timeout. It allows for a few messages, but no sync.
@@ -15,18 +15,18 @@ const TURNS_PER_ELECTION_TIMEOUT: u32 = 50;
 /// The turns that a member leaves to less reluctant ones.
 const RELUCTANT_TURNS: usize = 20;
 
-impl Node {
+impl Leadership {
     /// Starts an election whenever the leader is found dead. Runs as long as the member.
     pub(in crate::node) async fn run_fast_failover(self: Arc<Self>) {
         loop {
-            self.leadership.failover.suspicion().await;
+            self.failover.suspicion().await;
             // With a stalled disk, this member could not persist its own vote.
-            if self.disk_stalled() {
+            if self.replica.disk_stalled() {
                 continue;
             }
-            if let Some(rank) = self.leadership.failover.rank_if_leader_dead().await {
+            if let Some(rank) = self.failover.rank_if_leader_dead().await {
                 let rank = rank + if self.keener_voters().is_empty() { 0 } else { RELUCTANT_TURNS };
-                let timeout = self.limits.election_timeout;
+                let timeout = self.replica.limits.election_timeout;
                 if tokio::time::timeout(timeout, self.try_election(rank)).await.is_err() {
                     // openraft's own timeouts take over.
                     tracing::debug!(
@@ -40,19 +40,19 @@ impl Node {
     /// Asks for pre-votes after `rank` turns, and repeats that until an election starts or is not needed any
     /// more.
     async fn try_election(&self, rank: usize) {
-        let turn = self.limits.election_timeout / TURNS_PER_ELECTION_TIMEOUT;
+        let turn = self.replica.limits.election_timeout / TURNS_PER_ELECTION_TIMEOUT;
         let rank = u32::try_from(rank).unwrap_or(u32::MAX);
         let mut pause = turn.saturating_mul(rank);
         loop {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = self.leadership.failover.shorter_log_seen() => {}
+                () = self.failover.shorter_log_seen() => {}
             }
-            if self.leadership.failover.granted_to_another() {
+            if self.failover.granted_to_another() {
                 pause = turn;
                 continue;
             }
-            match self.leadership.failover.request_pre_votes().await {
+            match self.failover.request_pre_votes().await {
                 PreVotes::ElectionStarted | PreVotes::NotNeeded => return,
                 // The random part avoids repeated collisions with another candidate.
                 PreVotes::Refused => {
@@ -64,6 +64,6 @@ impl Node {
 
     /// A random time up to `turn`.
     fn jitter(&self, turn: Duration) -> Duration {
-        turn.mul_f64(self.entropy.random_u64() as f64 / u64::MAX as f64)
+        turn.mul_f64(self.replica.entropy.random_u64() as f64 / u64::MAX as f64)
     }
 }

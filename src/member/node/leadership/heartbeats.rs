@@ -10,8 +10,9 @@ use std::time::Duration;
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use super::Leadership;
 use super::resignation::Unanswered;
-use crate::node::{Node, until_true};
+use crate::node::until_true;
 use holdfast_state::clock::time_to_aligned_tick;
 
 /// The heartbeats of an idle leader per election timeout: the fewest that the flags allow, as in etcd. A follower that
@@ -21,7 +22,7 @@ const IDLE_HEARTBEATS: u32 = 5;
 /// discover the leader.
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Node {
+impl Leadership {
     /// Sends a heartbeat every `interval` while this member leads. The rate drops while there are no writes,
     /// because heartbeats are most of an idle cluster's work, and returns to normal if a quorum fails to
     /// acknowledge one.
@@ -29,10 +30,10 @@ impl Node {
     /// As in etcd, a heartbeat counts as late two intervals after the previous one. The cause is an
     /// overloaded process or machine.
     pub(in crate::node) async fn send_heartbeats(self: Arc<Self>, interval: Duration) {
-        let metrics = self.raft.server_metrics();
-        let mut role = self.watch_role();
-        let mut stopping = self.stopping.subscribe();
-        let idle_interval = self.limits.election_timeout / IDLE_HEARTBEATS;
+        let metrics = self.replica.raft.server_metrics();
+        let mut role = self.replica.watch_role();
+        let mut stopping = self.replica.stopping();
+        let idle_interval = self.replica.limits.election_timeout / IDLE_HEARTBEATS;
         let idle_interval = interval.max(idle_interval.min(MAX_IDLE_INTERVAL));
         let (mut last_sent, mut last_index): (Option<Duration>, u64) = (None, 0);
         let mut pause = interval;
@@ -46,20 +47,20 @@ impl Node {
                 }
                 continue;
             }
-            let now = self.clock.monotonic();
+            let now = self.replica.clock.monotonic();
             if last_sent.is_some_and(|sent| now.saturating_sub(sent) > pause + interval) {
-                self.meters().late_heartbeats.increment();
+                self.replica.meters().late_heartbeats.increment();
             }
             last_sent = Some(now);
             let silence = self.quorum_silence();
-            if self.raft.trigger().heartbeat().await.is_err() {
+            if self.replica.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
-            let index = self.applied_index();
+            let index = self.replica.applied_index();
             let is_acked = silence.is_none_or(|silence| silence < idle_interval * 3 / 2);
             pause = if index == last_index && is_acked { idle_interval } else { interval };
             last_index = index;
-            let planned = time_to_aligned_tick(self.clock.as_ref(), pause);
+            let planned = time_to_aligned_tick(self.replica.clock.as_ref(), pause);
             tokio::select! {
                 () = tokio::time::sleep(planned) => {}
                 () = until_true(&mut stopping) => return,
@@ -72,9 +73,9 @@ impl Node {
 
     /// On the leader, the age of its last message that a quorum has answered.
     fn quorum_silence(&self) -> Option<Duration> {
-        if self.raft.voter_ids().eq([self.identity.member_id.0]) {
+        if self.replica.raft.voter_ids().eq([self.replica.identity.member_id.0]) {
             return Some(Duration::ZERO);
         }
-        self.raft.metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
+        self.replica.raft.metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
     }
 }

@@ -17,22 +17,52 @@ mod resignation;
 pub(super) mod role;
 mod tracking;
 pub(super) mod transfer;
-mod wall_clock;
+pub(super) mod wall_clock;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use tokio::sync::watch;
-
+use self::reluctance::Reluctance;
+use crate::node::membership::contacts::{Contacts, Pinger};
+use crate::node::replica::Replica;
+use holdfast_replication::raft::confirmations::Confirmations;
 use holdfast_replication::raft::failover::FastFailover;
 
-pub(super) struct LeadershipState {
-    pub reluctance: reluctance::Reluctance,
+/// Tracks the leader, and begins, keeps and ends this member's leadership.
+pub(super) struct Leadership {
+    replica: Arc<Replica>,
+    pinger: Arc<Pinger>,
+    contacts: Arc<Contacts>,
+    confirmations: Arc<Confirmations>,
+    reluctance: Arc<Reluctance>,
     pub failover: Arc<FastFailover>,
-    /// Whether this member has a leader that a quorum follows.
-    pub has_leader: watch::Receiver<bool>,
+    /// Locked while the membership is changed or a transfer begins, so that there is one at a time.
+    change_lock: tokio::sync::Mutex<()>,
     /// Whether this member leads, but its entries have been waiting for long and none is committed.
-    pub commits_nothing: AtomicBool,
+    commits_nothing: AtomicBool,
     /// The last term in which this member has begun a transfer, which ends its heartbeats.
-    pub transferred_term: AtomicU64,
+    transferred_term: AtomicU64,
+}
+
+impl Leadership {
+    pub fn new(
+        replica: Arc<Replica>,
+        pinger: Arc<Pinger>,
+        contacts: Arc<Contacts>,
+        confirmations: Arc<Confirmations>,
+        reluctance: Arc<Reluctance>,
+        failover: Arc<FastFailover>,
+    ) -> Leadership {
+        Leadership {
+            replica,
+            pinger,
+            contacts,
+            confirmations,
+            reluctance,
+            failover,
+            change_lock: Default::default(),
+            commits_nothing: Default::default(),
+            transferred_term: Default::default(),
+        }
+    }
 }

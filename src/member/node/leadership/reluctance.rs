@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use tonic::metadata::MetadataMap;
 
-use crate::node::{Node, Settings, locked};
+use super::Leadership;
+use crate::node::{Settings, locked};
 use holdfast_state::types::MemberId;
 
 const METADATA: &str = "holdfast-reluctance";
@@ -47,24 +48,23 @@ impl Reluctance {
     }
 }
 
-impl Node {
+impl Leadership {
     /// The other voters that answer, and are less reluctant than this member.
     pub(super) fn keener_voters(&self) -> Vec<u64> {
-        let reluctance = &self.leadership.reluctance;
-        let voters = self.other_voters().into_iter().map(|(id, _)| id);
+        let reluctance = &self.reluctance;
+        let voters = self.replica.other_voters().into_iter().map(|(id, _)| id);
         voters
             .filter(|id| {
-                reluctance.of(*id) < reluctance.own
-                    && self.shared.contacts.since(MemberId(*id)).is_some()
+                reluctance.of(*id) < reluctance.own && self.contacts.since(MemberId(*id)).is_some()
             })
             .collect()
     }
 
     /// Passes the leadership on whenever this member has it. Runs as long as the member.
     pub(in crate::node) async fn avoid_leading(self: Arc<Self>) {
-        let (mut role, timeout) = (self.watch_role(), self.limits.election_timeout);
+        let (mut role, timeout) = (self.replica.watch_role(), self.replica.limits.election_timeout);
         while role.wait_for(|role| role.leading.is_some()).await.is_ok() {
-            self.ping_reachable(None).await;
+            self.pinger.ping_reachable(None).await;
             let mut pause = timeout / 4;
             for target in self.keener_voters() {
                 if self.move_leader(MemberId(target)).await.is_ok() {

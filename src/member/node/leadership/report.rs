@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
+use super::Leadership;
 use super::clock::CommitStall;
-use crate::node::{Node, until_true};
+use crate::node::until_true;
 use holdfast_replication::raft::peer_service::LeaderContact;
 use holdfast_state::types::{CHANGE, MemberId};
 
@@ -16,26 +17,28 @@ use holdfast_state::types::{CHANGE, MemberId};
 const MISSING_TIMEOUT: Duration = Duration::from_secs(5);
 const MISSING_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Node {
+impl Leadership {
     /// Logs each change of the leader that a quorum follows. Runs as long as the member.
     pub(in crate::node) async fn report_leaders(self: Arc<Self>, contact: Arc<LeaderContact>) {
-        let me = self.identity.member_id;
+        let me = self.replica.identity.member_id;
         // A new member knows the names of the others once it has applied the entry that adds it.
-        let mut membership = self.shared.membership.subscribe();
+        let mut membership = self.replica.shared.membership.subscribe();
         _ = membership.wait_for(|it| it.membership().get_node(&me.0).is_some()).await.map(drop);
-        let (mut has_leader, mut leaderless) = (self.has_leader(), self.watch_leaderless());
+        let (mut has_leader, mut leaderless) =
+            (self.replica.has_leader(), self.replica.watch_leaderless());
         // The name is kept, because a leader may be removed from the cluster.
         let mut previous: Option<(MemberId, u64, String)> = None;
         let mut lost_at = None;
         while has_leader.wait_for(|has| *has).await.is_ok() {
-            let role = self.role();
+            let role = self.replica.role();
             let Some(id) = role.leader else {
-                self.other_leader_than(role).await;
+                self.replica.other_leader_than(role).await;
                 continue;
             };
-            let (leader, term) = (self.member_name(id), crate::node::client_term(role.term));
+            let (leader, term) =
+                (self.replica.member_name(id), crate::node::client_term(role.term));
             if let Some(lost_at) = lost_at.take() {
-                let after_s = self.clock.monotonic().saturating_sub(lost_at).as_secs();
+                let after_s = self.replica.clock.monotonic().saturating_sub(lost_at).as_secs();
                 tracing::info!(target: CHANGE, leader, term, after_s, "quorum regained");
             } else if previous.as_ref().map_or(id == me, |it| (it.0, it.1) != (id, role.term)) {
                 // Only the successor is sure to have received a request to take over.
@@ -50,10 +53,10 @@ impl Node {
             previous = Some((id, role.term, leader));
             tokio::select! {
                 biased;
-                () = self.other_leader_than(role) => {}
+                () = self.replica.other_leader_than(role) => {}
                 _ = async { has_leader.wait_for(|has| !has).await.map(drop) } => {}
             }
-            let since = self.clock.monotonic();
+            let since = self.replica.clock.monotonic();
             tokio::select! {
                 biased;
                 () = until_true(&mut has_leader) => {}
@@ -71,26 +74,26 @@ impl Node {
 
     /// Whether this member leads a quorum, but has committed none of its waiting entries for so long that calls time out.
     pub fn commits_nothing(&self) -> bool {
-        self.leadership.commits_nothing.load(Ordering::Relaxed)
+        self.commits_nothing.load(Ordering::Relaxed)
     }
 
-    /// Updates [`Node::commits_nothing`], and logs its changes.
+    /// Updates [`Leadership::commits_nothing`], and logs its changes.
     pub(super) fn report_commits(&self, stall: &mut CommitStall, leads_quorum: bool) {
-        let state = &self.leadership.commits_nothing;
+        let state = &self.commits_nothing;
         if !leads_quorum {
             *stall = CommitStall::default();
             return state.store(false, Ordering::Relaxed);
         }
         let (committed, last_index) = {
-            let metrics = self.raft.metrics();
+            let metrics = self.replica.raft.metrics();
             let metrics = metrics.borrow_watched();
             (
                 metrics.cluster_committed.map_or(0, |it| it.index),
                 metrics.last_log_index.unwrap_or(0),
             )
         };
-        let waited = stall.observe(committed, last_index, self.clock.monotonic());
-        let is_stalled = waited >= self.limits.call_timeout;
+        let waited = stall.observe(committed, last_index, self.replica.clock.monotonic());
+        let is_stalled = waited >= self.replica.limits.call_timeout;
         match (state.swap(is_stalled, Ordering::Relaxed), is_stalled) {
             (false, true) => tracing::error!(
                 target: CHANGE,
@@ -104,17 +107,17 @@ impl Node {
     }
 
     async fn report_lost_quorum(&self) {
-        let started_at = self.clock.monotonic();
+        let started_at = self.replica.clock.monotonic();
         loop {
-            let voters = self.voters_in_log();
+            let voters = self.replica.voters_in_log();
             let needed = voters.len() / 2 + 1;
             let is_missing = |id: &&MemberId| {
-                **id != self.identity.member_id && self.shared.contacts.since(**id).is_none()
+                **id != self.replica.identity.member_id && self.contacts.since(**id).is_none()
             };
             let mut missing: Vec<_> =
-                voters.iter().filter(is_missing).map(|id| self.member_name(*id)).collect();
+                voters.iter().filter(is_missing).map(|id| self.replica.member_name(*id)).collect();
             if voters.len() - missing.len() < needed
-                || self.clock.monotonic().saturating_sub(started_at) >= MISSING_TIMEOUT
+                || self.replica.clock.monotonic().saturating_sub(started_at) >= MISSING_TIMEOUT
             {
                 missing.sort();
                 return tracing::error!(

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::node::{Failure, Node};
+use super::Leadership;
+use crate::node::Failure;
 use holdfast_replication::raft::peer_service::read_raft_state;
 use holdfast_replication::raft::types::Vote;
 use holdfast_state::mutant;
@@ -25,7 +26,7 @@ pub(super) struct Unanswered {
     time: Duration,
 }
 
-impl Node {
+impl Leadership {
     /// Resigns if the quorum is lost. Call this on the leader, `interval` after each heartbeat.
     pub(super) async fn check_quorum(
         &self,
@@ -35,18 +36,23 @@ impl Node {
         if mutant::is("leader-never-resigns") {
             return Ok(());
         }
-        let (me, timeout) = (self.identity.member_id.0, self.limits.election_timeout);
-        let quorum = &self.reader.confirmations.quorum;
+        let (me, timeout) =
+            (self.replica.identity.member_id.0, self.replica.limits.election_timeout);
+        let quorum = &self.confirmations.quorum;
         // openraft sends no heartbeat while it waits for the disk. This call waits as long, so that time does not count.
         if !unanswered.time.is_zero() {
-            read_raft_state(&self.raft, |_| ()).await.ok_or(Failure::Stopping)?;
+            read_raft_state(&self.replica.raft, |_| ()).await.ok_or(Failure::Stopping)?;
         }
-        let server = self.raft.server_metrics().borrow_watched().clone();
+        let server = self.replica.raft.server_metrics().borrow_watched().clone();
         let term = server.vote.leader_id.term;
         if quorum.check(me, server.membership_config.membership().get_joint_config())
             || term != unanswered.term
-            || self.leadership.transferred_term.load(Ordering::Relaxed) == term
-            || self.meters().apply_times.explains_silence(self.clock.monotonic(), timeout)
+            || self.transferred_term.load(Ordering::Relaxed) == term
+            || self
+                .replica
+                .meters()
+                .apply_times
+                .explains_silence(self.replica.clock.monotonic(), timeout)
         {
             *unanswered = Unanswered { term, time: Duration::ZERO };
             return Ok(());

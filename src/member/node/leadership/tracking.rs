@@ -9,9 +9,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 
+use super::Leadership;
 use super::clock::CommitStall;
-use super::role::{CHECKS_PER_ELECTION_TIMEOUT, LeaderAbsence, Role};
-use crate::node::Node;
+use super::role::{CHECKS_PER_ELECTION_TIMEOUT, LeaderAbsence};
 use crate::node::membership::data_loss_check::Participation;
 use holdfast_replication::raft::peer_service::LeaderContact;
 use holdfast_replication::raft::types::Raft;
@@ -25,19 +25,7 @@ const TIMER_OFF_FRACTION: f64 = 0.75;
 /// The resolution of the last-contact timestamps.
 const RESOLUTION: Duration = Duration::from_millis(1);
 
-impl Node {
-    /// True while this member has had no leader for three election timeouts.
-    pub fn watch_leaderless(&self) -> watch::Receiver<bool> {
-        self.shared.role.watch_leaderless()
-    }
-
-    /// Returns when the term or the leader differs from those of `role`.
-    pub async fn other_leader_than(&self, role: Role) {
-        let is_other = |now: &Role| now.term != role.term || now.leader != role.leader;
-        // The sender lives as long as this node.
-        let _ = self.shared.role.subscribe().wait_for(is_other).await;
-    }
-
+impl Leadership {
     /// Tracks the leader, and reports in `has_leader` whether a quorum follows it. On the leader it keeps
     /// cluster time running. Runs as long as the member.
     ///
@@ -51,10 +39,10 @@ impl Node {
         contact: Arc<LeaderContact>,
     ) {
         let mut followed = None;
-        let mut server = self.raft.server_metrics();
-        let mut metrics = self.raft.metrics();
+        let mut server = self.replica.raft.server_metrics();
+        let mut metrics = self.replica.raft.metrics();
         let mut membership_log_id = None;
-        let timeout = self.limits.election_timeout;
+        let timeout = self.replica.limits.election_timeout;
         let timer_off_period = timeout.mul_f64(TIMER_OFF_FRACTION);
         // A quorum can be lost without a change of the metrics.
         let mut next_check = tokio::time::Instant::now();
@@ -68,7 +56,9 @@ impl Node {
                 if membership_log_id != Some(*now.membership_config.log_id()) {
                     membership_log_id = Some(*now.membership_config.log_id());
                     let members = now.membership_config.nodes();
-                    self.links.update(members.map(|(id, node)| (*id, node.clone())).collect());
+                    self.replica
+                        .links
+                        .update(members.map(|(id, node)| (*id, node.clone())).collect());
                 }
                 // The metrics show the last durable vote, but possibly the leader of a later one.
                 let voted = now.vote.leader_id.voted_for;
@@ -76,10 +66,10 @@ impl Node {
                 let term = now.vote.leader_id.term;
                 let silence = match leader {
                     None => None,
-                    Some(leader) if leader == self.identity.member_id => {
+                    Some(leader) if leader == self.replica.identity.member_id => {
                         let acked = metrics.borrow_watched().last_quorum_acked;
                         // While the disk is stalled, openraft does not report another leader.
-                        let acked = acked.filter(|_| !self.disk_stalled());
+                        let acked = acked.filter(|_| !self.replica.disk_stalled());
                         if is_only_voter {
                             Some(Duration::ZERO)
                         } else {
@@ -88,7 +78,7 @@ impl Node {
                     }
                     // A large entry that is on its way also shows that the leader runs.
                     Some(_) => contact.silence().map(|silence| {
-                        silence.min(self.traffic().slow_transfers.age().unwrap_or(silence))
+                        silence.min(self.replica.traffic().slow_transfers.age().unwrap_or(silence))
                     }),
                 };
                 (term, leader, silence)
@@ -97,43 +87,53 @@ impl Node {
             let is_stable = silence.is_some_and(|silence| silence < timer_off_period)
                 && !contact.is_transferring();
             let awaits_leader = silence.is_some()
-                && leader != Some(self.identity.member_id)
+                && leader != Some(self.replica.identity.member_id)
                 && !contact.is_transferring()
-                && self.meters().apply_times.explains_silence(self.clock.monotonic(), timeout);
+                && self
+                    .replica
+                    .meters()
+                    .apply_times
+                    .explains_silence(self.replica.clock.monotonic(), timeout);
             // The only voter never loses contact, but needs an election after a transfer that has failed.
             let mut needs_timer = (!is_stable && !awaits_leader) || is_only_voter;
             if mutant::is("transfer-endless") && is_stable {
                 needs_timer = false;
             }
             let may_stand = *participation.borrow_and_update() == Participation::Allowed
-                && !self.disk_stalled();
+                && !self.replica.disk_stalled();
             self.set_election_timer(needs_timer && may_stand);
             if leader.is_none_or(|leader| followed != Some((term, leader))) {
                 followed = leader.map(|leader| (term, leader));
-                self.meters().leader_changes.add(u64::from(leader.is_some()));
+                self.replica.meters().leader_changes.add(u64::from(leader.is_some()));
             }
             {
                 // Locked, so that no entry is applied after `now` is read and before the promotion.
-                let machine = self.machine();
-                self.shared.role.on_raft(term, leader, machine.now());
+                let machine = self.replica.machine();
+                self.replica.shared.role.on_raft(term, leader, machine.now());
             }
-            match silence.filter(|_| leader == Some(self.identity.member_id)) {
+            match silence.filter(|_| leader == Some(self.replica.identity.member_id)) {
                 Some(silence) => {
                     let last_index = metrics.borrow_watched().last_log_index.unwrap_or(0);
-                    let stalled =
-                        applies.observe(self.applied_index(), last_index, self.clock.monotonic());
-                    self.shared.role.on_quorum(silence.max(stalled), timeout);
+                    let stalled = applies.observe(
+                        self.replica.applied_index(),
+                        last_index,
+                        self.replica.clock.monotonic(),
+                    );
+                    self.replica.shared.role.on_quorum(silence.max(stalled), timeout);
                 }
                 None => applies = CommitStall::default(),
             }
-            self.report_commits(&mut commits, connected && leader == Some(self.identity.member_id));
+            self.report_commits(
+                &mut commits,
+                connected && leader == Some(self.replica.identity.member_id),
+            );
             has_leader.send_if_modified(|has| std::mem::replace(has, connected) != connected);
             if connected || is_due {
-                self.shared.role.set_leaderless(absence.on_check(connected));
+                self.replica.shared.role.set_leaderless(absence.on_check(connected));
             }
             if connected || was_connected || is_due {
                 let interval = timeout / CHECKS_PER_ELECTION_TIMEOUT;
-                let shared_tick = time_to_aligned_tick(self.clock.as_ref(), timeout / 2);
+                let shared_tick = time_to_aligned_tick(self.replica.clock.as_ref(), timeout / 2);
                 let pause = match silence {
                     Some(silence) if silence + shared_tick <= timer_off_period => shared_tick,
                     Some(silence) if is_stable => timer_off_period - silence,
@@ -149,14 +149,14 @@ impl Node {
                 () = contact.transfer_begun.notified() => {}
                 // If a leader or a quorum returns, only these metrics change.
                 changed = metrics.changed(), if !connected => if changed.is_err() { return },
-                () = self.health.stall.changed() => {}
+                () = self.replica.stall.changed() => {}
                 () = tokio::time::sleep_until(next_check) => is_due = true,
             }
         }
     }
 
     fn set_election_timer(&self, runs: bool) {
-        let config = self.raft.runtime_config();
+        let config = self.replica.raft.runtime_config();
         // Setting it wakes openraft, whose metrics may wake the caller again.
         if config.is_elect_enabled() != runs {
             config.elect(runs);

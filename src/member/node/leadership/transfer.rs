@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::node::{Failure, Node};
+use super::Leadership;
+use crate::node::Failure;
 use holdfast_state::types::MemberId;
 
 /// How long to wait for the target to take over before retrying the transfer.
@@ -35,23 +36,24 @@ pub enum MoveFailure {
     Failed(#[from] Failure),
 }
 
-impl Node {
+impl Leadership {
     /// Moves leadership to member `target`, and returns once it leads. Call this on the leader.
     ///
     /// If the target does not answer or lacks many entries, this waits first, because the leader accepts no
     /// writes from the start of the transfer until another member leads.
     pub async fn move_leader(&self, target: MemberId) -> Result<(), MoveFailure> {
-        let me = self.identity.member_id;
-        if self.leader() != Some(me) {
+        let me = self.replica.identity.member_id;
+        if self.replica.leader() != Some(me) {
             return Err(MoveFailure::NotLeader);
         }
-        if !self.members().iter().any(|member| member.id == target && !member.is_learner) {
+        if !self.replica.members().iter().any(|member| member.id == target && !member.is_learner) {
             return Err(MoveFailure::BadTransferee);
         }
         if target == me {
             return Ok(());
         }
-        match tokio::time::timeout(self.limits.call_timeout, self.transfer_to(target)).await {
+        match tokio::time::timeout(self.replica.limits.call_timeout, self.transfer_to(target)).await
+        {
             Ok(moved) => moved,
             Err(_) => Err(MoveFailure::TooSlow),
         }
@@ -63,36 +65,31 @@ impl Node {
         self.hand_over_among(|_| true).await;
     }
 
-    /// Like [`Node::hand_over`], but only to members for which `is_eligible` returns true.
+    /// Like [`Leadership::hand_over`], but only to members for which `is_eligible` returns true.
     pub(in crate::node) async fn hand_over_among(&self, is_eligible: impl Fn(u64) -> bool) {
-        let me = self.identity.member_id;
-        let mut role = self.watch_role();
+        let me = self.replica.identity.member_id;
+        let mut role = self.replica.watch_role();
         let attempts = async {
             loop {
                 let target = {
-                    let metrics = self.raft.metrics();
+                    let metrics = self.replica.raft.metrics();
                     let metrics = metrics.borrow_watched();
                     if metrics.current_leader != Some(me.0)
-                        || self.reader.confirmations.quorum.has_resigned(metrics.current_term)
+                        || self.confirmations.quorum.has_resigned(metrics.current_term)
                     {
                         break;
                     }
                     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
                     let progress = metrics.replication.iter().flatten();
                     // Prefer members that answer and keep up, then those that want to lead, then the longest log.
-                    let is_reachable = |id| self.shared.contacts.since(MemberId(id)).is_some();
+                    let is_reachable = |id| self.contacts.since(MemberId(id)).is_some();
                     progress
                         .filter(|(id, _)| **id != me.0 && voters.contains(id) && is_eligible(**id))
                         .max_by_key(|(id, matched)| {
                             let index = matched.as_ref().map(|log_id| log_id.index);
                             let is_near =
                                 index.map(|it| it + MAX_LAG_ENTRIES) >= metrics.last_log_index;
-                            (
-                                is_reachable(**id),
-                                is_near,
-                                Reverse(self.leadership.reluctance.of(**id)),
-                                index,
-                            )
+                            (is_reachable(**id), is_near, Reverse(self.reluctance.of(**id)), index)
                         })
                         .map(|(id, _)| *id)
                 };
@@ -114,8 +111,8 @@ impl Node {
     }
 
     async fn transfer_to(&self, target: MemberId) -> Result<(), MoveFailure> {
-        let me = self.identity.member_id;
-        let mut role = self.watch_role();
+        let me = self.replica.identity.member_id;
+        let mut role = self.replica.watch_role();
         let stopped = |_| Failure::Stopping;
         loop {
             self.wait_until_nearly_caught_up(target).await?;
@@ -123,7 +120,7 @@ impl Node {
             if current_leader == Some(me) {
                 // A transfer to a member that is being removed could never end.
                 let _no_changes = self.lock_membership().await;
-                if !self.other_voters().iter().any(|(id, _)| *id == target.0) {
+                if !self.replica.other_voters().iter().any(|(id, _)| *id == target.0) {
                     return Err(MoveFailure::BadTransferee);
                 }
                 self.begin_transfer(target.0).await?;
@@ -139,16 +136,16 @@ impl Node {
 
     /// From now on this member accepts no writes in its term. If no other member takes over, it stands for election itself.
     pub async fn begin_transfer(&self, target: u64) -> Result<(), Failure> {
-        let role = self.role();
-        if role.leader == Some(self.identity.member_id) {
-            self.leadership.transferred_term.store(role.term, Ordering::Relaxed);
+        let role = self.replica.role();
+        if role.leader == Some(self.replica.identity.member_id) {
+            self.transferred_term.store(role.term, Ordering::Relaxed);
         }
-        self.raft.trigger().transfer_leader(target).await.map_err(|_| Failure::Stopping)
+        self.replica.raft.trigger().transfer_leader(target).await.map_err(|_| Failure::Stopping)
     }
 
     /// Returns when `target` lacks few entries, or this member no longer leads.
     async fn wait_until_nearly_caught_up(&self, target: MemberId) -> Result<(), Failure> {
-        let mut metrics = self.raft.metrics();
+        let mut metrics = self.replica.raft.metrics();
         loop {
             {
                 let now = metrics.borrow_and_update();
@@ -156,7 +153,7 @@ impl Node {
                 let matched = progress.get(&target.0).cloned().flatten();
                 let wanted = now.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES);
                 let is_voter = now.membership_config.voter_ids().any(|id| id == target.0);
-                let is_reachable = self.shared.contacts.since(target).is_some();
+                let is_reachable = self.contacts.since(target).is_some();
                 if is_reachable
                     && is_voter
                     && matched.is_some_and(|matched| matched.index >= wanted)
@@ -166,5 +163,10 @@ impl Node {
             }
             metrics.changed().await.map_err(|_| Failure::Stopping)?;
         }
+    }
+
+    /// This member changes no members while the guard exists.
+    pub(in crate::node) async fn lock_membership(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.change_lock.lock().await
     }
 }

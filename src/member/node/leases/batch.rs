@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tonic::{Code, Status};
 
-use crate::node::{Failure, Node, Role};
+use super::Leases;
+use crate::node::{Failure, Role};
 use holdfast_replication::raft::frame;
 use holdfast_state::machine::{Command, Reply};
 use holdfast_state::mutant;
@@ -37,20 +38,20 @@ pub(in crate::node) struct RenewedBatch {
     pub index: u64,
 }
 
-impl Node {
+impl Leases {
     /// Renews `batch` through the present leader, or the next one. Has no timeout.
     pub(super) async fn renew_batch(&self, batch: &RenewalBatch) -> Result<RenewedBatch, Failure> {
         if mutant::is("renewal-unproposed") {
             return Ok(self.renewed(batch, vec![Some(1); batch.ids.len()]));
         }
         loop {
-            let role = self.role();
+            let role = self.replica.role();
             let attempt = async {
                 let Some(leader) = role.leader else { return std::future::pending().await };
                 if mutant::is("renewal-awaits-follower") {
                     return self.propose_renewals(batch).await;
                 }
-                if leader == self.identity.member_id {
+                if leader == self.replica.identity.member_id {
                     return self.propose_renewals(batch).await;
                 }
                 loop {
@@ -70,7 +71,7 @@ impl Node {
             tokio::select! {
                 biased;
                 result = attempt => return result,
-                () = self.other_leader_than(role) => {}
+                () = self.replica.other_leader_than(role) => {}
             }
         }
     }
@@ -82,6 +83,7 @@ impl Node {
         batch: &RenewalBatch,
     ) -> Result<RenewedBatch, Status> {
         let peer = self
+            .replica
             .links_to(leader)
             .ok_or_else(|| Status::unavailable("the leader is not a member"))?;
         let answer = peer.forward().renew(frame::encode(&(term, batch))?).await?;
@@ -100,21 +102,22 @@ impl Node {
         term: u64,
         batch: RenewalBatch,
     ) -> Result<RenewedBatch, Failure> {
-        if !self.wait_until_leading(term).await {
+        if !self.replica.wait_until_leading(term).await {
             return Err(Failure::NoLeader);
         }
-        let leading = Role { term, leader: Some(self.identity.member_id), ..Role::default() };
+        let leading =
+            Role { term, leader: Some(self.replica.identity.member_id), ..Role::default() };
         tokio::select! {
             biased;
-            renewed = self.with_timeout(self.propose_renewals(&batch)) => renewed,
-            () = self.other_leader_than(leading) => Err(Failure::NoLeader),
+            renewed = self.replica.with_timeout(self.propose_renewals(&batch)) => renewed,
+            () = self.replica.other_leader_than(leading) => Err(Failure::NoLeader),
         }
     }
 
     /// Proposes the renewals, and waits until they are applied here.
     async fn propose_renewals(&self, batch: &RenewalBatch) -> Result<RenewedBatch, Failure> {
         let command = Command::LeaseRenew { ids: batch.ids.clone() };
-        match self.propose_untimed(None, command).await?.reply {
+        match self.proposer.propose_untimed(None, command).await?.reply {
             Reply::LeaseRenewed(ttl_seconds) => Ok(self.renewed(batch, ttl_seconds)),
             other => unreachable!("a renewal was answered with {other:?}"),
         }
@@ -122,12 +125,12 @@ impl Node {
 
     fn renewed(&self, batch: &RenewalBatch, ttl_seconds: Vec<Option<i64>>) -> RenewedBatch {
         let key_revisions = batch.keys.iter().map(|key| self.key_revision(key)).collect();
-        RenewedBatch { ttl_seconds, key_revisions, index: self.applied_index() }
+        RenewedBatch { ttl_seconds, key_revisions, index: self.replica.applied_index() }
     }
 
     /// The mod revision of `key` in the state applied here.
     pub(super) fn key_revision(&self, key: &[u8]) -> Option<i64> {
-        self.view().get(key).map(|record| record.mod_revision().main)
+        self.replica.view().get(key).map(|record| record.mod_revision().main)
     }
 }
 

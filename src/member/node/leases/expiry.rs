@@ -9,7 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::node::{Node, until_true};
+use super::Leases;
+use crate::node::until_true;
 use holdfast_state::machine::{Command, ExpiredLease, Lease, Machine};
 use holdfast_state::types::{LeaseId, Timestamp};
 
@@ -29,25 +30,25 @@ const RESOLUTION: Duration = Duration::from_millis(1);
 /// The pause after a failed proposal, and the shortest one while the leader's clock is stopped.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-impl Node {
+impl Leases {
     /// Expires leases while this member leads. Runs as long as the member.
     pub(in crate::node) async fn run_lease_expiry(self: Arc<Self>) {
-        let mut role = self.shared.role.subscribe();
-        let mut stopping = self.stopping.subscribe();
+        let mut role = self.replica.watch_role();
+        let mut stopping = self.replica.stopping();
         let mut expiries = Expiries::default();
         loop {
             let now = *role.borrow_and_update();
             let due = match now.leading {
                 None => Due::Later(None),
                 Some(leading) => {
-                    self.due(&mut expiries, now.term, leading.now(self.clock.as_ref()))
+                    self.due(&mut expiries, now.term, leading.now(self.replica.clock.as_ref()))
                 }
             };
             let (command, pause) = match due {
                 Due::Expiry(command) => (Some(command), None),
                 Due::Tick => (Some(Command::Tick), None),
                 Due::Later(pause)
-                    if now.leading.is_some_and(|it| it.is_running(self.clock.as_ref())) =>
+                    if now.leading.is_some_and(|it| it.is_running(self.replica.clock.as_ref())) =>
                 {
                     (None, pause)
                 }
@@ -55,7 +56,7 @@ impl Node {
             };
             if let Some(command) = command {
                 // After a failure, the next iteration proposes the same again.
-                if let Err(failure) = self.propose(None, command).await {
+                if let Err(failure) = self.proposer.propose(None, command).await {
                     tracing::debug!(%failure, "proposing the expiry of leases or a tick failed; retrying");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
@@ -69,7 +70,7 @@ impl Node {
             };
             tokio::select! {
                 () = sleep => {}
-                () = self.shared.lessor.notified() => {}
+                () = self.lessor.notified() => {}
                 changed = role.changed() => if changed.is_err() { return },
                 () = until_true(&mut stopping) => return,
             }
@@ -77,7 +78,7 @@ impl Node {
     }
 
     fn due(&self, expiries: &mut Expiries, term: u64, now: Timestamp) -> Due {
-        let machine = self.machine();
+        let machine = self.replica.machine();
         let leases = machine.leases();
         if machine.alarm_kinds().corrupt {
             // No lease expires until the alarm is cleared, which wakes the lessor.

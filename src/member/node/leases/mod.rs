@@ -6,11 +6,16 @@ pub(super) mod pace;
 pub(super) mod renewal;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::Notify;
 
-use super::{Failure, Node};
+use super::Failure;
+use crate::node::proposals::propose::Proposer;
+use crate::node::reads::read_index::Reader;
+use crate::node::replica::Replica;
 use holdfast_state::machine::LeaseKeys;
 use holdfast_state::types::LeaseId;
 
@@ -26,14 +31,33 @@ pub struct LeaseInfo {
     pub keys: Vec<Bytes>,
 }
 
-impl Node {
+/// Renews, expires and reads leases.
+pub(super) struct Leases {
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    proposer: Arc<Proposer>,
+    renewals: renewal::Renewals,
+    /// Wakes the lessor, because a lease may end earlier than expected, or this member has become the leader.
+    lessor: Arc<Notify>,
+}
+
+impl Leases {
+    pub fn new(
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        proposer: Arc<Proposer>,
+        lessor: Arc<Notify>,
+    ) -> Leases {
+        Leases { replica, reader, proposer, renewals: Default::default(), lessor }
+    }
+
     /// The TTL and the remaining time of lease `id`, with its keys if `keys` is true. `None` if it does not exist.
     pub async fn lease_info(&self, id: LeaseId, keys: bool) -> Result<Option<LeaseInfo>, Failure> {
-        let point = self.read_point().await?;
+        let point = self.reader.read_point().await?;
         let mut scan = keys.then(|| LeaseKeys::new(id));
         let (lease, keys) = loop {
             {
-                let machine = self.machine();
+                let machine = self.replica.machine();
                 let Some(lease) = machine.leases().get(id) else { return Ok(None) };
                 let remaining = lease.deadline.since(point.now.max(machine.now()));
                 let keys = scan.as_mut().map_or(Some(BTreeSet::new()), |it| it.step(&machine));
@@ -49,11 +73,11 @@ impl Node {
 
     /// All leases, ordered by the time at which they expire.
     pub async fn lease_list(&self) -> Result<Vec<LeaseId>, Failure> {
-        self.read_barrier().await?;
-        let list = match self.machine().leases() {
+        self.reader.read_barrier().await?;
+        let list = match self.replica.machine().leases() {
             few if few.len() <= MAX_LISTED_AT_ONCE => return Ok(few.ids_by_deadline().collect()),
             many => many.list_later(),
         };
-        self.in_background(list).await
+        self.replica.in_background(list).await
     }
 }

@@ -19,9 +19,10 @@ use serde_bytes::ByteBuf;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+use super::Leases;
 use super::batch::RenewalBatch;
 use super::pace::{Cadence, Pace};
-use crate::node::{Failure, Node, locked};
+use crate::node::{Failure, locked};
 use holdfast_state::mutant;
 use holdfast_state::types::LeaseId;
 
@@ -37,13 +38,13 @@ const BURST: u32 = 8;
 const ATTACH_INTERVAL: Duration = Duration::from_millis(50);
 const ATTACH_BURST: u32 = 32;
 
-type RenewalResult = Result<Option<i64>, Failure>;
+pub(in crate::node) type RenewalResult = Result<Option<i64>, Failure>;
 
 type PendingRenewals = Vec<PendingRenewal>;
 
 struct PendingRenewal {
     id: LeaseId,
-    /// See [`Node::lease_renew_for`].
+    /// See [`Leases::lease_renew_for`].
     key: Option<Bytes>,
     answer: oneshot::Sender<Result<Renewed, Failure>>,
 }
@@ -126,7 +127,7 @@ impl Future for Renewal {
     }
 }
 
-impl Node {
+impl Leases {
     /// Renews lease `id` for its full TTL, which counts from this call at the earliest. Returns the granted TTL in
     /// seconds, or `None` if the lease does not exist. This member may not have applied the renewal yet.
     ///
@@ -137,7 +138,7 @@ impl Node {
         self.queue_renewal(id, None, None)
     }
 
-    /// Like [`Node::lease_renew`], but it may wait for others until `tick`, which [`Node::renewal_tick`] has returned.
+    /// Like [`Leases::lease_renew`], but it may wait for others until `tick`, which [`Leases::renewal_tick`] has returned.
     pub fn lease_renew_by(&self, id: LeaseId, tick: Option<Instant>) -> Renewal {
         self.queue_renewal(id, None, tick)
     }
@@ -153,16 +154,16 @@ impl Node {
         locked(&self.renewals.attach_pace).admit(Instant::now())
     }
 
-    /// Like [`Node::lease_renew`], for the holder of `key`. On return, this member has applied every change of `key`
+    /// Like [`Leases::lease_renew`], for the holder of `key`. On return, this member has applied every change of `key`
     /// that preceded the renewal. So a lagging member waits only if the key has changed.
-    pub(crate) async fn lease_renew_for(&self, id: LeaseId, key: &Bytes) -> RenewalResult {
+    pub async fn lease_renew_for(&self, id: LeaseId, key: &Bytes) -> RenewalResult {
         let Renewal(renewed) = self.queue_renewal(id, Some(key.clone()), None);
         let renewed = renewed.await.map_err(|_| Failure::Stopping)??;
         if mutant::is("renewed-overtakes-loss") {
             return Ok(renewed.ttl_seconds);
         }
         if renewed.key_revision != self.key_revision(key) {
-            self.wait_applied_with_timeout(renewed.index).await?;
+            self.replica.wait_applied_with_timeout(renewed.index).await?;
         }
         Ok(renewed.ttl_seconds)
     }
@@ -215,7 +216,7 @@ impl Node {
         ids.dedup();
         let keys = waiting.iter().filter_map(|renewal| renewal.key.as_deref()).map(ByteBuf::from);
         let batch = RenewalBatch { ids, keys: keys.collect() };
-        let result = self.with_timeout(self.renew_batch(&batch)).await;
+        let result = self.replica.with_timeout(self.renew_batch(&batch)).await;
         let (mut lease, mut keys) = (0, 0);
         for PendingRenewal { id, key, answer } in waiting {
             lease += usize::from(batch.ids[lease] != id);

@@ -15,23 +15,22 @@ use tokio_util::task::TaskTracker;
 use super::data_dir::{DataDir, DataDirError};
 use super::stores::Stores;
 use super::tasks::Tasks;
-use crate::node::health::HealthState;
+use super::wiring::PartInputs;
+use crate::node::auth::AuthState;
 use crate::node::health::disk_space::{DiskMonitor, DiskSpace};
 use crate::node::health::disk_stall::StallMonitor;
+use crate::node::health::divergence::DivergenceState;
 use crate::node::health::last_backup::LastBackup;
 use crate::node::health::locks::LockLedger;
-use crate::node::leadership::LeadershipState;
-use crate::node::leadership::reluctance::Reluctance;
 use crate::node::membership::data_loss_check::{DataLossCheck, Participation, RESPONSE_TIMEOUT};
 use crate::node::membership::earlier_copy::{EarlierCopyCheck, StoredProgress};
 use crate::node::membership::false_founder::{Founding, refuse_false_founder};
+use crate::node::membership::joining;
 use crate::node::membership::replacement::ReplacementCheck;
-use crate::node::membership::{MembershipState, joining};
 use crate::node::memory::Memory;
-use crate::node::observer::observer;
-use crate::node::proposals::ProposalState;
-use crate::node::reads::read_index::Reader;
-use crate::node::{Identity, Meters, Node, Shared, calls};
+use crate::node::observer::{Recipients, observer};
+use crate::node::replica::{Replica, Shared};
+use crate::node::{Identity, Meters, Node};
 use holdfast_replication::raft::applier::{Applier, ApplyTiming, MemoryLimit};
 use holdfast_replication::raft::confirmations::Confirmations;
 use holdfast_replication::raft::consistency::ConsistencyCheck;
@@ -44,7 +43,7 @@ use holdfast_replication::raft::peer_service::{
     AppendAdmission, LeaderContact, PeerService, RaftHandle, SnapshotBarrier,
 };
 use holdfast_replication::raft::transfer::SnapshotReceiver;
-use holdfast_replication::raft::types::OnRefused;
+use holdfast_replication::watch::Hub;
 use holdfast_state::machine::Origin;
 use holdfast_state::storage::StateWriter;
 use holdfast_state::types::MemberId;
@@ -143,7 +142,7 @@ pub async fn start(
     let faults = Faults {
         log: log.watch_fault(),
         state: writer.fault(),
-        divergence: node.watch_divergence(),
+        divergence: node.divergence.watch_divergence(),
         participation: participation.clone(),
         lost_acked_entries: peer_service.lost_acked_entries.subscribe(),
         consistency: peer_service.consistency.watch_fault(),
@@ -178,20 +177,33 @@ async fn assemble(
     let me = identity.member_id;
     let next_index = state.applied.map_or(0, |applied| applied.index + 1);
     let store = machine.store();
-    let auth = settings.auth.clone();
     let is_simulated = platform.vfs.simulated_time().is_some();
     let memory = Arc::new(Memory::new(&settings.limits, settings.compact_when_full, is_simulated));
-    let shared =
-        Shared::new(me, &machine, &state, &platform.clock, auth, meters.clone(), memory.clone());
-    let shared = Arc::new(shared);
+    let shared = Arc::new(Shared::new(me, &machine, &state, &platform.clock, meters.clone()));
+    memory.record(&machine);
+    let divergence = Arc::new(DivergenceState::default());
+    divergence.record(*shared.applied.borrow(), machine.digest());
     let compacted = Arc::new(Notify::new());
     // A crash may have left compacted history that is not removed yet.
     compacted.notify_one();
     let first_call = Origin { member: me, call: platform.entropy.random_u64() };
-    let locks = Arc::new(LockLedger::new(first_call, &settings.lock_prefixes, &machine));
+    let recipients = Recipients {
+        shared: shared.clone(),
+        calls: Arc::default(),
+        hub: Hub::new(machine.store()),
+        waiters: Arc::default(),
+        sessions: Arc::default(),
+        lock_lister: Arc::default(),
+        locks: Arc::new(LockLedger::new(first_call, &settings.lock_prefixes, &machine)),
+        auth: Arc::new(AuthState::new(settings.auth.clone(), platform.clock.clone(), &machine)),
+        memory: memory.clone(),
+        divergence,
+        lessor: Arc::default(),
+        compacted: compacted.clone(),
+    };
     let last_backup = Arc::new(LastBackup::load(platform.vfs.clone(), &settings.data_dir));
     let machine = Arc::new(Mutex::new(machine));
-    let observer = observer(me, shared.clone(), compacted.clone(), locks.clone());
+    let observer = observer(me, recipients.clone());
     let timing = ApplyTiming {
         clock: platform.clock.clone(),
         slow_after: settings.slow_apply,
@@ -243,17 +255,10 @@ async fn assemble(
     let failover =
         Arc::new(FastFailover::new(me, raft.clone(), links.clone(), contact.clone(), max_wait));
     let (has_leader_sender, has_leader) = watch::channel(false);
-    let refusals = shared.clone();
-    let on_refused: OnRefused = Arc::new(move |call, term| {
-        refusals.calls.mark_unsent(call, calls::Sent { term, stream: 0 });
-        refusals.refused.notify_one();
-    });
     let disk_state = disk.subscribe();
-    let node = Arc::new(Node {
-        limits: settings.limits.clone(),
-        client_budget: memory.new_client_budget(),
-        proposals: ProposalState::new(first_call.call, on_refused),
+    let replica = Replica {
         identity,
+        limits: settings.limits.clone(),
         clock: platform.clock,
         entropy: platform.entropy,
         raft: raft.clone(),
@@ -262,36 +267,26 @@ async fn assemble(
         store,
         shared,
         writer,
+        disk,
+        stall,
+        has_leader,
         stopping: watch::Sender::new(false),
         background: TaskTracker::new(),
-        reader: Reader::new(confirmations, consistency.clone()),
-        renewals: Default::default(),
-        membership: MembershipState::new(settings.change_rules, founding),
-        leadership: LeadershipState {
-            reluctance: Reluctance::new(settings),
-            failover: failover.clone(),
-            has_leader,
-            transferred_term: Default::default(),
-            commits_nothing: Default::default(),
-        },
-        health: HealthState {
-            locks,
-            certificates: Mutex::default(),
-            has_refused_files: Default::default(),
-            welcomes_sessions: Default::default(),
-            default_session_ttl_seconds: crate::node::DEFAULT_SESSION_TTL_SECONDS.into(),
-            move_requests: Arc::default(),
-            last_backup,
-            disk,
-            stall,
-        },
         is_simulated,
-        holds_version: settings.holds_version,
-    });
+    };
+    let inputs = PartInputs {
+        first_call: first_call.call,
+        confirmations,
+        consistency: consistency.clone(),
+        failover: failover.clone(),
+        founding,
+        last_backup,
+    };
+    let node = Arc::new(Node::wire(settings, replica, recipients, inputs));
     let mut tasks = Tasks::default();
     let (decided, participation) = watch::channel(Participation::Pending);
     let data_dir = settings.data_dir.clone();
-    tasks.spawn(node.clone().stop_if_false_founder(
+    tasks.spawn(node.members.clone().stop_if_false_founder(
         platform.vfs,
         platform.dial,
         data_dir,
@@ -345,34 +340,34 @@ struct TaskInputs {
 
 fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs: TaskInputs) {
     let TaskInputs { has_leader, participation, contact, compacted, log, log_retention } = inputs;
-    tasks.spawn(node.clone().run_append());
-    tasks.spawn(node.clone().run_router());
-    tasks.spawn(node.clone().run_forwarding());
-    tasks.spawn(node.clone().run_fast_failover());
-    tasks.spawn(node.clone().run_disk_stall_check());
-    tasks.spawn(node.clone().send_heartbeats(settings.heartbeat_interval));
-    tasks.spawn(node.clone().run_read_index());
-    tasks.spawn(node.clone().run_lease_renewal());
-    tasks.spawn(node.clone().run_lease_expiry());
-    tasks.spawn(node.clone().report_leaders(contact.clone()));
-    tasks.spawn(node.clone().track_leader(has_leader, participation, contact));
-    tasks.spawn(node.clone().remove_compacted_history(compacted));
-    tasks.spawn(node.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
-    tasks.spawn(node.clone().run_memory_check());
+    tasks.spawn(node.router.clone().run_append());
+    tasks.spawn(node.router.clone().run_router());
+    tasks.spawn(node.router.clone().run_forwarding());
+    tasks.spawn(node.leadership.clone().run_fast_failover());
+    tasks.spawn(node.disk_guard.clone().run_disk_stall_check());
+    tasks.spawn(node.leadership.clone().send_heartbeats(settings.heartbeat_interval));
+    tasks.spawn(node.reader.clone().run_read_index());
+    tasks.spawn(node.leases.clone().run_lease_renewal());
+    tasks.spawn(node.leases.clone().run_lease_expiry());
+    tasks.spawn(node.leadership.clone().report_leaders(contact.clone()));
+    tasks.spawn(node.leadership.clone().track_leader(has_leader, participation, contact));
+    tasks.spawn(node.compactor.clone().remove_compacted_history(compacted));
+    tasks.spawn(node.compactor.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
+    tasks.spawn(node.memory_guard.clone().run_memory_check());
     tasks.spawn(node.client_budget().clone().keep_descriptors_free());
-    tasks.spawn(node.clone().run_space_check());
-    tasks.spawn(node.clone().run_contact_check());
-    tasks.spawn(node.clone().ping_retired_members());
-    tasks.spawn(node.clone().promote_added_voters());
-    tasks.spawn(node.clone().run_divergence_check());
-    tasks.spawn(node.clone().raise_cluster_version());
-    tasks.spawn(node.clone().run_disk_space_check());
+    tasks.spawn(node.memory_guard.clone().run_space_check());
+    tasks.spawn(node.pinger.clone().run_contact_check());
+    tasks.spawn(node.pinger.clone().ping_retired_members());
+    tasks.spawn(node.members.clone().promote_added_voters());
+    tasks.spawn(node.divergence.clone().run_divergence_check());
+    tasks.spawn(node.upgrade.clone().raise_cluster_version());
+    tasks.spawn(node.disk_guard.clone().run_disk_space_check());
     tasks.spawn(node.hub().clone().run_deferred_wake_ups());
     if let Some(mode) = settings.auto_compaction {
-        tasks.spawn(node.clone().run_auto_compaction(mode));
+        tasks.spawn(node.auto_compactor.clone().run_auto_compaction(mode));
     }
     if settings.avoids_leading {
-        tasks.spawn(node.clone().avoid_leading());
+        tasks.spawn(node.leadership.clone().avoid_leading());
     }
     tasks.spawn(node.clone().run_wall_clock_notes());
     tasks.spawn(
@@ -383,7 +378,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
 
 /// The check for a member with data. Its `node` must not have received anything from other members yet.
 fn earlier_copy_check(node: &Node) -> EarlierCopyCheck {
-    let (me, raft) = (node.identity.member_id, &node.raft);
+    let (me, raft) = (node.replica.identity.member_id, &node.replica.raft);
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let found = StoredProgress {
@@ -395,8 +390,8 @@ fn earlier_copy_check(node: &Node) -> EarlierCopyCheck {
         me,
         found,
         others: others.map(|(id, node)| (*id, node.clone())).collect(),
-        response_timeout: node.limits.election_timeout.max(RESPONSE_TIMEOUT),
-        links: node.links.clone(),
+        response_timeout: node.replica.limits.election_timeout.max(RESPONSE_TIMEOUT),
+        links: node.replica.links.clone(),
         raft: raft.clone(),
         failover: node.leadership.failover.clone(),
     }

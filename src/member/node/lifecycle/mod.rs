@@ -6,6 +6,7 @@
 //! | [`log_dir`] | checks that a log on another volume belongs to the directory |
 //! | [`bootstrap`] | starts a member from its [`settings`]; reports a [`start_error`] or [`faults`] |
 //! | [`stores`] | opens log and state |
+//! | [`wiring`] | hands each part of the node what it needs |
 //! | [`tasks`] | the background tasks |
 //! | [`readiness`] | when the member may serve clients |
 //! | [`shutdown`] | stops a member |
@@ -25,3 +26,4 @@ mod start_error;
 pub mod stopped_member;
 mod stores;
 mod tasks;
+mod wiring;

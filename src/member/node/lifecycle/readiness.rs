@@ -16,9 +16,9 @@ impl Node {
     /// before its restart. Does not return without a quorum.
     pub async fn recovered(&self) -> Result<(), Failure> {
         let stopped = |_| Failure::Stopping;
-        let found = self.raft.metrics().borrow_watched().last_log_index;
-        self.leadership.has_leader.clone().wait_for(|has| *has).await.map_err(stopped)?;
-        let mut metrics = self.raft.metrics();
+        let found = self.replica.raft.metrics().borrow_watched().last_log_index;
+        self.replica.has_leader.clone().wait_for(|has| *has).await.map_err(stopped)?;
+        let mut metrics = self.replica.raft.metrics();
         loop {
             {
                 // Entries that were found in the log but never committed may have been removed since.
@@ -41,7 +41,7 @@ impl Node {
     /// before its restart, like that of an isolated member.
     pub async fn leaderless(&self) -> Result<(), Failure> {
         let stopped = |_| Failure::Stopping;
-        let mut has_leader = self.leadership.has_leader.clone();
+        let mut has_leader = self.replica.has_leader.clone();
         loop {
             let found = async { has_leader.wait_for(|has| *has).await.map(drop) };
             let Ok(found) = tokio::time::timeout(LEADER_WAIT_TIMEOUT, found).await else { break };
@@ -55,9 +55,9 @@ impl Node {
     /// Waits until this member has applied its own `PublishMember` entry. A joining member has then applied all
     /// earlier entries.
     async fn published(&self) -> Result<(), Failure> {
-        let me = self.identity.member_id;
-        let mut applied = self.shared.applied.subscribe();
-        while !self.machine().published_members().contains_key(&me) {
+        let me = self.replica.identity.member_id;
+        let mut applied = self.replica.shared.applied.subscribe();
+        while !self.replica.machine().published_members().contains_key(&me) {
             applied.changed().await.map_err(|_| Failure::Stopping)?;
         }
         Ok(())
@@ -70,20 +70,20 @@ impl Node {
         client_urls: Vec<String>,
         root: Option<PasswordHash>,
     ) {
-        let mut stopping = self.stopping.subscribe();
-        let me = self.identity.member_id;
+        let mut stopping = self.stopping();
+        let me = self.replica.identity.member_id;
         let attempts = async {
             if let Some(hash) = &root {
-                self.create_root(hash).await;
+                self.logins.create_root(hash).await;
             }
             loop {
-                let known = self.machine().published_members().get(&me).cloned();
+                let known = self.replica.machine().published_members().get(&me).cloned();
                 if known.is_some_and(|known| {
-                    known.name == self.identity.name && known.client_urls == client_urls
+                    known.name == self.replica.identity.name && known.client_urls == client_urls
                 }) {
                     return;
                 }
-                let name = self.identity.name.clone();
+                let name = self.replica.identity.name.clone();
                 let client_urls = client_urls.clone();
                 let command = Command::PublishMember { id: me, name, client_urls };
                 if let Err(failure) = self.propose(None, command).await {

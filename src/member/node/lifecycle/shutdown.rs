@@ -1,14 +1,6 @@
 //! Stops a member: ends its tasks, and makes its state durable.
 
 use super::bootstrap::Member;
-use crate::node::Node;
-
-impl Node {
-    /// Starts the shutdown: streams end, and new calls are refused.
-    pub fn stop(&self) {
-        self.stopping.send_replace(true);
-    }
-}
 
 impl Member {
     /// Ends the member's tasks, and makes the log and the batches of the state writer durable. The caller must have stopped serving clients

@@ -14,7 +14,11 @@ use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Status;
 
-use crate::node::{Node, locked, until_true};
+use super::false_founder::Founding;
+use crate::node::leadership::reluctance::Reluctance;
+use crate::node::proposals::Router;
+use crate::node::replica::Replica;
+use crate::node::{locked, until_true};
 use holdfast_replication::raft::frame;
 use holdfast_replication::raft::incarnation::other_incarnation;
 use holdfast_replication::raft::links::is_removed_error;
@@ -96,30 +100,49 @@ impl Contacts {
     }
 }
 
-impl Node {
+/// Pings the other members, and records their answers in the [`Contacts`].
+pub(in crate::node) struct Pinger {
+    pub(super) replica: Arc<Replica>,
+    router: Arc<Router>,
+    pub contacts: Arc<Contacts>,
+    pub reluctance: Arc<Reluctance>,
+    pub(super) founding: Arc<Founding>,
+}
+
+impl Pinger {
+    pub fn new(
+        replica: Arc<Replica>,
+        router: Arc<Router>,
+        contacts: Arc<Contacts>,
+        reluctance: Arc<Reluctance>,
+        founding: Arc<Founding>,
+    ) -> Pinger {
+        Pinger { replica, router, contacts, reluctance, founding }
+    }
+
     /// Pings the other members, round by round. Runs as long as the member.
     pub(in crate::node) async fn run_contact_check(self: Arc<Self>) {
-        let mut stopping = self.stopping.subscribe();
+        let mut stopping = self.replica.stopping();
         let mut known_changes = None;
         loop {
-            let changes = Some(self.shared.contacts.changes());
+            let changes = Some(self.contacts.changes());
             let is_stable = changes == known_changes;
             self.ping_others(|member| !is_stable || !self.is_known_reachable(member)).await;
             known_changes = changes;
             let pinged_at = tokio::time::Instant::now();
             let lost = async {
-                self.links.connection_lost().await;
-                self.shared.contacts.changes.fetch_add(1, Ordering::Relaxed);
+                self.replica.links.connection_lost().await;
+                self.contacts.changes.fetch_add(1, Ordering::Relaxed);
                 tokio::time::sleep_until(pinged_at + MIN_PAUSE).await;
             };
-            let leads = self.role().leading.is_some();
+            let leads = self.replica.role().leading.is_some();
             let interval = match () {
-                () if self.shared.contacts.any_unreachable() => UNREACHABLE_INTERVAL,
+                () if self.contacts.any_unreachable() => UNREACHABLE_INTERVAL,
                 () if leads => INTERVAL,
                 () => FOLLOWER_INTERVAL,
             };
             tokio::select! {
-                () = tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), interval)) => {}
+                () = tokio::time::sleep(time_to_aligned_tick(self.replica.clock.as_ref(), interval)) => {}
                 () = lost => {}
                 () = until_true(&mut stopping) => return,
             }
@@ -129,21 +152,22 @@ impl Node {
     /// Refreshes [`Contacts`] by pinging the peers that were last reachable, plus `also`. Unreachable peers are
     /// skipped, so that the caller does not wait for their timeouts.
     pub(in crate::node) async fn ping_reachable(&self, also: Option<MemberId>) {
-        let answered = |member| self.shared.contacts.since(member).is_some();
+        let answered = |member| self.contacts.since(member).is_some();
         self.ping_others(|member| also == Some(member) || answered(member)).await;
     }
 
     /// Whether other messages show that `member` answers: a follower has answered a heartbeat in the last interval, or
     /// the leader keeps the stream for proposals open.
     fn is_known_reachable(&self, member: MemberId) -> bool {
-        let role = self.role();
-        if self.shared.contacts.since(member).is_none() {
+        let role = self.replica.role();
+        if self.contacts.since(member).is_none() {
             return false;
         }
         if role.leader == Some(member) {
-            return self.leader().is_some() && self.proposals.forwarder.stream(role.term).is_some();
+            return self.replica.leader().is_some()
+                && self.router.forwarder.stream(role.term).is_some();
         }
-        let metrics = self.raft.metrics();
+        let metrics = self.replica.raft.metrics();
         let metrics = metrics.borrow_watched();
         let answered = metrics.heartbeat.as_ref().and_then(|answered| *answered.get(&member.0)?);
         role.leading.is_some() && answered.is_some_and(|at| at.elapsed() <= INTERVAL)
@@ -151,11 +175,11 @@ impl Node {
 
     async fn ping_others(&self, is_pinged: impl Fn(MemberId) -> bool) {
         let membership = {
-            let metrics = self.raft.server_metrics();
+            let metrics = self.replica.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.clone()
         };
-        let others = membership.nodes().filter(|(id, _)| **id != self.identity.member_id.0);
+        let others = membership.nodes().filter(|(id, _)| **id != self.replica.identity.member_id.0);
         let others: Vec<(MemberId, &PeerNode)> =
             others.map(|(id, node)| (MemberId(*id), node)).collect();
         let pinged: Vec<_> = others.iter().filter(|(member, _)| is_pinged(*member)).collect();
@@ -164,20 +188,20 @@ impl Node {
             .map(|(member, node)| async { (*member, self.ping(member.0, node).await) });
         let results: Vec<_> = futures::future::join_all(calls).await;
         if results.iter().any(|(_, result)| result.as_ref().is_err_and(is_removed_error)) {
-            self.shared.removed.send_replace(true);
+            self.replica.shared.removed.send_replace(true);
         }
         for ((member, result), (_, node)) in results.iter().zip(&pinged) {
             if let Err(status) = result
                 && let Some(theirs) = other_incarnation(status)
-                && self.shared.contacts.record_other_incarnation(*member, theirs)
+                && self.contacts.record_other_incarnation(*member, theirs)
             {
                 self.report_other_incarnation(*member, node, theirs);
             }
         }
         let members: Vec<MemberId> = others.iter().map(|(member, _)| *member).collect();
-        for (id, result) in self.shared.contacts.record(&members, &results, self.clock.monotonic())
+        for (id, result) in self.contacts.record(&members, &results, self.replica.clock.monotonic())
         {
-            let member = self.member_name(*id);
+            let member = self.replica.member_name(*id);
             match result {
                 Ok(()) => tracing::info!(target: CHANGE, member, "a member answers again"),
                 // This member is about to report its removal.
@@ -195,11 +219,11 @@ impl Node {
     }
 
     fn report_other_incarnation(&self, member: MemberId, node: &PeerNode, theirs: Incarnation) {
-        let own = self.shared.incarnation.applied();
+        let own = self.replica.shared.incarnation.applied();
         tracing::error!(
-            own_member = self.identity.name,
+            own_member = self.replica.identity.name,
             own_incarnation = own.map(tracing::field::display),
-            other_member = self.member_name(member),
+            other_member = self.replica.member_name(member),
             other_urls = node.peer_urls.join(","),
             other_incarnation = %theirs,
             "two clusters have begun with the same flags, and this member and other_member belong to \
@@ -210,11 +234,12 @@ impl Node {
     }
 
     pub(super) async fn ping(&self, id: u64, node: &PeerNode) -> Result<(), Status> {
-        let mut client = self.links.peer(id, node)?.membership();
+        let mut client = self.replica.links.peer(id, node)?.membership();
         let call = client.ping(self.ping_request(frame::encode(&())?));
         match tokio::time::timeout(PING_TIMEOUT, call).await {
-            Ok(result) => result
-                .map(|answer| self.leadership.reluctance.record(MemberId(id), answer.metadata())),
+            Ok(result) => {
+                result.map(|answer| self.reluctance.record(MemberId(id), answer.metadata()))
+            }
             Err(_) => Err(Status::deadline_exceeded("no answer within the deadline")),
         }
     }

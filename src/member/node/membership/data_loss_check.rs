@@ -36,10 +36,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
+use super::Members;
 use super::false_founder::Founding;
 use super::replacement::ReplacementCheck;
+use crate::node::Failure;
 use crate::node::lifecycle::bootstrap::StartError;
-use crate::node::{Failure, Node};
 use holdfast_replication::raft::frame;
 use holdfast_replication::raft::links::{
     Links, io_error, is_other_cluster_error, is_removed_error,
@@ -456,26 +457,26 @@ impl DataLossCheck {
     }
 }
 
-impl Node {
+impl Members {
     /// Handles a probe from `founder`, which has no data and is not participating yet.
     pub(in crate::node) async fn classify_founder(
         &self,
         founder: MemberId,
     ) -> Result<PeerVerdict, Status> {
-        let is_known = || self.machine().published_members().contains_key(&founder);
+        let is_known = || self.replica.machine().published_members().contains_key(&founder);
         if is_known() {
             return Ok(PeerVerdict::Known);
         }
-        let initialized = read_raft_state(&self.raft, |state| {
+        let initialized = read_raft_state(&self.replica.raft, |state| {
             // Entries from before the first election have term 0.
             state.log_ids.last().is_some_and(|last| last.leader_id.term > 0)
         });
         if !initialized.await.ok_or_else(|| Status::unavailable("stopping"))? {
             // The caller may be a retired founder, which the cluster does not ping.
-            let outdated_by = self.membership.founding.outdated_by();
+            let outdated_by = self.founding.outdated_by();
             return Ok(if outdated_by.is_some() { PeerVerdict::Begun } else { PeerVerdict::New });
         }
-        Ok(match self.propose(None, Command::Tick).await {
+        Ok(match self.proposer.propose(None, Command::Tick).await {
             // All earlier committed entries are applied here now.
             Ok(_) | Err(Failure::Rejected(_)) if is_known() => PeerVerdict::Known,
             Ok(_) | Err(Failure::Rejected(_)) => PeerVerdict::Settled,

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Status;
 
+use super::Members;
 use super::data_loss_check::{Participation, elect_if_alone};
-use crate::node::Node;
 use holdfast_replication::raft::failover::FastFailover;
 use holdfast_replication::raft::frame;
 use holdfast_replication::raft::links::Links;
@@ -109,7 +109,7 @@ pub fn lost_entries_reason() -> String {
     )
 }
 
-impl Node {
+impl Members {
     /// The entries that `member` had confirmed to this one when this one last led.
     pub(in crate::node) fn confirmed_by(&self, member: MemberId) -> Confirmed {
         let (term, entries) = self.reader.confirmations.latest_confirmed(member.0);

@@ -23,10 +23,10 @@ impl Node {
         is_restored: bool,
     ) -> Option<Vec<String>> {
         let is_alone = settings.initial_members.len() > 1
-            && self.voters_in_log() == [self.identity.member_id]
+            && self.voters_in_log() == [self.replica.identity.member_id]
             && self.recovered().await.is_ok()
             && self.members().len() == 1
-            && self.machine().retired_members().is_empty();
+            && self.replica.machine().retired_members().is_empty();
         let own =
             settings.initial_members.get(&settings.identity.member_id.0).filter(|_| is_alone)?;
         // Ids say nothing here: members that ran alone with the default flags all have the same.

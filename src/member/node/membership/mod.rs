@@ -6,7 +6,7 @@
 //!
 //! An added voter does not count towards the quorum immediately, or committing its addition could require its
 //! own acknowledgement before it has started. It is an openraft learner until it has nearly caught up, and the
-//! leader then promotes it ([`Node::promote_added_voters`]). Clients see it as a voter throughout.
+//! leader then promotes it ([`Members::promote_added_voters`]). Clients see it as a voter throughout.
 //!
 //! A member that receives a request for a change forwards it to the leader. It repeats the request only if
 //! the leader reports that it has done nothing. A member that has restarted at another address receives
@@ -17,15 +17,13 @@
 //! - [`contacts`]: which of the other members answer;
 //! - [`joining`], [`replacement`]: how a new member finds the cluster;
 //! - [`data_loss_check`], [`earlier_copy`]: whether a member that has started may participate;
-//! - [`incarnation`]: distinguishes clusters that were started with the same flags;
-//! - [`false_founder`]: stops a member that has founded such a cluster beside an older one;
+//! - [`false_founder`]: stops a member that has founded a cluster beside an older one with the same flags;
 //! - [`service`]: the calls that other members make.
 
 pub(super) mod contacts;
 pub(super) mod data_loss_check;
 pub(super) mod earlier_copy;
 pub(super) mod false_founder;
-pub(super) mod incarnation;
 pub(super) mod joining;
 mod lone;
 pub(super) mod replacement;
@@ -48,7 +46,13 @@ use tokio::sync::watch;
 
 pub use rules::{ChangeRefusal, ChangeRules};
 
-use super::{Failure, Member, Node};
+use self::contacts::{Contacts, Pinger};
+use self::false_founder::Founding;
+use super::{Failure, Member};
+use crate::node::leadership::Leadership;
+use crate::node::proposals::propose::Proposer;
+use crate::node::reads::read_index::Reader;
+use crate::node::replica::Replica;
 use holdfast_replication::raft::frame;
 use holdfast_replication::raft::types::{Membership, PeerNode, is_learner};
 use holdfast_state::machine::Machine;
@@ -61,25 +65,6 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 const MAX_LAG_ENTRIES: u64 = 5_000;
 /// The pause before retrying a change that openraft refused without appending it.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-
-pub(super) struct MembershipState {
-    rules: ChangeRules,
-    /// Locked while the membership is changed, so that there is one change at a time.
-    change_lock: tokio::sync::Mutex<()>,
-    incarnation_proposal: incarnation::IncarnationProposal,
-    founding: Arc<false_founder::Founding>,
-}
-
-impl MembershipState {
-    pub fn new(rules: ChangeRules, founding: Arc<false_founder::Founding>) -> MembershipState {
-        MembershipState {
-            rules,
-            change_lock: Default::default(),
-            incarnation_proposal: Default::default(),
-            founding,
-        }
-    }
-}
 
 /// A change of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,14 +124,47 @@ enum Attempt {
     Finished(Verdict),
 }
 
-impl Node {
+/// Changes the membership, and answers founders and members that start.
+pub(super) struct Members {
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    proposer: Arc<Proposer>,
+    contacts: Arc<Contacts>,
+    pinger: Arc<Pinger>,
+    leadership: Arc<Leadership>,
+    rules: ChangeRules,
+    founding: Arc<Founding>,
+}
+
+impl Members {
+    pub fn new(
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        proposer: Arc<Proposer>,
+        pinger: Arc<Pinger>,
+        leadership: Arc<Leadership>,
+        rules: ChangeRules,
+        founding: Arc<Founding>,
+    ) -> Members {
+        Members {
+            replica,
+            reader,
+            proposer,
+            contacts: pinger.contacts.clone(),
+            pinger,
+            leadership,
+            rules,
+            founding,
+        }
+    }
+
     /// Makes `change`. Returns once it is committed and applied here.
     ///
     /// # Errors
     ///
     /// After a [`ChangeRefusal`] the change is not made. After a [`ChangeFailure::Failed`] it may be.
     pub async fn change_members(&self, change: Change) -> Result<Changed, ChangeFailure> {
-        if self.leader().is_none() {
+        if self.replica.leader().is_none() {
             // A member without a leader can still detect that the cluster is unhealthy.
             if let Err(refusal) = self.check(&change, self.new_id(&change))
                 && matches!(refusal, ChangeRefusal::Unhealthy | ChangeRefusal::NotEnoughStarted)
@@ -154,31 +172,32 @@ impl Node {
                 return Err(refusal.into());
             }
         }
-        self.with_timeout(self.change_via_leader(&change).map(Ok)).await?
+        self.replica.with_timeout(self.change_via_leader(&change).map(Ok)).await?
     }
 
     async fn change_via_leader(&self, change: &Change) -> Result<Changed, ChangeFailure> {
         loop {
-            let verdict = if self.leader().is_none() && matches!(change, Change::Update { .. }) {
-                self.broadcast_change(change).await
-            } else {
-                // The barrier ensures that a leader exists, and that its latest changes are applied here.
-                self.read_barrier().await?;
-                match self.role().leader {
-                    None => continue,
-                    Some(leader) if leader == self.identity.member_id => {
-                        self.change_as_leader(change).await
+            let verdict =
+                if self.replica.leader().is_none() && matches!(change, Change::Update { .. }) {
+                    self.broadcast_change(change).await
+                } else {
+                    // The barrier ensures that a leader exists, and that its latest changes are applied here.
+                    self.reader.read_barrier().await?;
+                    match self.replica.role().leader {
+                        None => continue,
+                        Some(leader) if leader == self.replica.identity.member_id => {
+                            self.change_as_leader(change).await
+                        }
+                        Some(leader) => self.forward_change(leader, change).await,
                     }
-                    Some(leader) => self.forward_change(leader, change).await,
-                }
-            };
+                };
             match verdict {
                 Verdict::Done(changed) => {
                     let is_still_member =
-                        changed.members.iter().any(|it| it.id == self.identity.member_id);
+                        changed.members.iter().any(|it| it.id == self.replica.identity.member_id);
                     // A removed member does not receive the entry that removes it.
                     if is_still_member {
-                        self.wait_applied(changed.index).await?;
+                        self.replica.wait_applied(changed.index).await?;
                     }
                     return Ok(changed);
                 }
@@ -194,7 +213,7 @@ impl Node {
     /// Sends `change` to all other voters. The leader among them makes it. Only for changes that can safely
     /// be repeated.
     async fn broadcast_change(&self, change: &Change) -> Verdict {
-        let others = self.other_voters().into_iter();
+        let others = self.replica.other_voters().into_iter();
         let mut verdicts: FuturesUnordered<_> =
             others.map(|(id, _)| self.forward_change(MemberId(id), change)).collect();
         while let Some(verdict) = verdicts.next().await {
@@ -208,7 +227,7 @@ impl Node {
     }
 
     async fn forward_change(&self, leader: MemberId, change: &Change) -> Verdict {
-        let Some(peer) = self.links_to(leader) else { return Verdict::NotLeading };
+        let Some(peer) = self.replica.links_to(leader) else { return Verdict::NotLeading };
         let Ok(encoded) = frame::encode(change) else { return Verdict::Stopping };
         let mut client = peer.membership();
         // No separate timeout: the caller has a deadline.
@@ -218,15 +237,10 @@ impl Node {
         response.unwrap_or(Verdict::Unknown)
     }
 
-    /// This member changes no members while the guard exists.
-    pub(in crate::node) async fn lock_membership(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.membership.change_lock.lock().await
-    }
-
     /// Makes `change` if this member leads.
     pub(super) async fn change_as_leader(&self, change: &Change) -> Verdict {
         let made = async {
-            let _guard = self.lock_membership().await;
+            let _guard = self.leadership.lock_membership().await;
             // The rules depend on which members answer now. A member to be removed may have returned since
             // the last ping, and would then count in a quorum.
             let mut to_remove = match change {
@@ -236,7 +250,7 @@ impl Node {
             if mutant::is("leaver-uncalled") {
                 to_remove = None;
             }
-            self.ping_reachable(to_remove).await;
+            self.pinger.ping_reachable(to_remove).await;
             loop {
                 if let Attempt::Finished(verdict) = self.attempt(change).await {
                     return verdict;
@@ -244,12 +258,14 @@ impl Node {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         };
-        let made = self.with_timeout(made.map(Ok)).await;
+        let made = self.replica.with_timeout(made.map(Ok)).await;
         let verdict = made.unwrap_or(Verdict::TimedOut);
         if matches!(change, Change::Promote { .. }) {
             match &verdict {
-                Verdict::Done(_) => self.meters().promotions.increment(),
-                Verdict::Refused(refusal) => self.meters().record_refused_promotion(*refusal),
+                Verdict::Done(_) => self.replica.meters().promotions.increment(),
+                Verdict::Refused(refusal) => {
+                    self.replica.meters().record_refused_promotion(*refusal)
+                }
                 // Another member decides, or the outcome is unknown.
                 Verdict::NotLeading | Verdict::Unknown | Verdict::TimedOut | Verdict::Stopping => {}
             }
@@ -258,7 +274,7 @@ impl Node {
     }
 
     async fn attempt(&self, change: &Change) -> Attempt {
-        if self.role().leading.is_none() {
+        if self.replica.role().leading.is_none() {
             return Attempt::Finished(Verdict::NotLeading);
         }
         let Some(membership) = self.committed_membership() else { return Attempt::Retry };
@@ -269,12 +285,12 @@ impl Node {
         let (id, proposal) = match change {
             Change::Add { peer_urls, learner } => {
                 let node = PeerNode::added(peer_urls.clone(), *learner);
-                (new_id, Proposal::Whole(Members::from_membership(&membership).with(new_id, node)))
+                (new_id, Proposal::Whole(Roster::from_membership(&membership).with(new_id, node)))
             }
-            Change::Remove { id } if *id == self.identity.member_id => {
+            Change::Remove { id } if *id == self.replica.identity.member_id => {
                 // A member must not lead after its removal, so the next leader removes it.
-                self.hand_over().await;
-                let leads = self.role().leader == Some(*id);
+                self.leadership.hand_over().await;
+                let leads = self.replica.role().leader == Some(*id);
                 return Attempt::Finished(if leads {
                     Verdict::TimedOut
                 } else {
@@ -282,10 +298,10 @@ impl Node {
                 });
             }
             Change::Remove { id } => {
-                (*id, Proposal::Whole(Members::from_membership(&membership).without(*id)))
+                (*id, Proposal::Whole(Roster::from_membership(&membership).without(*id)))
             }
             Change::Promote { id } => {
-                (*id, Proposal::Whole(Members::from_membership(&membership).with_voter(*id)))
+                (*id, Proposal::Whole(Roster::from_membership(&membership).with_voter(*id)))
             }
             Change::Update { id, peer_urls } => {
                 let node = membership.membership().get_node(&id.0).cloned().unwrap_or_default();
@@ -295,7 +311,7 @@ impl Node {
         };
         match self.propose_members(&membership, proposal).await {
             Ok(index) => {
-                let members = self.members();
+                let members = self.replica.members();
                 Attempt::Finished(Verdict::Done(Changed { index, id, members }))
             }
             Err(attempt) => attempt,
@@ -304,8 +320,8 @@ impl Node {
 
     /// The membership, if openraft's newest one is committed and applied here.
     fn committed_membership(&self) -> Option<Membership> {
-        let applied = self.shared.membership.borrow().clone();
-        let metrics = self.raft.server_metrics();
+        let applied = self.replica.shared.membership.borrow().clone();
+        let metrics = self.replica.raft.server_metrics();
         let effective = metrics.borrow_watched().membership_config.clone();
         (effective.log_id() == applied.log_id()).then_some(applied)
     }
@@ -327,11 +343,11 @@ impl Node {
                     )));
                 };
                 let blank = openraft::EntryPayload::Blank;
-                self.raft.append_membership(membership, blank, unchanged).await
+                self.replica.raft.append_membership(membership, blank, unchanged).await
             }
             Proposal::Node(id, node) => {
                 let change = ChangeMembers::SetNodes(BTreeMap::from([(id.0, node)]));
-                self.raft.change_membership_if(change, true, unchanged).await
+                self.replica.raft.change_membership_if(change, true, unchanged).await
             }
         };
         match result {
@@ -362,11 +378,11 @@ impl Node {
     ///
     /// The first rule that `change` breaks, according to this member's state.
     fn check(&self, change: &Change, new_id: MemberId) -> Result<(), ChangeRefusal> {
-        let now = self.clock.monotonic();
-        let contacts = &self.shared.contacts;
+        let now = self.replica.clock.monotonic();
+        let contacts = &self.contacts;
         let long_enough = |since: Duration| now.saturating_sub(since) >= HEALTHY_AFTER;
-        let membership = self.shared.membership.borrow().clone();
-        let metrics = self.raft.metrics();
+        let membership = self.replica.shared.membership.borrow().clone();
+        let metrics = self.replica.raft.metrics();
         let (matched, last) = {
             let metrics = metrics.borrow_watched();
             (metrics.replication.clone(), metrics.last_log_index.unwrap_or(0))
@@ -376,15 +392,15 @@ impl Node {
             Some(matched.map_or(0, |log_id| log_id.index))
         };
         rules::ClusterView {
-            rules: self.membership.rules,
-            members: &self.members(),
+            rules: self.rules,
+            members: &self.replica.members(),
             counted: &membership.voter_ids().collect(),
-            me: self.identity.member_id,
+            me: self.replica.identity.member_id,
             reachable: &|id| contacts.since(id).is_some(),
             connected: &|id| contacts.since(id).is_some_and(long_enough),
             // Like etcd: nine tenths of the leader's log.
             in_sync: &|id| {
-                id == self.identity.member_id
+                id == self.replica.identity.member_id
                     || matched(id).is_some_and(|matched| matched * 10 >= last * 9)
             },
         }
@@ -394,47 +410,27 @@ impl Node {
     /// The id for the member that `change` adds.
     fn new_id(&self, change: &Change) -> MemberId {
         let Change::Add { peer_urls, .. } = change else { return MemberId::default() };
-        let second = self.clock.wall_ms() / 1_000;
-        let machine = self.machine();
-        new_id(self.identity.cluster_id, peer_urls, second, machine.retired_members())
-    }
-
-    /// All members, as of the newest change applied here.
-    pub fn members(&self) -> Vec<Member> {
-        let membership = self.shared.membership.borrow().clone();
-        list(&membership, &self.machine())
-    }
-
-    /// The name of a member, for the log. Its peer URL until it has started once, and its id if it is unknown.
-    pub fn member_name(&self, id: MemberId) -> String {
-        let member = self.members().into_iter().find(|member| member.id == id);
-        let names = member.into_iter().flat_map(|it| [it.name].into_iter().chain(it.peer_urls));
-        names.into_iter().find(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
-    }
-
-    /// The voters according to this member's log, committed or not.
-    pub fn voters_in_log(&self) -> Vec<MemberId> {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
-        membership.voter_ids().map(MemberId).collect()
+        let second = self.replica.clock.wall_ms() / 1_000;
+        let machine = self.replica.machine();
+        new_id(self.replica.identity.cluster_id, peer_urls, second, machine.retired_members())
     }
 
     /// Whether this member is a learner, as of the newest change applied here.
     pub fn learner(&self) -> watch::Receiver<bool> {
-        self.shared.learner.subscribe()
+        self.replica.shared.learner.subscribe()
     }
 
     /// Becomes true when this member receives the report that it was removed from the cluster.
     pub fn removed(&self) -> watch::Receiver<bool> {
-        self.shared.removed.subscribe()
+        self.replica.shared.removed.subscribe()
     }
 
     /// Makes added voters real voters once their logs are nearly complete, while this member leads. Runs as
     /// long as the member.
     pub(super) async fn promote_added_voters(self: Arc<Self>) {
-        let mut membership = self.shared.membership.subscribe();
-        let mut role = self.shared.role.subscribe();
-        let mut metrics = self.raft.metrics();
+        let mut membership = self.replica.shared.membership.subscribe();
+        let mut role = self.replica.watch_role();
+        let mut metrics = self.replica.raft.metrics();
         loop {
             let waiting = {
                 let membership = membership.borrow_and_update();
@@ -453,17 +449,18 @@ impl Node {
                 let wanted = metrics.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES);
                 let matched = |id: &u64| metrics.replication.as_ref()?.get(id).cloned().flatten();
                 waiting.into_iter().find(|id| {
-                    self.shared.contacts.since(MemberId(*id)).is_some()
+                    self.contacts.since(MemberId(*id)).is_some()
                         && matched(id).is_some_and(|log_id| log_id.index >= wanted)
                 })
             };
             if let Some(id) = caught_up {
-                let _guard = self.lock_membership().await;
+                let _guard = self.leadership.lock_membership().await;
                 if let Some(before) = self.committed_membership() {
-                    let members = Members::from_membership(&before).with_voter(MemberId(id));
+                    let members = Roster::from_membership(&before).with_voter(MemberId(id));
                     // If this fails, the next round tries again.
                     if self.propose_members(&before, Proposal::Whole(members)).await.is_ok() {
-                        let (member, member_id) = (self.member_name(MemberId(id)), MemberId(id));
+                        let (member, member_id) =
+                            (self.replica.member_name(MemberId(id)), MemberId(id));
                         tracing::info!(member, %member_id, "an added member is a voter now");
                         continue;
                     }
@@ -482,33 +479,33 @@ impl Node {
 
 /// A change in openraft's terms.
 enum Proposal {
-    Whole(Members),
+    Whole(Roster),
     Node(MemberId, PeerNode),
 }
 
-struct Members {
+struct Roster {
     voters: BTreeSet<u64>,
     nodes: BTreeMap<u64, PeerNode>,
 }
 
-impl Members {
-    fn from_membership(membership: &Membership) -> Members {
+impl Roster {
+    fn from_membership(membership: &Membership) -> Roster {
         let nodes = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
-        Members { voters: membership.voter_ids().collect(), nodes }
+        Roster { voters: membership.voter_ids().collect(), nodes }
     }
 
-    fn with(mut self, id: MemberId, node: PeerNode) -> Members {
+    fn with(mut self, id: MemberId, node: PeerNode) -> Roster {
         self.nodes.insert(id.0, node);
         self
     }
 
-    fn without(mut self, id: MemberId) -> Members {
+    fn without(mut self, id: MemberId) -> Roster {
         self.nodes.remove(&id.0);
         self.voters.remove(&id.0);
         self
     }
 
-    fn with_voter(mut self, id: MemberId) -> Members {
+    fn with_voter(mut self, id: MemberId) -> Roster {
         self.voters.insert(id.0);
         self
     }

@@ -19,12 +19,12 @@ impl membership_server::Membership for MembersService {
     async fn ping(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
         let mut answer = Response::new(frame::encode(&())?);
-        self.node.leadership.reluctance.announce(answer.metadata_mut());
+        self.node.pinger.reluctance.announce(answer.metadata_mut());
         Ok(answer)
     }
 
     async fn meet(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let verdict = self.node.classify_founder(frame::decode(request.get_ref())?).await?;
+        let verdict = self.node.members.classify_founder(frame::decode(request.get_ref())?).await?;
         frame::encode(&verdict).map(Response::new)
     }
 
@@ -32,7 +32,7 @@ impl membership_server::Membership for MembersService {
         let change: Change = frame::decode(request.get_ref())?;
         let node = self.node.clone();
         // Runs in its own task, because a change must not be interrupted if the calling member stops waiting.
-        let made = tokio::spawn(async move { node.change_as_leader(&change).await });
+        let made = tokio::spawn(async move { node.members.change_as_leader(&change).await });
         let verdict = made.await.map_err(|_| Status::unavailable("stopping"))?;
         frame::encode(&verdict).map(Response::new)
     }
@@ -44,7 +44,7 @@ impl membership_server::Membership for MembersService {
 
     async fn confirmed(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         let member = frame::decode(request.get_ref())?;
-        frame::encode(&self.node.confirmed_by(member)).map(Response::new)
+        frame::encode(&self.node.members.confirmed_by(member)).map(Response::new)
     }
 }
 
@@ -58,11 +58,11 @@ pub struct IntroductionService {
 impl introduction_server::Introduction for IntroductionService {
     async fn introduce(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
-        let at = self.node.shared.membership.borrow().log_id().map(|log_id| log_id.index);
+        let at = self.node.replica.shared.membership.borrow().log_id().map(|log_id| log_id.index);
         let Some(at) = at else {
             return Err(Status::unavailable("this member has not received the membership yet"));
         };
-        let (cluster, members) = (self.node.identity.cluster_id, self.node.members());
+        let (cluster, members) = (self.node.identity().cluster_id, self.node.members());
         let voters = self.node.voters_in_log();
         frame::encode(&Introduction { cluster, at, members, voters }).map(Response::new)
     }

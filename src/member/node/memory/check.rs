@@ -1,6 +1,6 @@
 //! Completes the sample of a member that has a memory limit, and carries out the policy's decision, ten times a second.
 //!
-//! Local writes are checked against the size of the store before they are proposed (`proposals/space.rs`). This check also
+//! Local writes are checked against the size of the store before they are proposed (`memory/space.rs`). This check also
 //! stops the writes of other members, and data that take more memory than their size.
 
 use std::collections::VecDeque;
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::huge_pages::HugePages;
 use super::policy::{Decision, Room};
-use super::saturating_usize;
-use crate::node::{Failure, Node, locked};
+use super::{MemoryGuard, saturating_usize};
+use crate::node::{Failure, locked};
 use holdfast_replication::budget::Budget;
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::machine::Command;
@@ -52,7 +52,7 @@ impl Peaks {
     }
 }
 
-impl Node {
+impl MemoryGuard {
     /// The bound on the memory that clients occupy.
     pub fn client_budget(&self) -> &Arc<Budget> {
         &self.client_budget
@@ -67,15 +67,15 @@ impl Node {
         if deletes.is_empty() {
             return Ok(());
         }
-        let needed_bytes = self.machine().deletion_bytes_of(&deletes);
-        let is_admitted = self.shared.memory.admits_deletion(needed_bytes);
+        let needed_bytes = self.replica.machine().deletion_bytes_of(&deletes);
+        let is_admitted = self.memory.admits_deletion(needed_bytes);
         if is_admitted { Ok(()) } else { Err(Failure::DeleteTooLarge) }
     }
 
     /// Runs as long as the member.
     pub(in crate::node) async fn run_memory_check(self: Arc<Self>) {
-        let Some(memory_bytes) = self.limits.memory_bytes else { return };
-        let (memory, budget) = (&self.shared.memory, &self.client_budget);
+        let Some(memory_bytes) = self.replica.limits.memory_bytes else { return };
+        let (memory, budget) = (&self.memory, &self.client_budget);
         let (mut peaks, mut huge_pages) = (Peaks::default(), HugePages::default());
         let mut checked = self.progress();
         loop {
@@ -83,7 +83,7 @@ impl Node {
             let writes = checked.writes_since(before);
             let growth_bytes = checked.store_bytes.saturating_sub(before.store_bytes);
             let (client_bytes, is_leader) =
-                (peaks.client_bytes(budget), self.role().leading.is_some());
+                (peaks.client_bytes(budget), self.replica.role().leading.is_some());
             {
                 let mut sample = locked(&memory.sample);
                 sample.client_bytes = client_bytes;
@@ -91,21 +91,27 @@ impl Node {
                 sample.is_leader = is_leader;
                 sample.write_bytes = growth_bytes / writes.max(1);
             }
-            huge_pages.adapt(writes, memory.measure().process_bytes, self.limits.total_bytes);
+            huge_pages.adapt(
+                writes,
+                memory.measure().process_bytes,
+                self.replica.limits.total_bytes,
+            );
             // The alarm only stops growth, so without growth it would be no cure.
-            let may_raise = growth_bytes > 0 && !self.shared.space.is_alarmed();
+            let may_raise = growth_bytes > 0 && !self.replica.shared.space.is_alarmed();
             let raises = |decision: &Decision| may_raise && decision.room == Room::None;
             let decision = memory
                 .decide_unless(|it| raises(it) || it.compaction.is_some() || it.message_bytes == 0);
             limit_clients(budget, &decision);
             // After a failure, the next check repeats each of these.
-            if self.leader().is_some() {
+            if self.replica.leader().is_some() {
                 if raises(&decision) {
                     self.on_memory_full(decision.full_bytes).await;
                 }
-                _ = self.with_timeout(self.compact_as_decided(&decision)).await;
-                if self.used_bytes() > memory_bytes && !self.shared.space.is_alarmed() {
-                    _ = self.with_timeout(self.make_room(0, memory_bytes)).await;
+                _ = self.replica.with_timeout(self.compactor.compact_as_decided(&decision)).await;
+                if self.replica.used_bytes() > memory_bytes
+                    && !self.replica.shared.space.is_alarmed()
+                {
+                    _ = self.replica.with_timeout(self.make_room(0, memory_bytes)).await;
                 }
             }
             if writes > 0 {
@@ -116,16 +122,21 @@ impl Node {
     }
 
     fn progress(&self) -> Progress {
-        let (index, revision) = (self.applied_index(), self.store.revision());
-        Progress { index, revision, store_bytes: self.used_bytes() }
+        let (index, revision) = (self.replica.applied_index(), self.replica.store.revision());
+        Progress { index, revision, store_bytes: self.replica.used_bytes() }
     }
 
     /// Waits up to [`IDLE_INTERVAL`] for the applied index to differ from `known`.
     async fn wait_for_entry_after(&self, known: u64) {
         // Subscribe only for this wait, because a subscriber costs a notification per applied entry.
-        let mut applied = self.shared.applied.subscribe();
-        let timeout = time_to_aligned_tick(self.clock.as_ref(), IDLE_INTERVAL);
+        let mut applied = self.replica.shared.applied.subscribe();
+        let timeout = time_to_aligned_tick(self.replica.clock.as_ref(), IDLE_INTERVAL);
         _ = tokio::time::timeout(timeout, applied.wait_for(|index| *index != known)).await;
+    }
+
+    /// The size that the store may reach on this member: the smaller of its quota and its memory for data.
+    pub fn store_limit_bytes(&self) -> Option<u64> {
+        self.memory.store_limit_bytes()
     }
 }
 

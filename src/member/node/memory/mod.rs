@@ -4,19 +4,26 @@
 //!
 //! - [`policy`] makes every decision, from one sample of the member. [`Memory`] keeps that sample.
 //! - [`check`] carries the decisions out while entries are applied, and [`no_space`] raises and clears alarm NOSPACE.
+//! - [`space`] refuses commands for which the cluster has no space.
 //! - [`store_size`] calculates how much history must go.
 //! - [`huge_pages`] trades memory for speed.
 
 mod check;
 pub(super) mod huge_pages;
-pub(super) mod no_space;
+mod no_space;
 pub(super) mod policy;
+pub(super) mod space;
 pub(super) mod store_size;
 
 use std::sync::{Arc, Mutex};
 
 use self::policy::{BASE_BYTES, Capacity, Decision, Sample, decide};
 use self::store_size::StoreSize;
+use crate::node::compaction::Compactor;
+use crate::node::membership::contacts::Contacts;
+use crate::node::proposals::Router;
+use crate::node::reads::read_index::Reader;
+use crate::node::replica::Replica;
 use crate::node::{Limits, locked};
 use holdfast_replication::budget::Budget;
 use holdfast_state::machine::Machine;
@@ -114,4 +121,38 @@ impl Memory {
 
 fn saturating_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX / 8)
+}
+
+/// Carries out the decisions of the [`policy`], and refuses commands for which there is no space.
+pub(super) struct MemoryGuard {
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    router: Arc<Router>,
+    compactor: Arc<Compactor>,
+    contacts: Arc<Contacts>,
+    client_budget: Arc<Budget>,
+    memory: Arc<Memory>,
+    pressure: tokio::sync::Mutex<no_space::Pressure>,
+}
+
+impl MemoryGuard {
+    pub fn new(
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        router: Arc<Router>,
+        compactor: Arc<Compactor>,
+        contacts: Arc<Contacts>,
+        memory: Arc<Memory>,
+    ) -> MemoryGuard {
+        MemoryGuard {
+            replica,
+            reader,
+            router,
+            compactor,
+            contacts,
+            client_budget: memory.new_client_budget(),
+            memory,
+            pressure: Default::default(),
+        }
+    }
 }

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::MemoryGuard;
 use super::policy::Room;
 use super::store_size::{NEARLY_FULL_PERCENT, percent};
-use crate::node::{Failure, Node, locked};
+use crate::node::{Failure, locked};
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::machine::{
     Alarm, AlarmAction, AlarmKind, Command, Rejection, Reply, SELF_CLEARING_SINCE,
@@ -42,7 +43,7 @@ fn room_bytes(refused_bytes: u64, limit_bytes: u64) -> u64 {
     refused_bytes.clamp(percent(limit_bytes, ROOM_PERCENT.0), percent(limit_bytes, ROOM_PERCENT.1))
 }
 
-impl Node {
+impl MemoryGuard {
     /// Returns when the store may grow by `growth_bytes` within `limit_bytes`, after a compaction if necessary.
     ///
     /// # Errors
@@ -53,16 +54,16 @@ impl Node {
         growth_bytes: u64,
         limit_bytes: u64,
     ) -> Result<(), Failure> {
-        let mut pressure = self.shared.space.pressure.lock().await;
-        if self.shared.space.is_alarmed() {
+        let mut pressure = self.pressure.lock().await;
+        if self.replica.shared.space.is_alarmed() {
             return Err(Rejection::NoSpace.into());
         }
-        let size = self.store_size();
+        let size = self.compactor.store_size();
         if size.used_bytes + growth_bytes <= limit_bytes {
             return Ok(());
         }
         if let Some(target_bytes) = size.fitting(growth_bytes, limit_bytes) {
-            return self.compact_to(target_bytes, "store").await;
+            return self.compactor.compact_to(target_bytes, "store").await;
         }
         self.warn_if_nearly_full(&mut pressure);
         let (used_bytes, write_bytes, limit) =
@@ -92,11 +93,11 @@ impl Node {
 
     /// Raises the alarm because the process takes more than `limit_bytes` of memory.
     pub(super) async fn on_memory_full(&self, limit_bytes: u64) {
-        let mut pressure = self.shared.space.pressure.lock().await;
+        let mut pressure = self.pressure.lock().await;
         tracing::warn!(
             target: CHANGE,
-            used_bytes = self.used_bytes(),
-            process_bytes = self.shared.memory.measure().process_bytes,
+            used_bytes = self.replica.used_bytes(),
+            process_bytes = self.memory.measure().process_bytes,
             limit_bytes,
             "the process nearly fills the memory of this member: raising alarm NOSPACE; {}",
             self.no_space_cure()
@@ -106,26 +107,26 @@ impl Node {
     }
 
     async fn raise_no_space(&self) {
-        let alarm = Alarm { member: self.identity.member_id, kind: AlarmKind::NoSpace };
-        let raise = self.call_as_server(Command::Alarm(AlarmAction::Raise(alarm)));
-        if let Err(failure) = self.with_timeout(raise).await {
+        let alarm = Alarm { member: self.replica.identity.member_id, kind: AlarmKind::NoSpace };
+        let raise = self.router.call_as_server(Command::Alarm(AlarmAction::Raise(alarm)));
+        if let Err(failure) = self.replica.with_timeout(raise).await {
             tracing::warn!(%failure, "raising alarm NOSPACE failed; the next write that exceeds the limit repeats it");
         }
     }
 
     fn limit_name(&self, limit_bytes: u64) -> &'static str {
-        match self.limits.quota_bytes == Some(limit_bytes) {
+        match self.replica.limits.quota_bytes == Some(limit_bytes) {
             true => "--quota-backend-bytes",
             false => "this member's memory for data",
         }
     }
 
     fn no_space_cure(&self) -> String {
-        let free = match self.store_size().compacts {
+        let free = match self.compactor.store_size().compacts {
             true => "delete keys",
             false => "compact the history, set --holdfast-compact-when-full",
         };
-        let end = match self.supports(SELF_CLEARING_SINCE) {
+        let end = match self.replica.supports(SELF_CLEARING_SINCE) {
             true => "and the alarm clears itself",
             false => "then disarm the alarm",
         };
@@ -137,7 +138,7 @@ impl Node {
 
     /// A remark on a user whose leases take much of the store, because deleting keys does not free those.
     fn leaked_leases(&self) -> Option<String> {
-        let machine = self.machine();
+        let machine = self.replica.machine();
         let (user, size_bytes) = machine.leases().largest_user()?;
         (size_bytes >= percent(machine.used_bytes(), LEAKED_LEASES_PERCENT)).then(|| {
             format!("; the leases of the user {} take {}", printable(user), byte_size(size_bytes))
@@ -146,7 +147,7 @@ impl Node {
 
     fn warn_if_nearly_full(&self, pressure: &mut Pressure) {
         let Some(limit_bytes) = self.store_limit_bytes() else { return };
-        let size = self.store_size();
+        let size = self.compactor.store_size();
         let share = match pressure.has_warned {
             true => WARN_AGAIN_BELOW_PERCENT,
             false => NEARLY_FULL_PERCENT,
@@ -174,25 +175,25 @@ impl Node {
     pub(in crate::node) async fn run_space_check(self: Arc<Self>) {
         let (mut absent_since, mut shortage) = (BTreeMap::new(), None);
         loop {
-            tokio::time::sleep(time_to_aligned_tick(self.clock.as_ref(), INTERVAL)).await;
+            tokio::time::sleep(time_to_aligned_tick(self.replica.clock.as_ref(), INTERVAL)).await;
             // Alarm CORRUPT refuses compactions.
-            if self.leader().is_none() || self.machine().alarm_kinds().corrupt {
+            if self.replica.leader().is_none() || self.replica.machine().alarm_kinds().corrupt {
                 continue;
             }
             let check = async {
-                let mut pressure = self.shared.space.pressure.lock().await;
+                let mut pressure = self.pressure.lock().await;
                 self.warn_if_nearly_full(&mut pressure);
-                let memory = &self.shared.memory;
+                let memory = &self.memory;
                 // Records may have been removed or pinned since the last entry.
-                memory.record(&self.machine());
-                locked(&memory.sample).is_leader = self.role().leading.is_some();
+                memory.record(&self.replica.machine());
+                locked(&memory.sample).is_leader = self.replica.role().leading.is_some();
                 let decision = memory.decide_unless(|it| it.compaction.is_some());
-                self.compact_as_decided(&decision).await?;
-                self.compact_for_disk(&mut shortage).await?;
+                self.compactor.compact_as_decided(&decision).await?;
+                self.compactor.compact_for_disk(&mut shortage).await?;
                 let members = self.alarms_to_clear(&mut absent_since);
                 self.clear_if_room(members, &mut pressure).await
             };
-            if let Err(failure) = self.with_timeout(check).await {
+            if let Err(failure) = self.replica.with_timeout(check).await {
                 tracing::debug!(%failure, "no room was made in the store; trying again");
             }
         }
@@ -200,12 +201,12 @@ impl Node {
 
     /// The members whose alarms this one is responsible for. `absent_since` is kept between calls.
     fn alarms_to_clear(&self, absent_since: &mut BTreeMap<MemberId, Duration>) -> Vec<MemberId> {
-        let mut members: Vec<MemberId> = self.machine().self_clearing_alarms().collect();
-        let (me, now) = (self.identity.member_id, self.clock.monotonic());
-        let leads = self.role().leading.is_some();
-        let is_absent = |member| leads && self.shared.contacts.since(member).is_none();
+        let mut members: Vec<MemberId> = self.replica.machine().self_clearing_alarms().collect();
+        let (me, now) = (self.replica.identity.member_id, self.replica.clock.monotonic());
+        let leads = self.replica.role().leading.is_some();
+        let is_absent = |member| leads && self.contacts.since(member).is_none();
         absent_since.retain(|member, _| members.contains(member) && is_absent(*member));
-        let patience = ABSENT_TIMEOUTS * self.limits.election_timeout;
+        let patience = ABSENT_TIMEOUTS * self.replica.limits.election_timeout;
         members.retain(|member| {
             *member == me
                 || is_absent(*member)
@@ -223,14 +224,15 @@ impl Node {
             return Ok(());
         }
         // A member that has restarted may be looking at an old state.
-        self.read_barrier().await?;
+        self.reader.read_barrier().await?;
         if !self.free_room(pressure.refused_bytes).await? {
-            return self.drop_tombstones().await;
+            return self.compactor.drop_tombstones().await;
         }
         for member in members {
             let clear = AlarmAction::Clear(Alarm { member, kind: AlarmKind::NoSpace });
-            let (used_bytes, limit_bytes) = (self.used_bytes(), self.store_limit_bytes());
-            if let Reply::Alarm(Some(_)) = self.call_as_server(Command::Alarm(clear)).await? {
+            let (used_bytes, limit_bytes) = (self.replica.used_bytes(), self.store_limit_bytes());
+            if let Reply::Alarm(Some(_)) = self.router.call_as_server(Command::Alarm(clear)).await?
+            {
                 tracing::info!(target: CHANGE, used_bytes, limit_bytes, "cleared alarm NOSPACE: the store has room");
             }
         }
@@ -242,17 +244,18 @@ impl Node {
     async fn free_room(&self, refused_bytes: u64) -> Result<bool, Failure> {
         if let Some(limit_bytes) = self.store_limit_bytes() {
             let free_bytes = room_bytes(refused_bytes, limit_bytes);
-            let lacks_room = || self.used_bytes() + free_bytes > limit_bytes;
+            let lacks_room = || self.replica.used_bytes() + free_bytes > limit_bytes;
             if lacks_room()
-                && let Some(target_bytes) = self.store_size().freeing(free_bytes, limit_bytes)
+                && let Some(target_bytes) =
+                    self.compactor.store_size().freeing(free_bytes, limit_bytes)
             {
-                self.compact_to(target_bytes, "store").await?;
+                self.compactor.compact_to(target_bytes, "store").await?;
             }
             if lacks_room() {
                 return Ok(false);
             }
         }
-        let decision = self.shared.memory.decide_unless(|it| it.room < Room::Enough);
+        let decision = self.memory.decide_unless(|it| it.room < Room::Enough);
         Ok(decision.room == Room::Enough)
     }
 }

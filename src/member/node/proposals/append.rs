@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use crate::node::{Failure, Node, locked};
+use super::Router;
+use crate::node::{Failure, locked};
 use holdfast_replication::raft::types::{OnRefused, Payload, ProposalResponder};
 use holdfast_state::machine::{CommandEntry, GROUPS_SINCE};
 
@@ -40,12 +41,12 @@ struct WaitingCall {
     payload: Bytes,
 }
 
-impl Node {
+impl Router {
     /// A copy of the encoded entry `payload` with the present cluster time. `None` if this member does not lead `term`.
     pub(in crate::node) fn stamp(&self, term: u64, payload: &[u8]) -> Option<Bytes> {
-        let role = self.shared.role.get();
+        let role = self.replica.role();
         let leading = role.leading.filter(|_| role.term == term)?;
-        CommandEntry::stamp(payload, leading.now(self.clock.as_ref()))
+        CommandEntry::stamp(payload, leading.now(self.replica.clock.as_ref()))
     }
 
     /// Queues the entry of call `id`, to be appended in `term` only. The call ends when its entry is applied. If
@@ -56,13 +57,13 @@ impl Node {
         term: u64,
         payload: Bytes,
     ) -> Result<(), Failure> {
-        let mut waiting = locked(&self.proposals.outbox.waiting);
+        let mut waiting = locked(&self.outbox.waiting);
         if waiting.is_closed {
             return Err(Failure::Stopping);
         }
         waiting.calls.push(WaitingCall { id, term, payload });
         drop(waiting);
-        self.proposals.outbox.filled.notify_one();
+        self.outbox.filled.notify_one();
         Ok(())
     }
 
@@ -70,15 +71,14 @@ impl Node {
     pub(in crate::node) async fn run_append(self: Arc<Self>) {
         let _closing = CloseOnDrop(&self);
         loop {
-            self.proposals.outbox.filled.notified().await;
-            self.scheduler().gather(|| locked(&self.proposals.outbox.waiting).calls.len()).await;
-            let calls = std::mem::take(&mut locked(&self.proposals.outbox.waiting).calls);
+            self.outbox.filled.notified().await;
+            self.replica.scheduler().gather(|| locked(&self.outbox.waiting).calls.len()).await;
+            let calls = std::mem::take(&mut locked(&self.outbox.waiting).calls);
             for calls in calls.chunk_by(|one, next| one.term == next.term) {
                 let payloads = calls.iter().map(|call| (call.id, call.payload.clone())).collect();
-                let appended =
-                    self.append_now(calls[0].term, payloads, &self.proposals.on_refused).await;
+                let appended = self.append_now(calls[0].term, payloads, &self.on_refused).await;
                 if appended.is_err() {
-                    calls.iter().for_each(|call| self.shared.calls.close(call.id));
+                    calls.iter().for_each(|call| self.calls.close(call.id));
                 }
             }
         }
@@ -92,7 +92,7 @@ impl Node {
         on_refused: &OnRefused,
     ) -> Result<(), Failure> {
         self.name_incarnation(term).await?;
-        let max = if self.supports(GROUPS_SINCE) { COMMANDS_PER_ENTRY } else { 1 };
+        let max = if self.replica.supports(GROUPS_SINCE) { COMMANDS_PER_ENTRY } else { 1 };
         let mut rest = entries.as_slice();
         while !rest.is_empty() {
             let (group, remaining) = rest.split_at(group_length(rest, max));
@@ -108,7 +108,7 @@ impl Node {
             };
             let responder = ProposalResponder::new(calls[0], term, on_refused);
             let payload = Payload(CommandEntry::group(&payloads));
-            let write = self.raft.write(payload).with_leader(term).responder(responder);
+            let write = self.replica.raft.write(payload).with_leader(term).responder(responder);
             write.await.map_err(|_| Failure::Stopping)?;
         }
         Ok(())
@@ -127,15 +127,15 @@ fn group_length(entries: &[(u64, Bytes)], max: usize) -> usize {
 }
 
 /// When dropped, closes the outbox and ends the calls in it.
-struct CloseOnDrop<'a>(&'a Node);
+struct CloseOnDrop<'a>(&'a Router);
 
 impl Drop for CloseOnDrop<'_> {
     fn drop(&mut self) {
-        let mut waiting = locked(&self.0.proposals.outbox.waiting);
+        let mut waiting = locked(&self.0.outbox.waiting);
         waiting.is_closed = true;
         let calls = std::mem::take(&mut waiting.calls);
         drop(waiting);
-        calls.iter().for_each(|call| self.0.shared.calls.close(call.id));
+        calls.iter().for_each(|call| self.0.calls.close(call.id));
     }
 }
 

@@ -19,10 +19,11 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Router;
 use super::calls::Sent;
 use super::window::Share;
 use super::write_limit::must_wait;
-use crate::node::{DiskSpace, Failure, Node, Role, locked};
+use crate::node::{DiskSpace, Failure, Node, locked};
 use holdfast_replication::raft::types::OnRefused;
 use holdfast_replication::raft::{frame, links, receipts};
 use holdfast_rpc::pb::peer::{Frame, forward_server};
@@ -41,9 +42,6 @@ const MESSAGES_READ_AHEAD: usize = 1024;
 
 /// The pause between two attempts to reach a leader that does not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// How long forwarded proposals wait for this member to become leader of their term before the stream is
-/// closed.
-const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
 pub(in crate::node) struct Proposals {
@@ -98,14 +96,14 @@ impl Forwarder {
     }
 }
 
-impl Node {
+impl Router {
     /// Keeps a stream to the leader open while another member leads. Runs as long as the member.
     pub(in crate::node) async fn run_forwarding(self: Arc<Self>) {
-        let mut role = self.shared.role.subscribe();
+        let mut role = self.replica.watch_role();
         let mut number = 0;
         loop {
             let now = *role.borrow_and_update();
-            let me = self.identity.member_id;
+            let me = self.replica.identity.member_id;
             let Some(leader) = now.leader.filter(|leader| *leader != me) else {
                 if role.changed().await.is_err() {
                     return;
@@ -116,16 +114,16 @@ impl Node {
             tokio::select! {
                 broken = self.run_stream(leader, now.term, number) => {
                     tracing::debug!(%leader, reason = %broken, "proposal stream ended");
-                    self.proposals.forwarder.stream.send_replace(None);
-                    self.leadership.failover.report_broken_stream(Some(&broken));
+                    self.forwarder.stream.send_replace(None);
+                    self.failover.report_broken_stream(Some(&broken));
                     // Continue immediately if there is another leader.
                     tokio::select! {
                         _ = role.changed() => {}
                         () = tokio::time::sleep(RETRY_PAUSE) => {}
                     }
                 }
-                () = self.other_leader_than(now) => {
-                    self.proposals.forwarder.stream.send_replace(None);
+                () = self.replica.other_leader_than(now) => {
+                    self.forwarder.stream.send_replace(None);
                 }
             }
         }
@@ -133,13 +131,14 @@ impl Node {
 
     /// Runs one stream until it breaks, and returns the reason.
     async fn run_stream(self: &Arc<Self>, leader: MemberId, term: u64, number: u64) -> Status {
-        let Some(peer) = self.links_to(leader) else {
+        let Some(peer) = self.replica.links_to(leader) else {
             return Status::unavailable("the leader is not a member");
         };
         let (messages, outgoing) = mpsc::channel(MESSAGES_IN_FLIGHT);
         let mut client = peer.forward_bulk();
         let open = client.propose(receipts::request(ReceiverStream::new(outgoing)));
-        let mut response = match tokio::time::timeout(self.limits.call_timeout, open).await {
+        let mut response = match tokio::time::timeout(self.replica.limits.call_timeout, open).await
+        {
             Ok(Ok(accepted)) => accepted.into_inner(),
             Ok(Err(status)) => return status,
             Err(_) => return Status::unavailable("no answer within the deadline"),
@@ -147,15 +146,15 @@ impl Node {
         let (proposals, queue) = mpsc::channel(PROPOSALS_QUEUED);
         let stream = ProposalStream { term, number, proposals };
         // Published first, because the barrier ends if its stream is not the open one.
-        self.proposals.forwarder.stream.send_replace(Some(stream.clone()));
-        if self.shared.calls.any_sent_before(term, number) {
+        self.forwarder.stream.send_replace(Some(stream.clone()));
+        if self.calls.any_sent_before(term, number) {
             tokio::spawn(self.clone().barrier(stream));
         }
         let ended = async {
             loop {
                 match response.message().await {
                     Ok(Some(frame)) if frame.receipt => {
-                        self.traffic().slow_transfers.observe(&frame)
+                        self.replica.traffic().slow_transfers.observe(&frame)
                     }
                     Ok(_) => return Status::unavailable("the leader closed the stream"),
                     Err(status) => return status,
@@ -175,11 +174,11 @@ impl Node {
             sent.term == stream.term && sent.stream != 0 && sent.stream < stream.number
         };
         let is_open = |now: ProposalStream| now.number == stream.number;
-        while self.proposals.forwarder.stream(stream.term).is_some_and(is_open) {
+        while self.forwarder.stream(stream.term).is_some_and(is_open) {
             if self.propose_over(&stream, Command::Tick).await.is_ok() {
-                self.shared.calls.mark_unsent_if(lost);
+                self.calls.mark_unsent_if(lost);
                 // Wakes the router.
-                self.proposals.forwarder.stream.send_modify(|_| {});
+                self.forwarder.stream.send_modify(|_| {});
                 return;
             }
             // The error may be immediate, for example if too many calls are open. Pause, so that some can end.
@@ -193,21 +192,7 @@ impl Node {
         if !stream.send(payload).await {
             return Err(Failure::NoLeader);
         }
-        self.with_timeout(call.answer()).await.map(drop)
-    }
-
-    /// Requests a read point from `leader`. Has no timeout. For `follows_term` see [`Node::confirm_for_follower`].
-    pub(in crate::node) async fn request_read_point(
-        &self,
-        leader: MemberId,
-        follows_term: u64,
-    ) -> Result<ReadPoint, Failure> {
-        let peer = self.links_to(leader).ok_or(Failure::NoLeader)?;
-        let mut client = peer.forward();
-        let query = frame::encode(&()).map_err(|_| Failure::NoLeader)?;
-        let query = Frame { follows_term, ..query };
-        let answer = client.read_index(query).await.map_err(|_| Failure::NoLeader)?;
-        frame::decode(answer.get_ref()).map_err(|_| Failure::NoLeader)
+        self.replica.with_timeout(call.answer()).await.map(drop)
     }
 }
 
@@ -268,7 +253,7 @@ impl forward_server::Forward for ForwardService {
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::ProposeStream>, Status> {
-        let newest = self.node.proposals.streams.for_member(links::origin_of(&request));
+        let newest = self.node.router.streams.for_member(links::origin_of(&request));
         let number = {
             // Waits until the previous stream has finished its append, so that the barrier follows it.
             let mut newest = newest.lock().await;
@@ -280,7 +265,7 @@ impl forward_server::Forward for ForwardService {
         let receipts =
             receipts::for_request(&request).inspect_ok(move |it| slow_transfers.observe(it));
         let run = async move {
-            let ended = node.append_forwarded(request.into_inner(), newest, number).await;
+            let ended = node.router.append_forwarded(request.into_inner(), newest, number).await;
             Err(ended)
         };
         Ok(Response::new(futures::stream::select(futures::stream::once(run), receipts).boxed()))
@@ -288,7 +273,7 @@ impl forward_server::Forward for ForwardService {
 
     async fn checkpoints(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
-        frame::encode(&self.node.checkpoints()).map(Response::new)
+        frame::encode(&self.node.divergence.checkpoints()).map(Response::new)
     }
 
     async fn read_index(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
@@ -301,7 +286,7 @@ impl forward_server::Forward for ForwardService {
 
     async fn renew(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         let (term, batch) = frame::decode(request.get_ref())?;
-        let renewed = self.node.renew_for_follower(term, batch).await;
+        let renewed = self.node.leases.renew_for_follower(term, batch).await;
         let renewed = renewed.map_err(|failure| Status::unavailable(failure.to_string()))?;
         frame::encode(&renewed).map(Response::new)
     }
@@ -312,7 +297,7 @@ impl forward_server::Forward for ForwardService {
     }
 }
 
-impl Node {
+impl Router {
     /// Appends the proposals of another member's stream until it ends, and returns the reason.
     async fn append_forwarded(
         &self,
@@ -343,8 +328,8 @@ impl Node {
                 Ok(None) => return Status::unavailable("closed by the other side"),
                 Err(status) => return status,
             };
-            if !self.wait_until_leading(proposals.term).await {
-                if self.role().term > proposals.term {
+            if !self.replica.wait_until_leading(proposals.term).await {
+                if self.replica.role().term > proposals.term {
                     // Drop them. The follower sends them again once it has applied an entry of the later term.
                     continue;
                 }
@@ -396,14 +381,15 @@ impl Node {
         read_ahead: &mut VecDeque<Frame>,
     ) -> Result<Option<Share>, Status> {
         let bytes = proposals.payloads.iter().map(|payload| payload.len() as u64).sum();
-        let share = self.proposals.window.try_enter(bytes);
+        let share = self.write_limit.window.try_enter(bytes);
         let waits = |payload: &ByteBuf| {
-            CommandEntry::decode(0, payload).is_ok_and(|it| must_wait(&it.command, || self.view()))
+            CommandEntry::decode(0, payload)
+                .is_ok_and(|it| must_wait(&it.command, || self.replica.view()))
         };
         if share.is_some() || !proposals.payloads.iter().any(waits) {
             return Ok(share);
         }
-        let mut share = std::pin::pin!(self.proposals.window.enter(bytes));
+        let mut share = std::pin::pin!(self.write_limit.window.enter(bytes));
         loop {
             tokio::select! {
                 biased;
@@ -415,18 +401,6 @@ impl Node {
                 }
             }
         }
-    }
-
-    /// Waits until this member leads `term`. Returns false if a later term has begun, or after [`PROMOTION_TIMEOUT`].
-    pub(crate) async fn wait_until_leading(&self, term: u64) -> bool {
-        let decided =
-            |role: &Role| role.term > term || (role.term == term && role.leading.is_some());
-        if decided(&self.shared.role.get()) {
-            return self.shared.role.get().term == term;
-        }
-        let mut role = self.shared.role.subscribe();
-        let wait = async { role.wait_for(decided).await.is_ok_and(|role| role.term == term) };
-        tokio::time::timeout(PROMOTION_TIMEOUT, wait).await.unwrap_or(false)
     }
 }
 

@@ -1,46 +1,91 @@
 //! From a command to its outcome.
 //!
-//! 1. [`propose`] numbers the call, encodes the entry and remembers the call as open ([`calls`]).
+//! 1. [`propose`] admits the command. The [`router`] numbers the call, encodes the entry and remembers the call
+//!    as open ([`calls`]).
 //! 2. On the leader the entry goes to openraft, together with others that arrive at the same time ([`append`]).
 //!    A follower sends it to the leader over a stream ([`forward`]).
 //! 3. The entry is applied on every member. The member that received the call answers it.
 //!
-//! [`space`] refuses commands for which the cluster has no space. While many writes are in flight, further ones
-//! wait in [`write_limit`]. On a slow network, [`window`] limits their bytes.
+//! The [`MemoryGuard`](super::MemoryGuard) refuses commands for which the cluster has no space. While many writes are
+//! in flight, further ones wait in [`write_limit`]. On a slow network, [`window`] limits their bytes.
+//!
+//! The first entry of a cluster names its [`incarnation`].
 
-pub(super) mod append;
+mod append;
 pub(super) mod calls;
 pub(super) mod forward;
+mod incarnation;
 pub(super) mod propose;
-pub(super) mod space;
+mod router;
 mod window;
 pub(super) mod write_limit;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::sync::Notify;
+
+use self::calls::Calls;
+use self::write_limit::WriteLimit;
+use crate::node::auth::AuthState;
+use crate::node::reads::read_index::Reader;
+use crate::node::replica::Replica;
+use holdfast_replication::raft::failover::FastFailover;
 use holdfast_replication::raft::types::OnRefused;
 
-pub(super) struct ProposalState {
+/// Puts commands into the log, through the leader, and returns their outcomes.
+pub(super) struct Router {
+    replica: Arc<Replica>,
+    reader: Arc<Reader>,
+    write_limit: Arc<WriteLimit>,
+    auth: Arc<AuthState>,
+    failover: Arc<FastFailover>,
+    pub calls: Arc<Calls>,
     next_call: AtomicU64,
-    window: Arc<window::Window>,
     outbox: append::Outbox,
     /// Called with each of this member's own proposals that openraft refused.
     on_refused: OnRefused,
+    /// Wakes the router, because openraft has refused a proposal that may be repeated.
+    refused: Arc<Notify>,
+    /// Wakes the router, because a proposal could not be sent.
+    unsent: Notify,
     pub forwarder: forward::Forwarder,
     streams: forward::Streams,
+    incarnation_proposal: incarnation::IncarnationProposal,
 }
 
-impl ProposalState {
+impl Router {
     /// `first_call` is random, so that calls are unique across restarts.
-    pub fn new(first_call: u64, on_refused: OnRefused) -> ProposalState {
-        ProposalState {
+    pub fn new(
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        write_limit: Arc<WriteLimit>,
+        auth: Arc<AuthState>,
+        failover: Arc<FastFailover>,
+        calls: Arc<Calls>,
+        first_call: u64,
+    ) -> Router {
+        let refused = Arc::new(Notify::new());
+        let (open_calls, wake) = (calls.clone(), refused.clone());
+        let on_refused: OnRefused = Arc::new(move |call, term| {
+            open_calls.mark_unsent(call, calls::Sent { term, stream: 0 });
+            wake.notify_one();
+        });
+        Router {
+            replica,
+            reader,
+            write_limit,
+            auth,
+            failover,
+            calls,
             next_call: AtomicU64::new(first_call),
-            window: Arc::default(),
             outbox: Default::default(),
             on_refused,
+            refused,
+            unsent: Notify::new(),
             forwarder: forward::Forwarder::new(),
             streams: Default::default(),
+            incarnation_proposal: Default::default(),
         }
     }
 

@@ -8,8 +8,10 @@
 
 use std::sync::Arc;
 
-use super::window::Share;
-use crate::node::{Failure, Node};
+use super::window::{Share, Window};
+use crate::node::Failure;
+use crate::node::auth::AuthState;
+use crate::node::replica::Replica;
 use holdfast_replication::fair::{self, Flow, Resource, Units};
 use holdfast_state::machine::{
     Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Principal, Right, SessionAction,
@@ -37,7 +39,18 @@ impl From<fair::Permit> for Permit {
     }
 }
 
-impl Node {
+/// Makes writes wait while too many are in flight.
+pub(in crate::node) struct WriteLimit {
+    replica: Arc<Replica>,
+    auth: Arc<AuthState>,
+    pub(super) window: Arc<Window>,
+}
+
+impl WriteLimit {
+    pub fn new(replica: Arc<Replica>, auth: Arc<AuthState>) -> WriteLimit {
+        WriteLimit { replica, auth, window: Default::default() }
+    }
+
     /// Waits until `commands` may be proposed. They count as in flight until the permit is dropped.
     ///
     /// # Errors
@@ -53,9 +66,10 @@ impl Node {
             if mutant::is("renewals-queue") {
                 return true;
             }
-            commands.iter().any(|it| must_wait(it, || self.view()))
+            commands.iter().any(|it| must_wait(it, || self.replica.view()))
         };
-        let Some(flow) = fair::current().or_else(|| waits().then(|| self.scheduler().flow("")))
+        let Some(flow) =
+            fair::current().or_else(|| waits().then(|| self.replica.scheduler().flow("")))
         else {
             return Ok(None);
         };
@@ -73,13 +87,14 @@ impl Node {
                 let granted = flow.request(Resource::Log, units, false).granted();
                 // Boxed, so that the future of every write stays small.
                 let granted =
-                    Box::pin(tokio::time::timeout(self.limits.call_timeout / 2, granted)).await;
+                    Box::pin(tokio::time::timeout(self.replica.limits.call_timeout / 2, granted))
+                        .await;
                 granted
-                    .inspect_err(|_| self.meters().writes_rejected.increment())
+                    .inspect_err(|_| self.replica.meters().writes_rejected.increment())
                     .or(Err(Failure::TooManyRequests))?
             }
         };
-        let window = &self.proposals.window;
+        let window = &self.window;
         let share = match window.try_enter(bytes) {
             None if waits() => Some(window.enter(bytes).await),
             share => share,
@@ -113,6 +128,7 @@ impl Node {
             Command::Session(SessionCommand {
                 lease, action: SessionAction::Relax(relax), ..
             }) => self
+                .replica
                 .view()
                 .get(&relax.key(*lease))
                 .map_or(0, |it| it.value().len() as u64 / BYTES_PER_UNIT),
@@ -122,7 +138,7 @@ impl Node {
     }
 
     fn units_of_txn(&self, txn: &Txn) -> u64 {
-        let visiting = self.view().keys_visited_by(txn) as u64 / KEYS_PER_UNIT;
+        let visiting = self.replica.view().keys_visited_by(txn) as u64 / KEYS_PER_UNIT;
         let operations = txn.success.len().max(txn.failure.len()) as u64;
         visiting + operations / 4 + self.units_of_deletes_in(txn)
     }
@@ -137,11 +153,11 @@ impl Node {
     }
 
     fn units_of_delete(&self, delete: &DeleteRange) -> u64 {
-        self.view().keys_visited_in(&delete.range) as u64 / ENDED_KEYS_PER_UNIT
+        self.replica.view().keys_visited_in(&delete.range) as u64 / ENDED_KEYS_PER_UNIT
     }
 
     fn key_count_of(&self, lease: LeaseId) -> u64 {
-        self.machine().leases().get(lease).map_or(0, |it| it.keys.len() as u64)
+        self.replica.machine().leases().get(lease).map_or(0, |it| it.keys.len() as u64)
     }
 
     /// A user who adds a key to a lease needs the right to all its keys, of which apply checks one for each permission.
@@ -158,14 +174,14 @@ impl Node {
             _ => None,
         };
         let Some(lease) = lease.filter(|it| !it.is_none()) else { return 0 };
-        let spans = self.auth().access(principal).map_or(0, |it| it.span_count(Right::Write));
+        let spans = self.auth.table().access(principal).map_or(0, |it| it.span_count(Right::Write));
         self.key_count_of(lease).min(spans as u64)
     }
 
     /// For tests: takes the entire write capacity until the permit is dropped.
-    #[doc(hidden)]
     pub fn occupy_write_limit(&self) -> fair::Permit {
-        self.scheduler()
+        self.replica
+            .scheduler()
             .flow("")
             .try_take(Resource::Log, fair::WRITE_UNITS, false)
             .expect("there is room")
@@ -173,7 +189,7 @@ impl Node {
 
     /// How many writes wait to be proposed.
     pub(in crate::node) fn writes_waiting(&self) -> usize {
-        self.scheduler().waiting(Resource::Log)
+        self.replica.scheduler().waiting(Resource::Log)
     }
 }
 

@@ -77,17 +77,17 @@ impl Node {
     /// A page of locks from this member's state.
     pub async fn lock_page(&self, query: LockQuery) -> LockPage {
         // A short page does not wait for long ones.
-        if let Some(page) = Scan::new(query.clone()).step(&self.machine()) {
+        if let Some(page) = Scan::new(query.clone()).step(&self.replica.machine()) {
             return page;
         }
-        let lister = &self.shared.lock_lister;
+        let lister = &self.lock_lister;
         let _turn = lister.turn.lock().await;
         let _guard = ScanGuard(lister);
-        let mut began = self.clock.monotonic();
+        let mut began = self.replica.clock.monotonic();
         loop {
             self.give_way(began).await;
-            began = self.clock.monotonic();
-            let machine = self.machine();
+            began = self.replica.clock.monotonic();
+            let machine = self.replica.machine();
             let mut scan = locked(&lister.scan);
             let scan = scan.get_or_insert_with(|| Scan::new(query.clone()));
             if let Some(page) = scan.step(&machine) {
@@ -102,7 +102,7 @@ impl Node {
     pub async fn lock_names(&self, query: LockQuery) -> Option<Vec<Bytes>> {
         let mut scan = Scan::new(query);
         loop {
-            if let Some(page) = scan.step(&self.machine()) {
+            if let Some(page) = scan.step(&self.replica.machine()) {
                 return page.next.is_none().then(|| page.locks.into_keys().collect());
             }
             tokio::task::yield_now().await;

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use crate::node::{Failure, Node};
+use crate::node::Failure;
+use crate::node::replica::Replica;
 use holdfast_replication::fair::{self, Resource};
 use holdfast_state::machine::{Range, RangeReply, View};
 
 /// How many keys a read may scan on the runtime. After that it starts again on another thread.
 pub const MAX_INLINE_STEPS: usize = 2_000;
 
-impl Node {
+impl Replica {
     /// Ends a step that began at `began`, on the monotonic clock.
     pub async fn give_way(&self, began: Duration) {
         let took = self.clock.monotonic().saturating_sub(began);
@@ -31,11 +32,7 @@ impl Node {
     }
 
     /// Answers `query` in `view`, and returns the view's revision too.
-    pub(crate) async fn long_range(
-        &self,
-        view: View,
-        query: Range,
-    ) -> Result<(RangeReply, i64), Failure> {
+    pub async fn long_range(&self, view: View, query: Range) -> Result<(RangeReply, i64), Failure> {
         match view.range_within(MAX_INLINE_STEPS, &query) {
             Some(reply) => Ok((reply?, view.revision())),
             None => self.in_background(move || Ok((view.range(&query)?, view.revision()))).await?,

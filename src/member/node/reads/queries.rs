@@ -57,17 +57,17 @@ pub enum PlaceState {
 
 impl Node {
     pub fn alarms(&self) -> Vec<Alarm> {
-        self.machine().alarms().collect()
+        self.replica.machine().alarms().collect()
     }
 
     /// Whether locks are granted from the reserve of a full store.
     pub fn has_open_reserve(&self) -> bool {
-        self.machine().is_reserve_open()
+        self.replica.machine().is_reserve_open()
     }
 
     /// The time of the newest entry applied here.
     pub fn cluster_time(&self) -> Timestamp {
-        self.machine().now()
+        self.replica.machine().now()
     }
 
     /// The hash of the history up to `revision` on this member. Zero or less: up to the present revision.
@@ -80,16 +80,16 @@ impl Node {
     }
 
     pub fn has_lease(&self, id: LeaseId) -> bool {
-        self.machine().leases().contains(id)
+        self.replica.machine().leases().contains(id)
     }
 
     pub(crate) fn granted_ttl_seconds(&self, id: LeaseId) -> Option<i64> {
-        self.machine().leases().get(id).map(|lease| lease.ttl_seconds)
+        self.replica.machine().leases().get(id).map(|lease| lease.ttl_seconds)
     }
 
     /// The first `limit` keys of the queue `name`.
     pub fn queue_front(&self, name: &[u8], limit: usize) -> QueueFront {
-        QueueFront::read(&self.machine(), name, limit)
+        QueueFront::read(&self.replica.machine(), name, limit)
     }
 
     pub fn first_in_queue(&self, name: &[u8]) -> Option<QueueKey> {
@@ -98,11 +98,11 @@ impl Node {
 
     /// Whether the place `key` of the queue `name` waits, or would have to if it joined now.
     pub(crate) fn would_wait(&self, name: &[u8], key: &[u8]) -> bool {
-        self.machine().holders(name).would_wait(key)
+        self.replica.machine().holders(name).would_wait(key)
     }
 
     pub fn queue_position(&self, name: &[u8], token: Option<i64>) -> QueuePosition {
-        let machine = self.machine();
+        let machine = self.replica.machine();
         let (mut keys, length) = machine.queue(name, 1);
         let ahead = token.and_then(|token| machine.queue_ahead(name, token));
         let own = token.and_then(|token| machine.place_at(name, token));
@@ -118,7 +118,7 @@ impl Node {
 
     /// The state of the `key` that was created at `create_revision`, with the present revision and its index in the log.
     pub fn place_state(&self, key: &[u8], create_revision: i64) -> (PlaceState, i64, u64) {
-        let machine = self.machine();
+        let machine = self.replica.machine();
         let view = self.view();
         let record = view.get(key).filter(|it| it.create_revision() == create_revision);
         let state = match (record, machine.holders_beside(key).filter(|it| it.has_turn(key))) {
@@ -129,62 +129,57 @@ impl Node {
                 PlaceState::First { has_lease: holders.holds(&record) }
             }
         };
-        (state, view.revision(), self.shared.visible_index())
+        (state, view.revision(), self.replica.shared.visible_index())
     }
 
     /// Whether `record` is a place in a queue, or was one before it was deleted.
     pub fn is_place(&self, record: &Record) -> bool {
-        self.machine().is_place(record)
+        self.replica.machine().is_place(record)
     }
 
     /// See [`Machine::candidacy`].
     pub(crate) fn candidacy(&self, record: &Record) -> Option<Candidacy> {
-        self.machine().candidacy(record)
+        self.replica.machine().candidacy(record)
     }
 
     /// `None` if the lease has no session.
     pub(crate) fn session_epoch(&self, lease: LeaseId) -> Option<u64> {
-        self.machine().session(lease).map(|session| session.epoch)
-    }
-
-    /// `None` if the lease has no session.
-    pub fn session_user(&self, lease: LeaseId) -> Option<String> {
-        self.machine().session(lease).map(|session| session.user.clone())
+        self.replica.machine().session(lease).map(|session| session.epoch)
     }
 
     pub(crate) fn requests(&self, lease: LeaseId) -> Vec<RequestSummary> {
-        self.machine().requests(lease).collect()
+        self.replica.machine().requests(lease).collect()
     }
 
     pub(crate) fn request_state(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
-        self.machine().request(lease, id)
+        self.replica.machine().request(lease, id)
     }
 
     pub(crate) fn request_names(&self, lease: LeaseId, id: u64) -> Vec<bytes::Bytes> {
-        self.machine().request_names(lease, id)
+        self.replica.machine().request_names(lease, id)
     }
 
     pub(crate) fn is_busy_for(&self, want: &Want) -> bool {
-        self.machine().is_busy_for(want)
+        self.replica.machine().is_busy_for(want)
     }
 
     /// The newest release of a place with this token by another client.
     pub(crate) fn forced_release_of(&self, token: i64) -> Option<ForcedRelease> {
-        self.machine().forced_releases().find(|it| it.token == token).cloned()
+        self.replica.machine().forced_releases().find(|it| it.token == token).cloned()
     }
 
     /// The request to release the lock that `key` holds.
     pub fn release_request(&self, key: &[u8]) -> Option<ReleaseRequest> {
-        self.machine().place_info(key)?.release_request
+        self.replica.machine().place_info(key)?.release_request
     }
 
     /// The places that have left the queue `name`, newest first.
     pub fn past_places(&self, name: &[u8]) -> Vec<PastPlace> {
-        self.machine().past_places(name)
+        self.replica.machine().past_places(name)
     }
 
     pub fn past_jobs(&self, name: &[u8]) -> Vec<PastJob> {
-        self.machine().past_jobs(name)
+        self.replica.machine().past_jobs(name)
     }
 
     pub fn recent_jobs(
@@ -192,7 +187,7 @@ impl Node {
         limit: usize,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Vec<(Vec<u8>, PastJob)> {
-        self.machine().recent_jobs(limit, is_wanted)
+        self.replica.machine().recent_jobs(limit, is_wanted)
     }
 
     /// The newest `limit` releases of the lock `name` by other clients than its holder, or only those of `token`.
@@ -204,6 +199,6 @@ impl Node {
     ) -> Vec<ForcedRelease> {
         let matches =
             |it: &&ForcedRelease| it.name == name && token.is_none_or(|token| it.token == token);
-        self.machine().forced_releases().filter(matches).take(limit).cloned().collect()
+        self.replica.machine().forced_releases().filter(matches).take(limit).cloned().collect()
     }
 }

@@ -15,9 +15,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Notify, oneshot};
 
 use crate::node::proposals::forward::ReadPoint;
-use crate::node::{Failure, Node, locked};
+use crate::node::replica::Replica;
+use crate::node::{Failure, locked};
 use holdfast_replication::raft::confirmations::{Confirmations, RequestNumber};
 use holdfast_replication::raft::consistency::ConsistencyCheck;
+use holdfast_replication::raft::frame;
 use holdfast_replication::raft::peer_service::read_raft_state;
 use holdfast_replication::raft::types::{Vote, has_majority};
 use holdfast_state::mutant;
@@ -31,9 +33,9 @@ const SLOW_ROUND: Duration = Duration::from_millis(500);
 
 type PendingRead = oneshot::Sender<Result<ReadPoint, Failure>>;
 
-/// The reads that wait for the next round. Their number is limited by the calls that make them, and each call
-/// has a deadline.
-pub struct Reader {
+/// The read barrier: one round with the leader confirms all reads that wait.
+pub(in crate::node) struct Reader {
+    replica: Arc<Replica>,
     waiting: Mutex<Vec<PendingRead>>,
     arrived: Notify,
     pub confirmations: Arc<Confirmations>,
@@ -41,12 +43,20 @@ pub struct Reader {
 }
 
 impl Reader {
-    pub fn new(confirmations: Arc<Confirmations>, consistency: Arc<ConsistencyCheck>) -> Reader {
-        Reader { waiting: Mutex::default(), arrived: Notify::new(), confirmations, consistency }
+    pub fn new(
+        replica: Arc<Replica>,
+        confirmations: Arc<Confirmations>,
+        consistency: Arc<ConsistencyCheck>,
+    ) -> Reader {
+        Reader {
+            replica,
+            waiting: Mutex::default(),
+            arrived: Notify::new(),
+            confirmations,
+            consistency,
+        }
     }
-}
 
-impl Node {
     /// Returns when everything that any member acknowledged before this call is applied here.
     ///
     /// # Errors
@@ -56,22 +66,26 @@ impl Node {
         self.read_point().await.map(drop)
     }
 
-    /// Like [`Node::read_barrier`]. Returns the present cluster time.
+    /// Like [`Reader::read_barrier`]. Returns the present cluster time.
     pub async fn read_time(&self) -> Result<Timestamp, Failure> {
         let point = self.read_point().await?;
-        Ok(point.now.max(self.machine().now()))
+        Ok(point.now.max(self.replica.machine().now()))
     }
 
     pub(in crate::node) async fn read_point(&self) -> Result<ReadPoint, Failure> {
-        if *self.stopping.borrow() {
+        if *self.replica.stopping.borrow() {
             return Err(Failure::Stopping);
         }
         let (sender, receiver) = oneshot::channel();
-        locked(&self.reader.waiting).push(sender);
-        self.reader.arrived.notify_one();
-        match self.with_timeout(async { receiver.await.map_err(|_| Failure::Stopping)? }).await {
+        locked(&self.waiting).push(sender);
+        self.arrived.notify_one();
+        match self
+            .replica
+            .with_timeout(async { receiver.await.map_err(|_| Failure::Stopping)? })
+            .await
+        {
             Err(Failure::TimedOut) => {
-                self.meters().reads_failed.increment();
+                self.replica.meters().reads_failed.increment();
                 Err(Failure::ReadTimedOut)
             }
             other => other,
@@ -81,16 +95,16 @@ impl Node {
     /// Answers the waiting reads, round by round. Runs as long as the member.
     pub(in crate::node) async fn run_read_index(self: Arc<Self>) {
         loop {
-            self.reader.arrived.notified().await;
-            let mut waiting = std::mem::take(&mut *locked(&self.reader.waiting));
+            self.arrived.notified().await;
+            let mut waiting = std::mem::take(&mut *locked(&self.waiting));
             waiting.retain(|read| !read.is_closed());
             if waiting.is_empty() {
                 continue;
             }
-            let started_at = self.clock.monotonic();
-            let result = self.with_timeout(self.round()).await;
-            if self.clock.monotonic().saturating_sub(started_at) >= SLOW_ROUND {
-                self.meters().slow_reads.increment();
+            let started_at = self.replica.clock.monotonic();
+            let result = self.replica.with_timeout(self.round()).await;
+            if self.replica.clock.monotonic().saturating_sub(started_at) >= SLOW_ROUND {
+                self.replica.meters().slow_reads.increment();
             }
             match result {
                 Ok(point) => {
@@ -101,43 +115,43 @@ impl Node {
                 }
                 Err(_) => {
                     // The reads wait for the next round. Each has its own deadline.
-                    locked(&self.reader.waiting).append(&mut waiting);
-                    let mut role = self.shared.role.subscribe();
+                    locked(&self.waiting).append(&mut waiting);
+                    let mut role = self.replica.watch_role();
                     role.mark_unchanged();
                     tokio::select! {
                         _ = role.changed() => {}
                         () = tokio::time::sleep(RETRY_PAUSE) => {}
                     }
-                    self.reader.arrived.notify_one();
+                    self.arrived.notify_one();
                 }
             }
         }
     }
 
     async fn round(&self) -> Result<ReadPoint, Failure> {
-        let role = self.role();
+        let role = self.replica.role();
         let leader = role.leader.ok_or(Failure::NoLeader)?;
-        let point = if leader == self.identity.member_id {
+        let point = if leader == self.replica.identity.member_id {
             self.confirm_leadership().await?
         } else {
             // A dead leader never answers, so stop waiting as soon as leadership changes.
             tokio::select! {
                 point = self.request_read_point(leader, self.follows_term(leader, role.term)) => point?,
-                () = self.other_leader_than(role) => return Err(Failure::NoLeader),
+                () = self.replica.other_leader_than(role) => return Err(Failure::NoLeader),
             }
         };
         if mutant::is("read-before-apply") {
             return Ok(point);
         }
-        self.wait_applied(point.index).await?;
+        self.replica.wait_applied(point.index).await?;
         Ok(point)
     }
 
     /// Returns `term` if this member currently accepts `leader` as the leader of that term, otherwise zero.
     fn follows_term(&self, leader: MemberId, term: u64) -> u64 {
         // A member that may have lost votes accepts no heartbeats, and so has no leader.
-        let follows = self.leader() == Some(leader)
-            && self.reader.consistency.follows(&Vote::new_committed(term, leader.0));
+        let follows = self.replica.leader() == Some(leader)
+            && self.consistency.follows(&Vote::new_committed(term, leader.0));
         if follows { term } else { 0 }
     }
 
@@ -148,13 +162,14 @@ impl Node {
         follower: MemberId,
         term: u64,
     ) -> Result<ReadPoint, Failure> {
-        let role = self.role();
+        let role = self.replica.role();
         let Some(leading) = role.leading.filter(|_| role.term == term) else {
             return self.confirm_leadership().await;
         };
-        let (me, now) = (self.identity.member_id.0, leading.now(self.clock.as_ref()));
+        let (me, now) =
+            (self.replica.identity.member_id.0, leading.now(self.replica.clock.as_ref()));
         // openraft's metrics may lag behind its vote, its membership and its commits.
-        let committed = read_raft_state(&self.raft, move |state| {
+        let committed = read_raft_state(&self.replica.raft, move |state| {
             let voters = state.membership_state.effective().membership().get_joint_config();
             let mut is_majority = has_majority(voters, &[me, follower.0].into());
             if mutant::is("read-on-a-minority") {
@@ -174,18 +189,18 @@ impl Node {
 
     /// Confirms with a quorum that this member leads.
     async fn confirm_leadership(&self) -> Result<ReadPoint, Failure> {
-        let role = self.role();
+        let role = self.replica.role();
         let leading = role.leading.ok_or(Failure::NoLeader)?;
-        let now = leading.now(self.clock.as_ref());
+        let now = leading.now(self.replica.clock.as_ref());
         if mutant::is("read-unconfirmed") {
-            return Ok(ReadPoint { index: self.applied_index(), now });
+            return Ok(ReadPoint { index: self.replica.applied_index(), now });
         }
-        let before = self.reader.confirmations.newest();
+        let before = self.confirmations.newest();
         // openraft returns the read index (the commit index, or the term's first entry if that is later) and
         // sends heartbeats. Its own quorum check may count stale responses, so the quorum is checked again
         // below.
         let fresh_quorum = LinearizerOption::new(Some(Duration::ZERO), true);
-        let linearizer = self.raft.get_read_linearizer(fresh_quorum).await;
+        let linearizer = self.replica.raft.get_read_linearizer(fresh_quorum).await;
         let linearizer = linearizer.map_err(|_| Failure::NoLeader)?;
         let point = linearizer.read_log_id();
         if mutant::is("read-on-late-answers") {
@@ -197,39 +212,34 @@ impl Node {
 
     /// Waits until a majority has acknowledged a request of `term` numbered after `since`.
     async fn wait_for_quorum_since(&self, since: RequestNumber, term: u64) -> Result<(), Failure> {
-        let me = self.identity.member_id;
+        let me = self.replica.identity.member_id;
         // openraft's membership can be at most one change newer. The majorities before and after one change
         // have a member in common.
-        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let membership =
+            self.replica.raft.server_metrics().borrow_watched().membership_config.clone();
         let voters = membership.membership().get_joint_config();
-        let mut role = self.shared.role.subscribe();
+        let mut role = self.replica.watch_role();
         tokio::select! {
             biased;
-            () = self.reader.confirmations.wait_for_majority(me.0, term, since, voters) => Ok(()),
+            () = self.confirmations.wait_for_majority(me.0, term, since, voters) => Ok(()),
             _ = role.wait_for(|now| now.term != term || now.leader != Some(me)) => {
                 Err(Failure::NoLeader)
             }
-            () = tokio::time::sleep(self.limits.election_timeout) => Err(Failure::NoLeader),
+            () = tokio::time::sleep(self.replica.limits.election_timeout) => Err(Failure::NoLeader),
         }
     }
 
-    /// Waits until entry `index` is applied here.
-    pub(in crate::node) async fn wait_applied(&self, index: u64) -> Result<(), Failure> {
-        if *self.shared.applied.borrow() >= index {
-            return Ok(());
-        }
-        let mut applied = self.shared.applied.subscribe();
-        applied.wait_for(|applied| *applied >= index).await.map_err(|_| Failure::Stopping)?;
-        Ok(())
-    }
-
-    /// The index of the newest entry applied here.
-    pub fn applied_index(&self) -> u64 {
-        *self.shared.applied.borrow()
-    }
-
-    /// Like [`Node::wait_applied`], with the call timeout.
-    pub async fn wait_applied_with_timeout(&self, index: u64) -> Result<(), Failure> {
-        self.with_timeout(self.wait_applied(index)).await
+    /// Requests a read point from `leader`. Has no timeout. For `follows_term` see [`Reader::confirm_for_follower`].
+    pub(in crate::node) async fn request_read_point(
+        &self,
+        leader: MemberId,
+        follows_term: u64,
+    ) -> Result<ReadPoint, Failure> {
+        let peer = self.replica.links_to(leader).ok_or(Failure::NoLeader)?;
+        let mut client = peer.forward();
+        let mut query = frame::encode(&()).map_err(|_| Failure::NoLeader)?;
+        query.follows_term = follows_term;
+        let answer = client.read_index(query).await.map_err(|_| Failure::NoLeader)?;
+        frame::decode(answer.get_ref()).map_err(|_| Failure::NoLeader)
     }
 }

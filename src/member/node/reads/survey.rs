@@ -41,7 +41,7 @@ impl Node {
     /// Surveys the locks in this member's state whose names `is_visible` accepts.
     pub async fn survey(&self, query: SurveyQuery, is_visible: impl Fn(&[u8]) -> bool) -> Survey {
         let mut scan = Scan::new(query);
-        while scan.step(&self.machine(), &is_visible) {
+        while scan.step(&self.replica.machine(), &is_visible) {
             tokio::task::yield_now().await;
         }
         scan.finish()
@@ -49,7 +49,7 @@ impl Node {
 
     /// The first place of the queue `name` that does not have its turn, and the number of places before it.
     pub fn first_waiter(&self, name: &[u8]) -> Option<(QueueKey, usize)> {
-        let machine = self.machine();
+        let machine = self.replica.machine();
         let (_, size) = machine.queue_sizes(Bound::Included(name)).next()?;
         Some((machine.place_at(name, size?.first_waiter?)?, size?.turns))
     }

@@ -64,7 +64,7 @@ impl Node {
 
     /// `None` unless the lease exists and belongs to `user`.
     pub fn lease_use(&self, user: &str, id: LeaseId) -> Option<LeaseUse> {
-        lease_use(&self.machine(), user, id)
+        lease_use(&self.replica.machine(), user, id)
     }
 
     /// The open connections of clients to this member, by the user of their latest call.
@@ -76,7 +76,7 @@ impl Node {
     async fn walk_leases<V: Visitor>(&self, mut visitor: V) -> Result<V, Failure> {
         let mut walk = Walk { leases: self.lease_list().await?, after: None };
         while !walk.leases.is_empty() {
-            walk.step(&self.machine(), &mut visitor);
+            walk.step(&self.replica.machine(), &mut visitor);
             tokio::task::yield_now().await;
         }
         Ok(visitor)

@@ -13,7 +13,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
-use super::{Failure, Node, until_true};
+use super::until_true;
+use crate::node::leadership::wall_clock::WallClock;
+use crate::node::proposals::propose::Proposer;
+use crate::node::replica::Replica;
 use holdfast_replication::raft::frame;
 use holdfast_replication::raft::links::Peer;
 use holdfast_replication::raft::types::PeerNode;
@@ -88,23 +91,31 @@ fn common_version(
     }
 }
 
-impl Node {
-    /// The version that all members support, as of the newest entry applied here.
-    pub fn cluster_version(&self) -> ClusterVersion {
-        *self.shared.version.borrow()
+/// Asks the members for their releases, and raises the cluster version.
+pub(super) struct Upgrade {
+    replica: Arc<Replica>,
+    proposer: Arc<Proposer>,
+    wall_clock: Arc<WallClock>,
+    /// Whether the cluster version must not rise.
+    holds_version: bool,
+}
+
+impl Upgrade {
+    pub fn new(
+        replica: Arc<Replica>,
+        proposer: Arc<Proposer>,
+        wall_clock: Arc<WallClock>,
+        holds_version: bool,
+    ) -> Upgrade {
+        Upgrade { replica, proposer, wall_clock, holds_version }
     }
 
-    /// Whether a command introduced in cluster version `since` may be proposed.
-    pub fn supports(&self, since: u32) -> bool {
-        since <= self.cluster_version().number
-    }
-
-    /// Like [`Node::supports`], but waits a little if all members allow the version to rise, as in a new cluster.
+    /// Like [`Replica::supports`], but waits a little if all members allow the version to rise, as in a new cluster.
     pub async fn supports_soon(&self, since: u32) -> bool {
-        if self.supports(since) {
+        if self.replica.supports(since) {
             return true;
         }
-        let mut version = self.shared.version.subscribe();
+        let mut version = self.replica.shared.version.subscribe();
         let impossible = async {
             let mut responses: FuturesUnordered<_> = self.support_requests().collect();
             while let Some((_, support)) = responses.next().await {
@@ -126,27 +137,17 @@ impl Node {
         Support { release, version, holds: self.holds_version }
     }
 
-    /// Refuses a command that some member may not support.
-    pub(super) fn check_version(&self, command: &Command) -> Result<(), Failure> {
-        let since = command.since();
-        let raises_version = matches!(command, Command::RaiseVersion(_));
-        if since == 0 || raises_version || since <= self.cluster_version().number {
-            return Ok(());
-        }
-        Err(Failure::NotYetSupported)
-    }
-
     /// Raises the cluster version to the latest that all members support, while this member leads. Returns
     /// when the version is the latest that this release supports.
     pub(super) async fn raise_cluster_version(self: Arc<Self>) {
-        let mut stopping = self.stopping.subscribe();
-        let mut role = self.shared.role.subscribe();
+        let mut stopping = self.replica.stopping();
+        let mut role = self.replica.watch_role();
         let mut last = None;
         let mut rounds = 0;
-        while self.cluster_version().number < ClusterVersion::SUPPORTED.number {
+        while self.replica.cluster_version().number < ClusterVersion::SUPPORTED.number {
             let leads = role.borrow_and_update().leading.is_some();
             let obstacle = if leads { self.raise_version().await } else { None };
-            self.note_wall_clock().await;
+            self.wall_clock.note_wall_clock().await;
             rounds = if obstacle == last { rounds + 1 } else { 0 };
             last = obstacle;
             if rounds == ROUNDS_BEFORE_REPORT
@@ -171,11 +172,11 @@ impl Node {
     /// Returns the obstacle that prevents the version from rising, if there is one.
     async fn raise_version(&self) -> Option<Obstacle> {
         let responses = self.collect_support().await;
-        let version = match common_version(self.cluster_version(), &responses) {
+        let version = match common_version(self.replica.cluster_version(), &responses) {
             Ok(version) => version,
             Err(obstacle) => return Some(obstacle),
         };
-        if let Err(failure) = self.propose(None, Command::RaiseVersion(version)).await {
+        if let Err(failure) = self.proposer.propose(None, Command::RaiseVersion(version)).await {
             tracing::debug!(%failure, "the cluster version was not raised; trying again");
         }
         None
@@ -190,13 +191,13 @@ impl Node {
         &self,
     ) -> impl Iterator<Item = impl Future<Output = (MemberId, Option<Support>)>> {
         let members: Vec<(u64, PeerNode)> = {
-            let metrics = self.raft.server_metrics();
+            let metrics = self.replica.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.nodes().map(|(id, node)| (*id, node.clone())).collect()
         };
         members.into_iter().map(move |(id, node)| async move {
             let member = MemberId(id);
-            if member == self.identity.member_id {
+            if member == self.replica.identity.member_id {
                 return (member, Some(self.support()));
             }
             let result =
@@ -206,21 +207,21 @@ impl Node {
     }
 
     async fn fetch_support(&self, id: u64, node: &PeerNode) -> Result<Support, Status> {
-        Support::fetch(&self.links.peer(id, node)?).await
+        Support::fetch(&self.replica.links.peer(id, node)?).await
     }
 
     fn report_obstacle(&self, obstacle: &Obstacle) {
-        let version = self.cluster_version();
+        let version = self.replica.cluster_version();
         match obstacle {
             Obstacle::Unreachable(member) => tracing::info!(
-                %version, member = self.member_name(*member), "the cluster version does not rise: a member does not answer"
+                %version, member = self.replica.member_name(*member), "the cluster version does not rise: a member does not answer"
             ),
             Obstacle::OlderRelease(member, release) => tracing::info!(
-                %version, member = self.member_name(*member), %release, "the cluster version does not rise: a member runs an \
+                %version, member = self.replica.member_name(*member), %release, "the cluster version does not rise: a member runs an \
                  earlier release"
             ),
             Obstacle::Held(member) => tracing::info!(
-                %version, member = self.member_name(*member), "the cluster version does not rise: a member runs with \
+                %version, member = self.replica.member_name(*member), "the cluster version does not rise: a member runs with \
                  --holdfast-hold-version"
             ),
         }

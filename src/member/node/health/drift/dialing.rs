@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use tonic::{Code, Status};
 
-use super::Drift;
+use super::{Drift, DriftCheck};
 use crate::node::membership::joining::Introduction;
-use crate::node::{Identity, Member, Node, locked};
+use crate::node::{Identity, Member, locked};
 use holdfast_replication::dial::Dial;
 use holdfast_replication::raft::frame;
 use holdfast_replication::raft::links::{Links, join_client};
@@ -47,29 +47,30 @@ impl Probe {
     }
 }
 
-impl Node {
+impl DriftCheck {
     /// Connects anew to each member for which that is due. Calls must not overlap.
     pub async fn probe_peers(&self, dial: &Arc<dyn Dial>) {
-        let members = self.members();
+        let members = self.replica.members();
         let probes = members.iter().map(async |it| Some((it.id, self.probe(it, dial).await?)));
         let probes = join_all(probes).await;
-        *locked(&self.shared.drift.probes) = probes.into_iter().flatten().collect();
+        *locked(&self.probes) = probes.into_iter().flatten().collect();
     }
 
     /// `None` for this member, and for one that does not answer at all.
     async fn probe(&self, member: &Member, dial: &Arc<dyn Dial>) -> Option<Probe> {
-        let contact = self.shared.contacts.since(member.id)?;
-        let last = locked(&self.shared.drift.probes).get(&member.id).cloned();
+        let contact = self.contacts.since(member.id)?;
+        let last = locked(&self.probes).get(&member.id).cloned();
         let last = last.filter(|last| last.applies(member, Some(contact)));
-        if last.as_ref().is_some_and(|last| self.clock.monotonic() < last.next_at) {
+        if last.as_ref().is_some_and(|last| self.replica.clock.monotonic() < last.next_at) {
             return last;
         }
-        let failure = ping_anew(&self.identity, member, dial, &self.clock).await.err();
+        let failure =
+            ping_anew(&self.replica.identity, member, dial, &self.replica.clock).await.err();
         let pause = if failure.is_some() { RETRY_INTERVAL } else { PROBE_INTERVAL };
         Some(Probe {
             urls: member.peer_urls.clone(),
             contact,
-            next_at: self.clock.monotonic() + pause,
+            next_at: self.replica.clock.monotonic() + pause,
             failure,
             has_failed_before: last.is_some_and(|last| last.failure.is_some()),
         })

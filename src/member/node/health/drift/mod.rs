@@ -8,12 +8,15 @@ mod dialing;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 pub use compare::{ClusterFacts, Expectations};
 pub use dialing::{fetch_members, ping_anew};
 
-use crate::node::{Node, locked};
+use crate::node::auth::AuthState;
+use crate::node::locked;
+use crate::node::membership::contacts::Contacts;
+use crate::node::replica::Replica;
 use holdfast_state::types::MemberId;
 
 /// One finding. Its text names no address, because callers without a login can read it.
@@ -73,44 +76,58 @@ impl Drift {
     }
 }
 
-#[derive(Default)]
-pub(crate) struct DriftState {
+/// Finds this member's [`Drift`].
+pub(in crate::node) struct DriftCheck {
+    replica: Arc<Replica>,
+    contacts: Arc<Contacts>,
+    auth: Arc<AuthState>,
     expectations: OnceLock<Expectations>,
     has_foreign_certificate: AtomicBool,
     probes: Mutex<BTreeMap<MemberId, dialing::Probe>>,
 }
 
-impl Node {
-    /// Sets what [`Node::drift`] compares the cluster with. Only the first call counts.
+impl DriftCheck {
+    pub fn new(replica: Arc<Replica>, contacts: Arc<Contacts>, auth: Arc<AuthState>) -> DriftCheck {
+        DriftCheck {
+            replica,
+            contacts,
+            auth,
+            expectations: Default::default(),
+            has_foreign_certificate: Default::default(),
+            probes: Default::default(),
+        }
+    }
+
+    /// Sets what [`DriftCheck::drift`] compares the cluster with. Only the first call counts.
     pub fn set_expectations(&self, expectations: Expectations) {
-        self.shared.drift.expectations.get_or_init(|| expectations);
+        self.expectations.get_or_init(|| expectations);
     }
 
     pub fn set_foreign_certificate(&self, is_foreign: bool) {
-        self.shared.drift.has_foreign_certificate.store(is_foreign, Ordering::Relaxed);
+        self.has_foreign_certificate.store(is_foreign, Ordering::Relaxed);
     }
 
     /// As of the newest entry applied here.
     pub fn cluster_facts(&self) -> ClusterFacts {
-        let members = self.members();
+        let members = self.replica.members();
         // A new cluster turns logins on before any member publishes its client URLs.
         let has_served = members.iter().any(|member| !member.client_urls.is_empty());
-        let is_open = has_served && !self.auth_enabled();
-        ClusterFacts { cluster_id: self.identity.cluster_id, members, is_open }
+        let is_open = has_served && !self.auth.is_enabled();
+        ClusterFacts { cluster_id: self.replica.identity.cluster_id, members, is_open }
     }
 
     /// The present findings.
     pub fn drift(&self) -> Vec<Drift> {
-        let (state, facts) = (&self.shared.drift, self.cluster_facts());
-        let mut found = match state.expectations.get() {
-            Some(expected) => expected.compare(self.identity.member_id, &facts),
+        let facts = self.cluster_facts();
+        let mut found = match self.expectations.get() {
+            Some(expected) => expected.compare(self.replica.identity.member_id, &facts),
             None => Vec::new(),
         };
-        let is_foreign = state.has_foreign_certificate.load(Ordering::Relaxed);
+        let is_foreign = self.has_foreign_certificate.load(Ordering::Relaxed);
         found.extend(is_foreign.then_some(Drift::ForeignAuthority));
         for member in &facts.members {
-            let contact = self.shared.contacts.since(member.id);
-            let probes = locked(&state.probes);
+            let contact = self.contacts.since(member.id);
+            let probes = locked(&self.probes);
             let probe = probes.get(&member.id).filter(|probe| probe.applies(member, contact));
             found.extend(probe.and_then(dialing::Probe::finding));
         }

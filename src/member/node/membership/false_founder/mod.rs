@@ -27,7 +27,8 @@ use tonic::metadata::MetadataMap;
 use self::evidence::{Founder, PROBATION, Ping};
 use super::data_loss_check::Participation;
 use super::joining::fetch_introduction;
-use crate::node::{Identity, Node, Settings, StartError, locked};
+use crate::node::membership::Members;
+use crate::node::{Identity, Settings, StartError, locked};
 use holdfast_replication::blocking::blocking;
 use holdfast_replication::dial::Dial;
 use holdfast_replication::raft::incarnation::INCARNATION_KEY;
@@ -136,11 +137,12 @@ fn reason(witness: &str) -> String {
     )
 }
 
-impl Node {
+impl Members {
     /// This member as a founder, as long as it could be a false one.
     fn as_founder(&self) -> Option<&Founder> {
-        let founder = self.membership.founding.founder.as_ref()?;
-        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let founder = self.founding.founder.as_ref()?;
+        let membership =
+            self.replica.raft.server_metrics().borrow_watched().membership_config.clone();
         membership.log_id().is_none_or(|log_id| log_id.index == 0).then_some(founder)
     }
 
@@ -149,18 +151,18 @@ impl Node {
         let Some(founder) = self.as_founder() else { return };
         let metadata = MetadataMap::from_headers(request.headers().clone());
         let Some(ping) = Ping::read(request.uri(), &metadata) else { return };
-        let (founding, now) = (&self.membership.founding, self.clock.monotonic());
+        let (founding, now) = (&self.founding, self.replica.clock.monotonic());
         if founder.is_from_founder(&ping) {
             *locked(&founding.incarnation_of_founders) = Some(ping.incarnation);
         }
         if !is_trusted {
             return;
         }
-        let is_false = if self.shared.incarnation.logged() == Some(ping.incarnation) {
+        let is_false = if self.replica.shared.incarnation.logged() == Some(ping.incarnation) {
             let is_notice = ping.sender.as_ref().is_some_and(|sender| sender.is_false_founder);
             is_notice && founder.is_from_founder(&ping)
-        } else if self.shared.incarnation.applied().is_some() {
-            let started = self.machine().published_members().keys().copied().collect();
+        } else if self.replica.shared.incarnation.applied().is_some() {
+            let started = self.replica.machine().published_members().keys().copied().collect();
             founder.is_false(&ping, founding.age(now), &started)
         } else if founder.founders.len() == 1 {
             // A single founder does not wait, so it is about to serve.
@@ -187,8 +189,8 @@ impl Node {
         let is_founder =
             number_in(metadata, ORIGIN_KEY).is_some_and(|id| founders.contains_key(&id));
         let theirs = number_in(metadata, INCARNATION_KEY).filter(|number| *number != 0);
-        let of_founders = *locked(&self.membership.founding.incarnation_of_founders);
-        let known = [self.shared.incarnation.logged(), of_founders];
+        let of_founders = *locked(&self.founding.incarnation_of_founders);
+        let known = [self.replica.shared.incarnation.logged(), of_founders];
         let is_same_cluster = match theirs {
             Some(theirs) => known.contains(&Some(Incarnation(theirs))),
             // Release 0.1.0 has no incarnations. Only a founder with peers can have missed the caller's addition.
@@ -209,7 +211,7 @@ impl Node {
         participation: watch::Sender<Participation>,
     ) {
         let witness = self.confirmed_evidence(&dial).await.source();
-        self.membership.founding.is_false.store(true, Ordering::Relaxed);
+        self.founding.is_false.store(true, Ordering::Relaxed);
         let mut reason = reason(&witness);
         let is_simulated = vfs.simulated_time().is_some();
         let mark =
@@ -218,7 +220,7 @@ impl Node {
             reason +=
                 &format!(". Do not restart it: the file {MARK_FILE} was not written: {error}");
         }
-        self.notify_other_founders().await;
+        self.pinger.notify_other_founders().await;
         // The check at the start must not overwrite the refusal.
         let mut decided = participation.subscribe();
         let waited = decided.wait_for(|it| *it != Participation::Pending).await.map(drop);
@@ -229,13 +231,13 @@ impl Node {
     /// Waits for a ping that shows an older cluster. An established founder also calls its sender back, because clusters
     /// in two namespaces of Kubernetes can have equal ids and URLs, and a stale DNS record can lead a ping across.
     async fn confirmed_evidence(&self, dial: &Arc<dyn Dial>) -> Ping {
-        let founding = &self.membership.founding;
+        let founding = &self.founding;
         let mut pings = founding.evidence.subscribe();
         pings.mark_changed();
         loop {
             pings.changed().await.expect("the node keeps the channel open");
             let Some(ping) = pings.borrow_and_update().clone() else { continue };
-            let age = founding.age(self.clock.monotonic());
+            let age = founding.age(self.replica.clock.monotonic());
             let is_new = founding.started_empty && age.is_none_or(|age| age < PROBATION);
             // A fellow founder that sends its notice has confirmed the evidence, and is about to stop.
             let sender = ping.sender.as_ref().filter(|it| !is_new && !it.is_false_founder);
@@ -255,17 +257,10 @@ impl Node {
     /// Whether this member's flags could found a second cluster if it lost its data: a majority of those that they list
     /// needs none of the other members.
     pub fn could_found_second_cluster(&self) -> bool {
-        let founding = &self.membership.founding;
-        let has_peers = self.shared.membership.borrow().nodes().count() > 1;
-        let (without_data, all) = (1 + self.listed_non_members().len(), 1 + founding.listed.len());
+        let founding = &self.founding;
+        let has_peers = self.replica.shared.membership.borrow().nodes().count() > 1;
+        let (without_data, all) =
+            (1 + self.pinger.listed_non_members().len(), 1 + founding.listed.len());
         founding.has_founder_flags && has_peers && without_data > all / 2
-    }
-
-    /// The others in `--initial-cluster` at whose URLs the cluster has no member.
-    fn listed_non_members(&self) -> Vec<&PeerNode> {
-        let membership = self.shared.membership.borrow();
-        let is_in_use = |url| membership.nodes().any(|(_, node)| node.peer_urls.contains(url));
-        let listed = self.membership.founding.listed.iter();
-        listed.filter(|node| !node.peer_urls.iter().any(is_in_use)).collect()
     }
 }

@@ -5,14 +5,14 @@
 //!
 //! The state machine itself enforces the alarms, at the same entry on every member. The check here only keeps commands
 //! that it would reject out of the log. Commands that are in flight when the alarm is raised can still exceed the
-//! limits: at most the calls that may be open (`calls.rs`).
+//! limits: at most the calls that may be open (`proposals/calls.rs`).
 //!
 //! Locks pass the alarm within their reserve (`machine/reserve.rs`), and wait for a compaction when history fills that.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::node::memory::no_space::Pressure;
-use crate::node::{Failure, Node};
+use super::MemoryGuard;
+use crate::node::Failure;
 use holdfast_state::machine::{AlarmKinds, Command, Machine, Principal, Rejection};
 
 /// The size and the alarms of the state machine, readable without locking it.
@@ -21,7 +21,6 @@ pub struct Space {
     used_bytes: AtomicU64,
     no_space: AtomicBool,
     corrupt: AtomicBool,
-    pub(in crate::node) pressure: tokio::sync::Mutex<Pressure>,
 }
 
 impl Space {
@@ -43,7 +42,7 @@ impl Space {
         self.no_space.load(Ordering::Relaxed)
     }
 
-    fn alarm_kinds(&self) -> AlarmKinds {
+    pub fn alarm_kinds(&self) -> AlarmKinds {
         AlarmKinds {
             no_space: self.no_space.load(Ordering::Relaxed),
             corrupt: self.corrupt.load(Ordering::Relaxed),
@@ -72,15 +71,15 @@ enum Obstacle {
     },
 }
 
-impl Node {
-    /// Whether [`Node::check_space`] accepts `command` at once.
-    pub(super) fn has_space(&self, command: &Command) -> bool {
-        self.shared.space.obstacle(command, self.store_limit_bytes()).is_none()
+impl MemoryGuard {
+    /// Whether [`MemoryGuard::check_space`] accepts `command` at once.
+    pub(in crate::node) fn has_space(&self, command: &Command) -> bool {
+        self.replica.shared.space.obstacle(command, self.store_limit_bytes()).is_none()
     }
 
     /// Refuses `command` if an alarm forbids it, or if it exceeds the quota or the memory of this member
     /// and no compaction makes room. The latter raises alarm NOSPACE. A lock may then use the reserve.
-    pub(super) async fn check_space(
+    pub(in crate::node) async fn check_space(
         &self,
         principal: Option<&Principal>,
         command: &Command,
@@ -107,26 +106,26 @@ impl Node {
         principal: Option<&Principal>,
         command: &Command,
     ) -> Result<bool, Failure> {
-        if !command.may_use_reserve() || !self.machine().is_reserve_open() {
+        if !command.may_use_reserve() || !self.replica.machine().is_reserve_open() {
             return Ok(false);
         }
-        let is_due = self.machine().compaction_for_reserve().is_some();
-        if is_due && self.store_size().compacts {
-            self.with_timeout(self.compact_for_reserve()).await?;
+        let is_due = self.replica.machine().compaction_for_reserve().is_some();
+        if is_due && self.compactor.store_size().compacts {
+            self.replica.with_timeout(self.compact_for_reserve()).await?;
         }
         let user = match principal {
             Some(Principal::User { name, .. }) => name,
             Some(Principal::Server) | None => "",
         };
-        Ok(self.machine().reserve_admits(user, command))
+        Ok(self.replica.machine().reserve_admits(user, command))
     }
 
     async fn compact_for_reserve(&self) -> Result<(), Failure> {
-        let _pressure = self.shared.space.pressure.lock().await;
-        let Some(revision) = self.machine().compaction_for_reserve() else { return Ok(()) };
-        match self.call_as_server(Command::Compact { revision }).await {
+        let _pressure = self.pressure.lock().await;
+        let Some(revision) = self.replica.machine().compaction_for_reserve() else { return Ok(()) };
+        match self.router.call_as_server(Command::Compact { revision }).await {
             Ok(_) => {
-                self.meters().space_compactions.increment();
+                self.replica.meters().space_compactions.increment();
                 tracing::info!(revision, "compacted the oldest history to make room for locks");
                 Ok(())
             }
@@ -136,12 +135,12 @@ impl Node {
         }
     }
 
-    /// [`Node::check_space`] without the reserve, for a command that is not accepted at once.
+    /// [`MemoryGuard::check_space`] without the reserve, for a command that is not accepted at once.
     async fn check_limits(&self, command: &Command) -> Result<(), Failure> {
-        let (space, limit_bytes) = (&self.shared.space, self.store_limit_bytes());
+        let (space, limit_bytes) = (&self.replica.shared.space, self.store_limit_bytes());
         // The local state may be stale: the client may already have cleared the alarm or compacted through
         // another member. Catch up before refusing it.
-        self.read_barrier().await?;
+        self.reader.read_barrier().await?;
         match space.obstacle(command, limit_bytes) {
             None => Ok(()),
             // The state machine decides: it refuses this in earlier cluster versions while the alarm is raised.
@@ -158,8 +157,8 @@ impl Node {
     }
 
     /// [`Command::repeats_place`] or [`Command::is_downgrade`], in the state of this member.
-    pub(super) fn needs_no_space(&self, command: &Command) -> bool {
-        let get = |key: &[u8]| self.view().get(key);
+    pub(in crate::node) fn needs_no_space(&self, command: &Command) -> bool {
+        let get = |key: &[u8]| self.replica.view().get(key);
         command.repeats_place(get) || command.is_downgrade(get)
     }
 }

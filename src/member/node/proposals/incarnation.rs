@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::node::{Failure, Node};
+use super::Router;
+use crate::node::Failure;
 use holdfast_replication::raft::types::{OnRefused, Payload, ProposalResponder};
 use holdfast_state::machine::{CommandEntry, Origin};
 
@@ -20,32 +21,38 @@ pub struct IncarnationProposal {
     term: Arc<AtomicU64>,
 }
 
-impl Node {
+impl Router {
     /// Appends the entry that names the incarnation, if the state has none and this member has not appended
     /// one in `term`. This member must lead `term`.
     pub(in crate::node) async fn name_incarnation(&self, term: u64) -> Result<(), Failure> {
-        if self.shared.incarnation.applied().is_some() {
+        if self.replica.shared.incarnation.applied().is_some() {
             return Ok(());
         }
-        let _guard = self.membership.incarnation_proposal.append_lock.lock().await;
-        let is_named = self.shared.incarnation.applied().is_some()
-            || self.membership.incarnation_proposal.term.load(Ordering::Relaxed) == term;
-        let Some(leading) = self.role().leading.filter(|_| !is_named) else { return Ok(()) };
+        let _guard = self.incarnation_proposal.append_lock.lock().await;
+        let is_named = self.replica.shared.incarnation.applied().is_some()
+            || self.incarnation_proposal.term.load(Ordering::Relaxed) == term;
+        let Some(leading) = self.replica.role().leading.filter(|_| !is_named) else {
+            return Ok(());
+        };
 
-        let call = self.proposals.next_call();
-        let incarnation =
-            self.machine().new_incarnation(self.clock.wall_ms(), self.entropy.random_u64());
-        self.shared.incarnation.record_logged(incarnation);
+        let call = self.next_call();
+        let incarnation = self
+            .replica
+            .machine()
+            .new_incarnation(self.replica.clock.wall_ms(), self.replica.entropy.random_u64());
+        self.replica.shared.incarnation.record_logged(incarnation);
         let has_first_log =
-            self.shared.membership.borrow().log_id().is_none_or(|log_id| log_id.index == 0);
-        let command = self.machine().first_command(incarnation, has_first_log);
-        let (at, member) = (leading.now(self.clock.as_ref()), self.identity.member_id);
+            self.replica.shared.membership.borrow().log_id().is_none_or(|log_id| log_id.index == 0);
+        let command = self.replica.machine().first_command(incarnation, has_first_log);
+        let (at, member) =
+            (leading.now(self.replica.clock.as_ref()), self.replica.identity.member_id);
         let entry = CommandEntry { at, origin: Origin { member, call }, command, principal: None };
-        self.membership.incarnation_proposal.term.store(term, Ordering::Relaxed);
-        let named_in = self.membership.incarnation_proposal.term.clone();
+        self.incarnation_proposal.term.store(term, Ordering::Relaxed);
+        let named_in = self.incarnation_proposal.term.clone();
         let on_refused: OnRefused = Arc::new(move |_, _| named_in.store(0, Ordering::Relaxed));
         let responder = ProposalResponder::new(call, term, on_refused);
-        let write = self.raft.write(Payload(entry.encode())).with_leader(term).responder(responder);
+        let write =
+            self.replica.raft.write(Payload(entry.encode())).with_leader(term).responder(responder);
         write.await.map_err(|_| Failure::Stopping)
     }
 }
