@@ -3,7 +3,7 @@
 use serde_bytes::ByteBuf;
 
 use super::Member;
-use super::health::divergence::{Checkpoint, Checkpoints};
+use super::divergence::{Checkpoint, Checkpoints};
 use super::membership::data_loss_check::PeerVerdict;
 use super::membership::joining::Introduction;
 use super::membership::{Change, ChangeRefusal, Changed, Verdict};

@@ -21,10 +21,10 @@
 //! | [`Leadership`] | [`leadership`] | elections, heartbeats, transfers | `Pinger` |
 //! | [`Members`] | [`membership`] | changes of the members | `Reader`, `Proposer`, `Pinger`, `Leadership` |
 //! | [`Upgrade`] | [`upgrade`] | raises the cluster version | `Proposer`, `WallClock` |
-//! | [`Divergence`] | [`health`] | whether all members computed the same state | `Proposer`, `Leadership` |
-//! | [`DiskGuard`] | [`health`] | a disk that is full or stalled | `Leadership` |
-//! | [`DriftCheck`] | [`health`] | whether the settings still fit the cluster | |
-//! | [`SessionIntake`] | [`health`] | how many sessions fit | |
+//! | [`Divergence`] | [`divergence`] | whether all members computed the same state | `Proposer`, `Leadership` |
+//! | [`DiskGuard`] | [`disk`] | a disk that is full or stalled | `Leadership` |
+//! | [`DriftCheck`] | [`drift`] | whether the settings still fit the cluster | |
+//! | [`SessionIntake`] | [`session_intake`] | how many sessions fit | |
 //!
 //! The other modules:
 //!
@@ -33,6 +33,7 @@
 //! | [`lifecycle`] | start and stop, the wiring of the parts, and the data directory |
 //! | [`observer`] | passes applied entries to the parts, and to the calls that wait for them |
 //! | [`reads`] | reads of queues, jobs, usage and alarms |
+//! | [`metrics`] | counters, and what operators are alerted about |
 //! | [`waiters`] | Lock and Campaign calls that wait for their turn |
 //! | [`session_changes`] | wakes the streams of sessions |
 
@@ -41,14 +42,17 @@ mod compaction;
 #[cfg(test)]
 mod crash_tests;
 mod delegations;
+mod disk;
+mod divergence;
+mod drift;
 #[cfg(test)]
 mod golden_tests;
-mod health;
 mod leadership;
 mod leases;
 mod lifecycle;
 mod membership;
 mod memory;
+mod metrics;
 mod observer;
 mod proposals;
 mod reads;
@@ -56,6 +60,7 @@ mod reads;
 mod recovery_tests;
 mod replica;
 mod session_changes;
+mod session_intake;
 mod status;
 mod upgrade;
 mod waiters;
@@ -71,13 +76,8 @@ use tokio_util::task::TaskTracker;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
-pub use health::certificates::CertificateExpiry;
-pub use health::disk_space::{DiskSpace, DiskState};
-pub use health::drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
-pub use health::locks::{LockCounts, LockMeters};
-pub use health::meters::Meters;
-pub use health::sessions::{DEFAULT_SESSION_TTL_SECONDS, MAX_STREAMS};
-pub use health::stats::NodeStats;
+pub use disk::space::{DiskSpace, DiskState};
+pub use drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
 pub use leadership::role::Role;
 pub use leadership::transfer::MoveFailure;
 pub use leases::LeaseInfo;
@@ -93,6 +93,10 @@ pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use memory::policy::{data_memory_limit, process_memory_limit};
 pub use memory::store_size::NEARLY_FULL_PERCENT;
+pub use metrics::certificates::CertificateExpiry;
+pub use metrics::locks::{LockCounts, LockMeters};
+pub use metrics::meters::Meters;
+pub use metrics::stats::NodeStats;
 pub use proposals::calls::Answer;
 pub use proposals::forward::ForwardService;
 pub use reads::jobs::{Job, JobRun, JobState};
@@ -102,25 +106,25 @@ pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
 pub use reads::usage::{Holdings, LeaseUse};
 pub(crate) use session_changes::ChangedRequests;
+pub use session_intake::{DEFAULT_SESSION_TTL_SECONDS, MAX_STREAMS};
 pub use upgrade::Support;
 pub use waiters::{BecameFirst, Waiter, Waiters};
 
 use auth::Logins;
 use compaction::Compactor;
 use compaction::auto::AutoCompactor;
-use health::DiskGuard;
-use health::certificates::Certificates;
-use health::divergence::Divergence;
-use health::drift::DriftCheck;
-use health::last_backup::LastBackup;
-use health::locks::LockLedger;
-use health::sessions::SessionIntake;
+use disk::DiskGuard;
+use divergence::Divergence;
+use drift::DriftCheck;
 use leadership::Leadership;
 use leadership::wall_clock::WallClock;
 use leases::Leases;
 use membership::Members;
 use membership::contacts::Pinger;
 use memory::MemoryGuard;
+use metrics::certificates::Certificates;
+use metrics::last_backup::LastBackup;
+use metrics::locks::LockLedger;
 use proposals::Router;
 use proposals::propose::Proposer;
 use proposals::write_limit::WriteLimit;
@@ -128,6 +132,7 @@ use reads::lock_list::LockLister;
 use reads::read_index::Reader;
 use replica::Replica;
 use session_changes::SessionChanges;
+use session_intake::SessionIntake;
 use upgrade::Upgrade;
 
 use holdfast_replication::raft::failover::FailoverCounts;

@@ -7,9 +7,9 @@ use tokio::sync::Notify;
 
 use crate::node::Waiters;
 use crate::node::auth::AuthState;
-use crate::node::health::divergence::DivergenceState;
-use crate::node::health::locks::LockLedger;
+use crate::node::divergence::DivergenceState;
 use crate::node::memory::Memory;
+use crate::node::metrics::locks::LockLedger;
 use crate::node::proposals::calls::{Answer, Calls};
 use crate::node::reads::lock_list::LockLister;
 use crate::node::replica::Shared;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::Compactor;
 use crate::node::Failure;
-use crate::node::health::disk_space::COMPACT_BELOW_BYTES;
+use crate::node::disk::space::COMPACT_BELOW_BYTES;
 use crate::node::memory::policy::{Compaction, Decision};
 use crate::node::memory::store_size::{NEARLY_FULL_PERCENT, StoreSize};
 use holdfast_state::machine::{Command, DROP_TOMBSTONES_SINCE, Rejection};

@@ -13,8 +13,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-use crate::node::health::disk_space::DiskMonitor;
-use crate::node::health::disk_stall::StallMonitor;
+use crate::node::disk::space::DiskMonitor;
+use crate::node::disk::stall::StallMonitor;
 use crate::node::{DiskState, Failure, Identity, Limits, Member, Meters, Role, locked, membership};
 use holdfast_replication::fair::{self, Scheduler};
 use holdfast_replication::raft::applier::SharedMachine;
