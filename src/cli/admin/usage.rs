@@ -18,6 +18,9 @@ use holdfast_state::types::text::{byte_size, escaped};
 /// A busy member needs longer than the usual time limit to visit millions of keys.
 const MIN_TIME_LIMIT: Duration = Duration::from_secs(60);
 
+/// The name of the row for all that was made without a login.
+pub(super) const NO_USER: &str = "(no user)";
+
 #[derive(Debug, Args)]
 pub struct Usage {
     /// Count only the keys below this prefix
@@ -58,7 +61,7 @@ pub(super) async fn call<A: Message + Default + 'static>(
 
 fn users_table(usage: &MeasureResponse) -> String {
     let rows = usage.users.iter().map(|it| {
-        let name = if it.user.is_empty() { "(no user)" } else { &it.user };
+        let name = if it.user.is_empty() { NO_USER } else { &it.user };
         let counts = [it.connections, it.sessions, it.places, it.leases].map(|it| it.to_string());
         [name.to_owned()].into_iter().chain(counts).collect()
     });

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Request};
 
 use crate::users::{Shell, assert_has};
-use crate::{LIMIT, is_etcd, member};
+use crate::{LIMIT, is_etcd, member, run};
 
 async fn token(cluster: &Cluster, name: &str) -> String {
     let login = AuthenticateRequest { name: name.to_owned(), password: "pw".to_owned() };
@@ -59,6 +59,25 @@ async fn the_largest_prefix_is_first_and_can_be_divided() {
     let divided = shell.out("usage red/cache/").await;
     assert_has(&divided, "300   red/cache/1/\n");
     assert_has(&divided, "600   (all)\n");
+}
+
+#[tokio::test]
+async fn leases_without_a_user_are_revoked_by_the_name_of_their_row() {
+    if is_etcd() {
+        return;
+    }
+    let (cluster, at) = member().await;
+    let mut client = LeaseClient::new(cluster.channel(0));
+    for id in 1..=3 {
+        client.lease_grant(LeaseGrantRequest { ttl: 600, id }).await.unwrap();
+    }
+    let unset = run(&at, &["user", "revoke-leases", ""]).await;
+    assert_has(&String::from_utf8_lossy(&unset.stderr), "the name is empty");
+    for revoked in [3, 0] {
+        let output = run(&at, &["user", "revoke-leases", "(no user)"]).await;
+        let expected = format!("Leases revoked: {revoked}\nRecords of jobs spared: 0\n");
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{output:?}");
+    }
 }
 
 #[tokio::test]

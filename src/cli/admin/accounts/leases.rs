@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::calls::roles_of;
 use crate::cli::admin::print::line;
-use crate::cli::admin::usage::call;
+use crate::cli::admin::usage::{NO_USER, call};
 use crate::cli::admin::{Connected, Result};
 use crate::cli::notice;
 use holdfast_rpc::pb::holdfastpb::{
@@ -16,7 +16,7 @@ use holdfast_state::types::text::{escaped, printable};
 
 #[derive(Debug, Args)]
 pub struct Revocation {
-    /// The user, which may have been deleted
+    /// The user, which may have been deleted, or "(no user)" for the leases that were made without a login
     name: String,
     /// Only name the holders and waiters of locks that this would end, and change nothing
     #[arg(long)]
@@ -24,21 +24,31 @@ pub struct Revocation {
 }
 
 pub(super) async fn revoke(command: Connected<Revocation>) -> Result {
-    let (Revocation { name, dry_run }, mut caller) = command.open().await?;
+    let (Revocation { mut name, dry_run }, mut caller) = command.open().await?;
+    // An unset variable of a script must not end the locks of all callers without a login.
+    if name.is_empty() {
+        return Err(format!("the name is empty; give a user, or '{NO_USER}'").into());
+    }
     let request = UserLeasesRequest { user: name.clone() };
-    let found: UserLeasesResponse = call(&mut caller, "UserLeases", request).await?;
+    let mut found: UserLeasesResponse = call(&mut caller, "UserLeases", request).await?;
+    found.notes.iter().for_each(notice::print);
+    if found.lock_leases.is_empty() && found.other_leases.is_empty() && found.spared == 0 {
+        match roles_of(&mut caller, &name).await {
+            Ok(_) => {}
+            Err(error) if !error.is(Cause::UserNotFound) => return Err(error),
+            // Only now, because a real user may have this name.
+            Err(_) if name == NO_USER => {
+                name.clear();
+                found = call(&mut caller, "UserLeases", UserLeasesRequest::default()).await?;
+            }
+            // A mistyped name must not look like a success.
+            Err(_) => {
+                return Err(format!("{} is no user and has no leases", printable(&name)).into());
+            }
+        }
+    }
     let total = found.lock_leases.len() + found.other_leases.len();
     let (mut revoked, mut spared) = (0, found.spared);
-    found.notes.iter().for_each(notice::print);
-    if total == 0 && spared == 0 {
-        // A mistyped name must not look like a success.
-        roles_of(&mut caller, &name).await.map_err(|error| {
-            match error.is(Cause::UserNotFound) {
-                true => format!("{} is no user and has no leases", printable(&name)).into(),
-                false => error,
-            }
-        })?;
-    }
     warn(&found);
     if dry_run {
         return line(format!("Leases to revoke: {total}\nRecords of jobs to spare: {spared}"));

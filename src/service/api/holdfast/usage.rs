@@ -138,9 +138,6 @@ impl Usage for UsageService {
         check_size(&self.node, request.get_ref())?;
         let (metadata, extensions, pb::UserLeasesRequest { user }) = request.into_parts();
         let caller = self.administrator(&metadata).await?;
-        if user.is_empty() {
-            return Err(LockRefusal::EmptyName.into());
-        }
         let _turn = self.walks.acquire().await.expect("it is never closed");
         let found = self.node.user_leases(&user).await.map_err(holdfast_status)?;
         let ids_bytes = ID_BYTES * (found.lock_leases.len() + found.other_leases.len());
@@ -170,7 +167,7 @@ impl Usage for UsageService {
     ) -> Result<Response<pb::RevokeLeasesResponse>, Status> {
         let (metadata, extensions, pb::RevokeLeasesRequest { user, leases }) = request.into_parts();
         let caller = self.administrator(&metadata).await?;
-        if user.is_empty() || leases.len() > MAX_REVOKED_LEASES {
+        if leases.len() > MAX_REVOKED_LEASES {
             return Err(bad_revocation(MAX_REVOKED_LEASES));
         }
         let (mut revocations, mut spared) = (Vec::new(), 0);

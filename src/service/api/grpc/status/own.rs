@@ -189,8 +189,7 @@ pub(crate) fn bad_rotation(max_days: u64) -> Status {
 }
 
 pub(crate) fn bad_revocation(max_leases: usize) -> Status {
-    let text =
-        format!("a revocation needs a user, and takes at most {max_leases} leases at a time");
+    let text = format!("a revocation takes at most {max_leases} leases at a time");
     own_status(Code::InvalidArgument, Reason::BadRequest, text)
 }
 
