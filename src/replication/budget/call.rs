@@ -202,6 +202,10 @@ impl CallMemory {
         if lasting_calls == usize::from(lasting.is_some()) {
             check(Limit::Connections)?;
         }
+        // A call that keeps nothing open takes no memory from others, and may be the way to a free lock.
+        if lasting.is_none() {
+            return Ok(());
+        }
         let is_session = call.session_bytes.load(Relaxed) > 0;
         check(if is_session { Limit::SessionBytes } else { Limit::LastingBytes })
     }

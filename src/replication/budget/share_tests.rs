@@ -190,3 +190,13 @@ async fn descriptors_come_from_the_idle_connections_of_the_largest_user() {
     assert!(began.elapsed() >= Duration::from_secs(1));
     assert_eq!([closed(&kept), closed(&[waiting]), closed(&red)], [0, 0, 5]);
 }
+
+#[tokio::test]
+async fn a_user_with_its_share_of_memory_may_still_make_short_calls() {
+    let budget = Budget::fixed(16 << 20);
+    let _watchers = leak(|| waiter(&budget, ""));
+    let client = idle(&budget, "");
+    let refusal = Err(Exhausted::OverShare(Limit::LastingBytes));
+    assert_eq!(stream(&client.account, false).unwrap().check_share(), refusal);
+    assert_eq!(CallMemory::begin(&client.account, 0).check_share(), Ok(()));
+}

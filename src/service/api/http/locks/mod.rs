@@ -176,7 +176,13 @@ impl Locks {
         let session = Polled::new(self.node.clone(), login, secret);
         // A repeated request ends the attempt before it, so repetitions do not accumulate.
         let memory = &call.connection.memory;
-        let check_share = || memory.check_share().and_then(|()| permit.check_share());
+        let check_share = || {
+            // A try keeps nothing open, so watchers and waiters of its user must not shut it out.
+            if !wish.wait.is_zero() {
+                memory.check_share()?;
+            }
+            permit.check_share()
+        };
         returning::admit(&self.node, || session.exists(), check_share).await?;
         let is_candidate = wish.is_candidate;
         match session.acquire(wish, permit).await.map_err(refusal)? {
