@@ -225,9 +225,8 @@ impl Applier {
     }
 
     fn is_long(&self, commands: &[CommandEntry]) -> bool {
-        let machine = || self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-        let deletes = commands.iter().flat_map(|it| it.command.bulk_deletes());
-        deletes.map(|it| machine().keys_in(&it)).sum::<usize>() >= LONG_ENTRY_KEYS
+        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        machine.would_delete(commands.iter().map(|it| &it.command), LONG_ENTRY_KEYS)
     }
 
     fn apply_commands(

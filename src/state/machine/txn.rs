@@ -45,7 +45,7 @@ impl BranchPath {
     }
 
     /// Calls `visit` with each operation that will run, including those of nested transactions, in order.
-    fn try_for_each_op<'t>(
+    pub fn try_for_each_op<'t>(
         &self,
         txn: &'t Txn,
         visit: &mut dyn FnMut(&'t TxnOp) -> Result<(), Rejection>,

@@ -6,6 +6,8 @@
 
 use std::io;
 
+use super::Snapshot;
+use crate::machine::txn::BranchPath;
 use crate::machine::{
     Command, CommandEntry, Fault, KvWrite, Machine, Outcome, Position, Record, SessionAction,
     SessionCommand, Txn, TxnOp, WriteFrom, codec, schema,
@@ -33,6 +35,13 @@ pub enum BulkDelete<'a> {
 impl Command {
     /// What this command may delete, other than single keys.
     pub fn bulk_deletes(&self) -> Vec<BulkDelete<'_>> {
+        self.bulk_deletes_with(add_ranges_of)
+    }
+
+    fn bulk_deletes_with<'a>(
+        &'a self,
+        add_ranges_of: impl Fn(&'a Txn, &mut Vec<BulkDelete<'a>>),
+    ) -> Vec<BulkDelete<'a>> {
         let mut found = Vec::new();
         match self {
             Command::DeleteRange(delete) => add_range(&delete.range, &mut found),
@@ -124,8 +133,35 @@ impl Machine {
         self.space.deletion_bytes + self.places.by_key.len() as u64 * BYTES_PER_PLACE
     }
 
+    /// Whether `commands` would delete `keys` or more, if each were the next one.
+    #[doc(hidden)]
+    pub fn would_delete<'a>(
+        &self,
+        commands: impl Iterator<Item = &'a Command> + Clone,
+        keys: usize,
+    ) -> bool {
+        let count = |deletes: Vec<BulkDelete<'_>>| -> usize {
+            deletes.iter().map(|it| self.keys_in(it)).sum()
+        };
+        // Comparisons may visit many keys, so they are evaluated only if they matter.
+        if commands.clone().map(|it| count(it.bulk_deletes())).sum::<usize>() < keys {
+            return false;
+        }
+        let now =
+            Snapshot::within_entry(&self.history, self.history.published(), self.keys.counted());
+        let add_ranges_that_run = |txn: &'a Txn, found: &mut Vec<BulkDelete<'a>>| {
+            _ = BranchPath::choose(now, txn).try_for_each_op(txn, &mut |op| {
+                if let TxnOp::DeleteRange(delete) = op {
+                    add_range(&delete.range, found);
+                }
+                Ok(())
+            });
+        };
+        commands.map(|it| count(it.bulk_deletes_with(add_ranges_that_run))).sum::<usize>() >= keys
+    }
+
     /// How many keys `delete` would remove now. This visits none.
-    pub fn keys_in(&self, delete: &BulkDelete<'_>) -> usize {
+    fn keys_in(&self, delete: &BulkDelete<'_>) -> usize {
         match delete {
             BulkDelete::Range(range) => self.keys.counted().count(range),
             BulkDelete::Lease(id) => self.leases.get(*id).map_or(0, |lease| lease.keys.len()),
@@ -161,13 +197,33 @@ impl Machine {
 mod tests {
     use super::*;
     use crate::machine::testing::{Member, delete, everything, grant, put, put_on, txn};
-    use crate::machine::{DeleteRange, Origin, Reply};
+    use crate::machine::{Compare, CompareResult, CompareTarget, DeleteRange, Origin, Reply};
     use crate::storage::{Engine, Memory, Packed};
     use crate::types::{Revision, Timestamp};
 
     fn puts(prefix: &str, lease: i64) -> impl Iterator<Item = Command> {
         (0..600)
             .map(move |number| Command::Put(put_on(&format!("{prefix}{number:050}"), "v", lease)))
+    }
+
+    #[test]
+    fn a_transaction_deletes_only_by_the_branch_that_runs() {
+        let mut member = Member::new();
+        puts("a", 0).for_each(|command| _ = member.ok(command));
+        let deletes = || vec![TxnOp::DeleteRange(delete(KeyRange::prefix(b"a")))];
+        let exists = || {
+            let (range, target) = (KeyRange::One("b".into()), CompareTarget::Version(1));
+            vec![Compare { range, result: CompareResult::Equal, target }]
+        };
+        let if_present = Command::Txn(txn(exists(), deletes(), Vec::new()));
+        let if_absent = Command::Txn(txn(exists(), Vec::new(), deletes()));
+        let delete_all = |member: &Member| {
+            [&if_present, &if_absent].map(|it| member.machine.would_delete([it].into_iter(), 600))
+        };
+        assert_eq!(delete_all(&member), [false, true]);
+        member.ok(Command::Put(put("b", "v")));
+        assert_eq!(delete_all(&member), [true, false]);
+        assert!(!member.machine.would_delete([&if_present].into_iter(), 601));
     }
 
     #[test]
