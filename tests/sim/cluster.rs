@@ -5,6 +5,7 @@
 //! ```
 
 mod liveness;
+mod memory;
 mod scenarios;
 mod split_vote;
 mod storm;
@@ -210,6 +211,8 @@ pub enum Scenario {
     SplitVote,
     /// A fleet of sessions, whose connections cost time, under an outage without a quorum.
     Storm,
+    /// Some members have so little memory that they compact the history, under several faults of any kind.
+    Memory,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -238,11 +241,13 @@ pub fn run(seed: u64, scenario: Scenario) -> Outcome {
             simulated_flush_bytes: rng.random_range(1..64) << 10,
         },
         timers: Vec::new(),
+        memory_bytes: Vec::new(),
     };
     match scenario {
         Scenario::Liveness => liveness::vary(&mut setup, &mut rng),
         Scenario::Transfer => transfer::vary(&mut setup),
         Scenario::Storm => setup.members = storm::MEMBERS,
+        Scenario::Memory => memory::vary(&mut setup, &mut rng),
         _ => {}
     }
     let segments = setup.sizes.log_segments_kept + rng.random_range(3..8);
@@ -339,6 +344,7 @@ impl Run {
             Scenario::Transfer => self.run_transfer(sim)?,
             Scenario::SplitVote => self.run_split_vote(sim)?,
             Scenario::Storm => self.run_storm(sim, seed)?,
+            Scenario::Memory => self.run_memory(sim)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();

@@ -75,6 +75,7 @@ pub fn run(seed: u64) -> Outcome {
         snapshot_count: 10_000,
         sizes: Sizes::default(),
         timers: Vec::new(),
+        memory_bytes: Vec::new(),
     };
     let machines = (0..members).map(|number| Machine {
         start: StartConfig {

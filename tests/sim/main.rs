@@ -16,6 +16,7 @@
 //! cargo test --test sim -- --transfer N    the same for a leader whose only follower receives the state
 //! cargo test --test sim -- --split N       the same for simultaneous candidates on very slow disks
 //! cargo test --test sim -- --storm N       the same for 200 sessions that reconnect during and after an outage
+//! cargo test --test sim -- --memory N      the same for members whose history fills their memory
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //! cargo test --test sim -- --only-polls    the same for `--polls`
 //! cargo test --test sim -- --only-thin     the same for `--thin`
@@ -121,6 +122,7 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
     // An odd step, so that every second one has logins.
     runs.extend(seeds.clone().step_by(3).map(Run::Thin));
+    runs.extend(seeds.clone().step_by(5).map(Run::Memory));
     runs.extend(corpus);
     // The corpus may have some of the same seeds.
     runs.sort_unstable();
@@ -149,6 +151,7 @@ enum Run {
     Transfer(u64),
     Split(u64),
     Storm(u64),
+    Memory(u64),
 }
 
 impl Run {
@@ -167,6 +170,7 @@ impl Run {
             "--transfer" => Some(Run::Transfer as fn(u64) -> Run),
             "--split" => Some(Run::Split as fn(u64) -> Run),
             "--storm" => Some(Run::Storm as fn(u64) -> Run),
+            "--memory" => Some(Run::Memory as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -185,7 +189,8 @@ impl Run {
         | Run::Liveness(seed)
         | Run::Transfer(seed)
         | Run::Split(seed)
-        | Run::Storm(seed)) = self;
+        | Run::Storm(seed)
+        | Run::Memory(seed)) = self;
         seed
     }
 }
@@ -205,6 +210,7 @@ impl fmt::Display for Run {
             Run::Transfer(seed) => write!(f, "--transfer {seed}"),
             Run::Split(seed) => write!(f, "--split {seed}"),
             Run::Storm(seed) => write!(f, "--storm {seed}"),
+            Run::Memory(seed) => write!(f, "--memory {seed}"),
         }
     }
 }
@@ -242,6 +248,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Transfer(seed) => cluster::run(seed, Scenario::Transfer),
         Run::Split(seed) => cluster::run(seed, Scenario::SplitVote),
         Run::Storm(seed) => cluster::run(seed, Scenario::Storm),
+        Run::Memory(seed) => cluster::run(seed, Scenario::Memory),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

@@ -12,7 +12,7 @@ use holdfast::api::grpc::connection::Tracked;
 use holdfast::clock::{Clock, SeededEntropy};
 use holdfast::config::ServerArgs;
 use holdfast::dial::{Dial, DialFuture, Stream};
-use holdfast::node::{Platform, Sizes};
+use holdfast::node::{Platform, Sizes, data_memory_limit, process_memory_limit};
 use holdfast::server::{self, Incoming, Ports, Server};
 use holdfast::storage::MemoryEngines;
 use holdfast::vfs::MemVfs;
@@ -39,6 +39,8 @@ pub struct ClusterSetup {
     pub sizes: Sizes,
     /// By member, the flag that changes its election timer. Members beyond the end have none.
     pub timers: Vec<Option<&'static str>>,
+    /// By member, the memory of its machine. Members beyond the end have no limit.
+    pub memory_bytes: Vec<u64>,
 }
 
 /// The seeded settings of one start of one member.
@@ -97,6 +99,10 @@ pub async fn run(setup: ClusterSetup, start: StartConfig) -> String {
     let config = config.server.check_with([], 1).expect("the configuration is right");
     let mut settings = server::settings(&config);
     settings.sizes = setup.sizes;
+    let total_bytes = setup.memory_bytes.get(start.number).copied();
+    settings.limits.total_bytes = total_bytes;
+    settings.limits.memory_bytes = total_bytes.map(data_memory_limit);
+    settings.limits.process_bytes = total_bytes.map(process_memory_limit);
     let disk = Arc::new(start.disk);
     let platform = Platform {
         clock: Arc::new(SimulatedClock::new(start.drift_ppm, start.wall_ms)),

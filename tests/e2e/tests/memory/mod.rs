@@ -370,6 +370,24 @@ async fn a_full_store_of_keys_ends_with_its_lease() {
 }
 
 #[tokio::test]
+#[ignore = "needs namespaces"]
+async fn a_large_delete_in_a_member_with_room_costs_no_history() {
+    let mut member = Member::with_values(0).await;
+    let wire = member.wire.clone();
+    for round in 0..640 {
+        let keys = (0..125).map(|number| format!("v{round}/{number}").into());
+        let puts = keys.map(|key| Op::RequestPut(PutRequest { key, ..put(8) }));
+        wire.txn(txn(puts)).await.expect("the keys fit");
+    }
+    let revision = wire.revision().await.expect("a read");
+    wire.delete("v", "w").await.expect("the delete fits");
+    // The member checks its memory meanwhile.
+    member.serves_locks_beside("a delete of 80,000 keys", async {}).await;
+    let before = wire.range(wire::RangeRequest { revision, ..values(1) }).await;
+    assert_eq!(before.expect("the history is kept").count, 80_000);
+}
+
+#[tokio::test]
 #[ignore = "slow: fills the store"]
 async fn large_writes_that_fill_the_store_raise_the_alarm_in_time() {
     let member = Member::with_values(0).await;
