@@ -300,7 +300,7 @@ stage_crashes() {
     CUT_POINTS=all cargo test --locked --package holdfast-member recovery_tests -- --ignored
 }
 
-stage release sanitizers 60 rust "the unsafe code of mvcc under ThreadSanitizer and AddressSanitizer"
+stage release sanitizers 60 rust "the unsafe code of the state machine under ThreadSanitizer and AddressSanitizer"
 stage_sanitizers() {
     needs cc sanitizers
     tests/sanitize
