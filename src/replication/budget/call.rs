@@ -82,7 +82,7 @@ struct Call {
 struct Lasting {
     bytes: usize,
     is_lock_stream: bool,
-    _holding: Option<Holding>,
+    holding: Option<Holding>,
 }
 
 #[derive(Default)]
@@ -191,23 +191,29 @@ impl CallMemory {
     /// If its user has its share of a limit that the call needs.
     pub fn check_share(&self) -> Result<(), Exhausted> {
         let Some(call) = &self.0 else { return Ok(()) };
-        let payer = call.account.payer();
-        let check = |limit| call.account.budget.check_share(&payer, limit);
+        let check = |limit| call.account.budget.check_share(&call.account.payer(), limit);
         let lasting = call.lasting.get();
         if lasting.is_some_and(|it| it.is_lock_stream) {
             check(Limit::LockStreams)?;
         }
+        self.check_share_of_descriptors()?;
+        match lasting {
+            // A LeaseGrant keeps nothing open, but the stream that follows it does, and cannot be refused.
+            None => check(Limit::HoldingBytes),
+            Some(_) if call.session_bytes.load(Relaxed) > 0 => check(Limit::SessionBytes),
+            Some(_) => check(Limit::LastingBytes),
+        }
+    }
+
+    /// The part of [`CallMemory::check_share`] for a call after which only its connection may stay open.
+    pub fn check_share_of_descriptors(&self) -> Result<(), Exhausted> {
+        let Some(call) = &self.0 else { return Ok(()) };
         let lasting_calls = lock(&call.account.tenancy).lasting_calls;
         // A further call takes no further descriptor.
-        if lasting_calls == usize::from(lasting.is_some()) {
-            check(Limit::Connections)?;
-        }
-        // A call that keeps nothing open takes no memory from others, and may be the way to a free lock.
-        if lasting.is_none() {
+        if lasting_calls > usize::from(call.lasting.get().is_some()) {
             return Ok(());
         }
-        let is_session = call.session_bytes.load(Relaxed) > 0;
-        check(if is_session { Limit::SessionBytes } else { Limit::LastingBytes })
+        call.account.budget.check_share(&call.account.payer(), Limit::Connections)
     }
 
     /// Lets the pool of sessions cover this call, which is admitted, and its connection. Call it once.
@@ -439,8 +445,9 @@ impl Call {
             tenancy.lasting_calls += 1;
             tenancy.lasting_bytes += bytes;
             tenancy.lock_streams += usize::from(kind.is_lock_stream);
+            tenancy.holding_calls += usize::from(kind.is_holding);
         });
-        Lasting { bytes, is_lock_stream: kind.is_lock_stream, _holding: holding }
+        Lasting { bytes, is_lock_stream: kind.is_lock_stream, holding }
     }
 
     /// Charges `bytes` until the call ends.
@@ -512,6 +519,7 @@ impl Drop for Call {
                 tenancy.lasting_calls -= 1;
                 tenancy.lasting_bytes -= lasting.bytes;
                 tenancy.lock_streams -= usize::from(lasting.is_lock_stream);
+                tenancy.holding_calls -= usize::from(lasting.holding.is_some());
             });
         }
         self.account.open_calls.fetch_sub(1, Relaxed);

@@ -153,7 +153,7 @@ impl Budget {
     /// Otherwise the user that came first would keep nearly all. Sessions stay, because they would only attach again.
     pub(super) fn displace_for(&self, payer: &Payer, own: Amounts, limit: Limit) -> bool {
         let shortage = match limit {
-            Limit::LastingBytes | Limit::SessionBytes => Shortage::Memory,
+            Limit::LastingBytes | Limit::SessionBytes | Limit::HoldingBytes => Shortage::Memory,
             Limit::Connections => Shortage::Descriptors,
             Limit::LockStreams | Limit::Polls => return false,
         };

@@ -21,6 +21,8 @@ pub enum Limit {
     LastingBytes,
     /// The part of those that belongs to sessions.
     SessionBytes,
+    /// The part of those that belongs to connections which keep a lease alive.
+    HoldingBytes,
     /// Those with a lasting call. The others can be closed without a loss.
     Connections,
     /// Session, Hold and Watch of the service Locks.

@@ -192,11 +192,23 @@ async fn descriptors_come_from_the_idle_connections_of_the_largest_user() {
 }
 
 #[tokio::test]
-async fn a_user_with_its_share_of_memory_may_still_make_short_calls() {
+async fn a_users_watchers_do_not_keep_it_from_a_lease() {
     let budget = Budget::fixed(16 << 20);
     let _watchers = leak(|| waiter(&budget, ""));
     let client = idle(&budget, "");
     let refusal = Err(Exhausted::OverShare(Limit::LastingBytes));
     assert_eq!(stream(&client.account, false).unwrap().check_share(), refusal);
     assert_eq!(CallMemory::begin(&client.account, 0).check_share(), Ok(()));
+}
+
+#[tokio::test]
+async fn a_leak_of_leases_with_their_streams_ends_at_its_share() {
+    let budget = Budget::fixed(16 << 20);
+    let grants = |user| CallMemory::begin(&idle(&budget, user).account, 0).check_share().is_ok();
+    let leaked =
+        Vec::from_iter((0..2_000).map_while(|_| grants("red").then(|| holder(&budget, "red"))));
+    assert!((50..2_000).contains(&leaked.len()), "{}", leaked.len());
+    assert_eq!(closed(&leaked), 0);
+    assert!(grants("blue"));
+    assert_eq!(waiter(&budget, "blue").call.check_share(), Ok(()));
 }

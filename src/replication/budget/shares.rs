@@ -21,7 +21,7 @@ impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("this user has its share of the member's ")?;
         match self {
-            Limit::LastingBytes => write!(
+            Limit::LastingBytes | Limit::HoldingBytes => write!(
                 f,
                 "memory for clients; have fewer calls and watches open, or give the member more memory"
             ),
@@ -40,6 +40,13 @@ impl fmt::Display for Limit {
             ),
         }?;
         f.write_str("; `holdfast usage` shows what each user has")
+    }
+}
+
+impl Limit {
+    /// The amount that uses up the capacity of this limit.
+    fn filled_by(self) -> Limit {
+        if self == Limit::HoldingBytes { Limit::LastingBytes } else { self }
     }
 }
 
@@ -74,10 +81,15 @@ impl Budget {
         if mutant::is("users-share-one-limit") {
             own = ledger.total;
         }
-        let largest = ledger.largest(|it| self.counted(it, limit));
+        let largest = ledger.largest(|it| self.counted(it, limit.filled_by()));
         drop(ledger);
         let own_amount = self.counted(own, limit);
-        if largest > FAR_LARGER * own_amount {
+        if limit == Limit::HoldingBytes {
+            // A user's own watchers and waiters must not keep it from a free lock.
+            let other_bytes = self.counted(own, Limit::LastingBytes).saturating_sub(own_amount);
+            occupancy.used = occupancy.used.saturating_sub(other_bytes);
+        }
+        if largest > FAR_LARGER * self.counted(own, limit.filled_by()) {
             occupancy = occupancy.without_excess_of(largest);
         }
         if occupancy.allows(own_amount, payer.is_administrator())
@@ -91,13 +103,13 @@ impl Budget {
 
     fn occupancy(&self, total: Amounts, limit: Limit) -> Occupancy {
         let capacity = match limit {
-            Limit::LastingBytes => self.half_bytes(),
+            Limit::LastingBytes | Limit::HoldingBytes => self.half_bytes(),
             Limit::SessionBytes => self.sessions.limit_bytes(),
             Limit::Connections => self.sessions.max_connections(),
             Limit::LockStreams => MAX_LOCK_STREAMS,
             Limit::Polls => MAX_POLLS,
         };
-        Occupancy { capacity, used: self.counted(total, limit) }
+        Occupancy { capacity, used: self.counted(total, limit.filled_by()) }
     }
 
     /// What the pool of sessions covers does not count against the charges.

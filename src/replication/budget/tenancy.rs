@@ -16,6 +16,8 @@ pub(super) struct Tenancy {
     /// Of those calls and their watches.
     pub lasting_bytes: usize,
     pub lock_streams: usize,
+    /// The streams that keep a lease alive.
+    pub holding_calls: usize,
     /// The part of `lasting_bytes` that the pool of sessions may cover.
     pub session_call_bytes: usize,
     pub has_had_session: bool,
@@ -43,6 +45,9 @@ impl Tenancy {
         if self.lasting_calls > 0 && !self.is_evicted {
             amounts[Limit::LastingBytes] = self.connection_bytes + self.lasting_bytes;
             amounts[Limit::SessionBytes] = self.session_bytes().min(amounts[Limit::LastingBytes]);
+            if self.holding_calls > 0 {
+                amounts[Limit::HoldingBytes] = amounts[Limit::LastingBytes];
+            }
             amounts[Limit::Connections] = self.connections();
             amounts[Limit::LockStreams] = self.lock_streams;
         }

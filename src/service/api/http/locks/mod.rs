@@ -178,7 +178,9 @@ impl Locks {
         let memory = &call.connection.memory;
         let check_share = || {
             // A try keeps nothing open, so watchers and waiters of its user must not shut it out.
-            if !wish.wait.is_zero() {
+            if wish.wait.is_zero() {
+                memory.check_share_of_descriptors()?;
+            } else {
                 memory.check_share()?;
             }
             permit.check_share()
