@@ -64,8 +64,10 @@ const USUAL_CHANGE_BYTES: usize = 320;
 pub const SCANNED_PER_ADDED_BYTE: u64 = 16;
 /// It does so whenever it has added this much, because asking whether memory is short takes a system call.
 const FREEING_INTERVAL_BYTES: u64 = 64 << 10;
-/// The records after which it asks again, and waits for the state writer.
-const FREEING_BATCH: usize = 2_000;
+/// The records of one removal. Each may have a megabyte, and the engine loads the pages from which it removes them.
+const FREEING_BATCH: usize = 32;
+/// After scanning this much, it waits for the engine, and asks again.
+const FREEING_STEP_BYTES: u64 = 2 << 20;
 
 /// What the observer receives for each applied entry.
 pub enum Observed<'a> {
@@ -364,9 +366,11 @@ impl Applier {
             && self.machine.lock().unwrap_or_else(PoisonError::into_inner).can_scrub()
             && (self.frees_first)()
         {
-            self.scrub(FREEING_BATCH).await?;
-            // The engine loads the pages from which it removes records, so they must not pile up in its queue.
-            self.writer.inspect(|_| ()).await?;
+            let step_end = goal_bytes.min(self.turnover().scanned_bytes + FREEING_STEP_BYTES);
+            while self.scrub(FREEING_BATCH).await? == ScrubProgress::Some
+                && self.turnover().scanned_bytes < step_end
+            {}
+            self.writer.drain().await?;
         }
         Ok(())
     }

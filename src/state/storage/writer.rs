@@ -5,7 +5,7 @@
 //!                                                  now and then -> Engine::flush -> durable index
 //! ```
 //!
-//! The applier never waits for the disk, only for capacity in the queue. Batches are merged in order and
+//! The applier never waits for the disk, only for capacity in the queue, unless memory is short. Batches are merged in order and
 //! never reordered, so a crash always leaves a former state of the machine. The log may be purged up to the
 //! durable index and no further.
 //!
@@ -203,8 +203,18 @@ impl StateWriter {
         self.submit(Message::Batch { index, batch, permit })
     }
 
-    /// If [`StateWriter::send`] is blocked on a full queue, returns a sequence number that identifies this
-    /// wait.
+    /// Returns when the engine has all batches. Only the task that sends them may call this.
+    ///
+    /// # Errors
+    ///
+    /// The fault, if the engine has failed.
+    #[doc(hidden)]
+    pub async fn drain(&self) -> io::Result<()> {
+        let _guard = WaitGuard::begin(&self.waits);
+        self.inspect(|_| ()).await
+    }
+
+    /// If the task that sends batches waits for the engine, returns a sequence number that identifies this wait.
     pub fn waits(&self) -> Option<u64> {
         let waits = self.waits.load(Ordering::Relaxed);
         (waits % 2 == 1).then_some(waits / 2)

@@ -3,8 +3,7 @@
 //!
 //! A leader can commit without its own disk. With a stalled disk it would continue to lead, and hang when its
 //! queues are full. Two operations are monitored: the log's current write or sync, and the applier's wait for
-//! room in the state writer's queue. As long as that queue accepts batches, a stall of the engine has no
-//! effect.
+//! the state writer. As long as the applier need not wait for that, a stall of the engine has no effect.
 //!
 //! A slow disk is not a stalled disk. An operation counts as stalled only once it has overrun the time expected
 //! from its size and from recent syncs by an election timeout ([`DiskActivity::overdue`]). Otherwise leadership would
