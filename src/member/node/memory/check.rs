@@ -19,6 +19,8 @@ use holdfast_state::machine::Command;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while no entry is applied: only reads allocate memory then.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the engine and the allocator may keep the memory of removed records.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// For this many checks, memory that clients have freed may still be resident.
 const PEAK_CHECKS: usize = 15;
 
@@ -27,6 +29,7 @@ const PEAK_CHECKS: usize = 15;
 struct Progress {
     index: u64,
     revision: i64,
+    compacted: i64,
     store_bytes: u64,
 }
 
@@ -77,15 +80,21 @@ impl MemoryGuard {
         let Some(memory_bytes) = self.replica.limits.memory_bytes else { return };
         let (memory, budget) = (&self.memory, &self.client_budget);
         let (mut peaks, mut huge_pages) = (Peaks::default(), HugePages::default());
-        let mut checked = self.progress();
+        let (mut checked, mut settled_at) = (self.progress(), Duration::ZERO);
         loop {
             let before = std::mem::replace(&mut checked, self.progress());
             let writes = checked.writes_since(before);
             let growth_bytes = checked.store_bytes.saturating_sub(before.store_bytes);
+            let has_compacted = checked.compacted != before.compacted;
             let (client_bytes, is_leader) =
                 (peaks.client_bytes(budget), self.replica.role().leading.is_some());
             {
                 let mut sample = locked(&memory.sample);
+                let now = self.replica.clock.monotonic();
+                if sample.garbage_bytes > 0 || has_compacted {
+                    settled_at = now + SETTLING_TIME;
+                }
+                sample.is_settling = now < settled_at;
                 sample.client_bytes = client_bytes;
                 sample.pooled_bytes = budget.pooled_bytes() as u64;
                 sample.is_leader = is_leader;
@@ -123,7 +132,12 @@ impl MemoryGuard {
 
     fn progress(&self) -> Progress {
         let (index, revision) = (self.replica.applied_index(), self.replica.store.revision());
-        Progress { index, revision, store_bytes: self.replica.used_bytes() }
+        Progress {
+            index,
+            revision,
+            compacted: self.replica.store.compacted(),
+            store_bytes: self.replica.used_bytes(),
+        }
     }
 
     /// Waits up to [`IDLE_INTERVAL`] for the applied index to differ from `known`.

@@ -96,6 +96,8 @@ pub(super) struct Sample {
     pub garbage_bytes: u64,
     /// Whether a snapshot, a backup or a long read prevents their removal.
     pub is_pinned: bool,
+    /// Whether records were removed so recently that the process may not have returned their memory.
+    pub is_settling: bool,
     /// The further memory that deleting all keys would take.
     pub deletion_bytes: u64,
     /// By how much the latest writes have each enlarged the store.
@@ -168,8 +170,12 @@ pub(super) fn decide(sample: &Sample, capacity: Capacity) -> Decision {
     let staying_bytes = own_bytes.saturating_sub(sample.garbage_bytes);
     let missing_below = |mark_bytes: u64| staying_bytes.saturating_sub(mark_bytes);
     let kept_bytes = percent(capacity.process_bytes, KEPT_HISTORY_PERCENT);
+    // A mere shortage can wait until the previous compaction has shown its effect.
+    let can_wait = sample.is_settling || sample.garbage_bytes > 0;
     let for_memory = store
         .relieving(missing_below(percent(limit_bytes, SHORT_PERCENT)), staying_bytes)
+        .filter(|_| !can_wait)
+        .or_else(|| store.relieving(missing_below(nearly_full_bytes), staying_bytes))
         .or_else(|| store.easing(missing_below(nearly_full_bytes.min(full_bytes)), kept_bytes))
         .map(|target_bytes| Compaction { target_bytes, nearly_full: "memory" });
     let for_store = capacity.store_bytes.filter(|_| sample.is_leader).and_then(|it| store.due(it));

@@ -43,6 +43,7 @@ fn random_members() -> impl Iterator<Item = (Sample, u64)> {
             store: StoreSize { used_bytes, live_bytes, compacts },
             garbage_bytes: part_of(process_bytes),
             is_pinned,
+            is_settling: part_of(1) > 0,
             deletion_bytes: part_of(live_bytes),
             write_bytes: part_of(2 * MIB),
         };
@@ -117,15 +118,32 @@ fn one_large_delete_costs_no_history() {
 }
 
 #[test]
-fn a_compaction_is_not_repeated_while_its_records_are_being_removed() {
+fn a_compaction_is_not_repeated_before_it_has_shown_its_effect() {
+    let target_mib =
+        |sample| decide(&sample, capacity(512 * MIB)).compaction.map(|it| it.target_bytes / MIB);
+    let short =
+        Sample { process_bytes: 360 * MIB, store: store(20 * MIB, 150 * MIB), ..Sample::default() };
+    assert_eq!(target_mib(short), Some(130));
+    let compacted = Sample { store: store(20 * MIB, 130 * MIB), ..short };
     for is_pinned in [false, true] {
-        let (process_bytes, store) = (320 * MIB, store(20 * MIB, 200 * MIB));
-        let mut sample = Sample { process_bytes, store, is_pinned, ..Sample::default() };
-        let first = decide(&sample, capacity(512 * MIB)).compaction.expect("memory is short");
-        assert_eq!(first.target_bytes, 180 * MIB);
-        (sample.store.used_bytes, sample.garbage_bytes) = (180 * MIB, 20 * MIB);
-        assert_eq!(decide(&sample, capacity(512 * MIB)).compaction, None);
+        assert_eq!(target_mib(Sample { garbage_bytes: 20 * MIB, is_pinned, ..compacted }), None);
     }
+    let removed = Sample { is_settling: true, ..compacted };
+    assert_eq!(target_mib(removed), None);
+    assert!(
+        target_mib(Sample { process_bytes: 380 * MIB, ..removed }).is_some(),
+        "it is nearly full"
+    );
+}
+
+#[test]
+fn even_the_newest_history_goes_if_that_ends_the_alarm() {
+    let process_bytes = percent(process_memory_limit(6 << 30), 91);
+    let sample =
+        Sample { process_bytes, store: store(3_000 * MIB, 3_150 * MIB), ..Sample::default() };
+    let decision = decide(&sample, capacity(6 << 30));
+    assert_eq!(decision.room, Room::Little);
+    assert!(decision.compaction.is_some());
 }
 
 /// Locks need a connection, and room in the store or in its reserve. Only a closed connection can end a lock.
