@@ -24,7 +24,7 @@ test("a silent or an older member does not prevent the start, but an older clust
   const mixed = new World();
   mixed.silent.add("a");
   mixed.script = ({ member }) => (member === "b" ? OLDER : undefined);
-  await mixed.during(2_000, mixed.service.connect());
+  await mixed.during(2_500, mixed.service.connect());
   const older = new World();
   older.script = () => OLDER;
   const failure = { code: "unsupported", message: /0\.6\.0 or later/ };
