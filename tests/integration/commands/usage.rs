@@ -140,7 +140,7 @@ async fn a_member_checks_each_lease_again_before_it_revokes() {
         UsageClient::new(cluster.channel(0)).revoke_leases(request).await
     };
     assert_eq!(revoke("blue", "red").await.unwrap_err().code(), Code::PermissionDenied);
-    assert_eq!(revoke("root", "").await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(revoke("root", "").await.unwrap().get_ref().revoked, 0, "each has a user");
     let answer = revoke("root", "red").await.unwrap().into_inner();
     assert_eq!((answer.revoked, answer.spared), (1, 1));
 }
