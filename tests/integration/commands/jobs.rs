@@ -258,7 +258,12 @@ async fn a_process_that_may_not_be_signalled_is_reported_and_awaited() {
     let mut command = Command::new("sh");
     command.args(["-c", script]).arg(program()).args([&at, job]).kill_on_drop(true);
     let mut running = Running::start(&mut command);
-    running.expect_line("works").await;
+    // With etcd, the command also warns that writes are not fenced, before or after the job has begun.
+    let mut lines = Vec::new();
+    for _ in 0..1 + usize::from(is_etcd()) {
+        lines.extend(running.line().await);
+    }
+    assert!(lines.iter().any(|line| line == "works"), "{lines:?}");
     signal(&running.child, Signal::TERM);
     let report = running.line().await.expect("a report");
     assert!(report.contains("may not be signalled"), "{report}");
