@@ -178,7 +178,7 @@ impl Locks {
         let memory = &call.connection.memory;
         let check_share = || {
             // A try keeps nothing open, so watchers and waiters of its user must not shut it out.
-            if wish.wait.is_zero() {
+            if (wish.wait + wish.keep).is_zero() {
                 memory.check_share_of_descriptors()?;
             } else {
                 memory.check_share()?;
