@@ -43,6 +43,17 @@ test("one foreign member costs no lock and gets no password, while the others ar
   assert.ok(world.received("renew").every((it) => it.member !== "c"));
 });
 
+test("a foreign cluster is followed only after many questions", async () => {
+  const world = await World.connected({ endpoints: "a", ...LONG });
+  world.clusters.set("a", "other");
+  const before = world.received("question").length;
+  const call = world.acquire();
+  await world.clock.advance(7_900);
+  assert.ok(world.received("question").length - before >= 15);
+  assert.ok(!world.events().includes("cluster_changed"));
+  await world.during(1_000, call.granted);
+});
+
 test("a replaced cluster ends all holds, is followed, and gets nothing of them", async () => {
   const world = await World.connected();
   const held = await world.hold({ name: "job", once: "today" });

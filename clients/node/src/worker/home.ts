@@ -6,10 +6,15 @@ import type { Log } from "../messages.js";
 /** An address counts for another cluster when it has named only that for so long, and so often. */
 const EVIDENCE_MS = 8_000;
 const EVIDENCE_ANSWERS = 4;
+/** Evidence with a longer gap starts anew, because the old cluster may have answered meanwhile. */
+const MAX_GAP_MS = 4_000;
+/** The longest pause while that evidence grows, or a proxy could hide the old cluster by chance. */
+const INQUIRY_PAUSE_MS = 500;
 
 interface Sighting {
   name: string;
   since: number;
+  latest: number;
   answers: number;
 }
 
@@ -32,6 +37,11 @@ export class Home {
     this.#sightings.clear();
   }
 
+  /** The longest pause before the next question. */
+  get maxPauseMs(): number {
+    return this.#sightings.size > this.addresses / 2 ? INQUIRY_PAUSE_MS : Infinity;
+  }
+
   /** Logs a foreign member, once for each address. */
   noteForeign(endpoint: string, name: string): string {
     const text = `${endpoint} belongs to another cluster, ${name}, and not to ${this.name}`;
@@ -48,12 +58,14 @@ export class Home {
       return;
     }
     const earlier = this.#sightings.get(endpoint);
-    const sighting = earlier?.name === name ? earlier : { name, since: now, answers: 0 };
+    const continues = earlier?.name === name && now - earlier.latest <= MAX_GAP_MS;
+    const sighting = continues ? earlier : { name, since: now, latest: now, answers: 0 };
+    sighting.latest = now;
     sighting.answers++;
     this.#sightings.set(endpoint, sighting);
 
     const counts = (it: Sighting) =>
-      it.name === name && it.answers >= EVIDENCE_ANSWERS && now - it.since >= EVIDENCE_MS;
+      it.name === name && it.answers >= EVIDENCE_ANSWERS && it.latest - it.since >= EVIDENCE_MS;
     const witnesses = [...this.#sightings.values()].filter(counts);
     if (witnesses.length <= this.addresses / 2) return;
     this.onReplaced();

@@ -186,14 +186,15 @@ export class Lane {
   }
 
   #fail(endpoint: string, failure: Failure): void {
-    const { clock, settings } = this.#network;
+    const { clock, home, settings } = this.#network;
     const now = clock.now();
     this.failure = { ...failure, text: `${endpoint}: ${failure.text}` };
     this.#searchBegan ??= now;
     this.#attemptDue = now;
     if (++this.#failuresInRound >= this.#available().length) {
       this.#failuresInRound = 0;
-      this.#attemptDue += backoff(now - this.#searchBegan, this.deadline() - now, settings.ttlMs);
+      const pauseMs = backoff(now - this.#searchBegan, this.deadline() - now, settings.ttlMs);
+      this.#attemptDue += Math.min(pauseMs, home.maxPauseMs);
     }
     this.#advance();
   }

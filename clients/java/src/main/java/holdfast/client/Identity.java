@@ -1,6 +1,7 @@
 package holdfast.client;
 
 import java.util.Arrays;
+import java.util.Objects;
 
 /**
  * Decides which cluster is the client's. One foreign member costs no lock. The cluster counts as
@@ -9,6 +10,12 @@ import java.util.Arrays;
 final class Identity {
   private static final int MIN_ANSWERS = 4;
   private static final double MIN_SECONDS = 8;
+
+  /** A longer gap ends a streak, because the old cluster may have answered meanwhile. */
+  private static final double MAX_GAP = 4;
+
+  /** The longest pause during an inquiry, or a proxy could hide the old cluster by chance. */
+  static final double INQUIRY_PAUSE = 0.5;
 
   /** A hold belongs to the home of its grant. Each replacement makes a new one. */
   record Home(String name, int generation) {}
@@ -39,6 +46,11 @@ final class Identity {
     return home;
   }
 
+  /** Whether most addresses have lately named only other clusters. */
+  synchronized boolean isInquiring() {
+    return Arrays.stream(streaks).filter(Objects::nonNull).count() > streaks.length / 2;
+  }
+
   synchronized void served(double now) {
     Arrays.fill(streaks, null);
     homeSeenAt = now;
@@ -57,6 +69,10 @@ final class Identity {
     if (before == null || !before.name.equals(name)) {
       streaks[address] = new Streak(name, 1, now, now);
       return News.STRAY;
+    }
+    if (now - before.latest > MAX_GAP) {
+      streaks[address] = new Streak(name, 1, now, now);
+      return News.NONE;
     }
     streaks[address] = new Streak(name, before.answers + 1, before.since, now);
     long proofs = Arrays.stream(streaks).filter(it -> it != null && it.proves(name)).count();

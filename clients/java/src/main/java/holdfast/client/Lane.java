@@ -185,6 +185,9 @@ final class Lane {
   private void failed(Link link, String why) {
     trouble = endpoints.get(link.address) + ": " + why;
     search.failed(clock.now(), stopAt.getAsDouble(), cluster.timing, Math.random());
+    if (cluster.identity.isInquiring()) {
+      search.endPauseBy(clock.now() + Identity.INQUIRY_PAUSE);
+    }
   }
 
   private synchronized void giveUp(Link link) {

@@ -254,7 +254,7 @@ class UpkeepTest extends Scene {
     held.detach();
     script =
         request -> {
-          suspend(Timing.MAX_DELAY);
+          suspend(Identity.INQUIRY_PAUSE);
           return memberOf("restored");
         };
     jump(RENEWAL_DUE);
