@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Home } from "../src/worker/home.js";
 import { problem, TTL_MS, World } from "./world.js";
 
 const LONG = { ttlMs: 600_000 };
@@ -52,6 +53,15 @@ test("a foreign cluster is followed only after many questions", async () => {
   assert.ok(world.received("question").length - before >= 15);
   assert.ok(!world.events().includes("cluster_changed"));
   await world.during(1_000, call.granted);
+});
+
+test("a gap in the answers of a foreign cluster starts the evidence anew", () => {
+  const home = new Home(1, () => {});
+  home.name = "home";
+  for (const ms of [0, 500, 1_000, 1_500, 9_000, 12_000, 15_000]) home.noteAnswer("a", "other", ms);
+  assert.equal(home.name, "home");
+  home.noteAnswer("a", "other", 17_000);
+  assert.equal(home.name, "other");
 });
 
 test("a replaced cluster ends all holds, is followed, and gets nothing of them", async () => {
