@@ -65,7 +65,7 @@ fn boot(home: &Path) -> Terminal {
         ip link set lo up
         export HOME=$PWD PATH=$PWD/bin:$PATH
         ln -s '{SYSTEMCTL}' bin
-        dpkg() {{ ln -sf "$2" ~/bin/holdfast; }}
+        dpkg() {{ ln -sf "${{!#}}" ~/bin/holdfast; }}
         dpkg --install '{}'"#,
         holdfast_e2e::program::program().display()
     ));
