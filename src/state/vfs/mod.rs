@@ -29,7 +29,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fs4::fs_std::FileExt as _;
+use fs4::FileExt as _;
 
 use crate::mutant;
 
@@ -255,8 +255,11 @@ impl Vfs for OsVfs {
             .write(true)
             .mode(private::FILE_MODE)
             .open(path)?;
-        let locked = file.try_lock_exclusive()?;
-        Ok(locked.then(|| Box::new(OsLock { _file: file }) as Box<dyn Lock>))
+        match file.try_lock() {
+            Ok(()) => Ok(Some(Box::new(OsLock { _file: file }))),
+            Err(fs::TryLockError::WouldBlock) => Ok(None),
+            Err(fs::TryLockError::Error(error)) => Err(error),
+        }
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
