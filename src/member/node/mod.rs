@@ -62,6 +62,7 @@ mod replica;
 mod session_changes;
 mod session_intake;
 mod status;
+mod thread_safe;
 mod upgrade;
 mod waiters;
 
@@ -133,6 +134,7 @@ use reads::read_index::Reader;
 use replica::Replica;
 use session_changes::SessionChanges;
 use session_intake::SessionIntake;
+use thread_safe::thread_safe;
 use upgrade::Upgrade;
 
 use holdfast_replication::raft::failover::FailoverCounts;
@@ -239,35 +241,37 @@ pub struct Status {
     pub is_learner: bool,
 }
 
-/// This member. Used behind an `Arc`.
-pub struct Node {
-    replica: Arc<Replica>,
-    reader: Arc<Reader>,
-    write_limit: Arc<WriteLimit>,
-    router: Arc<Router>,
-    compactor: Arc<Compactor>,
-    memory_guard: Arc<MemoryGuard>,
-    proposer: Arc<Proposer>,
-    auto_compactor: Arc<AutoCompactor>,
-    logins: Arc<Logins>,
-    leases: Arc<Leases>,
-    pinger: Arc<Pinger>,
-    wall_clock: Arc<WallClock>,
-    leadership: Arc<Leadership>,
-    members: Arc<Members>,
-    upgrade: Arc<Upgrade>,
-    divergence: Arc<Divergence>,
-    disk_guard: Arc<DiskGuard>,
-    drift: DriftCheck,
-    intake: SessionIntake,
-    certificates: Certificates,
-    last_backup: Arc<LastBackup>,
-    hub: Hub,
-    waiters: Arc<Waiters>,
-    sessions: Arc<SessionChanges>,
-    lock_lister: Arc<LockLister>,
-    locks: Arc<LockLedger>,
-}
+thread_safe!(
+    /// This member. Used behind an `Arc`.
+    pub struct Node {
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        write_limit: Arc<WriteLimit>,
+        router: Arc<Router>,
+        compactor: Arc<Compactor>,
+        memory_guard: Arc<MemoryGuard>,
+        proposer: Arc<Proposer>,
+        auto_compactor: Arc<AutoCompactor>,
+        logins: Arc<Logins>,
+        leases: Arc<Leases>,
+        pinger: Arc<Pinger>,
+        wall_clock: Arc<WallClock>,
+        leadership: Arc<Leadership>,
+        members: Arc<Members>,
+        upgrade: Arc<Upgrade>,
+        divergence: Arc<Divergence>,
+        disk_guard: Arc<DiskGuard>,
+        drift: DriftCheck,
+        intake: SessionIntake,
+        certificates: Certificates,
+        last_backup: Arc<LastBackup>,
+        hub: Hub,
+        waiters: Arc<Waiters>,
+        sessions: Arc<SessionChanges>,
+        lock_lister: Arc<LockLister>,
+        locks: Arc<LockLedger>,
+    }
+);
 
 impl Node {
     pub fn identity(&self) -> &Identity {

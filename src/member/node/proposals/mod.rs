@@ -30,29 +30,32 @@ use self::write_limit::WriteLimit;
 use crate::node::auth::AuthState;
 use crate::node::reads::read_index::Reader;
 use crate::node::replica::Replica;
+use crate::node::thread_safe::thread_safe;
 use holdfast_replication::raft::failover::FastFailover;
 use holdfast_replication::raft::types::OnRefused;
 
-/// Puts commands into the log, through the leader, and returns their outcomes.
-pub(super) struct Router {
-    replica: Arc<Replica>,
-    reader: Arc<Reader>,
-    write_limit: Arc<WriteLimit>,
-    auth: Arc<AuthState>,
-    failover: Arc<FastFailover>,
-    pub calls: Arc<Calls>,
-    next_call: AtomicU64,
-    outbox: append::Outbox,
-    /// Called with each of this member's own proposals that openraft refused.
-    on_refused: OnRefused,
-    /// Wakes the router, because openraft has refused a proposal that may be repeated.
-    refused: Arc<Notify>,
-    /// Wakes the router, because a proposal could not be sent.
-    unsent: Notify,
-    pub forwarder: forward::Forwarder,
-    streams: forward::Streams,
-    incarnation_proposal: incarnation::IncarnationProposal,
-}
+thread_safe!(
+    /// Puts commands into the log, through the leader, and returns their outcomes.
+    pub(super) struct Router {
+        replica: Arc<Replica>,
+        reader: Arc<Reader>,
+        write_limit: Arc<WriteLimit>,
+        auth: Arc<AuthState>,
+        failover: Arc<FastFailover>,
+        pub calls: Arc<Calls>,
+        next_call: AtomicU64,
+        outbox: append::Outbox,
+        /// Called with each of this member's own proposals that openraft refused.
+        on_refused: OnRefused,
+        /// Wakes the router, because openraft has refused a proposal that may be repeated.
+        refused: Arc<Notify>,
+        /// Wakes the router, because a proposal could not be sent.
+        unsent: Notify,
+        pub forwarder: forward::Forwarder,
+        streams: forward::Streams,
+        incarnation_proposal: incarnation::IncarnationProposal,
+    }
+);
 
 impl Router {
     /// `first_call` is random, so that calls are unique across restarts.

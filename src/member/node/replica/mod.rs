@@ -15,6 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::node::disk::space::DiskMonitor;
 use crate::node::disk::stall::StallMonitor;
+use crate::node::thread_safe::thread_safe;
 use crate::node::{DiskState, Failure, Identity, Limits, Member, Meters, Role, locked, membership};
 use holdfast_replication::fair::{self, Scheduler};
 use holdfast_replication::raft::applier::SharedMachine;
@@ -35,27 +36,29 @@ const MAX_SLOW_CALL: Duration = Duration::from_secs(600);
 /// closed.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Replica {
-    pub identity: Identity,
-    pub limits: Limits,
-    pub clock: Arc<dyn Clock>,
-    pub entropy: Arc<dyn Entropy>,
-    pub raft: RaftHandle,
-    pub links: Arc<Links>,
-    pub machine: SharedMachine,
-    pub store: Store,
-    pub shared: Arc<Shared>,
-    pub writer: Arc<StateWriter>,
-    pub disk: DiskMonitor,
-    pub stall: StallMonitor,
-    /// Whether this member has a leader that a quorum follows.
-    pub has_leader: watch::Receiver<bool>,
-    pub stopping: watch::Sender<bool>,
-    /// Tasks that continue after their client has disconnected. The shutdown waits for them.
-    pub background: TaskTracker,
-    /// Whether this member runs in a simulation, which has only one thread.
-    pub is_simulated: bool,
-}
+thread_safe!(
+    pub(super) struct Replica {
+        pub identity: Identity,
+        pub limits: Limits,
+        pub clock: Arc<dyn Clock>,
+        pub entropy: Arc<dyn Entropy>,
+        pub raft: RaftHandle,
+        pub links: Arc<Links>,
+        pub machine: SharedMachine,
+        pub store: Store,
+        pub shared: Arc<Shared>,
+        pub writer: Arc<StateWriter>,
+        pub disk: DiskMonitor,
+        pub stall: StallMonitor,
+        /// Whether this member has a leader that a quorum follows.
+        pub has_leader: watch::Receiver<bool>,
+        pub stopping: watch::Sender<bool>,
+        /// Tasks that continue after their client has disconnected. The shutdown waits for them.
+        pub background: TaskTracker,
+        /// Whether this member runs in a simulation, which has only one thread.
+        pub is_simulated: bool,
+    }
+);
 
 impl Replica {
     /// The state applied here at this moment.
