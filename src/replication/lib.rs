@@ -8,4 +8,5 @@ pub mod dial;
 pub mod fair;
 pub mod payer;
 pub mod raft;
+pub mod token_bucket;
 pub mod watch;

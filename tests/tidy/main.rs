@@ -28,7 +28,15 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
             &["status"],
         ],
     ),
-    ("replication", &[&["blocking", "dial", "payer"], &["budget"], &["fair"], &["raft", "watch"]]),
+    (
+        "replication",
+        &[
+            &["blocking", "dial", "payer", "token_bucket"],
+            &["budget"],
+            &["fair"],
+            &["raft", "watch"],
+        ],
+    ),
     ("member", &[&["node"], &["backup", "concurrency"]]),
     ("service", &[&["api"], &["telemetry", "tls"], &["client", "config"], &["server"]]),
 ];

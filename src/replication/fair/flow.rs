@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use super::priority::StartBucket;
+use super::priority::Priority;
 use super::queue::{Class, ClassId, ClassPath};
 use super::units::{Atomic, Nanos, Units};
 use super::{Scheduler, lock};
@@ -19,7 +19,7 @@ pub struct Flow {
     pub(super) billing: Mutex<Billing>,
     /// The moving average of a step of its ordinary calls.
     pub(super) step_cost: Atomic<Nanos>,
-    pub(super) starts: StartBucket,
+    pub(super) priority: Mutex<Priority>,
     /// The sum of its permits for the log, granted or waiting.
     pub(super) writes: Atomic<Units>,
     /// The sum of its urgent permits beyond the log's limit.
@@ -67,7 +67,7 @@ impl Scheduler {
             account,
             billing: Mutex::new(Billing { payer, path }),
             step_cost: Atomic::default(),
-            starts: StartBucket::default(),
+            priority: Mutex::default(),
             writes: Atomic::default(),
             overdrafts: Atomic::default(),
         }

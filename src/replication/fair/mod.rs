@@ -12,7 +12,7 @@
 //! | [`pool`] | how much of a resource is in use |
 //! | [`permit`] | taking and returning a part of it |
 //! | [`task`] | the time of the runtime's threads, and of those beside it |
-//! | [`priority`] | the token buckets of tasks that keep locks |
+//! | [`priority`] | how much priority the tasks have that keep locks |
 //! | [`gather`] | the writes of several turns share an entry |
 //! | [`accept`] | when the next connection is accepted |
 //! | [`upkeep`] | long work pauses beside writes |

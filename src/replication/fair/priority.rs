@@ -1,48 +1,39 @@
-//! Token buckets that limit the priority of tasks that keep locks. Without them, a flood of renewals would have it too.
-//!
-//! A bucket is stored as the moment at which it is full again, as in the generic cell rate algorithm. Taking tokens moves
-//! that moment ahead, so no timer has to refill it.
+//! Limits the priority of tasks that keep locks. Without that, a flood of renewals would have it too.
 
-use super::units::{Atomic, Moment, Nanos};
+use std::time::Duration;
+
+use super::units::{Moment, Nanos};
+use crate::token_bucket::TokenBucket;
 
 /// A task has priority for one part in this many of the time, or 5 ms a second. Renewals take far less.
 const REFILL_PER_COST: u64 = 200;
 /// An empty bucket fills in this time. That allows a burst of 5 ms, so one slow step does not end the priority.
-const FILL_TIME: Nanos = Nanos::from_secs(1);
+const FILL_TIME: Duration = Duration::from_secs(1);
 /// What starting a task takes from its flow's bucket. Otherwise a client could get a full bucket with each new call.
-const REFILL_PER_START: Nanos = Nanos::from_millis(10);
+const REFILL_PER_START: Duration = Duration::from_millis(10);
 /// Bounds a flow's debt, so that its priority returns this soon after a flood of calls.
-const MAX_START_DEBT: Nanos = FILL_TIME;
+const MAX_START_DEBT: Duration = FILL_TIME;
 
-/// The processor time that one task may use with priority.
-#[derive(Default)]
-pub(super) struct TokenBucket {
-    full_at: Moment,
-}
+/// The processor time that a task may use with priority. That of a flow is what its next task begins with.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Priority(TokenBucket);
 
-impl TokenBucket {
+impl Priority {
     pub fn has_tokens(&self, now: Moment) -> bool {
-        self.full_at <= now + FILL_TIME
+        self.0.debt(FILL_TIME, now.since_origin()).is_zero()
     }
 
-    /// May leave a debt, because the cost of a step is known only afterwards.
+    /// Charges a task for a step.
     pub fn take(&mut self, cost: Nanos, now: Moment) {
-        self.full_at = self.full_at.max(now) + cost * REFILL_PER_COST;
+        let tokens = Duration::from_nanos(cost.0 * REFILL_PER_COST);
+        self.0.take(tokens, now.since_origin());
     }
-}
 
-/// The tasks that one flow may start with priority.
-#[derive(Default)]
-pub(super) struct StartBucket {
-    full_at: Atomic<Moment>,
-}
-
-impl StartBucket {
-    /// Returns the bucket of a new task, which is only as full as this one.
-    pub fn start_task(&self, now: Moment) -> TokenBucket {
-        let latest = now + FILL_TIME + MAX_START_DEBT;
-        let full_at = (self.full_at.get().max(now) + REFILL_PER_START).min(latest);
-        self.full_at.set(full_at);
-        TokenBucket { full_at }
+    /// Charges a flow for a new task, and returns the priority of that task.
+    pub fn start_task(&mut self, now: Moment) -> Priority {
+        let now = now.since_origin();
+        self.0.take(REFILL_PER_START, now);
+        self.0.fill_by(now + FILL_TIME + MAX_START_DEBT);
+        *self
     }
 }

@@ -16,9 +16,9 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::pool::Pool;
-use super::priority::TokenBucket;
+use super::priority::Priority;
 use super::units::{Atomic, Moment, Nanos, Units};
-use super::{Flow, Permit, Resource, Scheduler};
+use super::{Flow, Permit, Resource, Scheduler, lock};
 use crate::blocking::blocking;
 use crate::payer::Standing;
 use holdfast_state::mutant;
@@ -150,8 +150,8 @@ impl Flow {
         work: BoxFuture<'static, ()>,
     ) -> impl Future<Output = ()> + Send {
         let priority = match purpose {
-            Purpose::Keeping => self.starts.start_task(self.scheduler.now()),
-            Purpose::Other => TokenBucket::default(),
+            Purpose::Keeping => lock(&self.priority).start_task(self.scheduler.now()),
+            Purpose::Other => Priority::default(),
         };
         let task = Task {
             flow: self.clone(),
@@ -172,7 +172,7 @@ struct Task {
     /// For the next step, if that had to wait.
     permit: Option<Permit>,
     /// While it has tokens, a task that keeps locks uses [`Resource::Keeping`].
-    priority: TokenBucket,
+    priority: Priority,
     step_cost: Atomic<Nanos>,
 }
 

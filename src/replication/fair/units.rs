@@ -3,6 +3,7 @@
 use std::marker::PhantomData;
 use std::ops::{Add, AddAssign, Div, Mul, Sub, SubAssign};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 pub(super) trait Quantity: Copy {
     /// What can be added to it.
@@ -123,6 +124,10 @@ impl Nanos {
 }
 
 impl Moment {
+    pub fn since_origin(self) -> Duration {
+        Duration::from_nanos(self.0)
+    }
+
     /// Zero if `earlier` is later.
     pub fn since(self, earlier: Moment) -> Nanos {
         Nanos(self.0.saturating_sub(earlier.0))

@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use holdfast_replication::token_bucket::TokenBucket;
+
 /// A stream that renews more often than this has a very short TTL, or sends the next renewal when it has an answer. Any
 /// other client allows at least half of this time for an answer.
 const ROUTINE_PERIOD: Duration = Duration::from_secs(1);
@@ -23,8 +25,9 @@ pub struct Pace {
     interval: Duration,
     /// How many requests in a row may proceed at once, beyond one in each interval.
     burst: u32,
-    /// Each request or tick takes one interval, and this is when they all have passed.
-    paid_at: Instant,
+    /// Each request or tick takes one interval from it.
+    bucket: TokenBucket,
+    created_at: Instant,
     tick: Instant,
     /// Whether exactly one request waits, or has waited, for that tick.
     is_alone: bool,
@@ -32,7 +35,8 @@ pub struct Pace {
 
 impl Pace {
     pub fn new(interval: Duration, burst: u32, now: Instant) -> Pace {
-        Pace { interval, burst, paid_at: now, tick: now, is_alone: false }
+        let bucket = TokenBucket::default();
+        Pace { interval, burst, bucket, created_at: now, tick: now, is_alone: false }
     }
 
     /// The tick for which a request that arrives `now` waits. `None` if it proceeds at once.
@@ -41,10 +45,13 @@ impl Pace {
         if now < self.tick {
             return Some(self.tick);
         }
-        // Waiting has saved nothing, as when one caller serves many streams in turn.
-        let debt = if was_alone { Duration::ZERO } else { self.paid_at.duration_since(now) };
-        self.paid_at = now + debt + self.interval;
-        self.tick = now + debt.saturating_sub(self.burst * self.interval);
+        let age = now - self.created_at;
+        if was_alone {
+            // Waiting has saved nothing, as when one caller serves many streams in turn.
+            self.bucket.fill_by(age);
+        }
+        self.tick = now + self.bucket.debt(self.burst * self.interval, age);
+        self.bucket.take(self.interval, age);
         self.is_alone = self.tick > now;
         self.is_alone.then_some(self.tick)
     }
