@@ -38,7 +38,7 @@ use holdfast_state::vfs::{MemVfs, Survival, Vfs};
 /// The entries of the whole cluster.
 const ENTRIES: u64 = 40;
 
-fn log_id(term: u64, index: u64) -> LogId {
+pub(super) fn log_id(term: u64, index: u64) -> LogId {
     LogId { leader_id: CommittedLeaderIdOf::<Raft>::new(term), index }
 }
 

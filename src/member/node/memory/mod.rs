@@ -9,6 +9,8 @@
 //! - [`huge_pages`] trades memory for speed.
 
 mod check;
+#[cfg(test)]
+mod freeing_tests;
 pub(super) mod huge_pages;
 mod no_space;
 pub(super) mod policy;
