@@ -4,7 +4,9 @@
 #
 # Where no registry can be reached, deploy/Dockerfile.binary makes the same image from a binary that
 # deploy/build-static built.
-FROM rust:1.90-bookworm AS build
+#
+# `.ci/run shipped` checks that this is the compiler with which the release is tested.
+FROM rust:1.95.0-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN deploy/build-static && mkdir -p /image && cp --recursive target/static/. /image/

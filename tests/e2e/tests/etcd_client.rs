@@ -1,6 +1,6 @@
 //! A client library in another process, the etcd-client crate: KV, leases, watches, locks, elections.
 //!
-//! `tests/compat/scripts` has the details of each call. `deploy/package` runs this on the program that it packs.
+//! `tests/compat/scripts` has the details of each call.
 
 use std::time::Duration;
 
