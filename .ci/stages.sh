@@ -60,7 +60,7 @@ nextest() {
 # With --workspace, the libraries have the features of the server's build and are not built again. But the server itself
 # would be, so a command with that option names none of its targets.
 e2e() { nextest "$1" --workspace --test e2e "${@:2}"; }
-e2e_of_deployments='test(/^(compose|operations)::/)'
+e2e_of_deployments='test(/^(arm64|compose|operations)::/)'
 e2e_of_manual='test(/^(fenced_database|manual|restore_steps)::/)'
 e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|power|state_transfer)::/) or test(unattended::a_small_quota)
     or test(/^upgrade::/) and not test(the_latest_release)'
@@ -118,8 +118,10 @@ stage_lint() {
     cargo fmt --all --check
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,test-run,*.sh,etcd,java,node,platforms} deploy/kubernetes/generate clients/http/with-lock.sh)
+        local -a scripts=(.ci/{run,test-run,*.sh,etcd,java,node,platforms,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
+        scripts+=(deploy/{package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
+        scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
     fi
@@ -273,6 +275,7 @@ stage_containers() {
     needs root docker debootstrap nftables nextest protoc etcd optimized
     e2e 'test(/^compose::/)'
     PROGRAM=$HOLDFAST_BIN deploy/package
+    tests/e2e/packages/refusals
     tests/e2e/packages/run
     tests/e2e/packages/runbooks
     ! has "the runbooks for docker-compose" releases || tests/e2e/packages/compose
@@ -308,10 +311,7 @@ stage_sanitizers() {
 
 stage release platforms 60 rust "type checks for macOS, Windows and Linux on arm64, with the oldest supported Rust"
 stage_platforms() {
-    needs cc micromamba
-    local rust
-    rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-    conda rust "rust=$rust" rust-std-{aarch64-apple-darwin,aarch64-unknown-linux-gnu,x86_64-pc-windows-msvc}="$rust"
+    needs cc oldest_rust
     .ci/platforms
 }
 
@@ -326,6 +326,10 @@ stage_fuzz() {
 
 stage release shipped 60 rust "builds the program that deploy/package ships, for the following stages"
 stage_shipped() {
+    if ! grep -qF "FROM rust:$(rust_version)-" deploy/Dockerfile; then
+        echo "deploy/Dockerfile names another compiler than Rust $(rust_version), with which this run tests" >&2
+        return 1
+    fi
     needs optimized
     if grep -q HOLDFAST_TEST_GUARD "$HOLDFAST_BIN"; then
         echo "a variable can give this program the portable guard" >&2
@@ -342,6 +346,35 @@ stage_shipped_e2e() {
 
 stage release shipped-packages 60 manual "the same as containers, with that program"
 stage_shipped_packages() { stage_containers; }
+
+stage release kubelet 60 manual "the chart under a real kubelet: an upgrade, a deleted leader and the manual's CronJob"
+stage_kubelet() {
+    needs kubelet git etcd releases optimized
+    tests/e2e/kubelet/run
+}
+
+stage release arm64 60 manual "the program for arm64 under emulation: the tutorial, data of x86-64, and a mixed cluster"
+stage_arm64() {
+    needs python micromamba protoc etcd releases namespaces emulator arm64 optimized
+    cargo test --locked --workspace --test e2e --no-run
+    tests/emulate cargo test --locked --workspace --test e2e -- --ignored --test-threads 1 arm64::
+    # The namespace of the emulation has no other users, so the tools are installed before.
+    conformance build
+    HOLDFAST_BIN=$HOLDFAST_ARM64_BIN tests/emulate .ci/clients test_manual.py::test_the_readme_and_then_the_tutorial
+}
+
+stage release all-packages 60 manual "makes all files of the release from the tested programs, and keeps them"
+stage_all_packages() {
+    needs docker python micromamba apt kubernetes maven emulator arm64 optimized
+    # Debian's plugins stand in for Maven's public repository.
+    cp --recursive --dereference --symbolic-link /usr/share/maven-repo "$run/maven"
+    export MAVEN_OPTS=-Dmaven.repo.local=$run/maven
+    X86_64_PROGRAM=$HOLDFAST_BIN AARCH64_PROGRAM=$HOLDFAST_ARM64_BIN deploy/package-all
+    # The next run cleans the checkout.
+    rm -rf "$CARGO_TARGET_DIR/packages"
+    cp --recursive target/packages "$CARGO_TARGET_DIR"
+    (cd "$CARGO_TARGET_DIR/packages" && sha256sum --check SHA256SUMS)
+}
 
 stage release slow 60 rust "the tests of tests/e2e that take much time, memory or disk"
 stage_slow() {

@@ -42,6 +42,8 @@ must() {
 
 exists() { command -v "$1" > /dev/null; }
 
+rust_version() { rustc --version | cut -d ' ' -f 2; }
+
 is_debian() { grep -qsx ID=debian /etc/os-release; }
 
 # apt_get ARGUMENT...: stages that run at the same time take turns.
@@ -93,6 +95,11 @@ tool_disks() {
 
 # Compilers and linters.
 tool_cc() { debian cc build-essential; }
+tool_oldest_rust() {
+    local rust
+    rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+    conda rust "rust=$rust" rust-std-{aarch64-apple-darwin,aarch64-unknown-linux-gnu,x86_64-pc-windows-msvc}="$rust"
+}
 tool_rustfmt() { cargo fmt --version > /dev/null 2>&1 || must rustup component add rustfmt; }
 tool_clippy() { cargo clippy --version > /dev/null 2>&1 || must rustup component add clippy; }
 tool_cargo_deny() { exists cargo-deny || conda cargo-deny cargo-deny=0.19.0; }
@@ -136,6 +143,25 @@ tool_faketime() { debian faketime faketime; }
 tool_debootstrap() { debian debootstrap debootstrap; }
 tool_chromium() { debian chromium chromium fonts-dejavu-core; }
 tool_kubernetes() { conda kubernetes kubernetes-helm=4.2 kubernetes-server=1.34 kubernetes-client=1.34; }
+
+# The node of tests/e2e/kubelet needs cgroup v1. containerd and runc come with Docker; installing them would start a service.
+tool_kubelet() {
+    PATH=$PATH:/usr/sbin
+    tool_root && [ -w /sys/fs/cgroup/memory/tasks ] && exists containerd && exists ctr && exists runc || return 1
+    unshare --mount --net --pid --cgroup --fork true 2> /dev/null || return 1
+    debian ip iproute2 && debian iptables iptables || return 1
+    debian jq jq && debian openssl openssl && debian strip binutils && debian busybox busybox-static || return 1
+    debian /usr/lib/cni/ptp containernetworking-plugins || return 1
+    tool_kubernetes && conda kubelet kubernetes-node=1.34 coredns=1.8.4
+}
+
+# Debian 12's QEMU is too old for tests/emulate. That of Debian 13 is static.
+tool_emulator() {
+    is_debian || return 1
+    [ -x "$tools/qemu/usr/bin/qemu-aarch64" ] || must .ci/unpack-debian "$tools/qemu" trixie qemu-user/trixie
+    PATH=$tools/qemu/usr/bin:$PATH
+    tests/emulate true
+}
 
 # Unpacked instead of installed, which would start a service.
 tool_prometheus() {
@@ -189,6 +215,20 @@ tool_optimized() {
     mkdir -p "$folder"
     "build_$kind"
     echo "$present" > "$folder/sources"
+}
+
+# The static program that deploy/package ships for arm64.
+tool_arm64() {
+    local PATH=$PATH
+    [ "$(uname -m)" = x86_64 ] && tool_cc || return 1
+    debian aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu && debian /usr/aarch64-linux-gnu/lib/libc.a libc6-dev-arm64-cross || return 1
+    if [ ! -d "$(rustc --print target-libdir --target aarch64-unknown-linux-gnu)" ]; then
+        echo "left out: Rust $(rust_version) for arm64, which lacks that target; the oldest supported Rust builds the program"
+        tool_oldest_rust || return 1
+    fi
+    must env CROSS=aarch64 CARGO_TARGET_DIR="$CARGO_TARGET_DIR/arm64" deploy/build-static
+    export HOLDFAST_ARM64_BIN=$tools/arm64/holdfast
+    must install -D target/static-aarch64/holdfast "$HOLDFAST_ARM64_BIN"
 }
 
 # The simulation and its mutants use the same options, so the server is optimized only once.

@@ -1,5 +1,6 @@
 //! All tests of this package. They are one program, so that the generic code of their clients is compiled once.
 
+mod arm64;
 mod auth;
 mod backup;
 mod big_and_slow;

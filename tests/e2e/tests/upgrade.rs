@@ -53,7 +53,7 @@ const NO_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Which member is replaced next.
 #[derive(Debug, Clone, Copy)]
-enum Order {
+pub enum Order {
     /// The leader, whenever it has not been replaced yet.
     LeaderFirst,
     /// Followers as long as there are some.
@@ -152,16 +152,16 @@ async fn check_agreement(cluster: &mut Cluster) {
 }
 
 /// All members are replaced, one by one.
-struct Pass<'a> {
-    program: &'a Path,
-    order: Order,
+pub struct Pass<'a> {
+    pub program: &'a Path,
+    pub order: Order,
     /// Whether the cluster version is held, or has to rise at the end.
-    holds: bool,
+    pub holds: bool,
 }
 
 /// Replaces all members of a running cluster in each pass, while clients write, lock and elect, and while one
 /// lock is held by the program of `release` and waited for by this build's.
-async fn replace_under_load(cluster: &mut Cluster, release: Release, passes: &[Pass<'_>]) {
+pub async fn replace_under_load(cluster: &mut Cluster, release: Release, passes: &[Pass<'_>]) {
     let holder = &release.program();
     let seed = seed();
     report(&format!("upgrade: SEED={seed}"));
@@ -235,7 +235,7 @@ async fn writes_and_locks_continue_from_each_older_release_and_back() {
     }
 }
 
-fn latest_release() -> Release {
+pub fn latest_release() -> Release {
     Release::all().pop().expect("there are releases")
 }
 
@@ -524,7 +524,7 @@ async fn releases_save_and_restore_a_backup_of_the_newest_cluster_version() {
     }
 }
 
-async fn open_in_the_other(mut cluster: Cluster, writer: &Path, reader: &Path) {
+pub async fn open_in_the_other(mut cluster: Cluster, writer: &Path, reader: &Path) {
     hold_version(&mut cluster, true);
     cluster.set_program(0, writer);
     cluster.start_all().await;
