@@ -6,6 +6,7 @@
 # inputs_hash KIND: a hash of the compiler's version and of these files:
 #
 #   manual   all
+#   blocks   the code, and of the manual only its headings and its blocks of commands
 #   code     all but the manual. Its page on proxies counts as code, because tests take their settings from it.
 #   rust     the code without the clients in other languages and their tests
 inputs_hash() {
@@ -16,6 +17,7 @@ inputs_hash() {
         rustc --version
         git ls-files --stage -- . "${omitted[@]}"
         [ "$1" != code ] || git ls-files --stage docs/operate/proxies.md
+        [ "$1" != blocks ] || git grep --cached '' -- '*.md' | awk '/^[^:]*: *```/ { inside = !inside } inside || /^[^:]*:#/'
     } | sha256sum | cut -c 1-16
 }
 

@@ -270,7 +270,7 @@ stage_page() {
     .ci/ui
 }
 
-stage full containers 15 manual "docker-compose under faults, and the packages under systemd and Docker"
+stage full containers 15 blocks "docker-compose under faults, and the packages under systemd and Docker"
 stage_containers() {
     needs root docker debootstrap nftables nextest protoc etcd optimized
     e2e 'test(/^compose::/)'
@@ -281,7 +281,7 @@ stage_containers() {
     ! has "the runbooks for docker-compose" releases || tests/e2e/packages/compose
 }
 
-stage full operations 4 manual "the Helm chart with a real API server, and the alerts under a real Prometheus"
+stage full operations 4 blocks "the Helm chart with a real API server, and the alerts under a real Prometheus"
 stage_operations() {
     needs nextest protoc etcd curl optimized
     e2e 'test(/^operations::/)'
@@ -344,19 +344,19 @@ stage_shipped_e2e() {
     SEED=$seed e2e "not $e2e_of_deployments"
 }
 
-stage release shipped-packages 60 manual "the same as containers, with that program"
+stage release shipped-packages 60 blocks "the same as containers, with that program"
 stage_shipped_packages() { stage_containers; }
 
-stage release kubelet 60 manual "the chart under a real kubelet: an upgrade, a deleted leader and the manual's CronJob"
+stage release kubelet 60 blocks "the chart under a real kubelet: an upgrade, a deleted leader and the manual's CronJob"
 stage_kubelet() {
     needs kubelet git etcd releases optimized
     tests/e2e/kubelet/run
 }
 
-stage release arm64 60 manual "the program for arm64 under emulation: the tutorial, data of x86-64, and a mixed cluster"
+stage release arm64 60 blocks "the program for arm64 under emulation: the tutorial, data of x86-64, and a mixed cluster"
 stage_arm64() {
-    needs python micromamba protoc etcd releases namespaces emulator arm64 optimized
-    cargo test --locked --workspace --test e2e --no-run
+    needs python micromamba protoc etcd releases namespaces private_binfmt emulator arm64 optimized
+    cargo test --locked --workspace --test e2e -- --list arm64:: | grep ': test$'
     tests/emulate cargo test --locked --workspace --test e2e -- --ignored --test-threads 1 arm64::
     # The namespace of the emulation has no other users, so the tools are installed before.
     conformance build
@@ -370,10 +370,12 @@ stage_all_packages() {
     cp --recursive --dereference --symbolic-link /usr/share/maven-repo "$run/maven"
     export MAVEN_OPTS=-Dmaven.repo.local=$run/maven
     X86_64_PROGRAM=$HOLDFAST_BIN AARCH64_PROGRAM=$HOLDFAST_ARM64_BIN deploy/package-all
-    # The next run cleans the checkout.
-    rm -rf "$CARGO_TARGET_DIR/packages"
-    cp --recursive target/packages "$CARGO_TARGET_DIR"
-    (cd "$CARGO_TARGET_DIR/packages" && sha256sum --check SHA256SUMS)
+    # The next run cleans the checkout. The name keeps these files from being taken for those of another commit.
+    local kept
+    kept=$CARGO_TARGET_DIR/packages/$(git write-tree)
+    rm -rf "$kept"
+    install -D --mode 644 --target-directory "$kept" target/packages/*
+    (cd "$kept" && sha256sum --check SHA256SUMS)
 }
 
 stage release slow 60 rust "the tests of tests/e2e that take much time, memory or disk"

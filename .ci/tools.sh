@@ -83,6 +83,7 @@ tool_docker() { docker info > /dev/null 2>&1 && exists docker-compose; }
 tool_proc_children() { [ -e "/proc/$$/task/$$/children" ]; }
 tool_user_namespaces() { "${without_root[@]}" true 2> /dev/null; }
 tool_namespaces() { debian ip iproute2 && unshare --map-root-user --net --mount --pid --fork true 2> /dev/null; }
+tool_private_binfmt() { unshare --map-root-user --mount mount -t binfmt_misc binfmt /proc/sys/fs/binfmt_misc 2> /dev/null; }
 tool_python() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2> /dev/null || return 1
     python3 -c 'import ensurepip' 2> /dev/null || debian '/usr/lib/python3*/ensurepip' python3-venv
@@ -160,7 +161,6 @@ tool_emulator() {
     is_debian || return 1
     [ -x "$tools/qemu/usr/bin/qemu-aarch64" ] || must .ci/unpack-debian "$tools/qemu" trixie qemu-user/trixie
     PATH=$tools/qemu/usr/bin:$PATH
-    tests/emulate true
 }
 
 # Unpacked instead of installed, which would start a service.
@@ -222,7 +222,7 @@ tool_arm64() {
     local PATH=$PATH
     [ "$(uname -m)" = x86_64 ] && tool_cc || return 1
     debian aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu && debian /usr/aarch64-linux-gnu/lib/libc.a libc6-dev-arm64-cross || return 1
-    if [ ! -d "$(rustc --print target-libdir --target aarch64-unknown-linux-gnu)" ]; then
+    if [ ! -d "$(rustc --print target-libdir --target aarch64-unknown-linux-gnu)" ] && ! rustup target add aarch64-unknown-linux-gnu; then
         echo "left out: Rust $(rust_version) for arm64, which lacks that target; the oldest supported Rust builds the program"
         tool_oldest_rust || return 1
     fi
