@@ -6,6 +6,7 @@ pub mod clock;
 pub mod fuzz;
 pub mod golden;
 pub mod machine;
+pub mod memory;
 pub mod metrics;
 pub mod mutant;
 mod status;

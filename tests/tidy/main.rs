@@ -22,7 +22,7 @@ const LAYERS: [(&str, &[&[&str]]); 5] = [
         "state",
         &[
             &["golden", "mutant", "types"],
-            &["clock", "metrics", "vfs"],
+            &["clock", "memory", "metrics", "vfs"],
             &["fuzz", "storage"],
             &["machine"],
             &["status"],

@@ -79,6 +79,8 @@ pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure}
 pub use compaction::auto::AutoCompaction;
 pub use disk::space::{DiskSpace, DiskState};
 pub use drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
+pub use holdfast_state::memory::policy::{data_memory_limit, process_memory_limit};
+pub use holdfast_state::memory::store_size::NEARLY_FULL_PERCENT;
 pub use leadership::role::Role;
 pub use leadership::transfer::MoveFailure;
 pub use leases::LeaseInfo;
@@ -92,8 +94,6 @@ pub use lifecycle::{bootstrap, log_dir, restore, stopped_member};
 pub use membership::false_founder::refuse_false_founder;
 pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
-pub use memory::policy::{data_memory_limit, process_memory_limit};
-pub use memory::store_size::NEARLY_FULL_PERCENT;
 pub use metrics::certificates::CertificateExpiry;
 pub use metrics::locks::{LockCounts, LockMeters};
 pub use metrics::meters::Meters;

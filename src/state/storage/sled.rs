@@ -33,6 +33,7 @@ use std::time::Duration;
 use ::sled::Db;
 
 use super::{Batch, Change, Engine, flushed, repair};
+use crate::memory::policy::{Capacity, Decision, Sample, decide};
 use crate::metrics::{anonymous_memory_bytes, memory_limit_bytes, return_unused_memory};
 use crate::vfs::{OsVfs, REPLACE_MEMBER, remedy};
 
@@ -59,6 +60,13 @@ const MAX_REOPENS_PER_SCAN: u64 = 16;
 /// A scan reads ahead by `READ_AHEAD_CHUNKS` chunks of `CHUNK_PAIRS` pairs, which is a few leaves.
 const CHUNK_PAIRS: usize = 32;
 const READ_AHEAD_CHUNKS: usize = 4;
+
+/// What the policy allows the engine now. That depends only on the memory of the process, so it needs no running member.
+fn memory_decision() -> Decision {
+    let process_bytes = anonymous_memory_bytes().unwrap_or(0);
+    let sample = Sample { process_bytes, ..Sample::default() };
+    decide(&sample, Capacity::new(memory_limit_bytes(), None, None))
+}
 
 /// An [`Engine`] in a directory, which it locks. A leaf holds `LEAF_FANOUT` pairs, a number that is fixed when
 /// the database is created.
@@ -268,17 +276,11 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     }
 
     fn lacks_memory_for(&self, bytes: usize) -> bool {
-        // The last quarter is for clients, and for the entries that are applied meanwhile.
-        let memory = anonymous_memory_bytes().zip(memory_limit_bytes());
-        memory.is_some_and(|(used_bytes, limit_bytes)| {
-            used_bytes + bytes as u64 > limit_bytes / 4 * 3
-        })
+        bytes as u64 > memory_decision().batch_bytes
     }
 
     fn relieve_memory(&mut self) -> io::Result<()> {
-        // Reopening takes time. Below half of the limit, even a copy of the whole state would fit.
-        let memory = anonymous_memory_bytes().zip(memory_limit_bytes());
-        if memory.is_some_and(|(used_bytes, limit_bytes)| used_bytes > limit_bytes / 2) {
+        if memory_decision().empties_cache {
             self.flush_and_record()?;
             self.reopen()?;
             return_unused_memory();

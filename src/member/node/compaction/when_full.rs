@@ -11,9 +11,9 @@ use std::time::Duration;
 use super::Compactor;
 use crate::node::Failure;
 use crate::node::disk::space::COMPACT_BELOW_BYTES;
-use crate::node::memory::policy::{Compaction, Decision};
-use crate::node::memory::store_size::{NEARLY_FULL_PERCENT, StoreSize};
 use holdfast_state::machine::{Command, DROP_TOMBSTONES_SINCE, Rejection};
+use holdfast_state::memory::policy::{Compaction, Decision};
+use holdfast_state::memory::store_size::{NEARLY_FULL_PERCENT, StoreSize};
 
 /// The time to remove compacted records and to return their space.
 const RELIEF_PAUSE: Duration = Duration::from_secs(15);

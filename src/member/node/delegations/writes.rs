@@ -6,12 +6,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::node::leases::renewal::RenewalResult;
-use crate::node::memory::store_size::StoreSize;
 use crate::node::proposals::propose::Turn;
 use crate::node::{Applied, Cadence, Failure, LeaseInfo, Node, Renewal};
 use holdfast_replication::budget::Budget;
 use holdfast_replication::fair;
 use holdfast_state::machine::{Command, Principal};
+use holdfast_state::memory::store_size::StoreSize;
 use holdfast_state::types::LeaseId;
 
 impl Node {

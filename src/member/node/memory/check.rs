@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::huge_pages::HugePages;
-use super::policy::{Decision, Room};
 use super::{MemoryGuard, saturating_usize};
 use crate::node::{Failure, locked};
 use holdfast_replication::budget::Budget;
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::machine::Command;
+use holdfast_state::memory::policy::{Decision, Room};
 
 /// The time between two checks. Members write far less than the spare memory in this time.
 const INTERVAL: Duration = Duration::from_millis(100);

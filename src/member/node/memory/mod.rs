@@ -2,10 +2,9 @@
 //!
 //! All data is in memory. If a member reached its limit, the kernel would kill it, and again after each restart.
 //!
-//! - [`policy`] makes every decision, from one sample of the member. [`Memory`] keeps that sample.
+//! - [`decide`] makes every decision, from one sample of the member. [`Memory`] keeps that sample.
 //! - [`check`] carries the decisions out while entries are applied, and [`no_space`] raises and clears alarm NOSPACE.
 //! - [`space`] refuses commands for which the cluster has no space.
-//! - [`store_size`] calculates how much history must go.
 //! - [`huge_pages`] trades memory for speed.
 
 mod check;
@@ -13,14 +12,12 @@ mod check;
 mod freeing_tests;
 pub(super) mod huge_pages;
 mod no_space;
-pub(super) mod policy;
+#[cfg(test)]
+mod policy_tests;
 pub(super) mod space;
-pub(super) mod store_size;
 
 use std::sync::{Arc, Mutex};
 
-use self::policy::{BASE_BYTES, Capacity, Decision, Sample, decide};
-use self::store_size::StoreSize;
 use crate::node::compaction::Compactor;
 use crate::node::membership::contacts::Contacts;
 use crate::node::proposals::Router;
@@ -29,6 +26,8 @@ use crate::node::replica::Replica;
 use crate::node::{Limits, locked};
 use holdfast_replication::budget::Budget;
 use holdfast_state::machine::Machine;
+use holdfast_state::memory::policy::{BASE_BYTES, Capacity, Decision, Sample, decide};
+use holdfast_state::memory::store_size::StoreSize;
 use holdfast_state::metrics::{anonymous_memory_bytes, return_unused_memory};
 
 /// The latest sample of this member, from which anyone can get a decision without waiting for the applier.
@@ -45,8 +44,9 @@ pub(in crate::node) struct Memory {
 
 impl Memory {
     pub fn new(limits: &Limits, compact_when_full: Option<bool>, is_simulated: bool) -> Memory {
-        let (capacity, sample) = (Capacity::new(limits), Mutex::default());
-        Memory { capacity, compact_when_full, is_simulated, sample }
+        let store_bytes = [limits.quota_bytes, limits.memory_bytes].into_iter().flatten().min();
+        let capacity = Capacity::new(limits.total_bytes, limits.process_bytes, store_bytes);
+        Memory { capacity, compact_when_full, is_simulated, sample: Mutex::default() }
     }
 
     /// The size that the store may reach on this member.
@@ -125,7 +125,7 @@ fn saturating_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX / 8)
 }
 
-/// Carries out the decisions of the [`policy`], and refuses commands for which there is no space.
+/// Carries out the decisions of the policy, and refuses commands for which there is no space.
 pub(super) struct MemoryGuard {
     replica: Arc<Replica>,
     reader: Arc<Reader>,

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::MemoryGuard;
-use super::policy::Room;
-use super::store_size::{NEARLY_FULL_PERCENT, percent};
 use crate::node::{Failure, locked};
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::machine::{
     Alarm, AlarmAction, AlarmKind, Command, Rejection, Reply, SELF_CLEARING_SINCE,
 };
+use holdfast_state::memory::policy::Room;
+use holdfast_state::memory::store_size::{NEARLY_FULL_PERCENT, percent};
 use holdfast_state::types::text::{byte_size, printable};
 use holdfast_state::types::{CHANGE, MemberId};
 

@@ -2,7 +2,7 @@
 //!
 //! Such an entry is stored in one atomic batch like any other. Its tombstones travel to the engine as handles, and are
 //! encoded there, in steps if memory is short (`storage/packed/staging.rs`). A member keeps the memory for the rest
-//! free (`node/memory/policy.rs`), because it cannot refuse the expiry of a lease.
+//! free (`memory/policy.rs`), because it cannot refuse the expiry of a lease.
 
 use std::io;
 

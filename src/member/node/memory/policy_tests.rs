@@ -3,16 +3,17 @@
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::*;
 use holdfast_replication::budget::Budget;
 use holdfast_replication::raft::applier::SCANNED_PER_ADDED_BYTE;
+use holdfast_state::memory::policy::*;
+use holdfast_state::memory::store_size::{StoreSize, percent};
 
 const MIB: u64 = 1 << 20;
 const SAMPLES: usize = 50_000;
 
 fn capacity(total_bytes: u64) -> Capacity {
     let process_bytes = process_memory_limit(total_bytes);
-    Capacity { total_bytes, process_bytes, store_bytes: Some(data_memory_limit(total_bytes)) }
+    Capacity::new(Some(total_bytes), Some(process_bytes), Some(data_memory_limit(total_bytes)))
 }
 
 fn store(live_bytes: u64, used_bytes: u64) -> StoreSize {
@@ -54,11 +55,20 @@ fn random_members() -> impl Iterator<Item = (Sample, u64)> {
 
 fn assert_refuses_no_more(larger: Decision, smaller: Decision, sample: Sample) {
     let amounts = |it: Decision| {
-        [it.client_bytes, it.session_bytes, it.message_bytes, it.deletion_bytes, it.snapshot_bytes]
+        [
+            it.client_bytes,
+            it.session_bytes,
+            it.message_bytes,
+            it.deletion_bytes,
+            it.snapshot_bytes,
+            it.batch_bytes,
+        ]
     };
     let admits = amounts(larger).into_iter().zip(amounts(smaller)).all(|(more, less)| more >= less);
+    let frees_less =
+        larger.frees_first <= smaller.frees_first && larger.empties_cache <= smaller.empties_cache;
     assert!(
-        admits && larger.room >= smaller.room && larger.frees_first <= smaller.frees_first,
+        admits && larger.room >= smaller.room && frees_less,
         "{sample:?}\n{larger:?}\n{smaller:?}"
     );
 }
@@ -174,6 +184,16 @@ fn what_clients_occupy_costs_neither_history_nor_data() {
             Sample { process_bytes, client_bytes: sample.client_bytes + 50 * MIB, ..sample };
         let [calm, busy] = [sample, busier].map(|it| decide(&it, capacity(total_bytes)));
         assert_eq!((calm.room, calm.compaction), (busy.room, busy.compaction));
+    }
+}
+
+#[test]
+fn the_engine_needs_to_know_only_the_memory_of_the_process() {
+    let for_engine = |it: Decision| (it.batch_bytes, it.empties_cache);
+    for (sample, total_bytes) in random_members() {
+        let known = Sample { process_bytes: sample.process_bytes, ..Sample::default() };
+        let alone = decide(&known, Capacity::new(Some(total_bytes), None, None));
+        assert_eq!(for_engine(alone), for_engine(decide(&sample, capacity(total_bytes))));
     }
 }
 

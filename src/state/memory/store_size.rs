@@ -15,7 +15,7 @@ const STEP_PERCENT: u64 = 10;
 /// No compaction frees less than this share. A store that only smaller ones could keep going is full.
 const MIN_STEP_PERCENT: u64 = 1;
 
-pub(in crate::node) fn percent(bytes: u64, share: u64) -> u64 {
+pub fn percent(bytes: u64, share: u64) -> u64 {
     (u128::from(bytes) * u128::from(share) / 100) as u64
 }
 
@@ -36,7 +36,7 @@ impl StoreSize {
     }
 
     /// The part that it can.
-    pub(super) fn history_bytes(self) -> u64 {
+    pub fn history_bytes(self) -> u64 {
         self.used_bytes - self.needed_bytes()
     }
 
@@ -48,7 +48,7 @@ impl StoreSize {
     }
 
     /// The size to compact to, if a compaction is due.
-    pub(in crate::node) fn due(self, limit_bytes: u64) -> Option<u64> {
+    pub fn due(self, limit_bytes: u64) -> Option<u64> {
         let (trigger, target) = self.marks(limit_bytes);
         let is_due = self.used_bytes >= trigger
             && self.used_bytes > target + percent(limit_bytes, MIN_STEP_PERCENT);
@@ -56,19 +56,19 @@ impl StoreSize {
     }
 
     /// The size to compact to, so that `free_bytes` are free. `None` if no compaction achieves that.
-    pub(in crate::node) fn freeing(self, free_bytes: u64, limit_bytes: u64) -> Option<u64> {
+    pub fn freeing(self, free_bytes: u64, limit_bytes: u64) -> Option<u64> {
         let most = limit_bytes.checked_sub(free_bytes)?;
         (self.compacts && self.live_bytes <= most).then(|| self.marks(limit_bytes).1.min(most))
     }
 
     /// The size to compact to, so that a write of `growth_bytes` fits, and further ones after it.
-    pub(in crate::node) fn fitting(self, growth_bytes: u64, limit_bytes: u64) -> Option<u64> {
+    pub fn fitting(self, growth_bytes: u64, limit_bytes: u64) -> Option<u64> {
         self.freeing(growth_bytes + percent(limit_bytes, MIN_STEP_PERCENT), limit_bytes)
     }
 
     /// The size to compact to, if the store takes `taken_bytes` of a resource that lacks `missing_bytes`. `None` if
     /// all history would not be enough: then something else fills the resource, and the history is kept.
-    pub(in crate::node) fn relieving(self, missing_bytes: u64, taken_bytes: u64) -> Option<u64> {
+    pub fn relieving(self, missing_bytes: u64, taken_bytes: u64) -> Option<u64> {
         let excess = u128::from(self.used_bytes) * u128::from(missing_bytes);
         let excess = u64::try_from(excess.checked_div(u128::from(taken_bytes))?).ok()?;
         let history_bytes = self.history_bytes();

@@ -19,14 +19,13 @@
 //! Deleting keys takes memory, and the expiry of a lease cannot be refused. So one entry can always delete all keys.
 
 use super::store_size::{StoreSize, percent};
-use crate::node::Limits;
 
 /// Memory for everything except keys, history and leases: a tenth of the limit, but at least this, and at most half.
 const MIN_RESERVE_BYTES: u64 = 128 << 20;
 /// Memory for clients, and for data that arrive before writes are refused. It is bounded in the same way.
 const MIN_SPARE_BYTES: u64 = 96 << 20;
 /// What a member needs without data and clients.
-pub(super) const BASE_BYTES: u64 = 64 << 20;
+pub const BASE_BYTES: u64 = 64 << 20;
 /// The memory of a machine that reports none: more than any machine has.
 const UNLIMITED_BYTES: u64 = u64::MAX / 8;
 
@@ -42,7 +41,7 @@ const KEPT_HISTORY_PERCENT: u64 = 3;
 /// memory, so writes must stop earlier.
 const ENGINE_VALUES: u64 = 96;
 /// A delete that needs less than this is never refused, because small deletes are the cure for a full member.
-const SMALL_DELETION_BYTES: u64 = 4 << 20;
+pub const SMALL_DELETION_BYTES: u64 = 4 << 20;
 /// A loaded snapshot needs at most this much memory, relative to the size of its data.
 const SNAPSHOT_MEMORY_PERCENT: u64 = 150;
 
@@ -58,7 +57,7 @@ pub fn process_memory_limit(limit_bytes: u64) -> u64 {
 
 /// The limits of a member, as far as they concern memory.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Capacity {
+pub struct Capacity {
     total_bytes: u64,
     process_bytes: u64,
     /// The smaller of the quota and the memory for data.
@@ -66,13 +65,15 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    pub fn new(limits: &Limits) -> Capacity {
-        let total_bytes = limits.total_bytes.unwrap_or(UNLIMITED_BYTES);
-        Capacity {
-            total_bytes,
-            process_bytes: limits.process_bytes.unwrap_or(total_bytes).min(total_bytes),
-            store_bytes: [limits.quota_bytes, limits.memory_bytes].into_iter().flatten().min(),
-        }
+    /// `None` stands for no limit.
+    pub fn new(
+        total_bytes: Option<u64>,
+        process_bytes: Option<u64>,
+        store_bytes: Option<u64>,
+    ) -> Capacity {
+        let total_bytes = total_bytes.unwrap_or(UNLIMITED_BYTES);
+        let process_bytes = process_bytes.unwrap_or(total_bytes).min(total_bytes);
+        Capacity { total_bytes, process_bytes, store_bytes }
     }
 
     fn spare_bytes(self) -> u64 {
@@ -82,7 +83,7 @@ impl Capacity {
 
 /// A member at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Sample {
+pub struct Sample {
     /// The measured memory of the process.
     pub process_bytes: u64,
     /// How much of that may be due to clients, now or a moment ago.
@@ -106,7 +107,7 @@ pub(super) struct Sample {
 
 /// Whether the process has room for more data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::node) enum Room {
+pub enum Room {
     /// A store that grows now must be stopped with NOSPACE.
     None,
     /// Too little to clear that alarm, which would return at once.
@@ -116,7 +117,7 @@ pub(in crate::node) enum Room {
 
 /// History that must go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::node) struct Compaction {
+pub struct Compaction {
     /// The size of the store afterwards.
     pub target_bytes: u64,
     /// What is short, for the log.
@@ -125,7 +126,7 @@ pub(in crate::node) struct Compaction {
 
 /// What a member may admit, and what it must give up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::node) struct Decision {
+pub struct Decision {
     pub room: Room,
     /// The memory of the process at which `room` ends.
     pub full_bytes: u64,
@@ -145,9 +146,13 @@ pub(in crate::node) struct Decision {
     pub deletion_bytes: u64,
     /// The data of a snapshot that can be loaded beside the present state.
     pub snapshot_bytes: u64,
+    /// The memory that the engine may take for one batch. It writes a larger one in steps.
+    pub batch_bytes: u64,
+    /// Whether the engine must empty its cache after such a step, and after a start.
+    pub empties_cache: bool,
 }
 
-pub(super) fn decide(sample: &Sample, capacity: Capacity) -> Decision {
+pub fn decide(sample: &Sample, capacity: Capacity) -> Decision {
     let Sample { process_bytes, store, .. } = *sample;
     let free_below = |limit_bytes: u64| limit_bytes.saturating_sub(process_bytes);
     // The third of the spare memory that is not for clients. A delete may use it.
@@ -195,6 +200,10 @@ pub(super) fn decide(sample: &Sample, capacity: Capacity) -> Decision {
         ample_bytes: free_below(percent(capacity.process_bytes, SHORT_PERCENT)),
         deletion_bytes: free_below(capacity.total_bytes).max(SMALL_DELETION_BYTES),
         snapshot_bytes: free_below(capacity.process_bytes) / SNAPSHOT_MEMORY_PERCENT * 100,
+        // The rest is for clients, and for the entries that are applied meanwhile.
+        batch_bytes: free_below(percent(capacity.total_bytes, SHORT_PERCENT)),
+        // That takes time. Below half of the limit, even a copy of the whole state would fit.
+        empties_cache: process_bytes > capacity.total_bytes / 2,
     }
 }
 
@@ -226,6 +235,3 @@ fn session_bytes(sample: &Sample, capacity: Capacity) -> u64 {
     let other_bytes = estimated_bytes.max(measured_bytes.saturating_sub(sample.pooled_bytes));
     percent(capacity.process_bytes, SESSIONS_PERCENT).saturating_sub(other_bytes)
 }
-
-#[cfg(test)]
-mod tests;
