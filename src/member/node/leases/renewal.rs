@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::Leases;
-use super::batch::RenewalBatch;
+use super::batch::{RenewalBatch, RenewedBatch};
 use super::pace::{Cadence, Pace};
 use crate::node::{Failure, locked};
 use holdfast_state::mutant;
@@ -31,6 +31,11 @@ const RENEWALS_PER_BATCH: usize = 10_000;
 const KEY_BYTES_PER_BATCH: usize = 1 << 20;
 /// How long renewals wait for the batches in flight. With the longest call timeout, this limits the number of those.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// A batch is answered in parts, between which other tasks run. The streams of a part then send their answers while these are
+/// in the processor's cache, and their clients need not wait for the rest.
+const MIN_ANSWERS_PER_PART: usize = 32;
+/// Each part can wait for a turn of other clients, so a large batch has larger parts.
+const MAX_PARTS: usize = 16;
 /// The pace of routine renewals. Each member has its own, so three of them cause at most 24 commits a second.
 const TICK_INTERVAL: Duration = Duration::from_millis(125);
 const BURST: u32 = 8;
@@ -217,18 +222,31 @@ impl Leases {
         let keys = waiting.iter().filter_map(|renewal| renewal.key.as_deref()).map(ByteBuf::from);
         let batch = RenewalBatch { ids, keys: keys.collect() };
         let result = self.replica.with_timeout(self.renew_batch(&batch)).await;
-        let (mut lease, mut keys) = (0, 0);
-        for PendingRenewal { id, key, answer } in waiting {
-            lease += usize::from(batch.ids[lease] != id);
-            keys += usize::from(key.is_some());
-            let renewed = result.as_ref().map_err(Clone::clone).map(|renewed| Renewed {
-                ttl_seconds: renewed.ttl_seconds[lease],
-                key_revision: key.and_then(|_| renewed.key_revisions[keys - 1]),
-                index: renewed.index,
-            });
-            // Fails if the caller has stopped waiting.
-            let _ = answer.send(renewed);
+        answer_in_parts(waiting, &batch.ids, result).await;
+    }
+}
+
+/// `waiting` is sorted by lease, and `ids` has each of its leases once.
+async fn answer_in_parts(
+    waiting: PendingRenewals,
+    ids: &[LeaseId],
+    result: Result<RenewedBatch, Failure>,
+) {
+    let part_length = waiting.len().div_ceil(MAX_PARTS).max(MIN_ANSWERS_PER_PART);
+    let (mut lease, mut keys) = (0, 0);
+    for (answered, PendingRenewal { id, key, answer }) in waiting.into_iter().enumerate() {
+        if answered > 0 && answered.is_multiple_of(part_length) {
+            tokio::task::yield_now().await;
         }
+        lease += usize::from(ids[lease] != id);
+        keys += usize::from(key.is_some());
+        let renewed = result.as_ref().map_err(Clone::clone).map(|renewed| Renewed {
+            ttl_seconds: renewed.ttl_seconds[lease],
+            key_revision: key.and_then(|_| renewed.key_revisions[keys - 1]),
+            index: renewed.index,
+        });
+        // Fails if the caller has stopped waiting.
+        let _ = answer.send(renewed);
     }
 }
 
@@ -240,4 +258,33 @@ fn batch_length(waiting: &[PendingRenewal]) -> usize {
         bytes <= KEY_BYTES_PER_BATCH
     };
     waiting.iter().take(RENEWALS_PER_BATCH).take_while(fits).count().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_renewal_gets_its_own_answer_within_a_few_turns() {
+        for (leases, expected_parts) in [(1, 1), (16, 1), (17, 2), (5_000, MAX_PARTS)] {
+            let ids = Vec::from_iter((1..=leases).map(LeaseId));
+            let (mut waiting, mut renewals) = (Vec::new(), Vec::new());
+            for id in ids.iter().flat_map(|id| [*id; 2]) {
+                let (answer, renewal) = oneshot::channel();
+                waiting.push(PendingRenewal { id, key: None, answer });
+                renewals.push((id, Renewal(renewal)));
+            }
+            let ttl_seconds = ids.iter().map(|id| Some(id.0)).collect();
+            let renewed = RenewedBatch { ttl_seconds, key_revisions: Vec::new(), index: 1 };
+            let mut answering = std::pin::pin!(answer_in_parts(waiting, &ids, Ok(renewed)));
+            let mut parts = 1;
+            while futures::poll!(&mut answering).is_pending() {
+                parts += 1;
+            }
+            assert_eq!(parts, expected_parts);
+            for (id, renewal) in renewals {
+                assert_eq!(renewal.await.unwrap(), Some(id.0));
+            }
+        }
+    }
 }
