@@ -80,7 +80,7 @@ impl Backlog {
         }
     }
 
-    /// Whether the connection must read in small steps, because memory or processor time is short.
+    /// Whether the connection must read in small steps, because memory is short.
     pub fn is_throttled(&self) -> bool {
         self.is_throttled.load(Relaxed)
     }

@@ -16,15 +16,12 @@ const MAX_TURNS: usize = 8;
 const MAX_DELAY: Nanos = Nanos(24 * QUANTUM.0);
 
 impl Scheduler {
-    /// Lets waiting clients add to the `writes` that are ready. Returns at once if none waits, or turns are slow.
+    /// Lets waiting clients add to the `writes` that are ready. Returns at once if none waits.
     pub async fn gather(&self, writes: impl Fn() -> usize) {
         let until = self.now() + MAX_DELAY;
         let is_busy = || self.waiting(Resource::Runtime) + self.waiting(Resource::Keeping) > 0;
         for _ in 0..MAX_TURNS {
-            if !(WRITES.contains(&writes()) && is_busy())
-                || self.is_throttled()
-                || self.now() > until
-            {
+            if !(WRITES.contains(&writes()) && is_busy()) || self.now() > until {
                 break;
             }
             tokio::task::yield_now().await;

@@ -37,9 +37,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub use accept::ACCEPTS_PER_TURN;
 pub use flow::Flow;
 pub use permit::{MAX_OVERDRAFTS, Permit};
-pub use task::{
-    Purpose, current, end_step, inherit, is_starved, on_thread, set_payer, set_purpose,
-};
+pub use task::{Purpose, current, end_step, inherit, on_thread, set_payer, set_purpose};
 pub use units::Units;
 
 use self::flow::{FlowKey, Registry};
@@ -79,6 +77,7 @@ pub struct Scheduler {
     pools: [Mutex<Pool>; RESOURCES],
     flows: Mutex<Registry<FlowKey, Flow>>,
     payers: Mutex<Registry<Payer, Class>>,
+    throttled_until: Mutex<Option<Moment>>,
     pace: Mutex<upkeep::Pace>,
     overload: Mutex<overload::Detector>,
 }
@@ -94,20 +93,20 @@ impl Scheduler {
         let threads = Units((cores / 2).max(1));
         let pools = [
             // Only hundreds of connections fill this, and shorter turns would cost them a quarter of their rate.
-            Pool::new(Resource::Keeping, quantum * 3..=quantum * 12, Nanos(1)),
+            Pool::new(Resource::Keeping, quantum * 12, Nanos(1)),
             // Any flood fills this, and each step of a heartbeat or a renewal then waits for it.
-            Pool::new(Resource::Runtime, quantum..=quantum * 2, Nanos(1)),
-            // A throttled member needs many times as long for the writes ahead of a renewal.
-            Pool::new(Resource::Log, WRITE_UNITS / 8..=WRITE_UNITS, WRITE_COST),
+            Pool::new(Resource::Runtime, quantum * 2, Nanos(1)),
+            Pool::new(Resource::Log, WRITE_UNITS, WRITE_COST),
             // The estimate matters little, because the measured cost replaces it.
-            Pool::new(Resource::Reading, threads..=threads, QUANTUM),
-            Pool::new(Resource::Passwords, threads..=threads, QUANTUM),
+            Pool::new(Resource::Reading, threads, QUANTUM),
+            Pool::new(Resource::Passwords, threads, QUANTUM),
         ];
         Arc::new(Scheduler {
             clock,
             pools: pools.map(Mutex::new),
             flows: Mutex::new(Registry::new()),
             payers: Mutex::new(Registry::new()),
+            throttled_until: Mutex::default(),
             pace: Mutex::default(),
             overload: Mutex::default(),
         })

@@ -165,7 +165,6 @@ impl Drop for Permit {
         if let Some(path) = &self.charged {
             pool.queue.advance(&path.payer, cost);
         }
-        pool.grow_if_due(&flow.scheduler);
         pool.release(units);
     }
 }

@@ -2,27 +2,16 @@
 //!
 //! A request is granted as soon as anything is free, also if it takes more. So every size passes, and delays only what
 //! follows it. Each waiting request belongs to a call or an order, whose number the client budget limits.
-//!
-//! A member is *throttled* when the kernel stops its threads, as at a container's limit of processor time. All work then
-//! takes much longer, so the pools shrink.
-
-use std::ops::RangeInclusive;
 
 use tokio::sync::oneshot;
 
+use super::Resource;
 use super::queue::FairQueue;
-use super::units::{Moment, Nanos, Units};
-use super::{Resource, Scheduler};
-
-/// Pools stay small for this long after a thread was stopped. It spans many periods of a container's limit, which are
-/// 100 ms by default, so they do not grow between two stops.
-const THROTTLED_FOR: Nanos = Nanos::from_secs(2);
+use super::units::{Nanos, Units};
 
 /// The state of one resource. Invariant: nothing waits while something is free.
 pub(super) struct Pool {
     pub capacity: Units,
-    pub throttled_capacity: Units,
-    throttled_until: Option<Moment>,
     /// Includes the time that the present turn has spent.
     pub in_use: Units,
     /// Granted beyond the limit. They are not part of `in_use`, so that the queue still advances.
@@ -45,12 +34,9 @@ pub(super) struct Request {
 }
 
 impl Pool {
-    /// `capacities` reach from that of a throttled member to the usual one.
-    pub fn new(resource: Resource, capacities: RangeInclusive<Units>, unit_cost: Nanos) -> Pool {
+    pub fn new(resource: Resource, capacity: Units, unit_cost: Nanos) -> Pool {
         Pool {
-            capacity: *capacities.end(),
-            throttled_capacity: *capacities.start(),
-            throttled_until: None,
+            capacity,
             in_use: Units::ZERO,
             overdrafts: Units::ZERO,
             unit_cost,
@@ -62,17 +48,8 @@ impl Pool {
         }
     }
 
-    pub fn limit(&self) -> Units {
-        if self.throttled_until.is_some() { self.throttled_capacity } else { self.capacity }
-    }
-
     pub fn has_room(&self) -> bool {
-        self.in_use < self.limit()
-    }
-
-    /// Call [`Pool::release`] next.
-    pub fn grow_if_due(&mut self, scheduler: &Scheduler) {
-        self.throttled_until.take_if(|until| *until < scheduler.now());
+        self.in_use < self.capacity
     }
 
     pub fn release(&mut self, units: Units) {
@@ -101,20 +78,6 @@ impl Pool {
         if self.cancelled > self.waiting {
             self.queue.retain(|request| !request.grant.is_closed());
             self.cancelled = 0;
-        }
-    }
-}
-
-impl Scheduler {
-    pub(super) fn is_throttled(&self) -> bool {
-        self.pool(Resource::Log).throttled_until.is_some_and(|until| self.now() <= until)
-    }
-
-    /// A thread of the runtime was kept from running.
-    pub(super) fn note_throttling(&self) {
-        let now = self.now();
-        for resource in [Resource::Keeping, Resource::Runtime, Resource::Log] {
-            self.pool(resource).throttled_until = Some(now + THROTTLED_FOR);
         }
     }
 }

@@ -37,6 +37,8 @@ const SMOOTHING: u64 = 4;
 /// A turn that has spent this multiple of its limit runs no more granted steps. Low estimates would otherwise delay
 /// consensus without a bound.
 const MAX_OVERRUN: u64 = 2;
+/// A turn ends when this fraction of it is used. A light load then begins its next turn before any step has to queue.
+const EARLY_END_DIVISOR: u64 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
@@ -70,11 +72,6 @@ thread_local! {
 /// `None` in the member's own tasks.
 pub fn current() -> Option<Arc<Flow>> {
     CURRENT.try_with(|it| it.flow.clone()).ok()
-}
-
-/// Whether the current task should keep its steps short, because each takes many times as long as usual.
-pub fn is_starved() -> bool {
-    CURRENT.try_with(|it| it.flow.scheduler.is_throttled()).unwrap_or(false)
 }
 
 /// Charges the current flow, if there is one, and its account to this payer. Allocates only if that is a change.
@@ -205,7 +202,7 @@ impl Task {
         loop {
             ready!(permit.poll_granted(context));
             let pool = flow.scheduler.pool(permit.resource);
-            if pool.spent < pool.limit() * MAX_OVERRUN {
+            if pool.spent < pool.capacity * MAX_OVERRUN {
                 return Poll::Ready(permit.resource);
             }
             drop(pool);
@@ -252,7 +249,7 @@ impl Future for Task {
 }
 
 impl Scheduler {
-    /// Counts a step that has `reserved` some time in the present turn. Ends the turn if half of it is used, or a step waits.
+    /// Counts a step that has `reserved` some time in the present turn. Ends the turn early, or when a step waits.
     pub(super) fn spend(
         self: &Arc<Self>,
         resource: Resource,
@@ -263,8 +260,7 @@ impl Scheduler {
         pool.spent += cost.of_runtime();
         pool.in_use += cost.of_runtime();
         pool.release(reserved);
-        // Ending early lets a light load begin its next turn before any step has to queue.
-        let is_over = pool.spent >= pool.throttled_capacity / 2 || pool.waiting > 0;
+        let is_over = pool.spent >= pool.capacity / EARLY_END_DIVISOR || pool.waiting > 0;
         if cost == Nanos::ZERO || !is_over || std::mem::replace(&mut pool.is_turn_ending, true) {
             return;
         }
@@ -275,7 +271,6 @@ impl Scheduler {
             let mut pool = scheduler.pool(resource);
             let spent = std::mem::take(&mut pool.spent);
             pool.is_turn_ending = false;
-            pool.grow_if_due(&scheduler);
             pool.release(spent);
         });
     }

@@ -96,18 +96,6 @@ async fn writes_gather_for_a_few_turns_and_only_while_clients_wait() {
     assert!(futures::poll!(&mut gathering).is_pending());
     clock.advance(Duration::from_millis(25));
     assert!(futures::poll!(gathering).is_ready(), "one long turn is the last");
-    scheduler.note_throttling();
-    assert_eq!(turns(10).await, 0);
-}
-
-#[test]
-fn a_member_that_is_stopped_keeps_fewer_writes_in_flight_for_a_while() {
-    let (scheduler, clock) = scheduler();
-    scheduler.note_throttling();
-    for expected in [128, WRITE_UNITS.0] {
-        assert_eq!(shares(&scheduler, [(scheduler.flow("a"), 1)]), [expected]);
-        clock.advance(Duration::from_secs(3));
-    }
 }
 
 #[test]
@@ -199,8 +187,9 @@ async fn consensus_renewals_and_modest_clients_pass_a_flood() {
 
 #[tokio::test]
 async fn on_a_member_that_is_stopped_a_renewal_waits_for_few_new_connections() {
-    let (scheduler, _) = scheduler();
-    for expected in [70..=90, 4..=6] {
+    let (scheduler, clock) = scheduler();
+    for (seconds_since_stop, expected) in [(0, 70..=90), (1, 4..=6), (3, 70..=90)] {
+        clock.advance(Duration::from_secs(seconds_since_stop));
         let mut accepted = 0;
         let accept = async {
             loop {

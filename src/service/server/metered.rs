@@ -59,8 +59,7 @@ impl ConnectionMeter {
 
     /// Runs `poll`, which lets the library read and write, and charges what it has buffered afterwards.
     pub fn around<T>(&mut self, poll: impl FnOnce() -> T) -> T {
-        self.backlog
-            .before_reads(self.account.is_throttled() || holdfast_replication::fair::is_starved());
+        self.backlog.before_reads(self.account.is_throttled());
         let polled = poll();
         let call_bytes = self.account.charged_bytes().saturating_sub(self.charge.bytes());
         self.max_call_bytes = self.max_call_bytes.max(call_bytes);

@@ -62,7 +62,7 @@ const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 /// How many bytes of header frames are read at a time. A header of one byte can take [`HEADER_EXPANSION`] bytes.
 const HEADER_BYTES_PER_TURN: usize = 16 << 10;
 const HEADER_EXPANSION: usize = 128;
-/// How many bytes of any kind are read at a time while the client budget is nearly used up, or processor time is short.
+/// How many bytes of any kind are read at a time while the client budget is nearly used up.
 const THROTTLED_BYTES: usize = 1 << 10;
 /// The most that the library's read buffer for HTTP/1 takes. It grows with the requests and does not shrink.
 const MAX_HTTP1_BUFFER_BYTES: usize = 512 << 10;
