@@ -37,3 +37,25 @@ impl Priority {
         *self
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_of_steps_or_of_calls_loses_its_priority_for_a_while() {
+        let now = Moment(0);
+        let later = now + Nanos::from_secs(2);
+        let mut flow = Priority::default();
+        let mut task = flow.start_task(now);
+        task.take(Nanos::from_millis(4), now);
+        assert!(task.has_tokens(now), "one slow step is no flood");
+        task.take(Nanos::from_millis(4), now);
+        assert!(!task.has_tokens(now));
+        assert!(task.has_tokens(later));
+
+        let with_priority = (1..10_000).filter(|_| flow.start_task(now).has_tokens(now)).count();
+        assert_eq!(with_priority, 99);
+        assert!(flow.start_task(later).has_tokens(later));
+    }
+}
