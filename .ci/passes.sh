@@ -21,6 +21,17 @@ inputs_hash() {
     } | sha256sum | cut -c 1-16
 }
 
+# A hash of all from which the optimized programs are built. Profile-guided optimization makes another program each time,
+# so a corrected test must not replace the one that other stages have passed.
+program_hash() {
+    {
+        rustc --version
+        git ls-files --stage -- '*Cargo.*' .cargo build.rs proto src clients/rust/src \
+            'deploy/build-*' tests/assertions.toml
+        declare -f build_asserting build_shipped
+    } | sha256sum | cut -c 1-16
+}
+
 # A hash of the variables that scale or seed a test. Their names are found where stages and tests read them.
 settings_hash() {
     local names

@@ -208,7 +208,7 @@ tool_optimized() {
     local folder=$tools/$kind
     export HOLDFAST_BIN=$folder/holdfast HOLDFAST_DYNAMIC_BIN=$folder/holdfast-dynamic
     local present
-    present=$(inputs_hash rust)
+    present=$(program_hash)
     [ "$(cat "$folder/sources" 2> /dev/null)" != "$present" ] || return 0
     tool_cc || return 1
     rm -rf "$folder"
