@@ -342,7 +342,7 @@ fn force_new_cluster(flags: &str) {
     for start in ["made a new cluster of this member", "--force-new-cluster has no effect"] {
         let member = fixture.start(Path::new(HOLDFAST), &forced);
         assert!(fixture.is_served(PLAIN), "{}", member.log());
-        assert!(member.log().contains(start), "{start}: {}", member.log());
+        member.wait_for_log(start);
         let found = fixture.post("/v3/kv/range", "", r#"{"key": "YQ=="}"#);
         assert!(found.contains(r#""value":"Yg==""#), "{found}");
         let members = fixture.post("/v3/cluster/member/list", "", "{}");

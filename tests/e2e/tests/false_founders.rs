@@ -34,11 +34,6 @@ async fn ask(cluster: &Cluster, member: usize, line: &str) -> String {
     finished.stdout
 }
 
-async fn logs(cluster: &Cluster, member: usize, text: &str) {
-    eventually(AFTER_ELECTION, text, || async { cluster.log(member).contains(text).then_some(()) })
-        .await;
-}
-
 /// The output of `status`, once it succeeds and all members vote.
 async fn settled(cluster: &Cluster, member: usize) -> String {
     let line = format!("status --endpoints={}", cluster.endpoint(member));
@@ -204,7 +199,7 @@ async fn the_last_founder_begins_no_cluster_with_the_retired_ones() {
     let printed = ask(&cluster, 4, "member replace m3").await;
     for member in [2, 0, 1] {
         cluster.spawn(member);
-        logs(&cluster, member, "its cluster already runs with other members").await;
+        cluster.wait_for_log(member, "its cluster already runs with other members").await;
     }
     for member in 0..3 {
         assert!(!cluster.serves(member).await);
@@ -261,7 +256,7 @@ async fn a_mistyped_member_add_stops_no_cluster_with_the_same_flags() {
     ask(&cluster, 0, &format!("member add x --peer-urls={}", cluster.peer_url(namesake))).await;
     for member in 0..3 {
         // This is logged after several seconds of pings.
-        logs(&cluster, member, "another cluster that began with the same flags").await;
+        cluster.wait_for_log(member, "another cluster that began with the same flags").await;
         assert_has_data(&cluster, member).await;
     }
     ask(&cluster, namesake, "put still serving").await;
@@ -289,7 +284,7 @@ async fn a_caller_that_cannot_be_called_back_stops_no_established_cluster() {
     let ping = peer.call_with("/holdfast.peer.v1.Membership/Ping", &metadata, grpc_frame(&[]));
     // The member refuses it, perhaps before it has read the request.
     _ = ping.await;
-    logs(&cluster, 0, "does not answer at its own URL").await;
+    cluster.wait_for_log(0, "does not answer at its own URL").await;
     assert_has_data(&cluster, 0).await;
 }
 
@@ -302,7 +297,7 @@ async fn old_members_beside_a_restored_cluster_stop_nothing() {
     restore(&cluster, 0).await;
     cluster.start_all().await;
     for member in [1, 2] {
-        logs(&cluster, member, "cluster ID mismatch").await;
+        cluster.wait_for_log(member, "cluster ID mismatch").await;
     }
     for member in 0..3 {
         assert_has_data(&cluster, member).await;
@@ -321,7 +316,7 @@ async fn with_tls_a_caller_without_a_certificate_stops_nothing() {
     cluster.set_flag(0, "--listen-peer-urls", &both);
     cluster.restart(0).await;
     cluster.spawn(1);
-    logs(&cluster, 1, "another cluster that began with the same flags").await;
+    cluster.wait_for_log(1, "another cluster that began with the same flags").await;
     ask(&cluster, 0, "put still serving").await;
 }
 

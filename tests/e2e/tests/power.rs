@@ -121,7 +121,7 @@ async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_continues_wh
     let output = errors(&status);
     assert!(output.contains("nearly full"), "{output}");
     assert_eq!(machines.cluster.metric(victim, "holdfast_disk_low").await, Some(1.0));
-    assert!(machines.cluster.log(victim).contains("the disk is nearly full"));
+    machines.cluster.wait_for_log(victim, "the disk is nearly full").await;
 
     machines.disks[victim].fill(100);
     eventually(SOON, "the member says that its disk is full", || async {

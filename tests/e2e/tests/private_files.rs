@@ -75,6 +75,7 @@ async fn existing_directories_keep_their_mode_with_a_warning() {
         fs::set_permissions(&dir, Permissions::from_mode(0o750)).expect("set");
     }
     start(&mut cluster).await;
+    cluster.wait_for_log(0, "ready to serve client requests").await;
     cluster.kill(0);
     let checked = run(&cluster, "check", cluster.arguments(0));
     for name in ["m1", "wal"] {
@@ -97,7 +98,8 @@ async fn a_socket_follows_the_umask_after_an_automatic_restart() {
     let urls = format!("{},unix://socket:0", cluster.endpoint(0));
     cluster.set_flag(0, "--listen-client-urls", &urls);
     start(&mut cluster).await;
-    assert_eq!(cluster.log(0).matches("starting with this data directory").count(), 3);
+    let starts = || cluster.log(0).matches("starting with this data directory").count();
+    eventually(SOON, "three starts", || async { (starts() == 3).then_some(()) }).await;
     assert_eq!(mode(&cluster.dir().join("socket:0")), 0o777);
 }
 

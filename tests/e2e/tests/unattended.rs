@@ -127,8 +127,8 @@ async fn live_data_raise_an_alarm_that_survives_a_restart_and_ends_when_they_are
     let mut cluster = Cluster::start_with(1, &[QUOTA]).await;
     has_latest_version(&cluster).await;
     assert!(overflows(&mut cluster.client(0).await, |n| format!("live/{n}")).await);
-    let log = cluster.log(0);
-    assert!(log.contains("80 % of --quota-backend-bytes") && log.contains("write_bytes"), "{log}");
+    cluster.wait_for_log(0, "80 % of --quota-backend-bytes").await;
+    cluster.wait_for_log(0, "write_bytes").await;
     cluster.kill(0);
     cluster.restart(0).await;
     health_fails_for_no_space(&cluster).await;
@@ -140,7 +140,7 @@ async fn live_data_raise_an_alarm_that_survives_a_restart_and_ends_when_they_are
     status(&cluster, |status| status["healthy"] == true).await;
     assert_eq!(ask(&cluster, &["health"]).await.exit, Exit::Code(0));
     assert!(!overflows(&mut client, |_| "one".to_owned()).await);
-    assert!(cluster.log(0).contains("cleared alarm NOSPACE"));
+    cluster.wait_for_log(0, "cleared alarm NOSPACE").await;
 }
 
 #[tokio::test]
@@ -153,9 +153,7 @@ async fn an_upgraded_cluster_keeps_its_history_and_its_alarm() {
     cluster.set_program(0, program());
     cluster.restart(0).await;
     has_latest_version(&cluster).await;
-    let names_flag =
-        || async { cluster.log(0).contains("set --holdfast-compact-when-full").then_some(()) };
-    eventually(AFTER_ELECTION, "the log names the flag", names_flag).await;
+    cluster.wait_for_log(0, "set --holdfast-compact-when-full").await;
     assert_eq!(status(&cluster, |_| true).await["compactsWhenFull"], false);
 
     cluster.kill(0);

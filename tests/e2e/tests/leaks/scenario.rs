@@ -162,7 +162,7 @@ impl Scenario {
                 let largest = users.max_by_key(|user| user[column].as_u64()).expect("a user");
                 assert_eq!(largest["user"], "red", "{usage}");
                 if column == "leases" {
-                    assert!(self.cluster.log(self.target).contains("the leases of the user red"));
+                    self.cluster.wait_for_log(self.target, "the leases of the user red").await;
                 }
                 format!("{} {column}", largest[column])
             }

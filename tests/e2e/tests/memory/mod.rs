@@ -119,7 +119,7 @@ async fn unread_ranges_do_not_keep_the_budget() {
     let _stalled = member.withstands("40 unread ranges of 20 MB", ranges).await;
     member.serves_values(20).await;
     assert!(member.metric("closed_connections_total").await > 0);
-    assert!(member.cluster.log(0).contains("reads a large message too slowly"));
+    member.cluster.wait_for_log(0, "reads a large message too slowly").await;
 }
 
 #[tokio::test]

@@ -247,6 +247,12 @@ impl Cluster {
         read_log(&self.log_file(member))
     }
 
+    /// Waits until a member has printed `text`. A thread of its own writes its log, so an answer can overtake its line.
+    pub async fn wait_for_log(&self, member: usize, text: &str) {
+        let printed = || async { self.log(member).contains(text).then_some(()) };
+        eventually(AFTER_ELECTION, &format!("member {member} logs {text:?}"), printed).await;
+    }
+
     /// The file that a member prints to.
     pub fn log_file(&self, member: usize) -> PathBuf {
         self.dir().join(format!("{}.log", self.name(member)))
