@@ -9,7 +9,10 @@
 //!
 //! Locks pass the alarm within their reserve (`machine/reserve.rs`), and wait for a compaction when history fills that.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use tokio_util::task::AbortOnDropHandle;
 
 use super::MemoryGuard;
 use crate::node::Failure;
@@ -71,6 +74,14 @@ enum Obstacle {
     },
 }
 
+/// Runs `work`, which locks `pressure`, outside the caller's flow. Otherwise each write of a flood would keep that lock until
+/// its next turn, and other clients would wait for seconds.
+async fn as_member(
+    work: impl Future<Output = Result<(), Failure>> + Send + 'static,
+) -> Result<(), Failure> {
+    AbortOnDropHandle::new(tokio::spawn(work)).await.map_err(|_| Failure::Stopping)?
+}
+
 impl MemoryGuard {
     /// Whether [`MemoryGuard::check_space`] accepts `command` at once.
     pub(in crate::node) fn has_space(&self, command: &Command) -> bool {
@@ -80,7 +91,7 @@ impl MemoryGuard {
     /// Refuses `command` if an alarm forbids it, or if it exceeds the quota or the memory of this member
     /// and no compaction makes room. The latter raises alarm NOSPACE. A lock may then use the reserve.
     pub(in crate::node) async fn check_space(
-        &self,
+        self: &Arc<Self>,
         principal: Option<&Principal>,
         command: &Command,
     ) -> Result<(), Failure> {
@@ -102,7 +113,7 @@ impl MemoryGuard {
 
     /// Whether the reserve is open and has room for `command`, after a compaction if one is due and allowed.
     async fn fits_reserve(
-        &self,
+        self: &Arc<Self>,
         principal: Option<&Principal>,
         command: &Command,
     ) -> Result<bool, Failure> {
@@ -111,7 +122,8 @@ impl MemoryGuard {
         }
         let is_due = self.replica.machine().compaction_for_reserve().is_some();
         if is_due && self.compactor.store_size().compacts {
-            self.replica.with_timeout(self.compact_for_reserve()).await?;
+            let compaction = as_member(self.clone().compact_for_reserve());
+            self.replica.with_timeout(compaction).await?;
         }
         let user = match principal {
             Some(Principal::User { name, .. }) => name,
@@ -120,7 +132,7 @@ impl MemoryGuard {
         Ok(self.replica.machine().reserve_admits(user, command))
     }
 
-    async fn compact_for_reserve(&self) -> Result<(), Failure> {
+    async fn compact_for_reserve(self: Arc<Self>) -> Result<(), Failure> {
         let _pressure = self.pressure.lock().await;
         let Some(revision) = self.replica.machine().compaction_for_reserve() else { return Ok(()) };
         match self.router.call_as_server(Command::Compact { revision }).await {
@@ -136,7 +148,7 @@ impl MemoryGuard {
     }
 
     /// [`MemoryGuard::check_space`] without the reserve, for a command that is not accepted at once.
-    async fn check_limits(&self, command: &Command) -> Result<(), Failure> {
+    async fn check_limits(self: &Arc<Self>, command: &Command) -> Result<(), Failure> {
         let (space, limit_bytes) = (&self.replica.shared.space, self.store_limit_bytes());
         // The local state may be stale: the client may already have cleared the alarm or compacted through
         // another member. Catch up before refusing it.
@@ -151,7 +163,8 @@ impl MemoryGuard {
             }
             Some(Obstacle::Alarm(rejection)) => Err(rejection.into()),
             Some(Obstacle::Quota { limit_bytes }) => {
-                self.make_room(command.growth_bytes(), limit_bytes).await
+                let (guard, growth_bytes) = (self.clone(), command.growth_bytes());
+                as_member(async move { guard.make_room(growth_bytes, limit_bytes).await }).await
             }
         }
     }

@@ -10,11 +10,15 @@
 //!
 //! On a fast network the window is far larger than the writes in flight. On a slow one, a renewal waits for
 //! [`MIN_BYTES`] and one large request. The leader counts the writes of all members, a follower its own.
+//!
+//! The write that frees room admits those that wait. If each of them woke the next, a flood's writes would need a turn of the
+//! scheduler each, and another client would wait behind them for seconds.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::node::locked;
@@ -28,9 +32,11 @@ const MIN_BYTES: u64 = 256 << 10;
 #[derive(Default)]
 pub(in crate::node) struct Window {
     state: Mutex<State>,
-    /// Held by the first of the writes that wait. Their number is limited by the write limit and by the members.
-    turn: tokio::sync::Mutex<()>,
-    freed: Notify,
+}
+
+struct Waiter {
+    bytes: u64,
+    admitted: oneshot::Sender<Share>,
 }
 
 #[derive(Default)]
@@ -38,6 +44,8 @@ struct State {
     /// Without the write that exceeds the window.
     in_flight_bytes: u64,
     is_exceeded: bool,
+    /// Empty unless the window is exceeded. Their number is limited by the write limit and by the members.
+    waiters: VecDeque<Waiter>,
     /// The present period is ended only when the size of the window is needed, so it can be longer.
     period_start: Option<Instant>,
     period_bytes: u64,
@@ -76,25 +84,40 @@ pub(in crate::node) struct Share {
 impl Window {
     /// `None` if `bytes` do not fit now.
     pub fn try_enter(self: &Arc<Self>, bytes: u64) -> Option<Share> {
-        self.take(bytes, false)
+        self.take(&mut locked(&self.state), bytes, false)
     }
 
     /// Waits until `bytes` fit, or no other write exceeds the window.
     pub async fn enter(self: &Arc<Self>, bytes: u64) -> Share {
-        if let Some(share) = self.try_enter(bytes) {
-            return share;
-        }
-        let _turn = self.turn.lock().await;
-        loop {
-            if let Some(share) = self.take(bytes, true) {
+        let (admitted, share) = oneshot::channel();
+        {
+            let mut state = locked(&self.state);
+            if let Some(share) = self.take(&mut state, bytes, true) {
                 return share;
             }
-            self.freed.notified().await;
+            state.waiters.retain(|it| !it.admitted.is_closed());
+            state.waiters.push_back(Waiter { bytes, admitted });
         }
+        share.await.expect("a waiter stays until it is admitted")
     }
 
-    fn take(self: &Arc<Self>, bytes: u64, may_exceed: bool) -> Option<Share> {
-        let mut state = locked(&self.state);
+    /// Removes the first waiters, as far as they have room.
+    fn admit_waiters(self: &Arc<Self>, state: &mut State) -> Vec<(Waiter, Share)> {
+        let mut admitted = Vec::new();
+        while let Some(waiter) = state.waiters.pop_front() {
+            if waiter.admitted.is_closed() {
+                continue;
+            }
+            let Some(share) = self.take(state, waiter.bytes, true) else {
+                state.waiters.push_front(waiter);
+                break;
+            };
+            admitted.push((waiter, share));
+        }
+        admitted
+    }
+
+    fn take(self: &Arc<Self>, state: &mut State, bytes: u64, may_exceed: bool) -> Option<Share> {
         let exceeds = !state.fits(bytes);
         if !exceeds {
             state.in_flight_bytes += bytes;
@@ -115,8 +138,12 @@ impl Drop for Share {
             false => state.in_flight_bytes -= self.bytes,
         }
         state.period_bytes += (self.bytes as f64 * part) as u64;
+        let admitted = self.window.admit_waiters(&mut state);
+        // Unlocked first, because the share of a waiter that has just gone is dropped here.
         drop(state);
-        self.window.freed.notify_one();
+        for (waiter, share) in admitted {
+            _ = waiter.admitted.send(share);
+        }
     }
 }
 
@@ -157,5 +184,32 @@ mod tests {
         drop(first);
         assert!(window.enter(1).now_or_never().is_none(), "it is not its turn");
         assert!(second.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_does_not_wait_until_those_before_it_have_run() {
+        let window = Arc::<Window>::default();
+        let in_flight = [window.enter(MIN_BYTES).await, window.enter(1).await];
+        let mut writes = Vec::from_iter((0..100).map(|_| window.enter(1).boxed()));
+        assert!(writes.iter_mut().all(|write| write.now_or_never().is_none()));
+        drop(in_flight);
+        assert!(writes.pop().expect("there are some").now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_abandoned_write_keeps_neither_its_place_nor_its_room() {
+        let window = Arc::<Window>::default();
+        let first = window.enter(LARGE).await;
+        let mut writes = [(); 3].map(|()| window.enter(100 * LARGE).boxed());
+        assert!(writes.iter_mut().all(|write| write.now_or_never().is_none()));
+        for _ in 0..100 {
+            assert!(window.enter(LARGE).now_or_never().is_none());
+        }
+        assert_eq!(locked(&window.state).waiters.len(), writes.len() + 1);
+        let [waiting, admitted, mut last] = writes;
+        drop((waiting, first));
+        assert!((&mut last).now_or_never().is_none());
+        drop(admitted);
+        assert!(last.now_or_never().is_some());
     }
 }
