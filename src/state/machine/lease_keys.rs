@@ -25,6 +25,11 @@ impl LeaseKeys {
         LeaseKeys { id, keys: BTreeSet::new(), after: None }
     }
 
+    /// Whether lease `id` has more keys than one step reads.
+    pub fn needs_steps(id: LeaseId, machine: &Machine) -> bool {
+        machine.leases.get(id).is_some_and(|lease| lease.keys.len() > KEYS_PER_STEP)
+    }
+
     /// Returns the keys once they are complete.
     pub fn step(&mut self, machine: &Machine) -> Option<BTreeSet<Bytes>> {
         let history = &machine.history;

@@ -39,6 +39,8 @@ pub(super) struct Leases {
     renewals: renewal::Renewals,
     /// Wakes the lessor, because a lease may end earlier than expected, or this member has become the leader.
     lessor: Arc<Notify>,
+    /// Held by the one scan of keys that takes several steps. Many at once would all end late, and fill the memory.
+    scan_turn: tokio::sync::Mutex<()>,
 }
 
 impl Leases {
@@ -48,12 +50,21 @@ impl Leases {
         proposer: Arc<Proposer>,
         lessor: Arc<Notify>,
     ) -> Leases {
-        Leases { replica, reader, proposer, renewals: Default::default(), lessor }
+        Leases {
+            replica,
+            reader,
+            proposer,
+            renewals: Default::default(),
+            lessor,
+            scan_turn: Default::default(),
+        }
     }
 
     /// The TTL and the remaining time of lease `id`, with its keys if `keys` is true. `None` if it does not exist.
     pub async fn lease_info(&self, id: LeaseId, keys: bool) -> Result<Option<LeaseInfo>, Failure> {
         let point = self.reader.read_point().await?;
+        let is_long = keys && LeaseKeys::needs_steps(id, &self.replica.machine());
+        let _turn = if is_long { Some(self.scan_turn.lock().await) } else { None };
         let mut scan = keys.then(|| LeaseKeys::new(id));
         let (lease, keys) = loop {
             {

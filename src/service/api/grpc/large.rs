@@ -35,6 +35,8 @@ const PAIR_MEMORY_BYTES: usize = 176;
 const ITEMS_PER_PAIR: usize = 4;
 /// The memory for a pair in a reply, whose list may have twice the necessary capacity.
 pub const KEPT_PAIR_BYTES: usize = 2 * size_of::<Record>();
+/// The same for a key or an id in a list.
+const KEPT_ITEM_BYTES: usize = size_of::<bytes::Bytes>();
 
 /// The scheduler's threads for reading. Work waits for the turn of its client, or until its caller is cancelled.
 #[derive(Clone, Default)]
@@ -128,12 +130,18 @@ pub struct AnswerSize {
     pairs: usize,
     /// Their keys, and their values if these are sent.
     payload_bytes: usize,
+    /// What the reply takes while it waits. It refers to the keys and values of the store, and copies none.
+    kept_bytes: usize,
 }
 
 impl AnswerSize {
     pub fn of(records: &[Record], keys_only: bool) -> AnswerSize {
         let bytes = |it: &Record| it.key().len() + if keys_only { 0 } else { it.value().len() };
-        AnswerSize { pairs: records.len(), payload_bytes: records.iter().map(bytes).sum() }
+        AnswerSize {
+            pairs: records.len(),
+            payload_bytes: records.iter().map(bytes).sum(),
+            kept_bytes: records.len() * KEPT_PAIR_BYTES,
+        }
     }
 
     pub fn of_txn(reply: &TxnReply) -> AnswerSize {
@@ -146,12 +154,17 @@ impl AnswerSize {
         sizes.fold(AnswerSize::default(), |sum, size| AnswerSize {
             pairs: sum.pairs + size.pairs,
             payload_bytes: sum.payload_bytes + size.payload_bytes,
+            kept_bytes: sum.kept_bytes + size.kept_bytes,
         })
     }
 
     /// The size of a list of keys or ids.
     pub fn of_items(count: usize, payload_bytes: usize) -> AnswerSize {
-        AnswerSize { pairs: count.div_ceil(ITEMS_PER_PAIR), payload_bytes }
+        AnswerSize {
+            pairs: count.div_ceil(ITEMS_PER_PAIR),
+            payload_bytes,
+            kept_bytes: count * KEPT_ITEM_BYTES,
+        }
     }
 
     /// Whether the response is small enough to be encoded on the runtime.
@@ -161,27 +174,22 @@ impl AnswerSize {
 
     /// Waits for the memory to build and encode the response of a read.
     pub async fn reserve(self, memory: &CallMemory) -> Result<(), Status> {
-        Ok(memory.reserve_answer(self.memory_bytes(), self.kept_bytes()).await?)
+        Ok(memory.reserve_answer(self.memory_bytes(), self.kept_bytes).await?)
     }
 
     /// The same for a write that was applied.
     pub async fn reserve_after_write(self, memory: &CallMemory) -> Result<(), Status> {
-        let reserved = memory.wait_for_answer(self.memory_bytes(), self.kept_bytes()).await;
+        let reserved = memory.wait_for_answer(self.memory_bytes(), self.kept_bytes).await;
         reserved.map_err(status::applied_without_response)
     }
 
     /// The same for the next response of a stream, which a refusal would end.
     pub async fn reserve_in_stream(self, memory: &CallMemory) -> Result<(), Status> {
-        Ok(memory.wait_for_answer(self.memory_bytes(), self.kept_bytes()).await?)
+        Ok(memory.wait_for_answer(self.memory_bytes(), self.kept_bytes).await?)
     }
 
     fn memory_bytes(self) -> usize {
         self.payload_bytes + self.pairs * PAIR_MEMORY_BYTES
-    }
-
-    /// The reply refers to the records of the store, and copies nothing.
-    fn kept_bytes(self) -> usize {
-        self.pairs * KEPT_PAIR_BYTES
     }
 }
 

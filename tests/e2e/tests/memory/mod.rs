@@ -344,6 +344,22 @@ async fn very_many_unread_sessions() {
 }
 
 #[tokio::test]
+#[ignore = "slow: takes much CPU time"]
+async fn very_many_unread_lists_of_the_keys_of_a_lease() {
+    const LEASE: i64 = 7;
+    let mut member = Member::with_values(0).await;
+    member.wire.lease_grant(3_600, LEASE).await.expect("a lease");
+    for round in 0..200 {
+        let keys = (0..100).map(|number| format!("v{round}/{number}").into());
+        let puts = keys.map(|key| Op::RequestPut(PutRequest { key, lease: LEASE, ..put(8) }));
+        member.wire.txn(txn(puts)).await.expect("the keys fit");
+    }
+    let request = framed(&wire::LeaseTimeToLiveRequest { id: LEASE, keys: true });
+    let lists = calls(2, 500, "/etcdserverpb.Lease/LeaseTimeToLive", request).begin(member.port());
+    member.withstands("1,000 unread lists of 20,000 keys", lists).await;
+}
+
+#[tokio::test]
 #[ignore = "slow: fills the store"]
 async fn a_full_store_of_keys_ends_with_its_lease() {
     const LEASE: i64 = 7;
