@@ -7,7 +7,7 @@
 //!
 //! | mark | what happens above it |
 //! | --- | --- |
-//! | short | The oldest history goes, if that is enough to end the shortage. |
+//! | short | The oldest history goes, if that is enough to end the shortage, or large writes need its memory. |
 //! | nearly full | History goes even if that is not enough, writes wait for its removal, and alarm NOSPACE stays. |
 //! | full | The member raises NOSPACE. Locks then come from their reserve (`machine/reserve.rs`). |
 //! | two thirds of the spare memory | Large messages are refused, and heavy connections are closed. |
@@ -40,6 +40,8 @@ const KEPT_HISTORY_PERCENT: u64 = 3;
 /// While the engine writes a page, it has up to three copies of its 32 values. For large values that exceeds the spare
 /// memory, so writes must stop earlier.
 const ENGINE_VALUES: u64 = 96;
+/// Under ceaseless large writes, it needs that for the page that it writes, and for the two that a removal of history merges.
+const ENGINE_PAGES: u64 = 3;
 /// A delete that needs less than this is never refused, because small deletes are the cure for a full member.
 pub const SMALL_DELETION_BYTES: u64 = 4 << 20;
 /// A loaded snapshot needs at most this much memory, relative to the size of its data.
@@ -101,7 +103,7 @@ pub struct Sample {
     pub is_settling: bool,
     /// The further memory that deleting all keys would take.
     pub deletion_bytes: u64,
-    /// By how much the latest writes have each enlarged the store.
+    /// By how much the latest writes have each enlarged the store. Tombstones do not count.
     pub write_bytes: u64,
 }
 
@@ -177,12 +179,20 @@ pub fn decide(sample: &Sample, capacity: Capacity) -> Decision {
     let kept_bytes = percent(capacity.process_bytes, KEPT_HISTORY_PERCENT);
     // A mere shortage can wait until the previous compaction has shown its effect.
     let can_wait = sample.is_settling || sample.garbage_bytes > 0;
-    let for_memory = store
-        .relieving(missing_below(percent(limit_bytes, SHORT_PERCENT)), staying_bytes)
+    let shortage_bytes = missing_below(percent(limit_bytes, SHORT_PERCENT));
+    let for_process = store
+        .relieving(shortage_bytes, staying_bytes)
         .filter(|_| !can_wait)
         .or_else(|| store.relieving(missing_below(nearly_full_bytes), staying_bytes))
-        .or_else(|| store.easing(missing_below(nearly_full_bytes.min(full_bytes)), kept_bytes))
-        .map(|target_bytes| Compaction { target_bytes, nearly_full: "memory" });
+        .or_else(|| store.easing(missing_below(nearly_full_bytes.min(full_bytes)), kept_bytes));
+    // The engine's copies come and go between two samples, so the measured shortage is too small for large writes.
+    let peak_bytes =
+        BASE_BYTES + store.used_bytes + ENGINE_PAGES * ENGINE_VALUES * sample.write_bytes;
+    let excess_bytes = peak_bytes.saturating_sub(capacity.process_bytes);
+    let for_engine = store.easing(excess_bytes, kept_bytes).filter(|_| shortage_bytes > 0);
+    let for_memory = for_process.into_iter().chain(for_engine).min();
+    let for_memory =
+        for_memory.map(|target_bytes| Compaction { target_bytes, nearly_full: "memory" });
     let for_store = capacity.store_bytes.filter(|_| sample.is_leader).and_then(|it| store.due(it));
     let for_store = for_store.map(|target_bytes| Compaction { target_bytes, nearly_full: "store" });
 

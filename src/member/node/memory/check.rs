@@ -14,6 +14,7 @@ use holdfast_replication::budget::Budget;
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::machine::Command;
 use holdfast_state::memory::policy::{Decision, Room};
+use holdfast_state::memory::store_size::StoreSize;
 
 /// The time between two checks. Members write far less than the spare memory in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -30,13 +31,23 @@ struct Progress {
     index: u64,
     revision: i64,
     compacted: i64,
-    store_bytes: u64,
+    store: StoreSize,
 }
 
 impl Progress {
     /// Under load, one entry has hundreds of commands.
     fn writes_since(self, before: Progress) -> u64 {
         self.index.abs_diff(before.index).max(self.revision.abs_diff(before.revision))
+    }
+
+    fn growth_since(self, before: Progress) -> u64 {
+        self.store.used_bytes.saturating_sub(before.store.used_bytes)
+    }
+
+    /// The tombstones of one delete are no large value. They take at most what their keys have taken.
+    fn bytes_per_write_since(self, before: Progress) -> u64 {
+        let deleted_bytes = before.store.live_bytes.saturating_sub(self.store.live_bytes);
+        self.growth_since(before).saturating_sub(deleted_bytes) / self.writes_since(before).max(1)
     }
 }
 
@@ -84,7 +95,7 @@ impl MemoryGuard {
         loop {
             let before = std::mem::replace(&mut checked, self.progress());
             let writes = checked.writes_since(before);
-            let growth_bytes = checked.store_bytes.saturating_sub(before.store_bytes);
+            let growth_bytes = checked.growth_since(before);
             let has_compacted = checked.compacted != before.compacted;
             let (client_bytes, is_leader) =
                 (peaks.client_bytes(budget), self.replica.role().leading.is_some());
@@ -98,7 +109,7 @@ impl MemoryGuard {
                 sample.client_bytes = client_bytes;
                 sample.pooled_bytes = budget.pooled_bytes() as u64;
                 sample.is_leader = is_leader;
-                sample.write_bytes = growth_bytes / writes.max(1);
+                sample.write_bytes = checked.bytes_per_write_since(before);
             }
             huge_pages.adapt(
                 writes,
@@ -136,7 +147,7 @@ impl MemoryGuard {
             index,
             revision,
             compacted: self.replica.store.compacted(),
-            store_bytes: self.replica.used_bytes(),
+            store: locked(&self.memory.sample).store,
         }
     }
 
@@ -162,5 +173,23 @@ fn limit_clients(budget: &Budget, decision: &Decision) {
     );
     if decision.message_bytes == 0 {
         budget.shed();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn progress(index: u64, live_bytes: u64, used_bytes: u64) -> Progress {
+        let store = StoreSize { used_bytes, live_bytes, compacts: true };
+        Progress { index, revision: index as i64, compacted: 0, store }
+    }
+
+    #[test]
+    fn new_and_replaced_values_count_as_writes_but_tombstones_do_not() {
+        let before = progress(1, 900, 900);
+        assert_eq!(progress(3, 1_700, 1_700).bytes_per_write_since(before), 400);
+        assert_eq!(progress(3, 900, 1_700).bytes_per_write_since(before), 400);
+        assert_eq!(progress(2, 0, 1_700).bytes_per_write_since(before), 0);
     }
 }

@@ -147,6 +147,23 @@ fn a_compaction_is_not_repeated_before_it_has_shown_its_effect() {
 }
 
 #[test]
+fn in_a_shortage_history_makes_room_for_the_copies_of_large_values() {
+    for (process, write_bytes, target) in
+        [(320, MIB, Some(64)), (320, 1_000, None), (300, MIB, None)]
+    {
+        let sample = Sample {
+            process_bytes: process * MIB,
+            store: store(MIB, 200 * MIB),
+            write_bytes,
+            is_settling: true,
+            ..Sample::default()
+        };
+        let compaction = decide(&sample, capacity(512 * MIB)).compaction;
+        assert_eq!(compaction.map(|it| it.target_bytes / MIB), target);
+    }
+}
+
+#[test]
 fn even_the_newest_history_goes_if_that_ends_the_alarm() {
     let process_bytes = percent(process_memory_limit(6 << 30), 91);
     let sample =
