@@ -23,6 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// call has to wait for long.
 const PATIENT_EVERY: usize = 20;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(20);
+/// As in etcd, the services for locks and elections give these errors no code.
+const OVERLOAD_TEXTS: [&str; 2] = ["etcdserver: too many requests", "context deadline exceeded"];
 /// A flag and a length precede each gRPC message.
 const FRAME_HEAD_BYTES: usize = 5;
 
@@ -239,6 +241,9 @@ impl Shared {
         match status.code() {
             Code::Ok => {}
             Code::ResourceExhausted | Code::Unavailable | Code::DeadlineExceeded => {
+                self.tally.shed.fetch_add(1, Relaxed);
+            }
+            Code::Unknown if OVERLOAD_TEXTS.contains(&status.message()) => {
                 self.tally.shed.fetch_add(1, Relaxed);
             }
             _ => self.note_mistake(step, status.message()),
