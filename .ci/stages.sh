@@ -342,6 +342,7 @@ stage_shipped_e2e() {
     needs nextest protoc etcd curl optimized
     fresh_seed
     SEED=$seed e2e "not $e2e_of_deployments"
+    HOLDFAST_DIFFERENTIAL_SEED=$seed nextest "$differential" --test semantics
 }
 
 stage release shipped-packages 60 blocks "the same as containers, with that program"
@@ -384,14 +385,11 @@ stage_slow() {
     SLOW=yes e2e "$(ignored_as slow: tests/e2e)"
 }
 
-stage release fresh-seeds 60 rust "new seeds for mutated input, the comparison with etcd, and ${FRESH_SEEDS:=100} for the simulation"
+stage release fresh-seeds 60 rust "new seeds for mutated input, and ${FRESH_SEEDS:=100} for the simulation"
 stage_fresh_seeds() {
     needs cc
     fresh_seed
     HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib
-    if has "the comparison with etcd" etcd optimized; then
-        HOLDFAST_DIFFERENTIAL_SEED=$seed cargo test --locked --test semantics -- --ignored random_operations
-    fi
     HOLDFAST_SIM_FIRST=$seed HOLDFAST_SIM_SEEDS=$FRESH_SEEDS simulate
 }
 
