@@ -27,7 +27,7 @@ program_hash() {
     {
         rustc --version
         git ls-files --stage -- '*Cargo.*' .cargo build.rs proto src clients/rust/src \
-            'deploy/build-*' tests/assertions.toml
+            'deploy/build-*' deploy/training-cluster.sh tests/assertions.toml
         declare -f build_asserting build_shipped
     } | sha256sum | cut -c 1-16
 }
