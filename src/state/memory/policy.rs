@@ -40,7 +40,7 @@ const KEPT_HISTORY_PERCENT: u64 = 3;
 /// While the engine writes a page, it has up to three copies of its 32 values. For large values that exceeds the spare
 /// memory, so writes must stop earlier.
 const ENGINE_VALUES: u64 = 96;
-/// Under ceaseless large writes, it needs that for the page that it writes, and for the two that a removal of history merges.
+/// Under ceaseless large writes, the peak of the process shows the copies of about this many pages.
 const ENGINE_PAGES: u64 = 3;
 /// A delete that needs less than this is never refused, because small deletes are the cure for a full member.
 pub const SMALL_DELETION_BYTES: u64 = 4 << 20;
