@@ -262,8 +262,8 @@ struct Session<'s, S> {
     /// Whether the last request was commit-only. The peer responds to those only to reject them, so a response
     /// may still arrive and the stream must not be reused.
     quiet: bool,
-    /// The last entry that the peer has. `None` until this session has sent entries.
-    peer_last: Option<u64>,
+    /// The last entry that the peer is known to have.
+    peer_last: u64,
     /// The longest wait for a response while requests are in flight, without the time for their bytes.
     deadline: Duration,
     /// When the last answer or receipt arrived, or when the oldest unanswered request was sent if that was later.
@@ -301,11 +301,6 @@ where
             if self.input.is_none() && self.in_flight.is_empty() {
                 return Ok(None);
             }
-            if self.peer_last.is_some_and(|last_index| {
-                self.network.log_retention.lacks_released_entries(last_index)
-            }) {
-                return Err(rpc_error(Status::aborted("the log is no longer kept for this peer")));
-            }
             let step = self.step().await;
             if let Step::Response(Ok(Some(frame))) = &step {
                 self.notices.on_answer(frame);
@@ -333,7 +328,7 @@ where
                         self.network.remote.decode(&frame, self.in_flight.pop_front())?;
                     if let Ok(last) = response {
                         let last = last.map_or(0, |last| last.index);
-                        self.peer_last = self.peer_last.map(|last_index| last_index.max(last));
+                        self.peer_last = self.peer_last.max(last);
                     }
                     return Ok(Some(response));
                 }
@@ -350,10 +345,20 @@ where
                     return Err(rpc_error(Status::unavailable("no answer within the deadline")));
                 }
                 Step::DeadlineCheck => {
+                    // Also without entries: openraft keeps the log for the next session, which waits for this one.
+                    self.check_retention()?;
                     self.next_check.as_mut().reset(Instant::now() + DEADLINE_CHECK_INTERVAL);
                 }
             }
         }
+    }
+
+    /// Fails if the peer needs entries that are to be purged, which openraft does only after the session.
+    fn check_retention(&self) -> Result<(), RPCError<Raft>> {
+        if self.network.log_retention.lacks_released_entries(self.peer_last) {
+            return Err(rpc_error(Status::aborted("the log is no longer kept for this peer")));
+        }
+        Ok(())
     }
 
     fn is_overdue(&self) -> bool {
@@ -393,12 +398,13 @@ where
     }
 
     async fn send(&mut self, request: AppendEntriesRequest<Raft>) -> Result<(), RPCError<Raft>> {
+        // Requests without entries continue during a state transfer. If they all failed, openraft would pause after it.
+        if !request.entries.is_empty() {
+            self.check_retention()?;
+        }
         let (frame, sent) = self.network.remote.encode(&request, self.in_flight.is_empty())?;
         self.quiet = self.has_sent && request.entries.is_empty();
         self.has_sent = true;
-        if !request.entries.is_empty() {
-            self.peer_last.get_or_insert(request.prev_log_id.map_or(0, |prev| prev.index));
-        }
         let frame = Frame { quiet: self.quiet, ..frame };
         // Fails if the peer has closed its side. The reason follows among the responses.
         let is_closed = self.link.requests.send(frame).await.is_err();
@@ -474,6 +480,7 @@ impl RaftNetworkV2<Raft> for Network {
                 let answer = with_deadline(option.hard_ttl(), answer.map(Ok)).await?;
                 return Ok(futures::stream::iter([answer]).boxed());
             }
+            let peer_last = first.prev_log_id.map_or(0, |prev| prev.index);
             let input = futures::stream::iter([first]).chain(input);
             let link = match self.appends.take() {
                 Some(link) if link.is_usable() => link,
@@ -486,7 +493,7 @@ impl RaftNetworkV2<Raft> for Network {
                 in_flight: VecDeque::new(),
                 has_sent: false,
                 quiet: false,
-                peer_last: None,
+                peer_last,
                 deadline,
                 last_progress_at: Instant::now(),
                 next_check: Box::pin(tokio::time::sleep(DEADLINE_CHECK_INTERVAL)),

@@ -75,8 +75,8 @@ pub struct Sizes {
     pub log_segment_bytes: u64,
     /// Log segments kept before the newest one, even if they have few entries.
     pub log_segments_kept: u64,
-    /// The maximum log size to retain for lagging members. The log can overshoot it for the 1 to 2 s that it
-    /// takes to drop an unresponsive member's connection and purge, but stays below 1 GiB.
+    /// The maximum log size to retain for lagging members. The log can overshoot it for the few seconds that it
+    /// takes to drop an unresponsive member's connection and purge. The default leaves room for that below 1 GiB.
     pub max_retained_log_bytes: u64,
     /// The time between two purges of the log.
     pub purge_interval: Duration,

@@ -191,10 +191,23 @@ async fn a_stream_ends_once_the_log_is_no_longer_kept_for_its_peer() {
     let error = responses.next().await.expect("an answer").expect_err("it needs entry 5");
     assert!(matches!(error, RPCError::Network(_)), "tried again at once: {error}");
     drop(responses);
-    let answers = session(&mut network, vec![request(4, &[])]).await;
-    assert_eq!(answers, [Some(log_id(4))], "a heartbeat needs no entries");
     let answers = session(&mut network, vec![request(9, &[10]), request(10, &[11])]).await;
     assert_eq!(answers.len(), 2, "the peer already has the purged entries");
+}
+
+#[tokio::test]
+async fn an_unanswered_commit_index_does_not_delay_the_purge_of_the_log() {
+    for prev_log_id in [None, Some(log_id(4))] {
+        let follower = Follower { is_silent: true, ..Follower::default() };
+        let mut network = network(&follower).await;
+        let retention = network.log_retention.clone();
+        let request = AppendEntriesRequest { prev_log_id, ..request(4, &[]) };
+        let sent = network.append_entries(request, RPCOption::new(Duration::from_secs(60)));
+        let release = follower.has_received(1).map(|()| retention.release(9));
+        let (answer, ()) = tokio::join!(sent, release);
+        let error = answer.expect_err("there is no answer");
+        assert!(error.to_string().contains("no longer kept"), "{error}");
+    }
 }
 
 #[tokio::test]
