@@ -21,7 +21,9 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
     let follower = &cluster.second;
     let node = &cluster.member.node;
     let last = node.applied_index();
-    follower.script.send_modify(|script| (script.entries_up_to, script.heartbeats) = (last, false));
+    follower
+        .script
+        .send_modify(|script| (script.entries_up_to, script.heartbeats_up_to) = (last, 0));
     let put = |key: &'static str| {
         let node = node.clone();
         let value = Some(key.into());
@@ -47,13 +49,41 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
     assert!(!read.is_finished(), "a majority follows another leader");
 
     let newer = Vote::new(node.role().term + 1, 7);
-    follower.script.send_modify(|script| (script.heartbeats, script.follows) = (true, Some(newer)));
+    follower.script.send_modify(|script| {
+        (script.heartbeats_up_to, script.follows) = (usize::MAX, Some(newer))
+    });
     let me = node.identity().member_id;
     let mut role = node.watch_role();
     within("its end", role.wait_for(|role| role.leader != Some(me))).await.unwrap();
     cluster.settle().await;
     assert!(!read.is_finished());
     read.abort();
+    cluster.member.stop().await;
+}
+
+/// openraft takes the late answer to one heartbeat for that to the next. The follower may have voted between them.
+#[tokio::test]
+#[ignore = "real clock"]
+async fn the_late_answer_to_a_heartbeat_does_not_confirm_a_later_read() {
+    // With a longer timeout, the leader would replace the stream before it sends the next heartbeat.
+    let cluster = ScriptedCluster::with_election_timeout(Duration::from_secs(8)).await;
+    let follower = &cluster.second;
+    let answer_and_await_next = async |count: usize| {
+        let before = follower.received.borrow().heartbeats;
+        follower.script.send_modify(|script| script.heartbeats_up_to = count);
+        follower.wait_for("a heartbeat", |received| received.heartbeats > before).await;
+    };
+    answer_and_await_next(0).await;
+    let before_read = follower.received.borrow().heartbeats;
+    let node = cluster.member.node.clone();
+    let read = tokio::spawn(async move { node.read_barrier().await });
+    answer_and_await_next(0).await;
+    answer_and_await_next(before_read).await;
+    cluster.settle().await;
+    assert!(!read.is_finished(), "no heartbeat since its start is answered");
+
+    follower.script.send_modify(|script| script.heartbeats_up_to = usize::MAX);
+    within("the read", read).await.unwrap().unwrap();
     cluster.member.stop().await;
 }
 
@@ -66,7 +96,7 @@ async fn a_follower_confirms_its_own_read_only_as_a_voter_of_the_same_term() {
     cluster
         .second
         .script
-        .send_modify(|script| (script.entries_up_to, script.heartbeats) = (last, false));
+        .send_modify(|script| (script.entries_up_to, script.heartbeats_up_to) = (last, 0));
     let mut members = node.members().into_iter().map(|member| member.id);
     let voter = members.find(|id| *id != node.identity().member_id).unwrap();
     let unconfirmed = [(voter, 0), (voter, term + 1), (MemberId(7), term)].map(|(member, term)| {

@@ -22,7 +22,8 @@ use holdfast_rpc::pb::peer::{Frame, membership_server, raft_server};
 pub struct Script {
     /// Entries after this one are not answered yet.
     pub entries_up_to: u64,
-    pub heartbeats: bool,
+    /// The same for heartbeats, which count from one.
+    pub heartbeats_up_to: usize,
     pub pings: bool,
     /// The follower has voted for another leader.
     pub follows: Option<Vote>,
@@ -32,6 +33,7 @@ pub struct Script {
 #[derive(Default)]
 pub struct Received {
     pub last_entry: u64,
+    pub heartbeats: usize,
     /// Messages that contained only a commit index.
     pub lone_commits: usize,
     pub pings: usize,
@@ -46,8 +48,12 @@ pub struct Follower {
 
 impl Follower {
     fn new() -> Follower {
-        let script =
-            Script { entries_up_to: u64::MAX, heartbeats: true, pings: true, follows: None };
+        let script = Script {
+            entries_up_to: u64::MAX,
+            heartbeats_up_to: usize::MAX,
+            pings: true,
+            follows: None,
+        };
         Follower { script: Arc::new(watch::Sender::new(script)), received: Arc::default() }
     }
 
@@ -56,13 +62,17 @@ impl Follower {
         within(what, received.wait_for(|received| done(received))).await.unwrap();
     }
 
-    /// Waits until the script allows the answer.
-    async fn answer(self, asked: AppendEntriesRequest<Raft>) -> StreamAppendResult<Raft> {
+    /// Waits until the script allows the answer. So many `heartbeats` had arrived with the request.
+    async fn answer(
+        self,
+        asked: AppendEntriesRequest<Raft>,
+        heartbeats: usize,
+    ) -> StreamAppendResult<Raft> {
         let last = asked.entries.last().map(|entry| entry.log_id);
         let mut script = self.script.subscribe();
         let may = |script: &Script| match last {
             Some(last) => last.index <= script.entries_up_to,
-            None => script.heartbeats,
+            None => heartbeats <= script.heartbeats_up_to,
         };
         let script = *script.wait_for(may).await.unwrap();
         match script.follows {
@@ -89,15 +99,17 @@ impl raft_server::Raft for Follower {
             let asked = AppendEntriesRequest::from(asked);
             follower.received.send_modify(|received| {
                 received.lone_commits += usize::from(frame.quiet);
+                received.heartbeats += usize::from(!frame.quiet && asked.entries.is_empty());
                 let last = asked.entries.last().map_or(0, |entry| entry.log_id.index);
                 received.last_entry = received.last_entry.max(last);
             });
+            let heartbeats = follower.received.borrow().heartbeats;
             let follower = follower.clone();
             async move {
                 if frame.quiet {
                     return None;
                 }
-                let answer = wire::AppendResponse::from(follower.answer(asked).await);
+                let answer = wire::AppendResponse::from(follower.answer(asked, heartbeats).await);
                 Some(frame::encode(&answer))
             }
         });
@@ -173,6 +185,11 @@ pub struct ScriptedCluster {
 
 impl ScriptedCluster {
     pub async fn new() -> ScriptedCluster {
+        // Long enough that openraft does not time out on a busy machine.
+        ScriptedCluster::with_election_timeout(Duration::from_secs(30)).await
+    }
+
+    pub async fn with_election_timeout(timeout: Duration) -> ScriptedCluster {
         let (second, third) = (Follower::new(), Follower::new());
         let mut urls = vec!["http://127.0.0.1:1".to_owned()];
         let mut servers = JoinSet::new();
@@ -192,8 +209,7 @@ impl ScriptedCluster {
             format!("--data-dir={}", data.path().join("data").display()),
             format!("--initial-advertise-peer-urls={}", urls[0]),
             format!("--initial-cluster={}", initial.collect::<Vec<_>>().join(",")),
-            // Long enough that openraft does not time out on a busy machine.
-            "--election-timeout=30000".to_owned(),
+            format!("--election-timeout={}", timeout.as_millis()),
         ];
         let config = Program::try_parse_from(arguments).unwrap().server.check_with([], 2).unwrap();
         let (member, _faults) = bootstrap::start(&settings(&config), platform()).await.unwrap();
