@@ -391,9 +391,19 @@ impl Run {
             Fault::NarrowLink { .. } => 1,
             _ => 0,
         };
+        // Through the member behind a narrow link, a client could write only what that link carries.
+        let entrance = match injected.fault {
+            Fault::NarrowLink { member, .. } => Some((member + 1) % self.cluster.members()),
+            _ => None,
+        };
         for _ in 0..bulk_clients {
             let (name, until) = (format!("bulk{}", self.clients), elapsed + injected.duration);
-            self.spawn_client(sim, &name, move |client| workloads::bulk(client, until));
+            self.spawn_client(sim, &name, move |mut client| {
+                if let Some(member) = entrance {
+                    client.switch_to(member);
+                }
+                workloads::bulk(client, until)
+            });
         }
         injected.begin(sim, &self.cluster);
         self.advance(sim, injected.duration)?;
