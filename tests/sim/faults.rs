@@ -11,7 +11,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use turmoil::Sim;
 
 use crate::cluster::{Cluster, LATENCY, MIN_LATENCY};
-use crate::{member, throttle};
+use crate::{member, retransmission, throttle};
 
 const MIN_DURATION: Duration = Duration::from_millis(100);
 const MAX_DURATION: Duration = Duration::from_millis(5_000);
@@ -392,6 +392,7 @@ impl TimedFault {
             }
             Fault::IsolateClient(client) => {
                 (0..cluster.members()).for_each(|it| sim.repair(*client, member::address(it)));
+                retransmission::note_repair(*client);
             }
             Fault::KillClient(client) => sim.bounce(*client),
             // The delay ends by itself, and the clock keeps its offset.

@@ -36,6 +36,7 @@ mod founders;
 mod handshakes;
 mod member;
 mod record;
+mod retransmission;
 mod throttle;
 mod timeline;
 mod workloads;

@@ -21,6 +21,7 @@ use crate::client::{Client, done};
 use crate::determinism;
 use crate::member::{self, PASSWORD_PORT};
 use crate::record::Record;
+use crate::retransmission;
 
 const PROCESSES: usize = 3;
 /// The other clients hold their lock for seconds, so most requests go to other names.
@@ -64,7 +65,7 @@ pub(super) fn config(process: usize, members: usize) -> Config {
         // A random order would not be in the seed.
         .listed_order(true)
         .owner(format!("program{process}"))
-        .connector(member::connect)
+        .connector(retransmission::connect)
         .clock(now)
         .runtime(tokio::runtime::Handle::current())
 }
