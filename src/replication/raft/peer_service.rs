@@ -106,11 +106,17 @@ pub struct AppendAdmission {
 }
 
 impl AppendAdmission {
-    /// Accepts an append with `bytes` of entries, or refuses it.
-    fn accept(&self, bytes: usize) -> Result<(), Status> {
+    /// A full disk refuses entries. It refuses votes too, or it would elect leaders that can commit nothing.
+    fn check_space(&self) -> Result<(), Status> {
         if !(self.has_disk_space)() {
             return Err(Status::resource_exhausted(DISK_FULL));
         }
+        Ok(())
+    }
+
+    /// Accepts an append with `bytes` of entries, or refuses it.
+    fn accept(&self, bytes: usize) -> Result<(), Status> {
+        self.check_space()?;
         if !(self.is_stalled)() {
             self.accepted_bytes.store(0, Ordering::Relaxed);
         } else if self.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed)
@@ -369,6 +375,7 @@ impl raft_server::Raft for PeerService {
 
     async fn vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
+        self.admission.check_space()?;
         let request: wire::VoteRequest = frame::decode(request.get_ref())?;
         let mut request = VoteRequest::<Raft>::from(request);
         if request.leadership_transfer_from.is_some() {
@@ -382,6 +389,7 @@ impl raft_server::Raft for PeerService {
 
     async fn pre_vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
+        self.admission.check_space()?;
         let request: wire::VoteRequest = frame::decode(request.get_ref())?;
         let request = VoteRequest::<Raft>::from(request);
         // The candidate of a fast failover has the result of the last election: its winner is dead.

@@ -1,8 +1,10 @@
 //! Protects the member from its disk.
 //!
 //! - [`space`]: refuses writes before the disk is full;
-//! - [`stall`]: a disk that hangs.
+//! - [`stall`]: a disk that hangs;
+//! - [`followers`]: a leader whose quorum includes a full disk.
 
+mod followers;
 pub(super) mod space;
 pub(super) mod stall;
 

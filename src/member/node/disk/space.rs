@@ -6,6 +6,7 @@
 //! writes       accepted        | refused, except deletes         | the same
 //! leadership   kept            | moved to a member with room     | the same
 //! replication  accepted        | accepted                        | refused, so not confirmed
+//! votes        given           | given                           | refused
 //! reads        answered        | answered                        | answered
 //! ```
 //!
@@ -13,7 +14,7 @@
 //! used after one, and the member would have to stop. When there is room again, the member continues by
 //! itself. The free space is checked per member, independently of the cluster's quota.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const AMPLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const AMPLE_BYTES: u64 = 4 << 30;
 /// How often a leader that is low on disk space tries to hand over leadership.
-const HAND_OVER_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const HAND_OVER_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for a peer to report whether it has enough disk space.
 const SPACE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -183,10 +184,11 @@ impl DiskGuard {
         let attempts = async {
             while disk.wait_for(|state| state.room < DiskSpace::Enough).await.is_ok() {
                 if self.replica.role().leader == Some(me) {
-                    let eligible = self.voters_with_disk_space().await;
+                    let mut eligible = self.ask_for_disk_space().await;
+                    eligible.retain(|_, has_space| *has_space);
                     if !eligible.is_empty() {
                         tracing::warn!(target: CHANGE, "moving leadership to a member whose disk has room");
-                        self.leadership.hand_over_among(|id| eligible.contains(&id)).await;
+                        self.leadership.hand_over_among(|id| eligible.contains_key(&id)).await;
                     }
                 }
                 tokio::time::sleep(HAND_OVER_INTERVAL).await;
@@ -194,12 +196,13 @@ impl DiskGuard {
         };
         tokio::select! {
             () = attempts => {}
+            () = self.resign_for_full_followers() => {}
             () = until_true(&mut stopping) => {}
         }
     }
 
-    /// The other voters that are reachable and have enough disk space.
-    async fn voters_with_disk_space(&self) -> BTreeSet<u64> {
+    /// Whether each other voter that is reachable has enough disk space.
+    pub(super) async fn ask_for_disk_space(&self) -> BTreeMap<u64, bool> {
         let requests = self.replica.other_voters().into_iter().map(|(id, node)| async move {
             let mut client = self.replica.links.peer(id, &node).ok()?.forward();
             let encoded = holdfast_replication::raft::frame::encode(&()).ok()?;
@@ -207,7 +210,7 @@ impl DiskGuard {
             let has_space =
                 holdfast_replication::raft::frame::decode::<bool>(response.ok()?.ok()?.get_ref())
                     .ok()?;
-            has_space.then_some(id)
+            Some((id, has_space))
         });
         futures::future::join_all(requests).await.into_iter().flatten().collect()
     }

@@ -20,7 +20,7 @@ pub(super) mod transfer;
 pub(super) mod wall_clock;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
 
 use self::reluctance::Reluctance;
 use crate::node::membership::contacts::{Contacts, Pinger};
@@ -39,7 +39,7 @@ pub(super) struct Leadership {
     /// Locked while the membership is changed or a transfer begins, so that there is one at a time.
     change_lock: tokio::sync::Mutex<()>,
     /// Whether this member leads, but its entries have been waiting for long and none is committed.
-    commits_nothing: AtomicBool,
+    commits_nothing: tokio::sync::watch::Sender<bool>,
     /// The last term in which this member has begun a transfer, which ends its heartbeats.
     transferred_term: AtomicU64,
 }

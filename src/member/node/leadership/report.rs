@@ -1,7 +1,6 @@
 //! Logs who leads, when the quorum is lost and regained, and when the leader commits nothing.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -74,15 +73,21 @@ impl Leadership {
 
     /// Whether this member leads a quorum, but has committed none of its waiting entries for so long that calls time out.
     pub fn commits_nothing(&self) -> bool {
-        self.commits_nothing.load(Ordering::Relaxed)
+        *self.commits_nothing.borrow()
+    }
+
+    pub(in crate::node) async fn until_nothing_commits(&self) {
+        until_true(&mut self.commits_nothing.subscribe()).await;
     }
 
     /// Updates [`Leadership::commits_nothing`], and logs its changes.
     pub(super) fn report_commits(&self, stall: &mut CommitStall, leads_quorum: bool) {
-        let state = &self.commits_nothing;
+        let change_to =
+            |new| self.commits_nothing.send_if_modified(|it| std::mem::replace(it, new) != new);
         if !leads_quorum {
             *stall = CommitStall::default();
-            return state.store(false, Ordering::Relaxed);
+            change_to(false);
+            return;
         }
         let (committed, last_index) = {
             let metrics = self.replica.raft.metrics();
@@ -94,8 +99,8 @@ impl Leadership {
         };
         let waited = stall.observe(committed, last_index, self.replica.clock.monotonic());
         let is_stalled = waited >= self.replica.limits.call_timeout;
-        match (state.swap(is_stalled, Ordering::Relaxed), is_stalled) {
-            (false, true) => tracing::error!(
+        match (change_to(is_stalled), is_stalled) {
+            (true, true) => tracing::error!(
                 target: CHANGE,
                 waited_s = waited.as_secs(),
                 "this member leads, but commits nothing: a majority answers and does not store its entries; unless a \

@@ -65,7 +65,12 @@ impl Leadership {
             target: CHANGE,
             "no majority has answered for an election timeout, so this member gives up its leadership"
         );
-        quorum.resign(term);
-        self.begin_transfer(me).await
+        self.resign(term).await
+    }
+
+    /// Call this on the leader of `term`.
+    pub(in crate::node) async fn resign(&self, term: u64) -> Result<(), Failure> {
+        self.confirmations.quorum.resign(term);
+        self.begin_transfer(self.replica.identity.member_id.0).await
     }
 }
