@@ -5,7 +5,6 @@
 //! What one query returns belongs to one state of the machine.
 
 use crate::node::{Failure, Node};
-use holdfast_replication::fair::{self, Resource};
 use holdfast_state::machine::{
     Alarm, Candidacy, ForcedRelease, HashKv, Machine, PastJob, PastPlace, QueueKey, Record,
     ReleaseRequest, RequestState, RequestSummary, View, Want,
@@ -74,9 +73,8 @@ impl Node {
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Failure> {
         let (view, version) = (self.view(), self.cluster_version());
         // Runs on a blocking thread, because it reads the whole store.
-        let hashed =
-            fair::on_thread(Resource::Reading, move || view.hash_kv(revision, version)).await;
-        Ok(hashed.map_err(|_| Failure::Stopping)??)
+        let hashed = self.in_background(move || view.hash_kv(revision, version)).await?;
+        Ok(hashed?)
     }
 
     pub fn has_lease(&self, id: LeaseId) -> bool {
