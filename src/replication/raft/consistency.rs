@@ -34,6 +34,8 @@ const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A vote waits for the sync in progress, and for two of its own.
 pub(super) const SYNCS_PER_VOTE: u32 = 3;
+/// After a split vote, the favourite waits for its voters' syncs, then for their pause, and then saves its next vote.
+const FAVOURITE_SYNCS: u32 = 3 * SYNCS_PER_VOTE;
 
 const DATA_LOST: &str = "this member has lost data that it had stored";
 const CONTRADICTION: &str = "the leader's log contradicts entries that this member has committed";
@@ -65,12 +67,14 @@ pub struct ConsistencyCheck {
     /// The term of the leader whose log conflicts with this member's, and when the conflict was first seen.
     contradicted: Mutex<Option<(u64, Instant)>>,
     fault: watch::Sender<Option<String>>,
+    /// The highest term and candidate that the answers of voters have named.
+    favourite: Mutex<(u64, u64)>,
 }
 
 impl ConsistencyCheck {
     pub fn new(me: MemberId, log: LogStore) -> ConsistencyCheck {
         let (contradicted, fault) = (Mutex::default(), watch::Sender::new(None));
-        ConsistencyCheck { me: me.0, log, contradicted, fault }
+        ConsistencyCheck { me: me.0, log, contradicted, fault, favourite: Mutex::default() }
     }
 
     /// Becomes `Some`, with the reason, when this member must stop.
@@ -101,6 +105,26 @@ impl ConsistencyCheck {
             pause += SYNCS_PER_VOTE * self.log.work().latency();
         }
         self.log.vote_age().is_some_and(|age| age < pause)
+    }
+
+    /// Notes for whom another member has voted.
+    pub(super) fn record_candidate(&self, vote: &Vote) {
+        let mut favourite = self.favourite.lock().unwrap_or_else(PoisonError::into_inner);
+        *favourite = (*favourite).max((vote.leader_id.term, vote.leader_id.voted_for));
+    }
+
+    /// Whether this member leaves the next attempt after an undecided election to the candidate with the highest id.
+    ///
+    /// Raft's random timers separate candidates only if a vote is saved faster than they differ. On slower disks, the
+    /// same two would split every vote.
+    pub(super) fn yields_to_favourite(&self) -> bool {
+        let Ok(Some(vote)) = self.log.latest_vote() else { return false };
+        let favourite = *self.favourite.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, candidate) = favourite.max((vote.leader_id.term, vote.leader_id.voted_for));
+        let pause = FAVOURITE_SYNCS * self.log.work().latency();
+        !vote.committed
+            && candidate != self.me
+            && self.log.vote_age().is_some_and(|age| age < pause)
     }
 
     /// Whether this member's log has the entry `id`.
@@ -236,6 +260,26 @@ mod tests {
             assert!((3 * SYNC..4 * SYNC).contains(&undecided), "{undecided:?}");
             let decided = pause_after(Vote::new_committed(term, candidate)).await;
             assert!(decided < LEAST_TIMEOUT, "{decided:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_split_vote_the_highest_candidate_stands_first() {
+        const SYNC: Duration = Duration::from_millis(800);
+        let check = check().await;
+        check.log.work().record_latency(SYNC);
+        check.log.clone().save_vote(&Vote::new(4, 1)).await.expect("a vote");
+        for (seen, yields) in
+            [(Vote::new(3, 2), false), (Vote::new(4, 0), false), (Vote::new(4, 2), true)]
+        {
+            check.record_candidate(&seen);
+            assert_eq!(check.yields_to_favourite(), yields, "{seen}");
+        }
+        tokio::time::sleep(FAVOURITE_SYNCS * SYNC).await;
+        assert!(!check.yields_to_favourite(), "the favourite may be gone");
+        for (own, yields) in [(Vote::new(5, 0), true), (Vote::new_committed(5, 0), false)] {
+            check.log.clone().save_vote(&own).await.expect("a vote");
+            assert_eq!(check.yields_to_favourite(), yields, "{own}");
         }
     }
 

@@ -194,6 +194,7 @@ impl Remote {
         response: VoteResponse<Raft>,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         self.consistency.check_vote(&response.vote).map_err(rpc_error)?;
+        self.consistency.record_candidate(&response.vote);
         Ok(response)
     }
 
@@ -537,7 +538,10 @@ impl RaftNetworkV2<Raft> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         // openraft passes its least election timeout, and tries again after a random one.
-        if self.remote.consistency.awaits_election_result(option.hard_ttl()) {
+        let consistency = &self.remote.consistency;
+        if consistency.awaits_election_result(option.hard_ttl())
+            || consistency.yields_to_favourite()
+        {
             return Err(rpc_error(Status::unavailable("the previous election is not decided yet")));
         }
         let mut client = self.remote.peer()?.raft();
