@@ -42,6 +42,12 @@ impl CheckQuorum {
         self.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&member);
     }
 
+    /// Whether a member is receiving the state, and has answered lately.
+    pub fn has_transfer(&self) -> bool {
+        let transfers = self.transfers.lock().unwrap_or_else(PoisonError::into_inner);
+        transfers.values().any(|answered_at| answered_at.elapsed() < TRANSFER_GAP)
+    }
+
     /// Whether a majority of `voters`, counting `me`, has answered since this last returned true.
     pub fn check(&self, me: u64, voters: &[BTreeSet<u64>]) -> bool {
         let mut answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
@@ -69,6 +75,18 @@ impl CheckQuorum {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_counts_until_it_ends_or_falls_silent() {
+        let quorum = CheckQuorum::default();
+        quorum.record_transfer_answer(2);
+        assert!(quorum.has_transfer());
+        tokio::time::sleep(TRANSFER_GAP).await;
+        assert!(!quorum.has_transfer());
+        quorum.record_transfer_answer(2);
+        quorum.end_transfer(2);
+        assert!(!quorum.has_transfer());
+    }
 
     #[test]
     fn answers_of_voters_add_up_and_count_once() {

@@ -16,7 +16,9 @@ impl DiskGuard {
             let has_space = Vec::from_iter(self.ask_for_disk_space().await.into_values());
             let is_unchanged =
                 self.leadership.commits_nothing() && self.replica.role().term == term;
-            if is_unchanged && may_block_others(self.replica.other_voters().len(), &has_space) {
+            // A receiver whose disk is only low also reports no space, and each election would restart its transfer.
+            let is_stuck = is_unchanged && !self.leadership.is_sending_state();
+            if is_stuck && may_block_others(self.replica.other_voters().len(), &has_space) {
                 tracing::warn!(
                     target: CHANGE,
                     "no majority with room on its disks answers, so this member gives up its leadership"
