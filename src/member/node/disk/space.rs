@@ -177,6 +177,7 @@ fn report(state: DiskState) {
 
 impl DiskGuard {
     /// Hands over leadership to a voter with enough disk space whenever this member leads and is low on space.
+    /// Also watches the disks of its [followers](super::followers).
     pub(in crate::node) async fn run_disk_space_check(self: Arc<Self>) {
         let mut disk = self.replica.disk.subscribe();
         let mut stopping = self.replica.stopping();
