@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::election_pacing::ElectionPacing;
 use super::fatal::entry_text;
 use super::log_store::LogStore;
 use super::types::{LogId, Raft, Vote};
@@ -31,11 +32,6 @@ use holdfast_state::vfs::REPLACE_MEMBER;
 
 /// Longer than the other members need to elect another leader.
 const CONTRADICTION_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A vote waits for the sync in progress, and for two of its own.
-pub(super) const SYNCS_PER_VOTE: u32 = 3;
-/// After a split vote, the favourite waits for its voters' syncs, then for their pause, and then saves its next vote.
-const FAVOURITE_SYNCS: u32 = 3 * SYNCS_PER_VOTE;
 
 const DATA_LOST: &str = "this member has lost data that it had stored";
 const CONTRADICTION: &str = "the leader's log contradicts entries that this member has committed";
@@ -67,14 +63,15 @@ pub struct ConsistencyCheck {
     /// The term of the leader whose log conflicts with this member's, and when the conflict was first seen.
     contradicted: Mutex<Option<(u64, Instant)>>,
     fault: watch::Sender<Option<String>>,
-    /// The highest term and candidate that the answers of voters have named.
-    favourite: Mutex<(u64, u64)>,
+    /// Both directions of the network need it, and they already share this type.
+    pub(super) pacing: ElectionPacing,
 }
 
 impl ConsistencyCheck {
     pub fn new(me: MemberId, log: LogStore) -> ConsistencyCheck {
         let (contradicted, fault) = (Mutex::default(), watch::Sender::new(None));
-        ConsistencyCheck { me: me.0, log, contradicted, fault, favourite: Mutex::default() }
+        let pacing = ElectionPacing::new(me, log.clone());
+        ConsistencyCheck { me: me.0, log, contradicted, fault, pacing }
     }
 
     /// Becomes `Some`, with the reason, when this member must stop.
@@ -88,43 +85,6 @@ impl ConsistencyCheck {
     /// The log receives each vote before it is granted.
     pub fn follows(&self, leader: &Vote) -> bool {
         self.log.latest_vote().is_ok_and(|latest| latest.as_ref() == Some(leader))
-    }
-
-    /// Whether the result of the election in which this member has just voted may be on its way. The member then neither
-    /// requests nor grants a pre-vote.
-    ///
-    /// openraft starts its election timer before it saves a vote. On a slow disk the timer has expired when the vote is
-    /// sent, and each election would end the previous one. `least_timeout` is the shortest time of that timer. Half of it
-    /// lets a message arrive, and does not delay the next attempt after a split vote on fast disks.
-    ///
-    /// An undecided election also waits for the syncs of the other voters, for which this member's disk is the estimate.
-    /// Otherwise two candidates would grant each other's pre-votes, and so abandon every election before its result.
-    pub(super) fn awaits_election_result(&self, least_timeout: Duration) -> bool {
-        let mut pause = least_timeout / 2;
-        if self.log.latest_vote().is_ok_and(|vote| vote.is_some_and(|vote| !vote.committed)) {
-            pause += SYNCS_PER_VOTE * self.log.work().latency();
-        }
-        self.log.vote_age().is_some_and(|age| age < pause)
-    }
-
-    /// Notes for whom another member has voted.
-    pub(super) fn record_candidate(&self, vote: &Vote) {
-        let mut favourite = self.favourite.lock().unwrap_or_else(PoisonError::into_inner);
-        *favourite = (*favourite).max((vote.leader_id.term, vote.leader_id.voted_for));
-    }
-
-    /// Whether this member leaves the next attempt after an undecided election to the candidate with the highest id.
-    ///
-    /// Raft's random timers separate candidates only if a vote is saved faster than they differ. On slower disks, the
-    /// same two would split every vote.
-    pub(super) fn yields_to_favourite(&self) -> bool {
-        let Ok(Some(vote)) = self.log.latest_vote() else { return false };
-        let favourite = *self.favourite.lock().unwrap_or_else(PoisonError::into_inner);
-        let (_, candidate) = favourite.max((vote.leader_id.term, vote.leader_id.voted_for));
-        let pause = FAVOURITE_SYNCS * self.log.work().latency();
-        !vote.committed
-            && candidate != self.me
-            && self.log.vote_age().is_some_and(|age| age < pause)
     }
 
     /// Whether this member's log has the entry `id`.
@@ -239,48 +199,6 @@ mod tests {
         let vote = Vote::new(5, 3);
         let _in_flight = log.save_vote(&vote).now_or_never();
         assert!(!check.follows(&leader));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn pre_votes_pause_until_the_other_voters_can_have_saved_their_votes() {
-        const SYNC: Duration = Duration::from_millis(1_500);
-        const LEAST_TIMEOUT: Duration = Duration::from_millis(300);
-        let check = check().await;
-        check.log.work().record_latency(SYNC);
-        let pause_after = async |vote| {
-            check.log.clone().save_vote(&vote).await.expect("a vote");
-            let saved_at = Instant::now();
-            while check.awaits_election_result(LEAST_TIMEOUT) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-            saved_at.elapsed()
-        };
-        for (term, candidate) in [(4, 1), (5, 2)] {
-            let undecided = pause_after(Vote::new(term, candidate)).await;
-            assert!((3 * SYNC..4 * SYNC).contains(&undecided), "{undecided:?}");
-            let decided = pause_after(Vote::new_committed(term, candidate)).await;
-            assert!(decided < LEAST_TIMEOUT, "{decided:?}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn after_a_split_vote_the_highest_candidate_stands_first() {
-        const SYNC: Duration = Duration::from_millis(800);
-        let check = check().await;
-        check.log.work().record_latency(SYNC);
-        check.log.clone().save_vote(&Vote::new(4, 1)).await.expect("a vote");
-        for (seen, yields) in
-            [(Vote::new(3, 2), false), (Vote::new(4, 0), false), (Vote::new(4, 2), true)]
-        {
-            check.record_candidate(&seen);
-            assert_eq!(check.yields_to_favourite(), yields, "{seen}");
-        }
-        tokio::time::sleep(FAVOURITE_SYNCS * SYNC).await;
-        assert!(!check.yields_to_favourite(), "the favourite may be gone");
-        for (own, yields) in [(Vote::new(5, 0), true), (Vote::new_committed(5, 0), false)] {
-            check.log.clone().save_vote(&own).await.expect("a vote");
-            assert_eq!(check.yields_to_favourite(), yields, "{own}");
-        }
     }
 
     #[tokio::test]

@@ -15,6 +15,7 @@
 //! | [`confirmations`] | proof of leadership for linearizable reads |
 //! | [`check_quorum`] | whether a majority still answers the leader |
 //! | [`failover`] | detection of a dead leader before any election timeout |
+//! | [`election_pacing`] | pauses between elections on slow disks |
 //! | [`consistency`] | checks messages against this member's own log |
 //! | [`incarnation`] | keeps clusters apart that were started with the same flags |
 
@@ -23,6 +24,7 @@ pub mod apply_times;
 mod check_quorum;
 pub mod confirmations;
 pub mod consistency;
+mod election_pacing;
 pub mod failover;
 pub mod fatal;
 pub mod frame;

@@ -34,7 +34,8 @@ use tonic::{Code, Status, Streaming};
 
 use self::heartbeats::Heartbeats;
 use super::confirmations::{Confirmations, RequestNumber};
-use super::consistency::{ConsistencyCheck, SYNCS_PER_VOTE, check_request};
+use super::consistency::{ConsistencyCheck, check_request};
+use super::election_pacing::SYNCS_PER_VOTE;
 use super::frame;
 use super::links::{Links, Peer};
 use super::log_retention::LogRetention;
@@ -194,7 +195,7 @@ impl Remote {
         response: VoteResponse<Raft>,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         self.consistency.check_vote(&response.vote).map_err(rpc_error)?;
-        self.consistency.record_candidate(&response.vote);
+        self.consistency.pacing.record_candidate(&response.vote);
         Ok(response)
     }
 
@@ -538,10 +539,8 @@ impl RaftNetworkV2<Raft> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<Raft>, RPCError<Raft>> {
         // openraft passes its least election timeout, and tries again after a random one.
-        let consistency = &self.remote.consistency;
-        if consistency.awaits_election_result(option.hard_ttl())
-            || consistency.yields_to_favourite()
-        {
+        let pacing = &self.remote.consistency.pacing;
+        if pacing.awaits_election_result(option.hard_ttl()) || pacing.yields_to_favourite() {
             return Err(rpc_error(Status::unavailable("the previous election is not decided yet")));
         }
         let mut client = self.remote.peer()?.raft();

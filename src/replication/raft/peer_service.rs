@@ -397,7 +397,7 @@ impl raft_server::Raft for PeerService {
         let mut response = self.failover.on_pre_vote(request).await?;
         // Checked last, because openraft answers only after it has saved a vote.
         let least_timeout = Duration::from_millis(self.raft.config().election_timeout_min);
-        if is_by_timer && self.consistency.awaits_election_result(least_timeout) {
+        if is_by_timer && self.consistency.pacing.awaits_election_result(least_timeout) {
             response.vote_granted = false;
         }
         frame::encode(&wire::VoteResponse::from(response)).map(Response::new)
