@@ -223,6 +223,8 @@ where
                         let started_at = Instant::now();
                         self.handle_request(request.map_err(status::from_stream_error)?);
                         self.sending = (!self.responses.is_empty()).then_some((ResponseKind::Control, started_at));
+                        // The transport returns thousands of buffered requests without a pause.
+                        tokio::task::consume_budget().await;
                     }
                     None => self.requests = None,
                 },

@@ -324,9 +324,7 @@ impl Locks for LocksService {
             };
             let done = match open {
                 Ok(open) => {
-                    let from_client = requests
-                        .filter_map(|request| async move { client_message(request) })
-                        .boxed();
+                    let from_client = requests.filter_map(client_message).boxed();
                     hold::run(queues, open, from_client, to_client)
                         .await
                         .map_err(status::from_enter_failure)
@@ -604,7 +602,9 @@ async fn read_open(
 
 /// Converts a later message into a request. Ignores unknown messages. Also ignores errors of the stream,
 /// because the response side reports them.
-fn client_message(request: Result<pb::HoldRequest, Status>) -> Option<FromClient> {
+async fn client_message(request: Result<pb::HoldRequest, Status>) -> Option<FromClient> {
+    // The transport returns thousands of buffered messages without a pause.
+    tokio::task::consume_budget().await;
     match request.ok()?.request? {
         HoldMessage::Ping(ping) => Some(FromClient::Ping(ping.id)),
         HoldMessage::Release(_) => Some(FromClient::Release),

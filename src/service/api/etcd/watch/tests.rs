@@ -407,3 +407,21 @@ async fn only_a_watch_that_takes_fragments_gets_a_large_revision_in_pieces() {
     let answer = call.next().await;
     assert!(!answer.fragment && answer.events.len() == 5);
 }
+
+#[tokio::test]
+async fn other_tasks_run_between_buffered_requests() {
+    const BUFFERED: usize = 10_000;
+    let server = Server::new();
+    let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 1 });
+    for request_union in [Some(RequestUnion::CreateRequest(on("a"))), Some(cancel), None] {
+        let (count, mut taken) = watch::channel(0);
+        let requests = futures::stream::repeat(Ok(WatchRequest { request_union }))
+            .take(BUFFERED)
+            .inspect(move |_| count.send_modify(|count| *count += 1));
+        let serving = tokio::spawn(server.service.serve(MetadataMap::new(), requests).count());
+        let first_step = *within(taken.wait_for(|count| *count > 0)).await.unwrap();
+        assert!(first_step < BUFFERED / 10, "one step took {first_step} requests");
+        within(taken.wait_for(|count| *count == BUFFERED)).await.unwrap();
+        serving.abort();
+    }
+}

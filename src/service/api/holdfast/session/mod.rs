@@ -255,6 +255,10 @@ fn from_connection(
         let (mut requests, failed) = state?;
         Some(match requests.message().await {
             Ok(Some(mut message)) => {
+                // The session pauses after a number of messages, but unknown ones never reach it.
+                if message.request.is_none() {
+                    tokio::task::consume_budget().await;
+                }
                 if let Some(seconds) = min_ttl_seconds {
                     convert::raise_ttl(&mut message, seconds);
                 }
