@@ -239,7 +239,7 @@ stage_api() {
     .ci/clients api
 }
 
-stage full more-faults 6 code "thirteen further pairs, four of them with members of a release, and the known defects of etcd"
+stage full more-faults 6 code "fourteen further pairs, four of them with members of a release, and the known defects of etcd"
 stage_more_faults() {
     needs root
     local cells="lease:follower-survives election:kill@5 command:pause lease:clock-jump libraries:pause
@@ -249,6 +249,8 @@ stage_more_faults() {
     faults more-faults matrix --seed "${SEED:-0}" --seconds 30 --at-once 2 --cells "$cells"
     # Beside another cell, this workload does not reach its load on two slow cores.
     faults faults-of-watches matrix --seed "${SEED:-1}" --seconds 30 --cells watch:snapshot
+    # These restarts follow each other so quickly that nginx counts all members as failed.
+    faults faults-of-proxies matrix --seed "${SEED:-879642265}" --seconds 45 --cells proxied:restart+plain
     # The same checks must find that etcd elects candidates without a lease, and that its serializable reads are stale.
     faults faults-of-etcd matrix --cells "election:none register:none" --seconds 15 --at-once 2 --binary "$ETCD" \
         --seed "${SEED:-1}" --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"

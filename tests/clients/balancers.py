@@ -44,6 +44,9 @@ class PrintedProxy:
     def _settings(self) -> str:
         plain, secure = re.findall(f"```{self.kind}\n(.*?)```", MANUAL.read_text(), re.S)
         text: str = secure if self.ca else plain
+        if self.ca and self.kind == "nginx":
+            upstream = plain.partition("server {")[0]
+            text = upstream + secure
         if self.ca:
             # Clients trust the certificate of a member, and it names 127.0.0.1.
             certificate = next(Path(self.ca).parent.glob("*/server.pem"))
