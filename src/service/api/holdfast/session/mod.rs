@@ -38,6 +38,7 @@ use holdfast_member::concurrency::session::messages::{Begin, FromClient, ToClien
 use holdfast_member::concurrency::session::{self, Client, Messages};
 use holdfast_member::node::{Credentials, Node, Role, until_true};
 use holdfast_replication::budget::{CallMemory, Charge};
+use holdfast_replication::fair;
 use holdfast_rpc::pb::holdfastpb::{self as pb, Reason};
 use holdfast_state::machine::{LASTING_SESSIONS_SINCE, SESSIONS_SINCE};
 use holdfast_state::mutant;
@@ -255,9 +256,10 @@ fn from_connection(
         let (mut requests, failed) = state?;
         Some(match requests.message().await {
             Ok(Some(mut message)) => {
-                // The session pauses after a number of messages, but unknown ones never reach it.
+                // The session pauses after a number of messages, but unknown ones never reach it. To use up the
+                // runtime's budget instead would leave this task none for its answers.
                 if message.request.is_none() {
-                    tokio::task::consume_budget().await;
+                    fair::end_step().await;
                 }
                 if let Some(seconds) = min_ttl_seconds {
                     convert::raise_ttl(&mut message, seconds);
