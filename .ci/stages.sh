@@ -205,6 +205,7 @@ stage_manual() {
     needs nextest protoc etcd postgres proxies node maven curl namespaces optimized
     cargo test --locked --test tidy
     e2e "$e2e_of_manual"
+    has "the commands against a release" releases || true
     conformance -m manual
 }
 
