@@ -59,7 +59,7 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
     } else if (route == Route.RENEW) {
       // No refusal of the whole request says anything about a hold.
       return Verdict.UNDONE;
-    } else if (isCertificateRefused() || isAlarm()) {
+    } else if (isCertificateRefused() || isAlarm() || isAboveLimit()) {
       return Verdict.SERVED;
     } else if (!json.has("error")) {
       return Verdict.UNKNOWN;
@@ -82,7 +82,7 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
       return new PermissionDenied(message);
     } else if (is("cluster_version")) {
       return new Unsupported(message);
-    } else if (isAlarm()) {
+    } else if (isAlarm() || isAboveLimit()) {
       return new Refused(message);
     } else if ("STALE_TOKEN".equals(json.text("reason")) || says("stale fencing token")) {
       return new StaleToken(message);
@@ -139,6 +139,13 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
         || is("cluster_version")
         || says("database space exceeded")
         || "15".equals(json.text("code"));
+  }
+
+  /** 8 is gRPC's RESOURCE_EXHAUSTED, which also stands for an overload. A 413 is a proxy's. */
+  private boolean isAboveLimit() {
+    boolean isOverload =
+        "TOO_MANY_REQUESTS".equals(json.text("reason")) || says("too many requests");
+    return status == 413 || "8".equals(json.text("code")) && !isOverload;
   }
 
   boolean isCertificateRefused() {

@@ -19,8 +19,8 @@ final class Calls {
     /** Throws if nothing more must be sent. */
     void check();
 
-    /** An attempt has begun. */
-    default void sent() {
+    /** An attempt has begun. If the call aborts it, the check follows at once. */
+    default void sent(Exchange exchange) {
       // Only a wait counts its attempts.
     }
   }
@@ -90,7 +90,7 @@ final class Calls {
       }
       Exchange exchange = lane.trySend(call.request(), home, deadline, it -> {});
       if (exchange != null) {
-        call.sent();
+        call.sent(exchange);
         return exchange;
       }
     }
@@ -111,7 +111,7 @@ final class Calls {
         took = now - dueAt;
       }
       if (isInTime) {
-        return true;
+        return exchange.answer() != null;
       }
       exchange.markLate();
       if (isWrite && !clock.await(exchange.ended, deadline, () -> {})) {

@@ -27,9 +27,12 @@ final class Cluster {
     var headers = new HashMap<>(request.headers());
     headers.put(Request.CLUSTER, home.name());
     headers.put("grpc-metadata-hasleader", "true");
-    return context.settings().user.isEmpty()
-        ? connection.send(request, headers)
-        : sendWithLogin(connection, request, headers);
+    Answer answer =
+        context.settings().user.isEmpty()
+            ? connection.send(request, headers)
+            : sendWithLogin(connection, request, headers);
+    boolean fallsBack = answer.status() == 400 && request.fallback() != null;
+    return fallsBack ? send(connection, request.fallback(), home) : answer;
   }
 
   /** Notes an answer from the endpoint with this index that has not served its request. */

@@ -6,6 +6,8 @@ import holdfast.client.HoldfastException.Unavailable;
 import holdfast.client.Request.Route;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
 
 /**
@@ -32,6 +34,7 @@ final class Core {
   final Cluster cluster;
   final Calls calls;
   final Holds holds = new Holds(this::end);
+  final Set<Wait> waits = ConcurrentHashMap.newKeySet();
   final Renewer renewer;
   private final Lane lane;
   private volatile boolean hasWaitedInVain;
@@ -41,7 +44,7 @@ final class Core {
     clock = context.clock();
     threads = context.threads();
     cluster = new Cluster(context, name);
-    lane = new Lane(cluster, () -> Clock.NEVER);
+    lane = new Lane(cluster, "calls", () -> Clock.NEVER);
     calls = new Calls(cluster, lane);
     renewer = new Renewer(cluster, holds);
   }
@@ -116,6 +119,8 @@ final class Core {
 
   void close() {
     holds.close();
+    // First, or a member would grant the locks that become free to this client's own waiters.
+    waits.forEach(Wait::hangUp);
     holds.all().forEach(it -> it.stop(() -> new Closed("the client is closed")));
     lane.endPauseBy(Clock.LONG_AGO);
     double grace = settings.grace.orElse(cluster.timing.grantedTtl() / 5);

@@ -8,8 +8,6 @@ import holdfast.client.Request.Route;
 import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.CompletionStage;
-import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
@@ -28,12 +26,14 @@ final class Hold {
   final Lease lease;
   final boolean isShared;
   private final boolean isLeader;
+  private final boolean isOnce;
   private final CompletableFuture<Supplier<HoldfastException>> stopped = new CompletableFuture<>();
   private final CompletableFuture<Held.Ask> asked = new CompletableFuture<>();
   private final AtomicBoolean isLossReported = new AtomicBoolean();
   private final AtomicBoolean isDeathReported = new AtomicBoolean();
   private final AtomicBoolean isReleased = new AtomicBoolean();
   private volatile boolean isWorking = true;
+  private volatile boolean isUnused;
 
   /**
    * An interrupt can block while it closes a channel, so the client's own loops never take this.
@@ -49,6 +49,7 @@ final class Hold {
     name = (String) terms.get("name");
     isShared = terms.containsKey("shared") || terms.containsKey("limit");
     isLeader = terms.containsKey("value");
+    isOnce = terms.containsKey("once");
     grant = granted.answer().json();
     handle = grant.text("handle");
     home = granted.home;
@@ -117,6 +118,11 @@ final class Hold {
     asked.thenAccept(ask -> core.threads.execute(() -> callback.accept(ask)));
   }
 
+  /** Whether it was stopped before its work could begin. */
+  boolean isUnused() {
+    return isUnused;
+  }
+
   boolean isWorking() {
     return isWorking;
   }
@@ -126,12 +132,15 @@ final class Hold {
    * outcome.
    */
   <T> Outcome<T> perform(Callable<T> work) {
-    Outcome<T> outcome = reasonToStop() == null ? Outcome.of(work) : new Outcome<>(null, null);
-    if (outcome.value() instanceof Future || outcome.value() instanceof CompletionStage) {
+    isUnused = reasonToStop() != null;
+    Outcome<T> returned = isUnused ? new Outcome<>(null, null) : Outcome.of(work);
+    Outcome<T> outcome = returned.settled();
+    if (outcome == null) {
       // A future that is cancelled or times out ends before its task, so this work never ends.
       detach();
       throw new InvalidArgument(
-          "work must wait for its tasks, and not return a future; as its task may still run, "
+          "work must wait for its tasks, and not return a future that is unfinished or"
+              + " cancelled; as its task may still run, "
               + name
               + " stays held until this process ends");
     }
@@ -179,7 +188,7 @@ final class Hold {
     if (isGone) {
       core.holds.leave();
     } else {
-      var request = new Request(Route.RELEASE, Map.of("handle", handle));
+      var request = Request.withOptional(Route.RELEASE, Map.of("handle", handle), describeEnd());
       core.clock.awaitUninterruptibly(
           core.leave(name, request, this::requireHome), core.deadline());
     }
@@ -191,6 +200,15 @@ final class Hold {
     if (isReplaced()) {
       throw new LockLost("the cluster of " + name + " was replaced");
     }
+  }
+
+  /** The fields of the release that say how this hold has ended. */
+  private Map<String, ?> describeEnd() {
+    if (isUnused) {
+      return isOnce ? Map.of("unused", true) : Map.of();
+    }
+    String cause = lease.ownCause();
+    return cause == null ? Map.of() : Map.of("lost", cause);
   }
 
   private boolean isReplaced() {

@@ -1,6 +1,9 @@
 package holdfast.client;
 
-/** The base of this library's exceptions. A cancelled call throws {@link InterruptedException}. */
+/**
+ * The base of this library's exceptions. A cancelled call throws {@link InterruptedException}. The
+ * constructors are for your tests.
+ */
 @SuppressWarnings("serial") // No release promises to read the serialized form of another.
 public abstract sealed class HoldfastException extends RuntimeException {
   HoldfastException(String message) {
@@ -9,7 +12,7 @@ public abstract sealed class HoldfastException extends RuntimeException {
 
   /** Others have held the lock for the whole wait. */
   public static final class Busy extends HoldfastException {
-    Busy(String message) {
+    public Busy(String message) {
       super(message);
     }
   }
@@ -18,49 +21,49 @@ public abstract sealed class HoldfastException extends RuntimeException {
    * The hold has ended, so its work must stop. The cause is what the work has thrown, if anything.
    */
   public static sealed class LockLost extends HoldfastException {
-    LockLost(String message) {
+    public LockLost(String message) {
       super(message);
     }
   }
 
   /** The cluster has refused a fenced call, because its hold has ended. Nothing was written. */
   public static final class StaleToken extends LockLost {
-    StaleToken(String message) {
+    public StaleToken(String message) {
       super(message);
     }
   }
 
   /** No member has answered in time. */
   public static sealed class Unavailable extends HoldfastException {
-    Unavailable(String message) {
+    public Unavailable(String message) {
       super(message);
     }
   }
 
   /** A write may have taken effect, or may still do so. Read before you repeat it. */
   public static final class OutcomeUnknown extends Unavailable {
-    OutcomeUnknown(String message) {
+    public OutcomeUnknown(String message) {
       super(message);
     }
   }
 
   /** The login is missing or wrong. */
   public static final class Unauthenticated extends HoldfastException {
-    Unauthenticated(String message) {
+    public Unauthenticated(String message) {
       super(message);
     }
   }
 
   /** The user lacks a right. The lock NAME needs readwrite on the prefix NAME/. */
   public static final class PermissionDenied extends HoldfastException {
-    PermissionDenied(String message) {
+    public PermissionDenied(String message) {
       super(message);
     }
   }
 
   /** An argument, an option or a variable is wrong. */
   public static final class InvalidArgument extends HoldfastException {
-    InvalidArgument(String message) {
+    public InvalidArgument(String message) {
       super(message);
     }
 
@@ -70,44 +73,44 @@ public abstract sealed class HoldfastException extends RuntimeException {
     }
   }
 
-  /** The cluster is full or damaged, and refuses the call until an operator acts. */
+  /** The cluster is full or damaged, or the request exceeds one of its limits. */
   public static sealed class Refused extends HoldfastException {
-    Refused(String message) {
+    public Refused(String message) {
       super(message);
     }
   }
 
   /** The cluster is too old, is etcd, or is behind a proxy that drops fences. */
   public static final class Unsupported extends Refused {
-    Unsupported(String message) {
+    public Unsupported(String message) {
       super(message);
     }
   }
 
   /** The id of a {@link Once} has no attempt left. The work has not run in this call. */
   public static final class Exhausted extends HoldfastException {
-    Exhausted(String message) {
+    public Exhausted(String message) {
       super(message);
     }
   }
 
   /** The work of a {@link Once} has succeeded, but may not be recorded, so it can run again. */
   public static final class Unrecorded extends HoldfastException {
-    Unrecorded(String message) {
+    public Unrecorded(String message) {
       super(message);
     }
   }
 
   /** The client is closed. */
   public static final class Closed extends HoldfastException {
-    Closed(String message) {
+    public Closed(String message) {
       super(message);
     }
   }
 
   /** Work outlasts the closing of its client. Its lock is renewed until it returns. */
   public static final class StillHeld extends HoldfastException {
-    StillHeld(String message) {
+    public StillHeld(String message) {
       super(message);
     }
   }

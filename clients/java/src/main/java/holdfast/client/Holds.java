@@ -30,6 +30,10 @@ final class Holds {
     return holds.stream().mapToDouble(it -> it.lease.stopAt()).min().orElse(Clock.NEVER);
   }
 
+  synchronized boolean isClosing() {
+    return isClosing;
+  }
+
   synchronized void requireOpen() {
     if (isClosing) {
       throw new Closed("the client is closed");

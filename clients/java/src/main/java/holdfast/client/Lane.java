@@ -27,6 +27,7 @@ final class Lane {
   private static final int MAX_STREAMS = 100;
 
   private final Cluster cluster;
+  private final String purpose;
   private final Clock clock;
   private final List<URI> endpoints;
   private final DoubleSupplier stopAt;
@@ -39,10 +40,15 @@ final class Lane {
   private final Map<Integer, Link> refusing = new HashMap<>();
 
   private String trouble = "no answer";
+  private boolean isDisconnected;
   private boolean isClosed;
 
-  /** The supplier returns the time at which the first work that depends on this lane must stop. */
-  Lane(Cluster cluster, DoubleSupplier stopAt) {
+  /**
+   * The purpose names its requests in the log. The supplier returns the time at which the first
+   * work that depends on this lane must stop.
+   */
+  Lane(Cluster cluster, String purpose, DoubleSupplier stopAt) {
+    this.purpose = purpose;
     this.cluster = cluster;
     this.stopAt = stopAt;
     clock = cluster.context.clock();
@@ -64,6 +70,7 @@ final class Lane {
       if (link != null) {
         return start(link, request, home, then);
       }
+      reportOutage();
       search.begin(clock.now(), stopAt.getAsDouble()).ifPresent(address -> probe(address, home));
       change = changed.next();
       dueAt = search.dueAt();
@@ -94,6 +101,23 @@ final class Lane {
 
   private Link usableLink() {
     return links.stream().filter(it -> it.requests < MAX_STREAMS).findFirst().orElse(null);
+  }
+
+  /** A wait without a limit has no error that could show an outage. */
+  private void reportOutage() {
+    if (!isDisconnected && links.isEmpty() && search.isOutage(clock.now())) {
+      isDisconnected = true;
+      String text = "no member serves this client's %s, and it keeps trying: %s";
+      cluster.context.threads().warn("disconnected", text.formatted(purpose, trouble));
+    }
+  }
+
+  private void reportService(Link link) {
+    if (isDisconnected) {
+      isDisconnected = false;
+      String text = endpoints.get(link.address) + " serves this client's " + purpose + " again";
+      cluster.context.threads().warn("connected", text);
+    }
   }
 
   private void probe(int address, Home home) {
@@ -161,6 +185,7 @@ final class Lane {
     link.isLate = false;
     link.hasMetWrongMember = false;
     if (links.contains(link) && usableLink() != null) {
+      reportService(link);
       endSearch();
     }
   }

@@ -23,6 +23,7 @@ final class Lease {
   private double retryAt = Clock.LONG_AGO;
   private double progressAt;
   private String loss;
+  private String ownCause;
   private boolean isWorking = true;
   private boolean isRenewed = true;
   private boolean isOver;
@@ -56,7 +57,7 @@ final class Lease {
 
   /** The cluster has ended the hold. */
   synchronized void revoke(String reason) {
-    lose(reason);
+    lose(reason, null);
     release();
   }
 
@@ -81,6 +82,11 @@ final class Lease {
     return loss;
   }
 
+  /** The members' word for a loss by this client's own clock, or null. */
+  synchronized String ownCause() {
+    return ownCause;
+  }
+
   /** Whether the hold is released, or has been ended by the cluster. */
   synchronized boolean isOver() {
     return isOver;
@@ -103,17 +109,18 @@ final class Lease {
 
   private void expire(double now) {
     if (now >= stopAt()) {
-      lose(NOT_RENEWED);
+      lose(NOT_RENEWED, "unconfirmed");
     }
     if (isWorking && now >= progressAt + watchdog) {
-      lose("the watchdog has seen no progress for " + watchdog + " s");
+      lose("the watchdog has seen no progress for " + watchdog + " s", "watchdog");
       isRenewed = false;
     }
   }
 
-  private void lose(String reason) {
+  private void lose(String reason, String cause) {
     if (loss == null && isWorking) {
       loss = reason;
+      ownCause = cause;
     }
   }
 }

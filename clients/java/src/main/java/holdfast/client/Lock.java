@@ -31,7 +31,11 @@ public final class Lock {
     return new Lock(core, terms, Clock.seconds(wait));
   }
 
-  /** Waits for the lock. Use the result in a try-with-resources statement. */
+  /**
+   * Waits for the lock. Use the result in a try-with-resources statement. If a loss makes the block
+   * throw, such as an {@link InterruptedException}, Java only adds the {@link
+   * HoldfastException.LockLost} to that as suppressed. So prefer {@link #run}.
+   */
   public Held acquire() throws InterruptedException {
     return new Held(await(wait).holdOrThrow());
   }

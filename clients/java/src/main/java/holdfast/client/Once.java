@@ -72,7 +72,9 @@ public final class Once {
    * is recorded. Work has failed if it throws, is stopped, or returns with its thread interrupted.
    * Its exception is passed on, and the next caller makes the next attempt.
    *
-   * <p>The result is offered through outages and interrupts, for as long again as the wait.
+   * <p>It waits for room in a full store: for the whole wait if that or a retry pause is set, and
+   * otherwise for a minute. The result is offered through outages and interrupts, for as long again
+   * as the wait.
    *
    * @throws HoldfastException.Exhausted if no attempt is left
    * @throws HoldfastException.Unrecorded if the work has succeeded, but may run again

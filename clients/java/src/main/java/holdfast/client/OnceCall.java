@@ -94,7 +94,8 @@ final class OnceCall {
     if (terms.retention > 0) {
       fields.put("retention_seconds", (long) Math.ceil(terms.retention));
     }
-    return new Wait(core, fields, endsAt).run();
+    boolean isPatient = terms.maxWait != null || terms.retryPause > 0;
+    return new Wait(core, fields, endsAt, isPatient ? Clock.NEVER : ASSUMED_OUTAGE).run();
   }
 
   private <T> Outcome<T> attempt(Hold hold, Work<Attempt, T, ?> work) {
@@ -106,9 +107,12 @@ final class OnceCall {
         : outcome;
   }
 
-  /** Records the result, unless the lock was lost. Returns whether to pause and try again. */
+  /**
+   * Records the result, unless the work has not begun or the lock was lost. Returns whether to
+   * pause and try again.
+   */
   private boolean report(Hold hold, Throwable failure) {
-    if (hold.lease.loss(clock.now()) != null) {
+    if (hold.isUnused() || hold.lease.loss(clock.now()) != null) {
       return false;
     }
     boolean isStopped =

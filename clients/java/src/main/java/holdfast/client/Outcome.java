@@ -1,6 +1,10 @@
 package holdfast.client;
 
 import java.util.concurrent.Callable;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 
 /** How work has ended: with a value, or else with a failure. */
 record Outcome<T>(T value, Throwable failure) {
@@ -9,6 +13,40 @@ record Outcome<T>(T value, Throwable failure) {
     try {
       return new Outcome<>(work.call(), null);
     } catch (Throwable failure) {
+      return new Outcome<>(null, failure);
+    }
+  }
+
+  /**
+   * Counts a finished future in the value by its result. Returns null for one that is unfinished or
+   * cancelled, because its task may still run.
+   */
+  Outcome<T> settled() {
+    Object result;
+    try {
+      result = value instanceof CompletionStage<?> stage ? stage.toCompletableFuture() : value;
+    } catch (UnsupportedOperationException opaque) {
+      return null;
+    }
+    if (!(result instanceof Future<?> future)) {
+      return this;
+    } else if (!future.isDone() || future.isCancelled()) {
+      return null;
+    }
+    // Its result can be a further future.
+    Outcome<?> inner = Threads.uninterruptibly(() -> ofFinished(future)).settled();
+    return inner == null ? null : new Outcome<>(value, inner.failure);
+  }
+
+  private static Outcome<?> ofFinished(Future<?> future) throws InterruptedException {
+    try {
+      return new Outcome<>(future.get(), null);
+    } catch (ExecutionException failed) {
+      Throwable cause = failed.getCause();
+      // The work has declared no checked exception of its task.
+      boolean isUnchecked = cause instanceof RuntimeException || cause instanceof Error;
+      return new Outcome<>(null, isUnchecked ? cause : new CompletionException(cause));
+    } catch (RuntimeException failure) {
       return new Outcome<>(null, failure);
     }
   }

@@ -19,6 +19,12 @@ final class Renewer {
   /** The members' limit for one request. */
   private static final int MAX_HANDLES = 256;
 
+  /** A larger request needs a reservation of memory, for which it waits behind large messages. */
+  private static final int MAX_BYTES = 16 << 10;
+
+  private static final int ENVELOPE_BYTES = "{'handles':[]}".length();
+  private static final int PUNCTUATION_BYTES = "'',".length();
+
   final Lane lane;
   private final Cluster cluster;
   private final Clock clock;
@@ -33,7 +39,7 @@ final class Renewer {
     this.cluster = cluster;
     this.holds = holds;
     clock = cluster.context.clock();
-    lane = new Lane(cluster, holds::firstStopAt);
+    lane = new Lane(cluster, "renewals", holds::firstStopAt);
   }
 
   void step() throws InterruptedException {
@@ -62,14 +68,9 @@ final class Renewer {
     Home home = cluster.identity.home();
     double now = clock.now();
     holds.all().forEach(it -> it.inspect(now));
-    List<Hold> all =
-        holds.all().stream()
-            .filter(it -> it.home.equals(home) && it.lease.renewAt(now) < Clock.NEVER)
-            .toList();
     var sent = new ArrayList<Exchange>();
     round = sent;
-    for (int start = 0; start < all.size(); start += MAX_HANDLES) {
-      List<Hold> part = all.subList(start, Math.min(start + MAX_HANDLES, all.size()));
+    for (List<Hold> part : batches(renewable(home, now))) {
       var request =
           new Request(Route.RENEW, Map.of("handles", part.stream().map(it -> it.handle).toList()));
       Exchange exchange = lane.trySend(request, home, Clock.NEVER, it -> apply(part, it));
@@ -82,6 +83,38 @@ final class Renewer {
     double hedgingDelay = Timing.hedgingDelay(holds.firstStopAt() - now, Timing.MAX_DELAY);
     lateAt = clock.now() + (isRepeating ? Math.min(patience, hedgingDelay) : patience);
     isRepeating |= !sent.isEmpty();
+  }
+
+  /** Those that are due come first, because a link may lack the streams for a whole round. */
+  private Deque<Hold> renewable(Home home, double now) {
+    var chosen = new ArrayDeque<Hold>();
+    for (Hold hold : holds.all()) {
+      double renewAt = hold.home.equals(home) ? hold.lease.renewAt(now) : Clock.NEVER;
+      if (renewAt <= now) {
+        chosen.addFirst(hold);
+      } else if (renewAt < Clock.NEVER) {
+        chosen.addLast(hold);
+      }
+    }
+    return chosen;
+  }
+
+  private static List<List<Hold>> batches(Iterable<Hold> all) {
+    var batches = new ArrayList<List<Hold>>();
+    var batch = new ArrayList<Hold>();
+    int roomBytes = 0;
+    for (Hold hold : all) {
+      // A handle is ASCII.
+      int bytes = hold.handle.length() + PUNCTUATION_BYTES;
+      if (bytes > roomBytes || batch.size() == MAX_HANDLES) {
+        batch = new ArrayList<>();
+        batches.add(batch);
+        roomBytes = MAX_BYTES - ENVELOPE_BYTES;
+      }
+      batch.add(hold);
+      roomBytes -= bytes;
+    }
+    return batches;
   }
 
   private void apply(List<Hold> part, Exchange exchange) {

@@ -14,9 +14,13 @@ final class Search {
 
   static final int MAX_ATTEMPTS = 8;
 
+  /** A failover or an election usually takes less, and needs no warning. */
+  private static final double MIN_OUTAGE = 5;
+
   private final int[] running;
   private int next;
   private int failures;
+  private long attempts;
   private double beganAt;
   private double activeAt = Clock.LONG_AGO;
   private double hedgeAt = Clock.LONG_AGO;
@@ -38,6 +42,7 @@ final class Search {
     int address = next;
     next = (next + 1) % running.length;
     running[address]++;
+    attempts++;
     hedgeAt = now + Timing.hedgingDelay(stopAt - now, now - beganAt);
     return OptionalInt.of(address);
   }
@@ -45,6 +50,12 @@ final class Search {
   double dueAt() {
     boolean hasRoom = Arrays.stream(running).anyMatch(it -> it < attemptsPerAddress());
     return hasRoom ? Math.max(hedgeAt, pausedUntil) : Clock.NEVER;
+  }
+
+  /** Whether the search has tried each address, and has lasted so long that it must be reported. */
+  boolean isOutage(double now) {
+    touch(now);
+    return attempts >= running.length && now - beganAt >= MIN_OUTAGE;
   }
 
   /** An attempt has ended in any way. */
@@ -83,6 +94,7 @@ final class Search {
   private void touch(double now) {
     if (now - activeAt > Timing.MAX_ANSWER) {
       beganAt = now;
+      attempts = 0;
       failures = 0;
     }
     activeAt = now;

@@ -1,17 +1,22 @@
 package holdfast.client;
 
+import holdfast.client.HoldfastException.Closed;
 import holdfast.client.HoldfastException.LockLost;
 import holdfast.client.Lane.Exchange;
 import holdfast.client.Request.Route;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.UUID;
+import java.util.concurrent.CountDownLatch;
 
 /**
  * One wait for a lock. Its polls have the same request id, and so the same place at any member. It
  * ends with a hold, or leaves no place behind.
  */
 final class Wait implements Calls.Call {
+  /** An outage delays a cancelled wait by no more than this, or the timeout. */
+  private static final double MAX_WITHDRAWAL = 5;
+
   /** The hold, or else the answer that has ended the wait. */
   record End(Hold hold, Answer answer) {
     Hold holdOrThrow() {
@@ -27,12 +32,21 @@ final class Wait implements Calls.Call {
   private final String name;
   private final boolean isCandidate;
   private final double endsAt;
+  private final double patienceForSpace;
+  private volatile Exchange latestPoll;
+  private double fullSince = Clock.NEVER;
   private boolean keepsPlace;
   private long polls;
   private boolean mayHavePlace;
 
   /** The terms are the fields of the request that describe the lock. */
   Wait(Core core, Map<String, ?> terms, double endsAt) {
+    this(core, terms, endsAt, 0);
+  }
+
+  /** Within its time, this wait outlasts a store that is full for {@code patienceForSpace}. */
+  Wait(Core core, Map<String, ?> terms, double endsAt, double patienceForSpace) {
+    this.patienceForSpace = patienceForSpace;
     this.core = core;
     this.endsAt = endsAt;
     this.terms = new HashMap<>(terms);
@@ -46,17 +60,31 @@ final class Wait implements Calls.Call {
   /** Throws {@link LockLost} if a candidate is asked to yield. */
   End run() throws InterruptedException {
     core.holds.enter();
+    core.waits.add(this);
     boolean isHeld = false;
+    boolean isCancelled = false;
     try {
       End end = poll();
       isHeld = end.hold != null;
       return end;
+    } catch (InterruptedException | Closed cancelled) {
+      isCancelled = true;
+      throw cancelled;
     } finally {
+      core.waits.remove(this);
       if (!isHeld && mayHavePlace) {
-        core.leave(name, new Request(Route.CANCEL, terms), () -> {});
+        withdraw(isCancelled);
       } else if (!isHeld) {
         core.holds.leave();
       }
+    }
+  }
+
+  /** Ends the present poll. Any thread may call it. */
+  void hangUp() {
+    Exchange poll = latestPoll;
+    if (poll != null) {
+      poll.abort();
     }
   }
 
@@ -77,9 +105,25 @@ final class Wait implements Calls.Call {
   }
 
   @Override
-  public void sent() {
+  public void sent(Exchange exchange) {
     polls++;
     mayHavePlace = true;
+    latestPoll = exchange;
+    if (core.holds.isClosing()) {
+      hangUp();
+    }
+  }
+
+  /** Removes the place, and a start of once that a member may have recorded for it. */
+  private void withdraw(boolean isCancelled) {
+    Map<String, ?> optional = terms.containsKey("once") ? Map.of("unused", true) : Map.of();
+    var request = Request.withOptional(Route.CANCEL, terms, optional);
+    CountDownLatch ended = core.leave(name, request, () -> {});
+    // A process often exits after a cancellation, and the client's threads end with it.
+    if (isCancelled) {
+      double until = Math.min(core.deadline(), core.clock.now() + MAX_WITHDRAWAL);
+      core.clock.awaitUninterruptibly(ended, until);
+    }
   }
 
   private End poll() throws InterruptedException {
@@ -87,6 +131,10 @@ final class Wait implements Calls.Call {
     while (true) {
       Exchange exchange = core.calls.make(this, deadline);
       Answer answer = exchange.answer();
+      if (answer.is("no_space") && pauseForSpace(answer)) {
+        continue;
+      }
+      fullSince = Clock.NEVER;
       if (answer.status() == 200) {
         core.cluster.timing = new Timing(answer.json().number("ttl_seconds"));
         warnOfCrash(answer.json());
@@ -104,6 +152,23 @@ final class Wait implements Calls.Call {
         throw new LockLost("the candidate for " + name + " was asked to yield");
       }
     }
+  }
+
+  /** Returns false, without a pause, if the refusal must end the wait. */
+  private boolean pauseForSpace(Answer refusal) throws InterruptedException {
+    double now = core.clock.now();
+    boolean isNews = Double.isInfinite(fullSince);
+    fullSince = Math.min(fullSince, now);
+    double givesUpAt = Math.min(fullSince + patienceForSpace, endsAt);
+    if (now >= givesUpAt) {
+      return false;
+    }
+    if (isNews) {
+      core.threads.warn("refused", name + " waits for room in the store: " + refusal.message());
+    }
+    double pause = core.cluster.timing.backoff(Clock.NEVER, now - fullSince, Math.random());
+    core.clock.sleep(Math.min(now + pause, givesUpAt), this::check);
+    return true;
   }
 
   /** Only the first answer with a grant of once names the attempt that has crashed. */

@@ -4,11 +4,14 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static org.junit.jupiter.api.Assertions.fail;
 
 import holdfast.client.HoldfastException.Busy;
+import holdfast.client.HoldfastException.Closed;
 import holdfast.client.HoldfastException.InvalidArgument;
 import holdfast.client.HoldfastException.LockLost;
 import holdfast.client.HoldfastException.OutcomeUnknown;
+import holdfast.client.HoldfastException.Refused;
 import holdfast.client.HoldfastException.StaleToken;
 import holdfast.client.HoldfastException.Unauthenticated;
 import holdfast.client.HoldfastException.Unrecorded;
@@ -211,6 +214,89 @@ class CallsTest extends Scene {
     String text = "the body is incomplete, or has more than 16384 bytes";
     when(Route.ACQUIRE, request -> error(400, "bad_request", text));
     assertThrows(InvalidArgument.class, client.lock("a")::acquire);
+  }
+
+  @Test
+  void aValueThatIsTooLargeIsNotRepeatedButAnOverloadIs() throws Exception {
+    Held held = connect().lock("a").acquire();
+    var tooLarge = Map.of("error", "", "code", 8, "message", "received message larger than max");
+    for (Answer answer : List.of(Answer.of(429, Json.write(tooLarge)), Answer.of(413, "<html>"))) {
+      when(Route.PUT, request -> answer);
+      assertThrows(Refused.class, () -> held.put("key", "value"));
+    }
+    assertEquals(2, seen(Route.PUT).size());
+    for (var overload :
+        List.of(
+            Map.of("error", "", "code", 8, "reason", "TOO_MANY_REQUESTS"),
+            Map.of("error", "", "code", 8, "message", "etcdserver: too many requests"))) {
+      assertEquals(Answer.Verdict.UNDONE, Answer.of(429, Json.write(overload)).verdict(Route.PUT));
+    }
+  }
+
+  @Test
+  void aCloseTakesBackTheStartOfAWaiter() throws Exception {
+    Holdfast client = connect();
+    when(Route.ACQUIRE, request -> hang());
+    var waiter =
+        start(() -> assertThrows(Closed.class, () -> client.once("a", "1").run(it -> fail())));
+    await(Route.ACQUIRE);
+    client.close();
+    waiter.result().get();
+    assertEquals("true", await(Route.CANCEL).body().text("unused"));
+  }
+
+  @Test
+  void aGrantThatIsStoppedBeforeItsWorkIsReleasedAsUnused() throws Exception {
+    connect();
+    Hold hold = new Wait(core, Map.of("name", "a", "once", "1"), Clock.NEVER).run().holdOrThrow();
+    hold.stop(() -> new Closed("closed"));
+    assertInstanceOf(Closed.class, hold.perform(() -> fail()).failure());
+    hold.release();
+    assertEquals(Map.of("handle", "h1", "unused", true), await(Route.RELEASE).body().value());
+  }
+
+  @Test
+  void aFullStoreEndsOnceAfterAMinuteOrAfterItsWait() throws Exception {
+    Holdfast client = connect();
+    Once once = client.once("a", "1");
+    when(Route.ACQUIRE, request -> error(503, "no_space", "the store is full"));
+    assertThrows(Refused.class, client.lock("a")::acquire);
+    assertThrows(Refused.class, () -> once.waitAtMost(Duration.ZERO).run(it -> fail()));
+    assertEquals(2, seen(Route.ACQUIRE).size());
+    for (Once limited : List.of(once, once.waitAtMost(Duration.ofSeconds(60)))) {
+      events.clear();
+      var call = start(() -> assertThrows(Refused.class, () -> limited.run(it -> fail())));
+      eventually(() -> events.contains("refused"));
+      suspend(60);
+      assertEquals("the store is full", call.result().get().getMessage());
+    }
+  }
+
+  @Test
+  void aRetryPauseOrAnExplicitWaitOutlastsAFullStore() throws Exception {
+    Once once = connect().once("a", "1");
+    for (Once patient :
+        List.of(once.retryPause(Duration.ofSeconds(1)), once.waitAtMost(Duration.ofHours(1)))) {
+      events.clear();
+      when(Route.ACQUIRE, request -> error(503, "no_space", "the store is full"));
+      var call = start(() -> patient.run(Held::check));
+      eventually(() -> events.contains("refused"));
+      suspend(600);
+      // Each further poll shows that the refusal before it has not ended the call.
+      int polls = seen(Route.ACQUIRE).size();
+      eventually(
+          () -> {
+            suspend(0.1);
+            return seen(Route.ACQUIRE).size() > polls + 1;
+          });
+      script = request -> null;
+      eventually(
+          () -> {
+            suspend(0.1);
+            return call.result().isDone();
+          });
+      assertTrue(call.result().get().ran());
+    }
   }
 
   private List<String> results() {

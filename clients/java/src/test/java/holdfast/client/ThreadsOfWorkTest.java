@@ -10,6 +10,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import holdfast.client.HoldfastException.InvalidArgument;
 import holdfast.client.HoldfastException.LockLost;
 import holdfast.client.Request.Route;
+import java.io.IOException;
 import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
@@ -18,10 +19,10 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.Semaphore;
-import java.util.concurrent.TimeUnit;
 import org.junit.jupiter.api.Test;
 
 /** Interrupts, pools and futures. */
@@ -195,19 +196,22 @@ class ThreadsOfWorkTest extends Scene {
   }
 
   @Test
-  void workThatReturnsAFutureIsRefusedAndKeepsItsLock() throws Exception {
+  void workThatReturnsAFutureWhoseTaskMayRunIsRefusedAndKeepsItsLock() throws Exception {
     Holdfast client = connect();
     var cancelled = new FutureTask<>(() -> 1);
     cancelled.cancel(true);
-    var timedOut = new CompletableFuture<Integer>().completeOnTimeout(1, 0, TimeUnit.SECONDS);
+    var pending = new CompletableFuture<Integer>();
+    var nested = CompletableFuture.completedFuture(pending);
     var holds = new ArrayList<Held>();
-    for (Object future : List.of(cancelled, timedOut, new CompletableFuture<>())) {
+    for (Object future : List.of(cancelled, pending, nested, pending.minimalCompletionStage())) {
       assertThrows(
           InvalidArgument.class, () -> client.lock("a").call(it -> holds.add(it) ? future : null));
       assertThrows(
           InvalidArgument.class,
           () -> client.once("a", "1").call(it -> holds.add(it) ? future : null));
     }
+    // A timeout can do this while the task still runs.
+    pending.complete(1);
     renewAfter(STOP - 100);
     renewAfter(STOP - 100);
     holds.forEach(Held::check);
@@ -215,6 +219,30 @@ class ThreadsOfWorkTest extends Scene {
     takeAway();
     eventually(() -> holds.stream().noneMatch(Held::isValid));
     assertFalse(Thread.interrupted());
+  }
+
+  @Test
+  void aFinishedFutureCountsByItsOutcome() throws Exception {
+    Once once = connect().once("a", "1");
+    var task = new FutureTask<>(() -> 1);
+    task.run();
+    for (Object done :
+        List.of(
+            task, CompletableFuture.completedFuture(1), CompletableFuture.completedStage(null))) {
+      assertSame(done, once.call(it -> done).value().orElseThrow());
+    }
+    assertThrows(
+        ArithmeticException.class,
+        () -> once.call(it -> CompletableFuture.failedFuture(new ArithmeticException())));
+    var wrapped =
+        assertThrows(
+            CompletionException.class,
+            () -> once.call(it -> CompletableFuture.failedStage(new IOException())));
+    assertInstanceOf(IOException.class, wrapped.getCause());
+    var results = seen(Route.RELEASE).stream().map(it -> it.body().text("result"));
+    assertEquals(
+        List.of("succeeded", "succeeded", "succeeded", "failed", "failed"), results.toList());
+    assertTrue(core.holds.all().isEmpty());
   }
 
   @Test

@@ -193,7 +193,7 @@ class UpkeepTest extends Scene {
   void aReleaseShortensABackoffThatAWaiterHasCaused() throws Exception {
     options.timeout(Duration.ofSeconds(4));
     connect();
-    var lane = new Lane(core.cluster, () -> Clock.NEVER);
+    var lane = new Lane(core.cluster, "calls", () -> Clock.NEVER);
     var calls = new Calls(core.cluster, lane);
     when(
         Route.ACQUIRE,
@@ -288,5 +288,71 @@ class UpkeepTest extends Scene {
     assertThrows(Closed.class, held::close);
     client.close();
     eventually(open::isEmpty);
+  }
+
+  @Test
+  void longHandlesAreAllRenewedInSmallRequests() throws Exception {
+    Holdfast client = connect();
+    when(
+        Route.ACQUIRE,
+        request ->
+            ok(
+                Map.of(
+                    "handle", "h".repeat(3000), "ttl_seconds", TTL, "valid_seconds", 0.95 * TTL)));
+    // Their requests are more than the streams of one link.
+    for (int number = 0; number < 520; number++) {
+      client.lock("job" + number).acquire();
+    }
+    var answer = new CountDownLatch(1);
+    when(
+        Route.RENEW,
+        request -> {
+          answer.await();
+          return null;
+        });
+    jump(RENEWAL_DUE);
+    eventually(() -> seen(Route.RENEW).size() >= 100);
+    answer.countDown();
+    renewAfter(0);
+    assertTrue(
+        seen(Route.RENEW).stream()
+            .allMatch(it -> Json.write(it.body().value()).length() <= 16_384));
+  }
+
+  @Test
+  void aReleaseNamesTheFirstCauseOfALossAndFallsBackAtAnOlderMember() throws Exception {
+    options.watchdog(Duration.ofSeconds(200));
+    Holdfast client = connect();
+    when(it -> it.body().has("lost"), request -> error(400, "bad_request", "unknown field"));
+    client.lock("kept").run(Held::check);
+    assertThrows(
+        LockLost.class,
+        () ->
+            client
+                .lock("stuck")
+                .run(
+                    held -> {
+                      suspend(200);
+                      assertFalse(held.isValid());
+                      suspend(STOP);
+                    }));
+    assertThrows(LockLost.class, () -> client.lock("paused").run(held -> suspend(STOP)));
+    var causes = seen(Route.RELEASE).stream().map(it -> it.body().text("lost"));
+    assertEquals(List.of("", "watchdog", "", "unconfirmed", ""), causes.toList());
+  }
+
+  @Test
+  void aStandbyReportsAnOutageOnce() throws Exception {
+    Holdfast client = connect();
+    when(
+        it -> it.route() == Route.ACQUIRE && seen(Route.ACQUIRE).size() < 6,
+        request -> {
+          // After the first round, so that its pause is short.
+          suspend(seen(Route.ACQUIRE).size() == 4 ? Timing.MAX_DELAY / 2 : 0);
+          return NO_LEADER;
+        });
+    client.lead("a", "address", Held::check);
+    eventually(() -> events.contains("connected"));
+    assertEquals(1, events.stream().filter("disconnected"::equals).count());
   }
 }
