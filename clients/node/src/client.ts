@@ -21,7 +21,7 @@ import {
 } from "./errors.js";
 import { type Attempt, bufferOf, type Guard, type Held, Hold, type Term } from "./hold.js";
 import { Lease } from "./lease.js";
-import type { Leader, Log, Notice, Outcome, Terms } from "./messages.js";
+import type { Leader, Log, Notice, Outcome, Terms, Wish } from "./messages.js";
 import { duration, expect, type Options, resolveSettings, type Settings } from "./settings.js";
 
 export interface CallOptions {
@@ -62,6 +62,8 @@ export type Done<T> = { ran: true; attempt: number; value: T } | { ran: false; a
 type Work<G, T> = (guard: G) => T | PromiseLike<T>;
 /** `isStopped`: the work was told to stop, or has lost its lock. */
 type Ending<T> = { isStopped: boolean; loss?: LockLost } & ({ value: T } | { error: unknown });
+
+type Wanted = Omit<Wish, "hold" | "memory">;
 
 const DEFAULT_ATTEMPTS = 3;
 const ASSUMED_WORK_MS = 3_600_000;
@@ -164,6 +166,9 @@ export class Client implements AsyncDisposable {
    *
    * Work that throws, or ends after it was told to stop, has failed. Rejects with the error of the
    * work, or with `Exhausted`, `Unrecorded`, `LockLost` or `Busy`.
+   *
+   * It waits for room in a full store: for the whole wait if `waitMs` or `retryPauseMs` is set, and
+   * otherwise for a minute.
    */
   once<T>(name: string, id: string, work: Work<Attempt, T>): Promise<Done<T>>;
   once<T>(name: string, id: string, options: OnceOptions, work: Work<Attempt, T>): Promise<Done<T>>;
@@ -182,8 +187,11 @@ export class Client implements AsyncDisposable {
     const { waitMs = usualWaitMs } = options;
     const offerMs = Math.max(waitMs, ttlMs + ASSUMED_OUTAGE_MS);
     const endAt = clock.now() + waitMs;
+    const isPatient = options.waitMs !== undefined || pauseMs > 0;
+    const fullStoreMs = isPatient ? Infinity : ASSUMED_OUTAGE_MS;
+    const enter = (leftMs: number) => this.#enter({ terms, waitMs: leftMs, fullStoreMs }, signal);
 
-    let turn = await this.#enter(terms, { signal, waitMs });
+    let turn = await enter(waitMs);
     while (turn instanceof Hold) {
       const hold = turn;
       const ending = await run(hold, work);
@@ -199,12 +207,10 @@ export class Client implements AsyncDisposable {
       if (!hasFailed || !retries || clock.now() >= endAt) {
         return { ran: true, attempt: hold.attempt, value: resultOf(hold, ending) };
       }
-      turn = await this.#enter(terms, { signal, waitMs: Math.max(endAt - clock.now(), 0) }).catch(
-        (error) => {
-          // Callers take the error of a wait to mean that no work has run.
-          throw error instanceof HoldfastError && !(error instanceof Closed) ? ending.error : error;
-        },
-      );
+      turn = await enter(Math.max(endAt - clock.now(), 0)).catch((error) => {
+        // Callers take the error of a wait to mean that no work has run.
+        throw error instanceof HoldfastError && !(error instanceof Closed) ? ending.error : error;
+      });
     }
     return { ran: false, attempt: turn.done };
   }
@@ -233,7 +239,8 @@ export class Client implements AsyncDisposable {
     const endAt = clock.now() + graceMs + timeoutMs;
     this.#closed ??= this.#shutDown(graceMs + timeoutMs);
     const isIdle = await isDoneBy(clock, endAt, Promise.all(this.#uses));
-    if (isIdle) return this.#closed;
+    // Waits that still leave their queues have a limit of their own.
+    if (isIdle || this.#holds.size === 0) return this.#closed;
     // No caller is left to receive the failure.
     this.#closed.catch((error) => this.#log("unreleased", messageOf(error)));
     const names = [...this.#holds.values()].map((hold) => hold.name);
@@ -246,25 +253,27 @@ export class Client implements AsyncDisposable {
 
   async #shutDown(patienceMs: number): Promise<void> {
     const isAlive = !this.#closing.signal.aborted;
+    // First, or a member would grant the locks that become free to this client's own waiters.
+    const begun = this.#bridge.finish("beginClose", patienceMs);
     this.#closing.abort(new Closed("the client is closed"));
     try {
-      await Promise.all([this.#bridge.finish("beginClose", patienceMs), ...this.#uses]);
+      await Promise.all([begun, ...this.#uses]);
       if (isAlive) await this.#bridge.call("drain", this.#settings.timeoutMs);
     } finally {
       await this.#bridge.stop();
     }
   }
 
-  async #hold(terms: Terms, options: LockOptions): Promise<Hold> {
+  async #hold(terms: Terms, { signal, waitMs = Infinity }: LockOptions): Promise<Hold> {
     // Only `once` has another result.
-    return (await this.#enter(terms, options)) as Hold;
+    return (await this.#enter({ terms, waitMs }, signal)) as Hold;
   }
 
-  async #enter(terms: Terms, options: LockOptions): Promise<Hold | { done: number }> {
-    const { signal, waitMs = Infinity } = options;
+  async #enter(wanted: Wanted, signal?: AbortSignal): Promise<Hold | { done: number }> {
+    const { waitMs } = wanted;
     expect(typeof waitMs === "number" && waitMs >= 0, `waitMs must be 0 or more, not ${waitMs}`);
     const [stop, forget] = anyOf(signal, this.#closing.signal);
-    const entered = this.#wait(terms, waitMs, stop);
+    const entered = this.#wait(wanted, stop);
     const left = entered.then((it) => (it instanceof Hold ? it.left : undefined));
     const use: Promise<unknown> = Promise.allSettled([left]).then(() => {
       forget();
@@ -274,22 +283,18 @@ export class Client implements AsyncDisposable {
     return entered;
   }
 
-  async #wait(terms: Terms, waitMs: number, stop: AbortSignal): Promise<Hold | { done: number }> {
+  async #wait(wanted: Wanted, stop: AbortSignal): Promise<Hold | { done: number }> {
     stop.throwIfAborted();
     const number = ++this.#lastHold;
     const lease = new Lease();
-    const asking = this.#bridge.call("acquire", {
-      hold: number,
-      terms,
-      waitMs,
-      memory: lease.memory,
-    });
+    const asking = this.#bridge.call("acquire", { ...wanted, hold: number, memory: lease.memory });
     const forget = onAbort(stop, () => this.#bridge.finish("cancel", number));
     const answer = await asking.finally(forget).catch((error) => {
       throw stop.aborted ? stop.reason : error;
     });
     if ("done" in answer) return answer;
 
+    const { terms } = wanted;
     const onLoss = (cause: string) => this.#reportLoss(terms.name, cause);
     const parts = { bridge: this.#bridge, clock, number, terms, grant: answer, lease, onLoss };
     const hold = new Hold(parts);
@@ -297,8 +302,7 @@ export class Client implements AsyncDisposable {
     hold.left.then(() => this.#holds.delete(number));
     onAbort(stop, () => hold.stop(stop.reason));
     if (!hold.signal.aborted) return hold;
-    hold.end();
-    await hold.release();
+    await hold.discard();
     throw hold.signal.reason;
   }
 
@@ -393,7 +397,7 @@ async function run<T>(hold: Hold, work: Work<Hold, T>): Promise<Ending<T>> {
     ending = { error };
   }
   const isStopped = hold.signal.aborted;
-  const loss = hold.end();
+  const loss = hold.end({ hasReturned: "value" in ending });
   return { ...ending, isStopped: isStopped || loss !== undefined, loss };
 }
 

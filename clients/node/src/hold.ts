@@ -4,7 +4,7 @@ import type { Bridge } from "./bridge.js";
 import { type Clock, deferred, newController } from "./clock.js";
 import { LockLost } from "./errors.js";
 import type { Lease } from "./lease.js";
-import type { Ask, Grant, Terms } from "./messages.js";
+import type { Ask, Grant, Parting, Terms } from "./messages.js";
 
 /** What work gets while it holds a lock. */
 export interface Guard {
@@ -18,6 +18,9 @@ export interface Guard {
   /**
    * Aborts when the work must stop: at a loss, a cancellation or a close. Its `aborted` and
    * `throwIfAborted()` read the clock, so they are right even while the event loop is blocked.
+   *
+   * It also aborts when the work throws, and at `release()`. After work that has succeeded, no
+   * listener is called, but those two checks fail, because the lock is released.
    */
   readonly signal: AbortSignal;
   /** Resolves when a client asks for the lock, which is noticed at a renewal. */
@@ -72,7 +75,10 @@ export class Hold implements Held, Term, Attempt {
   readonly floor: number;
   readonly attempt: number;
   readonly #stop = newController();
-  readonly signal = checking(this.#stop.signal, () => this.check());
+  readonly signal = checking(this.#stop.signal, () => {
+    this.check();
+    return this.#afterSuccess;
+  });
   readonly #ask = deferred<Ask>();
   readonly asked = this.#ask.promise;
   readonly #left = deferred<void>();
@@ -80,6 +86,9 @@ export class Hold implements Held, Term, Attempt {
   readonly left = this.#left.promise;
   readonly #parts: Parts;
   #loss?: LockLost;
+  /** Why checks fail after work that has succeeded. The signal then never fires. */
+  #afterSuccess?: LockLost;
+  #parting?: Parting;
   #hasEnded = false;
   #cancelTimer = () => {};
 
@@ -105,12 +114,14 @@ export class Hold implements Held, Term, Attempt {
   lose(cause: string): void {
     if (this.#hasEnded || this.#loss) return;
     this.#loss = this.#parts.onLoss(cause);
+    const lost = this.#parts.lease.ownCause;
+    if (lost) this.#parting = { lost };
     this.stop(this.#loss);
   }
 
   /** Tells the work to stop, while the lock is kept. */
   stop(reason: unknown): void {
-    this.#stop.abort(reason);
+    if (!this.#afterSuccess) this.#stop.abort(reason);
   }
 
   noteAsk(ask: Ask): void {
@@ -118,17 +129,27 @@ export class Hold implements Held, Term, Attempt {
   }
 
   /** Notes that the work has ended. Returns the loss, if the lock was lost before. */
-  end(): LockLost | undefined {
+  end({ hasReturned = false } = {}): LockLost | undefined {
     this.check();
     this.#hasEnded = true;
     this.#cancelTimer();
-    this.stop(new LockLost(`the lock ${this.name} is released`));
+    const released = new LockLost(`the lock ${this.name} is released`);
+    // Listeners undo the work, or end the process.
+    if (hasReturned && !this.signal.aborted) this.#afterSuccess = released;
+    else this.stop(released);
     return this.#loss;
+  }
+
+  /** Releases a hold that was stopped before the application has received it. */
+  discard(): Promise<void> {
+    this.end();
+    this.#parting = this.#parts.terms.once === undefined ? undefined : { unused: true };
+    return this.release();
   }
 
   release = async (): Promise<void> => {
     const loss = this.#hasEnded ? undefined : this.end();
-    await this.#parts.bridge.finish("release", this.number);
+    await this.#parts.bridge.finish("release", this.number, this.#parting);
     this.#left.resolve();
     if (loss) throw loss;
   };
@@ -166,15 +187,12 @@ export function bufferOf(bytes: Uint8Array | undefined): Buffer | undefined {
   return bytes && Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength);
 }
 
-/** Makes `signal` call `check` before it reports its state. */
-function checking(signal: AbortSignal, check: () => void): AbortSignal {
-  const checked = (name: string) => () => {
-    check();
-    return Reflect.get(AbortSignal.prototype, name, signal);
-  };
+/** Makes `signal` call `check` before it reports its state. An error from that reads as an abort. */
+function checking(signal: AbortSignal, check: () => Error | undefined): AbortSignal {
+  const own = (name: string) => Reflect.get(AbortSignal.prototype, name, signal);
   return Object.defineProperties(signal, {
-    aborted: { get: checked("aborted") },
-    reason: { get: checked("reason") },
+    aborted: { get: () => check() !== undefined || own("aborted") },
+    reason: { get: () => check() ?? own("reason") },
     throwIfAborted: {
       value: () => {
         if (signal.aborted) throw signal.reason;

@@ -1,6 +1,8 @@
 // The times of one hold, in memory that the application's thread shares with the worker. So each
 // can read them while the other is blocked.
 
+import type { Parting } from "./messages.js";
+
 const STOP_AT = 0;
 const PROGRESS_AT = 1;
 const CAUSE = 2;
@@ -45,6 +47,12 @@ export class Lease {
   /** Why it has ended, once `stopAt` has passed. */
   get cause(): string {
     return CAUSES[this.#load(CAUSE) as Cause];
+  }
+
+  /** The members' word for that cause, unless the cluster itself has ended the hold. */
+  get ownCause(): Parting["lost"] {
+    if (!this.isEnded) return "unconfirmed";
+    return this.#load(CAUSE) === Cause.Watchdog ? "watchdog" : undefined;
   }
 
   begin(now: number, stopAt: number): void {

@@ -2,6 +2,9 @@
 
 export type EventName =
   | "lost"
+  | "disconnected"
+  | "connected"
+  | "refused"
   | "crashed"
   | "unrecorded"
   | "unreleased"
@@ -40,6 +43,8 @@ export interface Wish {
   hold: number;
   terms: Terms;
   waitMs: number;
+  /** Within that time, the wait outlasts a store that is full for so long. Default 0. */
+  fullStoreMs?: number;
   /** The memory of its `Lease`. */
   memory: SharedArrayBuffer;
 }
@@ -58,6 +63,14 @@ export interface Outcome {
   keep_lock?: true;
 }
 
+/** The fields of a release that say how its hold has ended. */
+export interface Parting {
+  /** The work of `once` has not begun, so the member takes its start back. */
+  unused?: true;
+  /** This client has given the hold up by its own clock. */
+  lost?: "unconfirmed" | "watchdog";
+}
+
 /** The methods of the worker. */
 export interface Service {
   connect(): Promise<void>;
@@ -68,13 +81,13 @@ export interface Service {
   /** Records the result of `once` within `offerMs`, and releases unless `keep_lock` is set. */
   record(hold: number, outcome: Outcome, offerMs: number): Promise<void>;
   /** Returns within the timeout. The release may then continue in the background. */
-  release(hold: number): Promise<void>;
+  release(hold: number, parting?: Parting): Promise<void>;
   get(key: string, hold?: number): Promise<Uint8Array | undefined>;
   put(key: string, value: Uint8Array, hold: number): Promise<void>;
   delete(key: string, hold: number): Promise<boolean>;
   proclaim(value: string, hold: number): Promise<void>;
   leader(name: string): Promise<Leader | undefined>;
-  /** Ends the pauses between attempts, and stops offering results after `patienceMs`. */
+  /** Ends all waits and the pauses between attempts, and stops offering results after `patienceMs`. */
   beginClose(patienceMs: number): Promise<void>;
   /** Waits up to `patienceMs` for the background, and fails if a release is left undone. */
   drain(patienceMs: number): Promise<void>;

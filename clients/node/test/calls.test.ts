@@ -185,3 +185,74 @@ test("a request that is too large is the caller's error, and no sign of an older
   world.script = () => problem(400, "bad_request", text);
   await assert.rejects(world.during(0, world.acquire().granted), { code: "invalid" });
 });
+
+test("a cancelled wait ends when it has left the queue, and takes back only a start of once", async () => {
+  for (const terms of [ONCE, { name: "plain" }]) {
+    const world = await World.connected();
+    world.script = busy(world);
+    world.delaysMs.set("a", 1_000);
+    const { hold, granted } = world.acquire(terms);
+    await world.clock.advance(0);
+    await world.service.cancel(hold);
+    await assert.rejects(world.during(999, granted), /has not ended/);
+    await assert.rejects(world.during(1, granted), /cancelled/);
+    assert.equal(world.received("cancel")[0]?.body.unused, terms === ONCE || undefined);
+  }
+});
+
+test("a close ends all waits, and an outage delays that only briefly", async () => {
+  const world = await World.connected({ timeoutMs: 60_000 });
+  world.script = silence;
+  const { granted } = world.acquire(ONCE);
+  await world.clock.advance(0);
+  await world.service.beginClose(0);
+  await assert.rejects(world.during(5_000, granted), /cancelled/);
+});
+
+test("a member that refuses an optional field gets the release without it", async () => {
+  const world = await World.connected();
+  const { hold } = await world.hold();
+  const refusal = problem(400, "bad_request", 'unknown field "lost"');
+  world.script = ({ body }) => (body.lost ? refusal : undefined);
+  await world.during(0, world.service.release(hold, { lost: "watchdog" }));
+  const sent = world.received("release").map((it) => `${it.member} ${it.body.lost}`);
+  assert.deepEqual([sent, world.events()], [["a watchdog", "a undefined"], []]);
+});
+
+test("a full store ends a wait at the first of its limits, after few requests", async () => {
+  for (const [waitMs, fullStoreMs] of [
+    [0, Infinity],
+    [Infinity, 0],
+    [Infinity, 60_000],
+    [200_000, Infinity],
+  ] as const) {
+    const world = await World.connected();
+    world.script = ({ verb }) => (verb === "acquire" ? problem(503, "no_space") : undefined);
+    const { granted } = world.acquire(ONCE, waitMs, fullStoreMs);
+    const limitMs = Math.min(waitMs, fullStoreMs);
+    await assert.rejects(world.during(limitMs, granted), { code: "refused", message: "no_space" });
+    const polls = world.received("acquire");
+    assert.equal(polls.at(-1)?.at, world.clock.now());
+    assert.ok(polls.length <= 12 + limitMs / 7_500);
+    assert.deepEqual(world.events(), limitMs > 0 ? ["refused"] : []);
+    assert.equal(world.received("cancel").length, 1);
+  }
+});
+
+for (const fault of ["down", "silent"] as const) {
+  test(`a standby reports once that all members are ${fault}, but not that one is`, async () => {
+    const world = await World.connected();
+    world.script = busy(world);
+    world.acquire();
+    world[fault].add("a");
+    await world.clock.advance(TTL_MS);
+    assert.deepEqual(world.events(), []);
+    world[fault].add("b").add("c");
+    await world.clock.advance(TTL_MS);
+    assert.deepEqual(world.events(), ["disconnected"]);
+    await world.clock.advance(10 * TTL_MS);
+    world[fault].clear();
+    await world.clock.advance(3 * TTL_MS);
+    assert.deepEqual(world.events(), ["disconnected", "connected"]);
+  });
+}

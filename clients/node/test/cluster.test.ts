@@ -40,7 +40,7 @@ test("one foreign member costs no lock and gets no password, while the others ar
   await assert.rejects(world.during(5_000, world.service.get("k")), { code: "unavailable" });
   await world.clock.advance(16_000);
   assert.ok(held.isValid());
-  assert.deepEqual(world.events(), ["stray_endpoint"]);
+  assert.deepEqual(world.events(), ["stray_endpoint", "disconnected"]);
   assert.ok(world.received("renew").every((it) => it.member !== "c"));
 });
 

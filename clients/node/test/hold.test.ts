@@ -2,17 +2,20 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { LockLost } from "../src/errors.js";
 import { Hold, type Parts } from "../src/hold.js";
-import { Lease } from "../src/lease.js";
+import { Cause, Lease } from "../src/lease.js";
+import type { Terms } from "../src/messages.js";
 import { TestClock, VALID_MS } from "./world.js";
 
-function granted() {
+function granted(terms: Terms = { name: "a" }) {
   const [clock, lease] = [new TestClock(), new Lease()];
   lease.begin(clock.now(), clock.now() + VALID_MS);
-  const bridge = { finish: async () => {} } as unknown as Parts["bridge"];
+  const partings: unknown[] = [];
+  const finish = async (_method: string, _hold: number, parting: unknown) => partings.push(parting);
+  const bridge = { finish } as unknown as Parts["bridge"];
   const grant = { token: 5, slot: 0, floor: 5 };
   const onLoss = (cause: string) => new LockLost(cause);
-  const hold = new Hold({ bridge, clock, lease, grant, onLoss, number: 1, terms: { name: "a" } });
-  return { clock, lease, hold };
+  const hold = new Hold({ bridge, clock, lease, grant, onLoss, number: 1, terms });
+  return { clock, lease, hold, partings };
 }
 
 test("each check of the signal reads the clock, although no timer runs", () => {
@@ -45,4 +48,52 @@ test("a release reports a loss during the work, but none after it", async () => 
   for (const { clock } of [lost, kept]) clock.time += VALID_MS;
   await assert.rejects(lost.hold[Symbol.asyncDispose](), LockLost);
   await kept.hold.release();
+});
+
+test("after a success no listener is called, even by a close, but each check fails", async (context) => {
+  const { clock, hold } = granted();
+  const listener = context.mock.fn();
+  hold.signal.addEventListener("abort", listener);
+  hold.end({ hasReturned: true });
+  hold.stop(new Error("the client is closed"));
+  await clock.advance(VALID_MS);
+  await hold.release();
+  assert.throws(() => hold.signal.throwIfAborted(), LockLost);
+  assert.deepEqual([hold.signal.aborted, listener.mock.callCount()], [true, 0]);
+});
+
+test("listeners are called when the work throws, and at an explicit release", async (context) => {
+  for (const end of [(it: Hold) => it.end({ hasReturned: false }), (it: Hold) => it.release()]) {
+    const { hold } = granted();
+    const listener = context.mock.fn();
+    hold.signal.addEventListener("abort", listener);
+    await end(hold);
+    assert.equal(listener.mock.callCount(), 1);
+  }
+});
+
+test("a release names only a loss by the client's own clock", async () => {
+  for (const [cause, parting] of [
+    [Cause.Late, { lost: "unconfirmed" }],
+    [Cause.Watchdog, { lost: "watchdog" }],
+    [Cause.Gone, undefined],
+  ] as const) {
+    const { lease, hold, partings } = granted();
+    lease.end(cause);
+    await assert.rejects(hold.release(), LockLost);
+    assert.deepEqual(partings, [parting]);
+  }
+  const { hold, partings } = granted();
+  hold.stop(new LockLost("another client has asked for it"));
+  await hold.release();
+  assert.deepEqual(partings, [undefined]);
+});
+
+test("a grant that no work has received is no loss, and no attempt", async () => {
+  for (const once of ["today", undefined]) {
+    const { clock, hold, partings } = granted({ name: "a", once });
+    clock.time += VALID_MS;
+    await hold.discard();
+    assert.deepEqual(partings, [once && { unused: true }]);
+  }
 });

@@ -136,3 +136,15 @@ test("a leader renews every 2 s, and reports a request to release once", async (
   assert.equal(world.received("renew").length, 3);
   assert.deepEqual(world.notices, [{ kind: "asked", hold: 1, ask: asked }]);
 });
+
+test("no renewal is so large that it must wait for a member's memory", async () => {
+  const world = await World.connected();
+  for (let count = 0; count < 200; count++) await world.hold({ name: `${count}`.padEnd(173) });
+  await world.clock.advance(TTL_MS / 4);
+  const bodies = world.received("renew").map((it) => it.body);
+  assert.deepEqual(
+    bodies.map((it) => it.handles?.length),
+    [93, 93, 14],
+  );
+  assert.ok(bodies.every((it) => JSON.stringify(it).length <= 16_384));
+});

@@ -104,9 +104,15 @@ export class World {
     throw new Error(`the call has not ended within ${ms} ms`);
   }
 
-  acquire(terms: Terms = { name: "a" }, waitMs = Infinity) {
+  acquire(terms: Terms = { name: "a" }, waitMs = Infinity, fullStoreMs = 0) {
     const [hold, lease] = [++this.#lastHold, new Lease()];
-    const granted = this.service.acquire({ hold, terms, waitMs, memory: lease.memory });
+    const granted = this.service.acquire({
+      hold,
+      terms,
+      waitMs,
+      fullStoreMs,
+      memory: lease.memory,
+    });
     return { hold, lease, granted, isValid: () => this.clock.now() < lease.stopAt };
   }
 

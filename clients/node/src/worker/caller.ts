@@ -47,7 +47,7 @@ export class Caller {
     network: Network,
     private readonly login?: Login,
   ) {
-    this.lane = new Lane(network);
+    this.lane = new Lane(network, "calls");
     this.#clock = network.clock;
     this.#home = network.home;
     this.#settings = network.settings;
@@ -152,9 +152,12 @@ export class Caller {
   }
 
   async #exchange(link: Link, request: Request, signal: AbortSignal): Promise<Verdict> {
-    let response = await link.connection.send(request, signal);
+    const { optional, ...plain } = request;
+    const whole = optional ? { ...plain, body: { ...plain.body, ...optional } } : plain;
+    let response = await link.connection.send(whole, signal);
     // A proxy may choose a member for each request, and a foreign one for every second.
-    if (clusterOf(response)) response = await link.connection.send(request, signal);
+    if (clusterOf(response)) response = await link.connection.send(whole, signal);
+    if (optional && response.status === 400) return this.#exchange(link, plain, signal);
     const other = clusterOf(response);
     if (!other) return judge(request, response);
     return { kind: "failure", text: this.#home.noteForeign(link.endpoint, other) };

@@ -6,12 +6,15 @@
 
 import { type Clock, type Deferred, deferred, unlessAborted } from "../clock.js";
 import { messageOf } from "../errors.js";
+import type { Log } from "../messages.js";
 import type { Settings } from "../settings.js";
 import type { Home } from "./home.js";
 import { ATTEMPT_MS, backoff, hedgingDelay, LEAST_DIRECT_ADDRESSES, MAX_HEDGED } from "./timing.js";
 import { type Connection, clusterOf, type Dial, type Failure, QUESTION } from "./wire.js";
 
 const FORGET_MS = 10_000;
+/** A failover or an election usually takes less, and needs no warning. */
+const LEAST_OUTAGE_MS = 5_000;
 
 /** A connection that has reached the client's cluster. */
 export interface Link {
@@ -26,6 +29,7 @@ export interface Network {
   clock: Clock;
   dial: Dial;
   home: Home;
+  log: Log;
 }
 
 interface Attempt {
@@ -47,13 +51,19 @@ export class Lane {
   #present?: Link;
   #tookMs = 0;
   #searchBegan?: number;
+  #attemptsInSearch = 0;
+  #isDisconnected = false;
   #failuresInRound = 0;
   #attemptDue = 0;
   #cancelTimer = () => {};
 
-  /** `deadline` returns when the first hold that depends on this lane ends. */
+  /**
+   * `purpose` names its requests in the log. `deadline` returns when the first hold that depends on
+   * this lane ends.
+   */
   constructor(
     network: Network,
+    private readonly purpose: string,
     private readonly deadline = () => Infinity,
   ) {
     this.#network = network;
@@ -80,6 +90,10 @@ export class Lane {
     link.tookMs = tookMs;
     this.#network.home.noteService();
     if (link !== this.#present) return;
+    if (this.#isDisconnected) {
+      this.#isDisconnected = false;
+      this.#network.log("connected", `${link.endpoint} serves this client's ${this.purpose} again`);
+    }
     this.failure = undefined;
     this.restart();
   }
@@ -98,6 +112,7 @@ export class Lane {
   /** Forgets the failures so far, and so ends a backoff. */
   restart(): void {
     this.#searchBegan = undefined;
+    this.#attemptsInSearch = 0;
     this.#failuresInRound = 0;
     this.#attemptDue = 0;
     this.#advance();
@@ -119,6 +134,7 @@ export class Lane {
     const { clock, home } = this.#network;
     this.#cancelTimer();
     if (this.#present || this.#waiters.size === 0) return;
+    this.#reportOutage();
     if (clock.now() >= this.#attemptDue) {
       const [endpoint] = this.#available();
       if (endpoint === undefined) return;
@@ -126,9 +142,20 @@ export class Lane {
       this.#searchBegan ??= clock.now();
       this.#attemptDue = clock.now() + this.hedgingDelay();
       this.#toBack(endpoint);
+      this.#attemptsInSearch++;
       void this.#attempt(endpoint);
     }
     this.#cancelTimer = clock.at(this.#attemptDue, () => this.#advance());
+  }
+
+  /** A wait without a limit has no error that could show an outage. */
+  #reportOutage(): void {
+    const { clock, log } = this.#network;
+    const isLong = clock.now() >= (this.#searchBegan ?? Infinity) + LEAST_OUTAGE_MS;
+    if (this.#isDisconnected || !isLong || this.#attemptsInSearch < this.#turns.length) return;
+    this.#isDisconnected = true;
+    const text = `no member serves this client's ${this.purpose}, and it keeps trying`;
+    log("disconnected", `${text}: ${this.failure?.text ?? "no answer"}`);
   }
 
   /** The addresses at which a further attempt may begin. */

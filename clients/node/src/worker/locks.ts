@@ -15,13 +15,13 @@ import {
   Unavailable,
 } from "../errors.js";
 import { Cause, Lease } from "../lease.js";
-import type { Grant, Log, Outcome, Terms, Wish } from "../messages.js";
+import type { Grant, Log, Outcome, Parting, Terms, Wish } from "../messages.js";
 import type { Settings } from "../settings.js";
-import type { Answer, Caller } from "./caller.js";
+import type { Answer, Call, Caller } from "./caller.js";
 import type { Home } from "./home.js";
 import { type Place, type Renewer, stopTime } from "./renewer.js";
 import { backoff, timed } from "./timing.js";
-import type { Granted, Request } from "./wire.js";
+import { type Granted, type Request, StoreFull } from "./wire.js";
 
 /** A wait consists of polls, so that a member that hangs is noticed. */
 const MAX_POLL_MS = 10_000;
@@ -29,6 +29,8 @@ const MAX_POLL_MS = 10_000;
 const RELEASE_TTLS = 2;
 /** The part of a TTL that a member counts in `valid_seconds`. */
 const TRUSTED = 0.95;
+/** An outage delays a cancelled wait by no more than this, or the timeout. */
+const MAX_WITHDRAWAL_MS = 5_000;
 const LEFT_BEHIND = "a lock or a place in a queue is left to its TTL";
 
 export interface Tools {
@@ -38,6 +40,13 @@ export interface Tools {
   caller: Caller;
   renewer: Renewer;
   log: Log;
+}
+
+/** What ends one wait. */
+interface Limits {
+  waitUntil: number;
+  fullStoreMs: number;
+  signal: AbortSignal;
 }
 
 export class Locks {
@@ -61,11 +70,12 @@ export class Locks {
     const stop = newController();
     this.#waits.set(wish.hold, stop);
     const waitUntil = clock.now() + wish.waitMs;
+    const limits = { waitUntil, fullStoreMs: wish.fullStoreMs ?? 0, signal: stop.signal };
     const terms = { ...wish.terms, ttl_seconds: settings.ttlMs / 1000, owner: settings.owner };
     try {
       for (;;) {
         const body = { ...terms, request_id: randomUUID() };
-        const answer = await this.#queue(body, waitUntil, stop.signal);
+        const answer = await this.#queue(body, limits);
         if (answer) return this.#conclude(wish, answer);
       }
     } finally {
@@ -107,16 +117,18 @@ export class Locks {
     }
   }
 
-  async release(hold: number): Promise<void> {
+  async release(hold: number, parting?: Parting): Promise<void> {
     const { clock, settings } = this.#tools;
     const place = this.#places.get(hold);
     if (!place) return;
     this.#forget(place);
-    const leaving = this.#leave(() => releaseOf(place), place.cluster, place.ttlMs);
+    const request = () => ({ ...releaseOf(place), optional: parting });
+    const leaving = this.#leave(request, place.cluster, place.ttlMs);
     await isDoneBy(clock, clock.now() + settings.timeoutMs, leaving);
   }
 
   beginClose(patienceMs: number): void {
+    for (const hold of this.#waits.keys()) this.cancel(hold);
     this.#tools.caller.lane.restart();
     this.#closePatienceMs = patienceMs;
     this.#closing.abort();
@@ -152,8 +164,9 @@ export class Locks {
   }
 
   /** Polls with one place. Returns the final answer, or nothing if the caller must queue again. */
-  async #queue(body: Terms, waitUntil: number, signal: AbortSignal): Promise<Answer | undefined> {
-    const { clock, caller, home, settings } = this.#tools;
+  async #queue(body: Terms, limits: Limits): Promise<Answer | undefined> {
+    const { clock, home, settings } = this.#tools;
+    const { waitUntil, signal } = limits;
     const pollMs = Math.min(settings.ttlMs / 3, MAX_POLL_MS);
     const endAt = waitUntil + settings.timeoutMs;
     let [wasSent, isLast] = [false, false];
@@ -164,13 +177,18 @@ export class Locks {
       const times = { wait_seconds: waitMs / 1000, keep_place_seconds: isLast ? 0 : pollMs / 1000 };
       return { path: "/v1/locks/acquire", body: { ...body, ...times }, waitMs };
     };
-    const withdraw = () => {
-      const cancel = () => ({ path: "/v1/locks/cancel", body });
-      if (wasSent) void this.#leave(cancel, home.name, settings.ttlMs);
+    const withdraw = async () => {
+      if (!wasSent) return;
+      const optional = body.once === undefined ? undefined : { unused: true };
+      const cancel = () => ({ path: "/v1/locks/cancel", body, optional });
+      const leaving = this.#leave(cancel, home.name, settings.ttlMs);
+      const patienceMs = Math.min(settings.timeoutMs, MAX_WITHDRAWAL_MS);
+      // A process often exits after a cancellation, and the worker ends with it.
+      if (signal.aborted) await isDoneBy(clock, clock.now() + patienceMs, leaving);
     };
     try {
       for (;;) {
-        const answer = await caller.call({ request, endAt, signal });
+        const answer = await this.#poll(body.name, { request, endAt, signal }, limits);
         if (answer.status === 200) {
           this.#logCrash(body, answer.body as Granted);
           if (this.#isFresh(answer)) return answer;
@@ -180,11 +198,31 @@ export class Locks {
     } catch (error) {
       // These would refuse the withdrawal too.
       const refusals = [InvalidArgument, PermissionDenied, Unauthenticated];
-      if (!refusals.some((it) => error instanceof it)) withdraw();
+      if (!refusals.some((it) => error instanceof it)) await withdraw();
       throw error;
     }
-    withdraw();
+    await withdraw();
     return undefined;
+  }
+
+  /** Makes one poll, and repeats it while a full store refuses it. */
+  async #poll(name: string, call: Call, { waitUntil, fullStoreMs }: Limits): Promise<Answer> {
+    const { clock, caller, log, settings } = this.#tools;
+    let fullSince: number | undefined;
+    for (;;) {
+      try {
+        return await caller.call(call);
+      } catch (error) {
+        const now = clock.now();
+        const isNews = fullSince === undefined;
+        fullSince ??= now;
+        const givesUpAt = Math.min(fullSince + fullStoreMs, waitUntil);
+        if (!(error instanceof StoreFull) || now >= givesUpAt) throw error;
+        if (isNews) log("refused", `${name} waits for room in the store: ${error.message}`);
+        const retryAt = now + backoff(now - fullSince, Infinity, settings.ttlMs);
+        await pauseUntil(clock, Math.min(retryAt, givesUpAt), call.signal);
+      }
+    }
   }
 
   #logCrash({ name, once }: Terms, { crashed }: Granted): void {

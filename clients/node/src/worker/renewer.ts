@@ -14,6 +14,10 @@ import type { Failure, Granted } from "./wire.js";
 
 /** The limit of the members for one request. */
 const MAX_HANDLES = 256;
+/** A larger request needs a reservation of memory, for which it waits behind large messages. */
+const MAX_BYTES = 16 << 10;
+const ENVELOPE_BYTES = '{"handles":[]}'.length;
+const PUNCTUATION_BYTES = '"",'.length;
 /** A transfer needs a leader to receive its request within 5 s. */
 const LEADER_INTERVAL_MS = 2_000;
 /** After a member has refused one handle, as for a right that was revoked. */
@@ -58,7 +62,7 @@ export class Renewer {
     private readonly notify: (notice: Notice) => void,
   ) {
     this.#clock = network.clock;
-    this.#lane = new Lane(network, () => this.#firstDeadline());
+    this.#lane = new Lane(network, "renewals", () => this.#firstDeadline());
   }
 
   /** The lease of `place` was last renewed at `renewedAt`. */
@@ -136,11 +140,7 @@ export class Renewer {
     if (this.#running.size >= MAX_HEDGED) oldest?.abort();
     this.#running.add(stop);
     const cancelTimer = this.#clock.at(this.#clock.now() + ATTEMPT_MS, () => stop.abort());
-    const batches = [];
-    for (let start = 0; start < places.length; start += MAX_HANDLES) {
-      batches.push(this.#renewBatch(link, places.slice(start, start + MAX_HANDLES), stop.signal));
-    }
-    await Promise.all(batches);
+    await Promise.all(batchesOf(places).map((it) => this.#renewBatch(link, it, stop.signal)));
     cancelTimer();
     this.#running.delete(stop);
   }
@@ -195,6 +195,24 @@ export class Renewer {
     const now = this.#clock.now();
     return least([...this.#places.keys()].map((it) => it.lease.stopAt).filter((it) => it > now));
   }
+}
+
+function batchesOf(places: Place[]): Place[][] {
+  const batches: Place[][] = [];
+  let batch: Place[] = [];
+  let roomBytes = 0;
+  for (const place of places) {
+    // A handle is ASCII.
+    const bytes = place.handle.length + PUNCTUATION_BYTES;
+    if (bytes > roomBytes || batch.length === MAX_HANDLES) {
+      batch = [];
+      batches.push(batch);
+      roomBytes = MAX_BYTES - ENVELOPE_BYTES;
+    }
+    batch.push(place);
+    roomBytes -= bytes;
+  }
+  return batches;
 }
 
 function intervalOf({ terms, ttlMs }: Place): number {

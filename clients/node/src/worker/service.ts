@@ -21,7 +21,7 @@ export interface World {
 export function createService(settings: Settings, { clock, dial, login, notify }: World): Service {
   const log: Log = (event, text) => notify({ kind: "event", event, text });
   const home = new Home(settings.endpoints.length, log);
-  const network = { settings, clock, dial, home };
+  const network = { settings, clock, dial, home, log };
   const caller = new Caller(network, login);
   const renewer = new Renewer(network, settings, caller, notify);
   const tools = { settings, clock, home, caller, renewer, log };
@@ -37,7 +37,7 @@ export function createService(settings: Settings, { clock, dial, login, notify }
     acquire: (wish) => locks.acquire(wish),
     cancel: async (hold) => locks.cancel(hold),
     record: (hold, outcome, offerMs) => locks.record(hold, outcome, offerMs),
-    release: (hold) => locks.release(hold),
+    release: (hold, parting) => locks.release(hold, parting),
     get: (key, hold) => keys.get(key, hold),
     put: (key, value, hold) => keys.put(key, value, hold),
     delete: (key, hold) => keys.delete(key, hold),

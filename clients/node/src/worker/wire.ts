@@ -14,6 +14,8 @@ import type { Ask } from "../messages.js";
 export interface Request {
   path: string;
   body?: object;
+  /** Further fields. Members of release 0.6.0 refuse them, and get the request without them. */
+  optional?: object;
   headers?: Record<string, string>;
 }
 
@@ -64,6 +66,9 @@ export interface Connection {
 export type Dial = (endpoint: string) => Connection;
 
 export class NotSent extends Error {}
+
+/** The application receives it as a `Refused`. */
+export class StoreFull extends Refused {}
 
 /** One member has not served a request, but another one, or a later attempt, may. */
 export interface Failure {
@@ -136,7 +141,7 @@ function refusalOfLocks({ error = "" }: Body): typeof HoldfastError | undefined 
     bad_request: InvalidArgument,
     unauthenticated: Unauthenticated,
     denied: PermissionDenied,
-    no_space: Refused,
+    no_space: StoreFull,
     corrupt: Refused,
     cluster_version: Unsupported,
   };
