@@ -81,6 +81,16 @@ def test_a_user_sees_only_the_records_that_it_may_read() -> None:
         says(cluster, "runs", 1, ETCDCTL_USER="")
 
 
+def test_the_ages_in_the_manual_report_a_single_missed_period() -> None:
+    manual = (ROOT / "docs/operate/monitoring.md").read_text()
+    rules = (ROOT / "deploy/monitoring/alerts.yml").read_text()
+    (delay,) = re.findall(r"alert: HoldfastJobMissed.*?for: (\d+)m", rules, re.S)
+    for name, period in {"nightly": 24 * 60, "export": 60}.items():
+        ((count, unit),) = re.findall(rf"billing/{name}=(\d+)([hm])", manual)
+        minutes = int(count) * {"h": 60, "m": 1}[unit]
+        assert period < minutes < 2 * period - int(delay)
+
+
 def test_only_selected_jobs_have_metrics(tmp_path: Path) -> None:
     manual = (ROOT / "docs/operate/monitoring.md").read_text()
     (flag,) = re.findall("^--holdfast-metrics-jobs.*", manual, re.M)
@@ -95,7 +105,7 @@ def test_only_selected_jobs_have_metrics(tmp_path: Path) -> None:
         put(cluster, "billing/nightly", "1", "succeeded")
         says(cluster, "lock billing/nightly --once 2 -- false", 1)
         rules = (ROOT / "deploy/monitoring/alerts.yml").read_text()
-        jobs = {"nightly": (1, 1896058860, 26 * 3600), "export": (0, 0, 2 * 3600)}
+        jobs = {"nightly": (1, 1896058860, 26 * 3600), "export": (0, 0, 80 * 60)}
         expected = {
             f'{metric}{{name="billing/{name}"}}': value
             for name, values in jobs.items()
