@@ -38,7 +38,7 @@ def test_runs_are_shown_with_and_without_a_holder(page: Page, cluster: Cluster) 
     with caller(cluster, "2030-01-31", "app1", "cat"):
         expect(results).to_have_text(["Running", "Crashed", "Failed exit code 37"])
         with caller(cluster, "2030-01-31", "app2", "true"):
-            expect(page.get_by_text("1 reserve")).to_be_visible()
+            expect(page.get_by_text("1 standby")).to_be_visible()
             expect(page.locator(".heading .badge")).to_have_text("Runs once")
             check_layout(page, "runs")
             cluster.call("v3/lease/revoke", ID=cluster.lock(NAME)["holder"]["lease"])
@@ -79,7 +79,7 @@ def test_all_jobs_are_listed_with_the_failing_ones_first(page: Page, cluster: Cl
     page.wait_for_url("**prefix=all*")
     expect(page.get_by_text("100 of 101 jobs, 1 failing")).to_be_visible()
     expect(column(page, "Jobs", "Last result").first).to_have_text("Failed <b>")
-    expect(column(page, "Jobs", "Last success").first).to_contain_text(":")
+    expect(column(page, "Jobs", "Last success").first).to_contain_text(" UTC")
     check_layout(page, "jobs")
     page.get_by_role("link", name="Next page").click()
     expect(column(page, "Jobs", "Name")).to_have_text(["all/100"])

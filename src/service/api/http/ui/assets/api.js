@@ -87,9 +87,10 @@ export async function call(path, request, headers, timeoutMs = CALL_TIMEOUT_MS) 
   }
   const answer = parse(text);
   if (response.ok && answer) return answer;
-  // An answer that is not JSON comes from a proxy, or from a check of the host or origin.
+  // An answer that is not JSON is from a proxy, a check of the host or origin, or an unknown route.
+  const refusal = response.status === 404 ? Code.unimplemented : Code.unknown;
   const error = new CallError(
-    answer?.code ?? (response.status >= 500 ? Code.noAnswer : Code.unknown),
+    answer?.code ?? (response.status >= 500 ? Code.noAnswer : refusal),
     answer?.message ?? `HTTP status ${response.status}: ${text.slice(0, 200)}`,
   );
   if (response.status === 401 && token === sessionStorage.getItem(TOKEN)) {

@@ -1,8 +1,6 @@
 // Numbers, sizes and times for people.
 
 const numbers = new Intl.NumberFormat("en");
-const clock = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
-const calendar = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short" });
 
 export const SECOND = 1000;
 export const MINUTE = 60 * SECOND;
@@ -49,12 +47,13 @@ export function exactDuration(ms) {
 }
 
 /**
- * In the browser's time zone, with the date unless that is today.
+ * In UTC, like the commands and the log: "2030-01-31 03:12:00 UTC".
  * @param {number} unixMs
  */
 export function moment(unixMs) {
-  const isToday = new Date(unixMs).toDateString() === new Date().toDateString();
-  return (isToday ? "" : `${calendar.format(unixMs)} `) + clock.format(unixMs);
+  // The time in a job's record is from its client, and can be beyond the range of dates.
+  const text = new Date(unixMs).toJSON() ?? "invalid time";
+  return text.replace(/T(.*)\.\d+Z/, " $1 UTC");
 }
 
 /** @param {number} bytes */

@@ -3,7 +3,8 @@
 import { h } from "./dom.js";
 import { duration, id } from "./format.js";
 import { badge, faint, meter, NONE } from "./parts.js";
-import { words } from "./text.js";
+import { address } from "./route.js";
+import { line, words } from "./text.js";
 
 /** @import { Tone } from "./parts.js" */
 /** @import { Client, Lock, PastPlace, Place } from "./read-locks.js" */
@@ -53,6 +54,16 @@ export function who({ label, user }) {
 }
 
 /**
+ * The other lock that a listed holder still waits for, if any.
+ * @param {Place} place
+ */
+export function waitsFor({ missingName: name }) {
+  if (name === undefined) return undefined;
+  const other = name ? h("a.name", { href: address("locks", name) }, line(name)) : "another lock";
+  return h("div.detail.waiting", {}, "Waits for ", other);
+}
+
+/**
  * The time until the lease expires. Clients renew after at most a third of the TTL, so less than
  * half is a sign of trouble.
  * @param {Place} place
@@ -76,6 +87,7 @@ export function lease(place, elapsedMs) {
  * @param {number} elapsedMs
  */
 export function running(place, time, elapsedMs) {
+  if (time === "heldMs" && place?.missingName !== undefined) return NONE;
   return place?.hasTimes ? duration(place[time] + elapsedMs) : NONE;
 }
 

@@ -7,9 +7,12 @@ import { CallError, Code, read } from "./api.js";
 /** @import { Bytes } from "./bytes.js" */
 
 const PAGE_LOCKS = 50;
+/** The holders in one call of FindWaits, and the bytes of their names unless it has only one. */
+const MAX_ASKED_HOLDERS = 1000;
+const MAX_ASKED_BYTES = 256 * 1024;
 /** The limit of a read lock. */
 const UNLIMITED = 2 ** 32 - 1;
-/** The value of the callers of a job that runs once. Its waiters are reserves. */
+/** The value of the callers of a job that runs once. Its waiters are standbys. */
 export const ONCE = "holdfast:once";
 
 /**
@@ -42,8 +45,10 @@ export async function readLocks(prefix, order, after) {
   const { locks, next, totals } =
     /** @type {{ locks?: WireLock[], next?: string, totals?: WireTotals }} */
     (await read("holdfast.v1.Inspector/Survey", request));
+  const listed = (locks ?? []).map(lock);
+  await addMissingNames(listed);
   return {
-    locks: (locks ?? []).map(lock),
+    locks: listed,
     next,
     total: Number(totals?.locks ?? 0),
     contended: Number(totals?.contended ?? 0),
@@ -61,6 +66,7 @@ export async function readLock(name) {
   const request = { name: btoa(name) };
   const answer = /** @type {{ lock: WireLock }} */ (await read("holdfast.v1.Locks/Get", request));
   const [present, history] = [lock(answer.lock), await readHistory(request)];
+  await addMissingNames([present]);
   // A place that ends between the calls is in both answers. It counts as present until the next read.
   const live = [...present.holders, ...present.waiters].filter((it) => !it.isDetached);
   const tokens = new Set(live.map((it) => it.token));
@@ -90,6 +96,38 @@ async function readHistory(request) {
     return (places ?? []).map((it) => pastPlace(it, Number(now_ms ?? 0), Number(now_unix_ms)));
   } catch (error) {
     if (error instanceof CallError && error.code === Code.unimplemented) return undefined;
+    throw error;
+  }
+}
+
+/**
+ * Sets `missingName` in the holders of `locks`.
+ * @param {Lock[]} locks
+ */
+async function addMissingNames(locks) {
+  const listed = locks.flatMap(({ name, holders }) => holders.map((place) => ({ name, place })));
+  while (listed.length > 0) {
+    const longest = Math.max(...listed.map((it) => it.name.length));
+    const fitting = Math.max(1, Math.floor(MAX_ASKED_BYTES / longest));
+    const batch = listed.splice(0, Math.min(fitting, MAX_ASKED_HOLDERS));
+    const holders = batch.map(({ name, place }) => ({ name: btoa(name), token: place.token }));
+    for (const { index, name } of await readWaits({ holders })) {
+      const holder = batch[index ?? 0];
+      if (holder) holder.place.missingName = atob(name ?? "");
+    }
+  }
+}
+
+/** @param {{ holders: { name: string, token: string }[] }} request */
+async function readWaits(request) {
+  try {
+    const { waits } =
+      /** @type {{ waits?: { index?: number, name?: string }[] }} */
+      (await read("holdfast.v1.Waits/FindWaits", request));
+    return waits ?? [];
+  } catch (error) {
+    // During an upgrade, a proxy can pass the call to a member that lacks its route.
+    if (error instanceof CallError && error.code === Code.unimplemented) return [];
     throw error;
   }
 }
@@ -145,6 +183,8 @@ function place(wire) {
     isDetached: !wire.live,
     hasTimes: !wire.inferred,
     asked: wire.asked,
+    /** Set if this holder still waits for another lock. Empty if the member hides that name. */
+    missingName: /** @type {Bytes | undefined} */ (undefined),
   };
 }
 

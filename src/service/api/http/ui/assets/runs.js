@@ -34,7 +34,7 @@ export function runsCard({ latest, total }) {
       { title: "Took", class: "small number", cell: took },
       {
         title: "Started",
-        class: "medium number double",
+        class: "large number double",
         cell: (it) => (it.startedMs ? moment(it.startedMs) : NONE),
       },
     ],

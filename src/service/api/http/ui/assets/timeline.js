@@ -109,6 +109,10 @@ function stays(lock, past, elapsedMs) {
     ...present(lock.holders).map((client) => {
       const granted = client.heldMs + elapsedMs;
       const entered = granted + client.waitedMs;
+      if (client.missingName !== undefined) {
+        const waiter = { ...client, waitedMs: client.waitedMs + client.heldMs };
+        return { ...open, client: waiter, entered, granted: 0, hasHeld: false, state: "Waiting" };
+      }
       return { ...open, client, entered, granted, hasHeld: true, state: "Holding" };
     }),
     ...present(lock.waiters).map((client) => {

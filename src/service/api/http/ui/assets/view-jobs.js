@@ -52,7 +52,7 @@ function rows(jobs) {
       { title: "Id", class: "medium double", cell: (it) => line(it.id) },
       {
         title: "Last success",
-        class: "medium number double",
+        class: "large number double",
         cell: (it) => (it.succeededMs ? moment(it.succeededMs) : NONE),
       },
     ],

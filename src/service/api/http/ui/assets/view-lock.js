@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { Feed } from "./feed.js";
 import { count, counted, exactDuration, moment } from "./format.js";
 import { badge, card, empty, faint, NONE, table } from "./parts.js";
-import { byWhom, ending, kindBadge, lease, running, who } from "./places.js";
+import { byWhom, ending, kindBadge, lease, running, waitsFor, who } from "./places.js";
 import { ONCE, readLock } from "./read-locks.js";
 import { readRuns } from "./read-runs.js";
 import { openRelease } from "./release.js";
@@ -110,6 +110,7 @@ function client(place) {
   const request = asked?.told ? "Asked to release" : "Asked to release (not delivered)";
   return [
     ...who(place),
+    waitsFor(place),
     value !== "" && value !== ONCE && h("div.detail", {}, "Value: ", h("code", {}, line(value))),
     asked && h("div.detail.waiting", {}, byWhom(request, asked)),
   ];
@@ -159,7 +160,7 @@ function holders(lock, actions, isReadOnly, elapsedMs) {
  */
 function queue(lock, actions, elapsedMs) {
   const waiters = lock.waiters.slice(0, MAX_ROWS);
-  const areReserves = waiters.every((it) => it.value === ONCE);
+  const areStandbys = waiters.every((it) => it.value === ONCE);
   const part = waiters.length < lock.waiting ? `The first ${waiters.length} of ` : "";
   const rows = table(
     "Queue",
@@ -174,7 +175,7 @@ function queue(lock, actions, elapsedMs) {
       token(lock),
       {
         title: "Waiting for",
-        class: areReserves ? "small number" : "small number waiting",
+        class: areStandbys ? "small number" : "small number waiting",
         cell: (it) => running(it, "waitedMs", elapsedMs),
       },
       { title: "Lease left", class: "medium", cell: (it) => lease(it, elapsedMs) },
@@ -183,7 +184,7 @@ function queue(lock, actions, elapsedMs) {
     waiters,
     (it) => it.token,
   );
-  const noun = areReserves ? "reserve" : "waiter";
+  const noun = areStandbys ? "standby" : "waiter";
   return card("Queue", faint(part + counted(lock.waiting, noun)), rows);
 }
 
@@ -210,7 +211,7 @@ function history(lock, past) {
         class: "small number",
         cell: (it) => (it.wasGranted ? exactDuration(it.heldMs) : NONE),
       },
-      { title: "Ended", class: "medium number", cell: (it) => moment(it.endedUnixMs) },
+      { title: "Ended", class: "large number double", cell: (it) => moment(it.endedUnixMs) },
     ],
     past,
     (it) => it.token,

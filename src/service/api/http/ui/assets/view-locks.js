@@ -3,7 +3,7 @@
 import { typed } from "./bytes.js";
 import { h } from "./dom.js";
 import { Feed } from "./feed.js";
-import { count, counted } from "./format.js";
+import { count, counted, moment } from "./format.js";
 import {
   badge,
   card,
@@ -16,7 +16,7 @@ import {
   search,
   table,
 } from "./parts.js";
-import { ending, kindBadge, lease, running, who } from "./places.js";
+import { ending, kindBadge, lease, running, waitsFor, who } from "./places.js";
 import { readLocks, readRecent } from "./read-locks.js";
 import { address } from "./route.js";
 import { line, words } from "./text.js";
@@ -68,7 +68,7 @@ function recent(uses) {
     [
       { title: "Name", class: "lead prose", cell: link },
       { title: "Last holder", class: "double", cell: who },
-      { title: "Ended", class: "double", cell: (it) => new Date(it.endedUnixMs).toLocaleString() },
+      { title: "Ended", class: "double", cell: (it) => moment(it.endedUnixMs) },
       { title: "How", class: "medium", cell: (it) => badge(ending(it).tone, ending(it).text) },
     ],
     uses,
@@ -102,7 +102,7 @@ function rows(locks, links, elapsedMs) {
     [
       { title: "Name", class: "lead prose", cell: (_, index) => links[index] },
       { title: "Kind", class: "medium double", cell: (it) => [kindBadge(it), permits(it)] },
-      { title: "Holder", class: "double", cell: holder },
+      { title: "Holder", class: "prose double", cell: holder },
       {
         title: "Held for",
         class: "small number",
@@ -141,6 +141,7 @@ function holder({ holders: [first], holding }) {
     words(first.label),
     holding > 1 && faint(` and ${count(holding - 1)} more`),
     first.asked && badge("warn", "Asked"),
+    waitsFor(first),
   ];
 }
 
