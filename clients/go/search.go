@@ -23,14 +23,20 @@ type stream struct {
 }
 
 func (s *session) begin(action protocol.Begin) {
-	plan := rpc.Attempt{Need: action.Need, LoginWait: s.machine.TTL() / 20}
+	plan := rpc.Attempt{ID: action.Stream, Need: action.Need, LoginWait: s.machine.TTL() / 20}
 	present := s.streams[action.Present]
 	if present != nil {
 		plan.Present = present.line
 	}
-	if action.Need == protocol.NeedLogin {
+	s.cluster.VacateStale(s.machine.IsStale)
+	switch {
+	case action.Need == protocol.NeedLogin:
 		plan.Member = present.member
-	} else {
+	case s.machine.IsForPreferred(action.Stream):
+		plan.Member, plan.IsForPreferred = 0, true
+		// The first endpoint gets no second turn in a row.
+		s.member = max(s.member%s.cluster.Size(), 1)
+	default:
 		plan.Member = s.nextMember(present)
 	}
 	ctx, cancel := context.WithCancelCause(context.Background())
@@ -40,12 +46,16 @@ func (s *session) begin(action protocol.Begin) {
 	go s.run(ctx, own, plan)
 }
 
-// nextMember returns the next in turn among the endpoints with the fewest running attempts for each address.
+func (s *session) isAway() bool {
+	return s.cluster.IsAway(s.streams[s.machine.Stream()].line)
+}
+
+// nextMember returns the next in turn among the endpoints whose addresses are least occupied by attempts.
 func (s *session) nextMember(present *stream) int {
 	addresses := s.cluster.AddressCounts()
 	load := make([]int, len(addresses))
 	for _, attempt := range s.streams {
-		if attempt != present {
+		if attempt != present && !s.machine.IsStale(attempt.id) {
 			load[attempt.member%len(load)]++
 		}
 	}

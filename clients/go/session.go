@@ -93,7 +93,7 @@ func startSession(config Config) (*session, error) {
 	}
 	s.machine = protocol.New(libraryTime(), protocol.Settings{
 		Owner: config.Owner, TTL: config.askedTTL(), Grace: config.Grace, Watchdog: config.Watchdog,
-		Patience: config.patience(), Addresses: s.cluster.AddressCount, Jitter: rand.Float64,
+		Patience: config.patience(), Addresses: s.cluster.AddressCount, IsAway: s.isAway, Jitter: rand.Float64,
 	})
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -104,6 +104,7 @@ func startSession(config Config) (*session, error) {
 		s.step(protocol.Tick{})
 	})
 	go s.cluster.FollowPasswordFile(s.checkPassword)
+	go s.cluster.FollowName()
 	return s, nil
 }
 

@@ -27,6 +27,8 @@ type Settings struct {
 	Patience time.Duration
 	// Addresses returns how many the endpoints have at present.
 	Addresses func() int
+	// IsAway reports whether the client prefers another address than that of the session's stream. It may be nil.
+	IsAway func() bool
 	// Jitter returns a random number from 0 to 1.
 	Jitter func() float64
 }
@@ -62,11 +64,15 @@ type Machine struct {
 	stream, lastStream StreamID
 	attachedAt         time.Duration
 	search             search
+	preference         preference
 	// renewalAt is the first sending time of the latest Open, Attach or Ping. The stream's time for its answer counts from
 	// sentAt, and took is how long the previous answer has taken.
 	renewalAt, sentAt, took time.Duration
 	unanswered, isLate      bool
 	lastPing                uint64
+	// mayBeInStep means that a fault may have given many clients the same renewalAt. The next Ping is pingJitter earlier.
+	mayBeInStep bool
+	pingJitter  time.Duration
 	// onlyKeeps means that the stream's token cannot enter requests, and hasOldPassword that one attempt to replace it
 	// is due.
 	onlyKeeps, hasOldPassword bool
@@ -167,7 +173,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 
 // NextTick returns the time at which the machine needs a step, at the latest.
 func (m *Machine) NextTick() time.Duration {
-	deadlines := []time.Duration{m.pingAt(), m.cancelAt(), m.until, m.moveUntil}
+	deadlines := []time.Duration{m.pingAt(), m.cancelAt(), m.until, m.moveUntil, m.preference.returnUntil}
 	if m.unanswered {
 		deadlines = append(deadlines, m.lateAt())
 	}
@@ -175,7 +181,7 @@ func (m *Machine) NextTick() time.Duration {
 		deadlines = append(deadlines, m.search.nextAt)
 	}
 	for _, a := range m.search.attempts {
-		deadlines = append(deadlines, a.slowAt, a.abandonAt)
+		deadlines = append(deadlines, a.slowAt, m.staleAt(a), a.abandonAt)
 	}
 	next := m.now + m.ttl
 	for _, at := range deadlines {
@@ -238,6 +244,8 @@ func (m *Machine) attached(attached wire.Attached) {
 	if m.lease == 0 {
 		m.took = m.now - m.sentAt
 	}
+	m.mayBeInStep = m.lease != 0
+	m.postponeReturn()
 	m.lease, m.ttl = attached.Lease, time.Duration(max(attached.TTLSeconds, 1))*time.Second
 	m.link, m.attachedAt = up, m.now
 	m.window = window{unanswered: map[uint64]int{}}
@@ -256,6 +264,9 @@ func (m *Machine) broken(broken Broken) {
 	}
 	wasUp := m.link == up
 	m.breakStream(broken.Fault == Rejected)
+	if broken.Stays || broken.Fault == SessionEnded {
+		m.search.triesPreferred = false
+	}
 	switch broken.Fault {
 	case SessionEnded:
 		m.endSession()
@@ -288,6 +299,7 @@ func (m *Machine) hangUp() {
 	m.link, m.stream, m.window = down, 0, window{}
 	m.unanswered, m.isLate, m.moveUntil = false, false, 0
 	m.hasOldPassword, m.closeSent = false, false
+	m.preference.returnUntil = 0
 }
 
 func (m *Machine) giveUp() {

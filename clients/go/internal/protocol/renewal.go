@@ -49,8 +49,28 @@ func (m *Machine) noteExpectation() {
 	m.expecting = expects
 }
 
+func (m *Machine) pingInterval() time.Duration {
+	return m.period() / 4
+}
+
+func (m *Machine) randomPart(whole time.Duration) time.Duration {
+	return time.Duration(float64(whole) * m.settings.Jitter())
+}
+
+// drawPingJitter moves one Ping to a random time after an Attach or a stall. Clients that renew together would also
+// notice a hung member together. It waits for a quick answer, so a slow cluster gets no further Ping.
+func (m *Machine) drawPingJitter() {
+	left := m.renewalAt + m.pingInterval() - m.now
+	isSlow := left < m.pingInterval()/2
+	m.pingJitter = 0
+	if m.mayBeInStep && !isSlow {
+		m.pingJitter = m.randomPart(left)
+	}
+	m.mayBeInStep = isSlow
+}
+
 func (m *Machine) pingAt() time.Duration {
-	usual := m.renewalAt + m.period()/4
+	usual := m.renewalAt + m.pingInterval() - m.pingJitter
 	if !m.expecting {
 		return usual
 	}
@@ -146,4 +166,6 @@ func (m *Machine) renewed() {
 	for _, r := range m.inOrder() {
 		m.deliver(r)
 	}
+	m.drawPingJitter()
+	m.considerReturn()
 }

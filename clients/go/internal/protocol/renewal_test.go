@@ -88,3 +88,16 @@ func TestASlowAnswerDoesNotDelayClosing(t *testing.T) {
 	s.due(6*second, ping(1))
 	s.due(8*second, Late{})
 }
+
+func TestOnePingIsEarlyAfterAnAttachOrAStall(t *testing.T) {
+	s := searcher(t, 3)
+	s.settings.Jitter = func() float64 { return 0.5 }
+	s.Step(second, Broken{Stream: 1})
+	s.succeed()
+	var sent []time.Duration
+	for _, took := range []time.Duration{0, 0, 1600 * milli, 0, 0, 0} {
+		s.renew(took)
+		sent = append(sent, s.renewalAt)
+	}
+	areMillis(t, sent, 2500, 5500, 8500, 11500, 13000, 16000)
+}

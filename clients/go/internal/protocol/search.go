@@ -46,6 +46,8 @@ const (
 	NeedMove
 	// NeedLogin has requests that the stream's token cannot enter, or a token from a former password.
 	NeedLogin
+	// NeedReturn has a stream that works, but not at the preferred address.
+	NeedReturn
 )
 
 type search struct {
@@ -59,13 +61,15 @@ type search struct {
 	isSuperseded bool
 	// hasStayed means that the latest failure was not counted, because its connection is reused.
 	hasStayed bool
+	// triesPreferred means that the next attempt goes to the preferred address.
+	triesPreferred bool
 }
 
 type attempt struct {
 	id                                       StreamID
 	isConnected, isAccepted, hasSent, isSlow bool
-	onlyKeeps                                bool
-	sentAt, slowAt, abandonAt                time.Duration
+	onlyKeeps, isForPreferred                bool
+	beganAt, sentAt, slowAt, abandonAt       time.Duration
 }
 
 // IsSearching reports whether a further attempt may begin before the session is attached or idle.
@@ -86,6 +90,8 @@ func (m *Machine) need() Need {
 		return NeedMove
 	case m.onlyKeeps && len(m.window.unsent) > 0, m.hasOldPassword:
 		return NeedLogin
+	case m.now < m.preference.returnUntil && !m.closing:
+		return NeedReturn
 	}
 	return needNothing
 }
@@ -99,7 +105,7 @@ func (m *Machine) steer() {
 		case m.attempt(a.id) == nil:
 		case m.now >= a.abandonAt:
 			m.attemptFailed(a, Broken{Fault: Doubt})
-		case a.isConnected && !a.hasSent && (a.isAccepted || s.need != NeedMove):
+		case a.isConnected && !a.hasSent && (a.isAccepted || s.need != NeedMove && s.need != NeedReturn):
 			m.sendFirst(a)
 			m.followNeed()
 		case m.now >= a.slowAt && !a.isSlow && !m.Attached():
@@ -126,6 +132,7 @@ func (m *Machine) followNeed() {
 	}
 	if len(s.attempts) == 0 && m.isStable() {
 		m.restartSearch()
+		s.triesPreferred = (need == NeedAttach || need == NeedMove) && m.preference.beginsSearch()
 	}
 	s.need, s.begun = need, 0
 }
@@ -139,11 +146,33 @@ func (m *Machine) restartSearch() {
 	m.search.beganAt, m.search.nextAt, m.search.failures = m.now, m.now, 0
 }
 
+// staleAt returns when an attempt has used two thirds of the time that the holds had left.
+func (m *Machine) staleAt(a *attempt) time.Duration {
+	return m.cancelAt() - (m.cancelAt()-a.beganAt)/3
+}
+
+// IsStale reports whether a running attempt no longer occupies its address, because its connection may be dead. It
+// continues, because its member may only be slow. Just before the holds end, further attempts would only add load.
+func (m *Machine) IsStale(id StreamID) bool {
+	a := m.attempt(id)
+	return a != nil && m.holds() && m.now >= m.staleAt(a) && m.cancelAt()-m.now >= m.period()/40
+}
+
+// occupied counts the attempts that are not stale.
+func (m *Machine) occupied() (count int) {
+	for _, a := range m.search.attempts {
+		if !m.IsStale(a.id) {
+			count++
+		}
+	}
+	return count
+}
+
 func (m *Machine) hasRoom() bool {
-	running, addresses := len(m.search.attempts), m.settings.Addresses()
+	running, addresses := m.occupied(), m.settings.Addresses()
 	switch {
-	case m.search.need == NeedLogin:
-		return running == 0
+	case m.search.need == NeedLogin, m.search.need == NeedReturn:
+		return len(m.search.attempts) == 0
 	case m.search.need == NeedMove:
 		return m.search.begun < addresses-1
 	case addresses < FewestMembers:
@@ -156,7 +185,10 @@ func (m *Machine) begin() {
 	s := &m.search
 	m.lastStream++
 	s.nextAt = m.now + m.hedgingDelay()
-	s.attempts = append(s.attempts, &attempt{id: m.lastStream, slowAt: s.nextAt, abandonAt: m.now + attemptTime})
+	a := &attempt{id: m.lastStream, beganAt: m.now, slowAt: s.nextAt, abandonAt: m.now + attemptTime}
+	a.isForPreferred = s.triesPreferred || s.need == NeedReturn
+	s.triesPreferred = false
+	s.attempts = append(s.attempts, a)
 	s.begun++
 	m.emit(Begin{m.lastStream, s.need, m.stream})
 }
@@ -173,9 +205,9 @@ func (m *Machine) backOff(endsRound bool) {
 	s := &m.search
 	s.failures++
 	s.nextAt, s.hasStayed = m.now, false
-	if endsRound || s.failures >= m.settings.Addresses()-len(s.attempts) {
+	if endsRound || s.failures >= m.settings.Addresses()-m.occupied() {
 		pause := min(max(m.now-s.beganAt, minDelay), m.period()/3, m.hedgingDelay())
-		s.nextAt += pause - time.Duration(float64(pause/4)*m.settings.Jitter())
+		s.nextAt += pause - m.randomPart(pause/4)
 		s.failures = 0
 	}
 }
@@ -265,6 +297,8 @@ func (m *Machine) attemptFailed(a *attempt, broken Broken) {
 	m.drop(a)
 	keepsStream := m.link == up && (!m.isLate || m.holds())
 	switch {
+	case m.search.need == NeedReturn:
+		m.returnRefused()
 	case m.search.need == NeedLogin:
 		m.loginFailed(broken)
 		m.backOff(true)
@@ -309,5 +343,6 @@ func (m *Machine) breakStream(endsRound bool) {
 	case s.need == NeedAttach, s.need == NeedMove && len(s.attempts) > 0:
 	default:
 		m.restartSearch()
+		s.triesPreferred = s.need != NeedMove && m.preference.beginsSearch()
 	}
 }

@@ -134,10 +134,10 @@ func TestAWinnerThatHangsBeforeAttachedIsReplaced(t *testing.T) {
 	s.at(6*second, Connected{Stream: 4}, Drop{3, true}, attachOn(4, 3))
 }
 
-func TestAHolderHedgesAfterAThirdOfItsTimeOnceForEachAddress(t *testing.T) {
+func TestAHolderHedgesAfterAThirdOfItsTimeAndRepeatsStaleAttempts(t *testing.T) {
 	for addresses, want := range map[int][]time.Duration{
-		3: {1000, 3800, 5666},
-		1: {1000, 3800, 5666, 6911, 7740, 8293, 8662, 8908},
+		3: {1000, 3800, 5666, 6911, 7740, 8293, 8662, 8908, 9072},
+		1: {1000, 3800, 5666, 6911, 7740, 8293, 8662, 8908, 9072},
 	} {
 		s := searcher(t, addresses)
 		s.at(second, Tick{})
@@ -241,4 +241,13 @@ func TestTheAttachOfAMoveHasItsOwnHedgingDelay(t *testing.T) {
 	s.at(4*second, Connected{Stream: 2}, Send{1, wire.Ping{ID: 1}})
 	s.at(4*second, Accepted{2}, Drop{Stream: 1}, attachOn(2, 2))
 	s.due(5800*milli, Late{2}, begin(3))
+}
+
+func TestAStaleAttemptCanStillWin(t *testing.T) {
+	s := racers(t)
+	s.beginnings(7*second, Tick{}, hang)
+	if !s.IsStale(2) || s.IsStale(3) {
+		t.Fatal("only the oldest attempt must be stale")
+	}
+	s.at(7*second, Received{2, granted}, Drop{Stream: 3}, Drop{Stream: 4}, Drop{Stream: 5})
 }

@@ -6,8 +6,10 @@ package rpc
 import (
 	"context"
 	"errors"
+	"hash/maphash"
 	"net/netip"
 	"net/url"
+	"slices"
 	"sync"
 	"time"
 
@@ -39,6 +41,7 @@ type Options struct {
 // A Cluster is safe for concurrent use.
 type Cluster struct {
 	options Options
+	order   maphash.Seed
 	closed  context.Context
 	// Close ends all calls and connections.
 	Close context.CancelFunc
@@ -63,6 +66,8 @@ type Cluster struct {
 	// resolved has the latest addresses of each host, and failed those that have failed, the latest last.
 	resolved map[string][]netip.AddrPort
 	failed   []netip.AddrPort
+	// firstReached is the host of the session's first stream.
+	firstReached netip.Addr
 
 	home       string
 	generation int
@@ -77,6 +82,7 @@ type Cluster struct {
 // New checks the endpoints and the TLS files. It does not connect.
 func New(options Options) (*Cluster, error) {
 	c := &Cluster{options: options, resolved: map[string][]netip.AddrPort{}, strays: map[string]string{}}
+	c.order = maphash.MakeSeed()
 	c.busy = map[*Line][]netip.AddrPort{}
 	if err := c.SetEndpoints(options.Endpoints); err != nil {
 		return nil, err
@@ -103,9 +109,7 @@ func (c *Cluster) SetEndpoints(endpoints []string) error {
 		}
 		members = append(members, member)
 	}
-	if !c.options.ListedOrder {
-		shuffle(members)
-	}
+	slices.SortStableFunc(members, func(a, b *url.URL) int { return c.compare(a.Host, b.Host) })
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.members = members; c.shared != nil {

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"net"
 	"net/netip"
 	"net/url"
@@ -64,17 +63,11 @@ func (c *Cluster) resolve(member *url.URL) error {
 			found = append(found, address)
 		}
 	}
-	if !c.options.ListedOrder {
-		shuffle(found)
-	}
+	slices.SortStableFunc(found, func(a, b netip.AddrPort) int { return c.compare(a.String(), b.String()) })
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.resolved[member.Host] = found
 	return nil
-}
-
-func shuffle[T any](list []T) {
-	rand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
 }
 
 // AddressCounts returns how many addresses each endpoint has. Only one family of a name counts, because a member may

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -19,8 +20,11 @@ var errStreamEnded = errors.New("the member has ended the stream")
 
 // An Attempt describes a new Session stream.
 type Attempt struct {
+	ID     protocol.StreamID
 	Member int
 	Need   protocol.Need
+	// IsForPreferred chooses the first address of the member, instead of the next in turn.
+	IsForPreferred bool
 	// LoginWait is how long the session waits for a new token before it attaches with its old one.
 	LoginWait time.Duration
 	// Present is the stream that it would replace, or nil.
@@ -37,6 +41,7 @@ type Line struct {
 	// OnlyKeeps means that its token cannot enter requests.
 	OnlyKeeps bool
 
+	id     protocol.StreamID
 	conn   *conn
 	member int
 	login  *login
@@ -58,7 +63,7 @@ type sessionLogin struct {
 
 // Session runs a Session stream until it fails, ctx ends or Receive returns an error. It never returns nil.
 func (c *Cluster) Session(ctx context.Context, attempt Attempt) *Error {
-	line := &Line{Outbox: NewOutbox(), member: attempt.Member}
+	line := &Line{Outbox: NewOutbox(), id: attempt.ID, member: attempt.Member}
 	defer line.Outbox.Close()
 	defer c.vacate(line)
 	failure := c.connectLine(ctx, attempt, line)
@@ -77,7 +82,7 @@ func (c *Cluster) Session(ctx context.Context, attempt Attempt) *Error {
 		failure = c.converse(ctx, attempt, line)
 	}
 	c.noteRefusal(line, failure)
-	c.dispose(ctx, line, failure)
+	c.dispose(ctx, attempt.Need, line, failure)
 	return failure
 }
 
@@ -109,7 +114,7 @@ func (c *Cluster) connectLine(ctx context.Context, attempt Attempt, line *Line) 
 	member := c.member(attempt.Member)
 	c.mu.Lock()
 	kept := c.kept
-	isCurrent := kept != nil && kept.generation == c.generation
+	isCurrent := kept != nil && kept.generation == c.generation && !attempt.IsForPreferred
 	c.kept = nil
 	c.mu.Unlock()
 	if kept != nil {
@@ -122,6 +127,9 @@ func (c *Cluster) connectLine(ctx context.Context, attempt Attempt, line *Line) 
 	addresses, failure := c.locate(ctx, member)
 	if failure != nil {
 		return failure
+	}
+	if attempt.IsForPreferred {
+		addresses = []netip.AddrPort{c.firstAddress(member)}
 	}
 	if addresses = slices.DeleteFunc(addresses, isExcluded); len(addresses) == 0 {
 		return unsent(member.String(), errors.New("it has no other address"))
@@ -159,6 +167,13 @@ func (c *Cluster) vacate(line *Line) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.busy, line)
+}
+
+// VacateStale frees the addresses of the stale attempts for further ones.
+func (c *Cluster) VacateStale(isStale func(protocol.StreamID) bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.busy, func(line *Line, _ []netip.AddrPort) bool { return isStale(line.id) })
 }
 
 // chooseToken prefers the session's own token. After its refusal, a renewal waits only briefly for a new one.
@@ -246,7 +261,7 @@ func (c *Cluster) noteRefusal(line *Line, failure *Error) {
 }
 
 // dispose keeps the connection of a failed line for a later attempt, or releases it. It sets Stays.
-func (c *Cluster) dispose(ctx context.Context, line *Line, failure *Error) {
+func (c *Cluster) dispose(ctx context.Context, need protocol.Need, line *Line, failure *Error) {
 	conn, isWanted := line.conn, ctx.Err() == nil
 	// A proxy may choose another member for a new connection, but a member's own answer would be the same.
 	mayIdle := isWanted && failure.lacksLeader() && c.AddressCount() >= protocol.FewestMembers
@@ -254,7 +269,9 @@ func (c *Cluster) dispose(ctx context.Context, line *Line, failure *Error) {
 	mayStay := isWanted && (failure.Stays || failure.Relogin || failure.Cluster != "")
 	c.mu.Lock()
 	shared := c.shared
-	failure.Stays = mayStay && (!line.isRetry || line.wasAttached) && c.kept == nil
+	// A return has only one attempt.
+	mayRetry := !line.isRetry && need != protocol.NeedReturn
+	failure.Stays = mayStay && (mayRetry || line.wasAttached) && c.kept == nil
 	switch {
 	case failure.Stays:
 		c.kept = conn
