@@ -91,7 +91,10 @@ def test_a_login_for_new_work_never_ends_held_work(scene: Scene, is_accepted: bo
     stream.grant(enter, token=5)
     stream.attached()
     eventually("it is attached", lambda: scene.driver.result("status"))
-    scene.jump(SHORT_TTL / 3)
+    # The Ping has a random time. A longer jump while it is under way would make its answer late.
+    scene.jump(SHORT_TTL / 7)
+    if not stream.received("ping"):
+        scene.jump(SHORT_TTL / 7)
     stream.expect("ping")
     assert not stream.received("enter")
 

@@ -23,7 +23,8 @@ class Bench:
         defaults: Options = {"ttl": 12, "grace": 2}
         settings = resolve(list(dict.fromkeys(hosts)), defaults | options, {})
         addresses = {endpoint: hosts.count(endpoint.host) for endpoint in settings.endpoints}
-        self.search = Search(lambda: addresses, lambda: chance)
+        self.search = Search(lambda: addresses, lambda: chance, self._is_away)
+        self.preferred: str | None = None
         self.machine = m.Machine(settings, "me", self.search)
         self.now, self.granted_ttl = 100.0, settings.ttl
         #: Whether attempts connect at once.
@@ -31,6 +32,10 @@ class Bench:
         #: The actions of the latest step, and all attempts that have sent their Open or Attach.
         self.actions: list[steps.Action] = []
         self.begun: list[Attempt] = []
+
+    def _is_away(self) -> bool:
+        assert self.machine.stream
+        return self.preferred not in (None, self.machine.stream.endpoint.host)
 
     def step(self, event: steps.Event = None, after: float = 0) -> None:
         self.now += after

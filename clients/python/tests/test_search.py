@@ -235,6 +235,14 @@ def test_a_holder_hedges_after_a_third_of_its_time() -> None:
     assert [next_attempt(bench) for _ in range(5)] == [0.3, 0.2, 0.133, 0.1, 0.1]
 
 
+def test_stale_attempts_leave_room_for_a_few_more_and_continue() -> None:
+    bench = racing()
+    assert [next_attempt(bench) for _ in range(3)] == [1.867, 1.244, 0.83]
+    bench.until(steps.Resolve)
+    assert running(bench) == "bca" * 3
+    assert bench.machine.deadline() == inf
+
+
 def test_the_pause_after_a_round_grows_to_a_third_of_the_ttl() -> None:
     found = pauses(broken(Bench("abc").wait()), failures=27)
     assert found[2::3] == [0.1, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 4, 4]
@@ -252,8 +260,10 @@ def test_a_holder_pauses_for_at_most_a_third_of_its_time() -> None:
 
 def test_a_round_leaves_out_the_address_of_a_running_attempt() -> None:
     bench = racing()
-    assert [pause > 0 for pause in pauses(bench, failures=4)] == [False, True] * 2
-    assert running(bench) == "bc"
+    # After the second round, the attempt at b is stale.
+    for attempts in ("bc", "bb"):
+        assert [pause > 0 for pause in pauses(bench, failures=2)] == [False, True]
+        assert running(bench) == attempts
 
 
 def test_a_refusal_that_all_members_would_give_ends_the_round() -> None:

@@ -60,14 +60,23 @@ class Dialer:
 
     async def addresses(self, endpoint: Endpoint) -> list[Address]:
         """Returns the addresses of an endpoint, from the one that has not failed for longest."""
-        for family in (socket.AF_INET, socket.AF_INET6):
-            with suppress(OSError):
-                socket.inet_pton(family, endpoint.host)
-                return [(family, (endpoint.host, endpoint.port))]
+        if literal := _literal(endpoint):
+            return literal
         look_up = partial(native("socket", "getaddrinfo"), endpoint.host, endpoint.port)
-        found = await self._refreshed(endpoint, partial(look_up, type=socket.SOCK_STREAM))
-        distinct = self.in_order(dict.fromkeys((entry[0], entry[4]) for entry in found))
-        return sorted(distinct, key=lambda address: self._failed_at.get(address, -inf))
+        await self._refreshed(endpoint, partial(look_up, type=socket.SOCK_STREAM))
+        return sorted(self._found(endpoint), key=lambda address: self._failed_at.get(address, -inf))
+
+    def first_address(
+        self, endpoint: Endpoint, family: socket.AddressFamily | None
+    ) -> Address | None:
+        """Returns the first that is known in this family, or else in the other."""
+        known = _literal(endpoint) or self._found(endpoint)
+        return min(known, key=lambda address: address[0] != family, default=None)
+
+    def _found(self, endpoint: Endpoint) -> list[Address]:
+        """Returns the addresses from its latest lookup, in this client's order."""
+        entries = self._known.get(endpoint, ())
+        return self.in_order(dict.fromkeys((entry[0], entry[4]) for entry in entries))
 
     async def _refreshed(self, key: Hashable, read: Callable[[], T]) -> T:
         async def refresh() -> None:
@@ -181,3 +190,12 @@ class Dialer:
     def _forget(self, one: socket.socket) -> None:
         self._loop.sockets.pop(one, None)
         self._loop.writing.discard(one)
+
+
+def _literal(endpoint: Endpoint) -> list[Address]:
+    """Returns its address, unless it has a name."""
+    for family in (socket.AF_INET, socket.AF_INET6):
+        with suppress(OSError):
+            socket.inet_pton(family, endpoint.host)
+            return [(family, (endpoint.host, endpoint.port))]
+    return []

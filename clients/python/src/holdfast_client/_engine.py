@@ -229,6 +229,7 @@ class Engine:
             self.loop.enter()
             Task(self.loop, self._sweep())
             Task(self.loop, self.session.follow_password_file())
+            Task(self.loop, self.calls.route.follow_name())
             while self.session.machine.phase is not machine.Phase.FINISHED and not self._is_ending:
                 left = self.session.machine.deadline() - _clock.now()
                 self.loop.turn(min(left, _SESSION_SLEEP_SECONDS))

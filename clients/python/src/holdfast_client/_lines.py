@@ -1,5 +1,6 @@
 """The streams of a session, from their connections and tokens to their ends."""
 
+import socket
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
@@ -55,6 +56,8 @@ class Lines:
         #: An idle connection for a later attempt, and whether that is the very next one.
         self._kept: Connection | None = None
         self._stays = False
+        #: That of the first stream. The preferred address is in it, because it is within reach.
+        self._family: socket.AddressFamily | None = None
 
     def start(self, attempt: Attempt) -> None:
         line = self._running[attempt] = Line(attempt)
@@ -73,6 +76,17 @@ class Lines:
 
     def connection(self, attempt: Attempt | None) -> Connection | None:
         return self._running[attempt].connection if attempt else None
+
+    def is_away(self) -> bool:
+        """Whether the client prefers another address than that of the session's stream.
+
+        It prefers none among proxies, which choose the member themselves.
+        """
+        route, present = self._route, self.connection(self._machine.stream)
+        if not present or route.settings.listed_order or route.count_addresses() < FEWEST_MEMBERS:
+            return False
+        self._family = self._family or present.address[0]
+        return present.address != route.dialer.first_address(route.endpoints()[0], self._family)
 
     def adopt(self, attempt: Attempt) -> None:
         """Records that the session is attached on its line."""
@@ -123,10 +137,15 @@ class Lines:
         if need is Need.LOGIN and present and not present.is_retired:
             return present
         addresses = await self._route.resolve(endpoint)
+        if line.attempt.is_for_preferred:
+            preferred = self._route.dialer.first_address(endpoint, self._family)
+            addresses = [preferred] if preferred else []
         if need is Need.MOVE or self._route.count_addresses() >= FEWEST_MEMBERS:
             # Otherwise all attempts for one name would end up at the member that hangs.
-            late = None if need is Need.MOVE else self._machine.stream
-            busy = [it.address for it in self._running.values() if it.attempt is not late]
+            rivals = list(self._running)
+            if need is not Need.MOVE:
+                rivals = [it for it in rivals if it is not self._machine.stream and not it.is_stale]
+            busy = [self._running[it].address for it in rivals]
             addresses = [it for it in addresses if it not in busy]
         if not addresses:
             raise errors.NotApplied("it has no other address")
@@ -175,7 +194,7 @@ class Lines:
             metadata += (("holdfast-default-ttl", "1"),)
         with connection.open("/holdfast.v1.Locks/Session", metadata) as stream:
             line.stream = stream
-            if line.attempt.need is Need.MOVE:
+            if line.attempt.need in (Need.MOVE, Need.RETURN):
                 # A stream that works is left only for a member that has a leader and room.
                 await stream.accepted(LONGEST_WAIT_SECONDS)
             self._step(steps.Found(line.attempt))

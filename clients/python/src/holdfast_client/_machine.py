@@ -106,6 +106,10 @@ class _Stream:
     has_old_password: bool = False
     is_overdue: bool = False
     move_until: float = -inf
+    return_until: float = -inf
+    #: Whether a fault may have made many clients renew together, and how early the next Ping is.
+    may_be_in_step: bool = False
+    ping_jitter: float = 0
     close_sent: bool = False
     #: The ids that were reported before Attached.
     named: set[int] = field(default_factory=set)
@@ -214,6 +218,8 @@ class Machine:
             times.append(max(self._stalled_at(), self._until()))
         if self._search.need is Need.MOVE:
             times.append(self._stream.move_until)
+        if self._search.need is Need.RETURN:
+            times.append(self._stream.return_until)
         if self._may_ping():
             times.append(self._ping_at())
         return min(times)
@@ -234,7 +240,8 @@ class Machine:
         return is_free and self._now < self._stalled_at()
 
     def _ping_at(self) -> float:
-        usual = self._renewed_at + timing.ping_interval(self.ttl) - _HURRY * self._stream.starved
+        early = max(self._stream.ping_jitter, _HURRY * self._stream.starved)
+        usual = self._renewed_at + timing.ping_interval(self.ttl) - early
         patience = self._settings.patience
         return min(usual, max(self._renewed_at + patience, self._expecting_since + patience / 2))
 
@@ -302,6 +309,25 @@ class Machine:
         self._renewed_at, self._stream.sent_at = sent_at, None
         self._stream.is_overdue = False
         self._actions.append(Confirm(self._usable_until()))
+        self._draw_ping_jitter()
+        preference = self._search.preference
+        preference.note_renewed(self._now)
+        if self._need() is None:
+            until = preference.start_return(self._now, sent_at, self.ttl, self._holds_end())
+            self._stream.return_until = until
+
+    def _draw_ping_jitter(self) -> None:
+        """Moves one Ping to a random time after an Attach or a stall.
+
+        Clients that renew together would also notice a hung member together. It waits for a quick
+        answer, so a slow cluster gets no further Ping.
+        """
+        stream, interval = self._stream, timing.ping_interval(self.ttl)
+        left = self._renewed_at + interval - self._now
+        is_slow = left < interval / 2
+        is_due = stream.may_be_in_step and not is_slow
+        stream.ping_jitter = left * self._search.chance() if is_due else 0
+        stream.may_be_in_step = is_slow
 
     def _note_wait(self) -> None:
         if self._stream.sent_at is not None:
@@ -334,12 +360,16 @@ class Machine:
         if self._now < stream.move_until:
             return Need.MOVE
         is_blocked = self._only_keeps() and self._unentered()
-        return Need.LOGIN if is_blocked or stream.has_old_password else None
+        if is_blocked or stream.has_old_password:
+            return Need.LOGIN
+        return Need.RETURN if self._now < stream.return_until and not self._closing else None
 
     def _steer(self) -> None:
         if self.phase in (Phase.IDLE, Phase.FINISHED):
             self._search.end()
         self._search.steer(self._now, self._need(), self.stream.endpoint if self.stream else None)
+        if self._search.need:
+            self._search.mark_stale(self._now, self.ttl, self._holds_end())
 
     def _only_keeps(self) -> bool:
         return self.stream is not None and self.stream.only_keeps
@@ -369,6 +399,10 @@ class Machine:
     def _fail(self, attempt: Attempt, error: HoldfastError, stays: bool = False) -> None:
         """The refusal of an attempt never ends a stream that works or has holds."""
         search, holds_end = self._search, self._holds_end()
+        if search.need is Need.RETURN and attempt is not self.stream:
+            search.preference.note_refused()
+            self._stream.return_until = -inf
+            return
         search.fail(self._now, attempt, error, stays=stays, ttl=self.ttl, holds_end=holds_end)
         self._stream.has_old_password = False
         if attempt is self.stream:
@@ -421,6 +455,7 @@ class Machine:
             self._fail(attempt, errors.Unavailable("the answer names no lease"))
             return
         self._search.succeed(self._now)
+        self._stream.may_be_in_step = bool(self._lease)
         self.phase, self._lease, self.ttl = Phase.ATTACHED, message.lease, message.ttl_seconds
         self._epoch = max(self._epoch, message.epoch)
         self._have_left(*(self._leaving.keys() - self._stream.named))

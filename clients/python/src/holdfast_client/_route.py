@@ -38,6 +38,8 @@ _INQUIRY_ROUNDS = 16
 _ROUND_PAUSE_SECONDS = 0.5
 #: An inquiry connects to every address, so not every retry of a call may start one.
 _PAUSE_AFTER_FAILURE_SECONDS = 1.5
+#: A name may lack a member while that restarts, and have a new address for it afterwards.
+_LOOKUP_SECONDS = 15.0
 
 
 class Route:
@@ -74,6 +76,18 @@ class Route:
 
     def count_addresses(self) -> int:
         return sum(self.addresses().values())
+
+    async def follow_name(self) -> None:
+        """Looks the first endpoint up regularly, once that has had several addresses."""
+        had_several = False
+        while not self.settings.listed_order:
+            await self.loop.sleep(_LOOKUP_SECONDS)
+            first = self.endpoints()[0]
+            had_several = had_several or self.dialer.count_addresses(first) > 1
+            if had_several:
+                # An attempt that needs the name reports its failure.
+                with suppress(HoldfastError):
+                    await self.dialer.addresses(first)
 
     def is_home(self, connection: Connection) -> bool:
         return self.home is not None and is_same(connection.cluster, self.home)

@@ -16,6 +16,7 @@ from math import inf
 
 from . import _errors as errors
 from . import _timing as timing
+from ._preference import Preference
 from ._settings import Endpoint
 
 #: The size of the smallest cluster that outlasts a member. Fewer addresses may be proxies.
@@ -35,6 +36,8 @@ class Need(Enum):
     MOVE = auto()
     #: The stream's token cannot enter the requests that wait, or is from a former password.
     LOGIN = auto()
+    #: The stream works, but is not at the preferred address.
+    RETURN = auto()
 
 
 @dataclass(eq=False)
@@ -48,18 +51,28 @@ class Attempt:
     #: When it has sent its Open or Attach, and when the first attempt of its race has.
     sent_at: float | None = None
     first_sent_at: float = -inf
+    began_at: float = -inf
+    #: Whether it goes to the first address of its endpoint, instead of the next in turn.
+    is_for_preferred: bool = False
+    #: Its connection may be dead, so it leaves room for another. Its member may also just be slow.
+    is_stale: bool = False
 
 
 class Search:
     """`addresses` counts those of each endpoint, in this client's order. `chance` is for jitter.
 
+    `is_away` is that of `Preference`.
     In all methods, `holds_end` is when the holds are cancelled, or None without holds.
     """
 
     def __init__(
-        self, addresses: Callable[[], Mapping[Endpoint, int]], chance: Callable[[], float]
+        self,
+        addresses: Callable[[], Mapping[Endpoint, int]],
+        chance: Callable[[], float],
+        is_away: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._addresses, self._chance = addresses, chance
+        self._addresses, self.chance = addresses, chance
+        self.preference = Preference(is_away, chance)
         self.need: Need | None = None
         #: The running attempts. The caller ends each that disappears from here.
         self.attempts: list[Attempt] = []
@@ -74,6 +87,9 @@ class Search:
         self._is_superseded = False
         #: The index of the endpoint that has the next turn.
         self._turn = 0
+        #: Whether the next attempt repeats the latest endpoint, or goes to the preferred address.
+        self._repeats = self._tries_preferred = False
+        self._next_stale_at = inf
         #: The endpoint of the stream that is to be replaced, and then that of each attempt to move.
         self._tried: list[Endpoint] = []
 
@@ -88,6 +104,9 @@ class Search:
         if (self.need, need) == (Need.MOVE, Need.ATTACH) and self.attempts:
             self.need = need
             return
+        is_failover = now >= self._over_at and need in (Need.ATTACH, Need.MOVE)
+        prefers = is_failover and not self._repeats and self.preference.begins_search()
+        self._tries_preferred = prefers or need is Need.RETURN
         has_session_ended = (self.need, need) == (Need.ATTACH, Need.OPEN)
         if self.need and not has_session_ended:
             self.end()
@@ -109,6 +128,8 @@ class Search:
 
     def succeed(self, now: float) -> None:
         self.suspend()
+        self.preference.note_attached(now)
+        self._repeats = False
         self._over_at = now + timing.STABLE_SECONDS
 
     def end(self) -> None:
@@ -119,10 +140,22 @@ class Search:
         """The time in which the caller was kept from running is no slowness of an attempt."""
         self._latest_at += seconds
 
+    def mark_stale(self, now: float, ttl: int, holds_end: float | None) -> None:
+        self._next_stale_at = inf
+        for attempt in self.attempts:
+            since = until = inf
+            if holds_end is not None:
+                since, until = timing.stale_period(ttl, attempt.began_at, holds_end)
+            attempt.is_stale = since <= now <= until
+            if now < since:
+                self._next_stale_at = min(self._next_stale_at, since)
+
     def due_at(self, holds_end: float | None) -> float:
-        """Returns when to `start` the next attempt."""
-        if not self.need or not self._candidates():
+        """Returns when to `start` the next attempt, or without room when to `mark_stale` again."""
+        if not self.need:
             return inf
+        if not self._candidates():
+            return self._next_stale_at
         if self._retry_at is not None:
             return self._retry_at
         if not self.attempts:
@@ -132,12 +165,19 @@ class Search:
 
     def start(self, now: float) -> Attempt:
         assert self.need
-        attempt = Attempt(self._candidates()[0], self.need)
+        endpoints = list(self._addresses())
+        if self._tries_preferred:
+            attempt = Attempt(endpoints[0], self.need, began_at=now, is_for_preferred=True)
+            # The first endpoint gets no second turn in a row.
+            self._turn = max(self._turn % len(endpoints), 1)
+        else:
+            attempt = Attempt(self._candidates()[0], self.need, began_at=now)
+            self._turn_to(attempt.endpoint, beyond=1)
+        self._repeats = self._tries_preferred = False
         self.attempts.append(attempt)
         if self.need is Need.MOVE:
             self._tried.append(attempt.endpoint)
         self._latest_at, self._retry_at = now, None
-        self._turn_to(attempt.endpoint, beyond=1)
         return attempt
 
     def join_race(self, now: float, attempt: Attempt) -> bool:
@@ -166,7 +206,9 @@ class Search:
     ) -> None:
         """Records the end of an attempt or the stream. If it `stays`, its connection is reused."""
         has_ended = isinstance(error, errors.SessionEnded)
-        self._turn_to(attempt.endpoint, beyond=0 if stays or has_ended else 1)
+        self._repeats = stays or has_ended
+        if self._repeats or not (attempt.is_for_preferred and attempt in self.attempts):
+            self._turn_to(attempt.endpoint, beyond=0 if self._repeats else 1)
         if attempt in self.attempts:
             self.attempts.remove(attempt)
         elif self.attempts and not stays and not has_ended:
@@ -187,14 +229,17 @@ class Search:
             return
         self._retry_at = now
         self._failures_in_round += 1
-        free = 1 if self.need is Need.LOGIN else self._count_addresses() - len(self.attempts)
+        free = 1 if self.need is Need.LOGIN else self._count_addresses() - len(self._occupied())
         if self._failures_in_round >= free or not isinstance(error, errors.Unavailable):
             self._failures_in_round = 0
             pause = timing.backoff(ttl, now - self._began_at, _left(holds_end, now))
-            self._retry_at += timing.with_jitter(pause, self._chance())
+            self._retry_at += timing.with_jitter(pause, self.chance())
 
     def _racers(self) -> list[Attempt]:
         return [it for it in self.attempts if it.sent_at is not None]
+
+    def _occupied(self) -> list[Endpoint]:
+        return [it.endpoint for it in self.attempts if not it.is_stale]
 
     def _count_addresses(self) -> int:
         return sum(self._addresses().values())
@@ -203,14 +248,16 @@ class Search:
         """Returns the endpoints with room for an attempt: the least busy first, then in turn."""
         if self.need is Need.LOGIN:
             return [] if self.attempts else self._tried
+        if self.need is Need.RETURN:
+            return [] if self.attempts else list(self._addresses())[:1]
         addresses, is_move = self._addresses(), self.need is Need.MOVE
-        used = Counter(self._tried if is_move else (it.endpoint for it in self.attempts))
+        used = Counter(self._tried if is_move else self._occupied())
         turn = self._turn % len(addresses)
         endpoints = [*addresses][turn:] + [*addresses][:turn]
         endpoints.sort(key=lambda it: used[it] / addresses[it])
         if is_move or self._count_addresses() >= FEWEST_MEMBERS:
             return [it for it in endpoints if used[it] < addresses[it]]
-        return endpoints if len(self.attempts) < _MOST_PROXIED_ATTEMPTS else []
+        return endpoints if used.total() < _MOST_PROXIED_ATTEMPTS else []
 
     def _turn_to(self, endpoint: Endpoint, beyond: int) -> None:
         # The application may have replaced the list.

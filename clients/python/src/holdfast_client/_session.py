@@ -39,7 +39,7 @@ class Session:
         self._calls, self._events, self._report = calls, events, report
         self._route, self._loop, settings = calls.route, calls.route.loop, calls.route.settings
         owner = settings.owner or f"{socket.gethostname()}:{os.getpid()}"
-        self._search = Search(self._route.addresses, random.Random().random)
+        self._search = Search(self._route.addresses, random.Random().random, self._is_away)
         self.machine = machine.Machine(settings, owner, self._search)
         self.usable_until = -inf
         self.owner = owner
@@ -104,6 +104,9 @@ class Session:
         if self.trouble:
             raise errors.Unavailable(f"no answer within {timeout} s: {self.trouble}")
         return self.lease
+
+    def _is_away(self) -> bool:
+        return self._lines.is_away()
 
     def _perform(self, action: steps.Action) -> None:
         match action:

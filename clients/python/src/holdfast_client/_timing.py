@@ -45,6 +45,14 @@ def hedging_delay(lasted: float, holds_left: float | None) -> float:
     return min(max(lasted, _FIRST_HEDGING_SECONDS), _LONGEST_HEDGING_SECONDS)
 
 
+def stale_period(ttl: int, began_at: float, holds_end: float) -> tuple[float, float]:
+    """Returns from when and until when a holder's attempt does not occupy its address.
+
+    It has then used two thirds of its time. At the very end, further ones would only add load.
+    """
+    return holds_end - (holds_end - began_at) / 3, holds_end - _capped(ttl) / 40
+
+
 def backoff(ttl: int, lasted: float, holds_left: float | None) -> float:
     """Returns the pause after a round of failures, without jitter."""
     longest = min(_capped(ttl) / 3, hedging_delay(lasted, holds_left))
