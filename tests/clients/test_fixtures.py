@@ -188,9 +188,13 @@ func TestOwn(t *testing.T) { cleanLater(t); holdfasttest.StartIsolated(t) }
 func TestSkipped(t *testing.T) { cleanLater(t); holdfasttest.StartIsolated(t); t.SkipNow() }
 
 func TestEnclosing(t *testing.T) {
-    cleanLater(t)
+    t.Cleanup(func() { useTheRealCluster(t) })
     t.Run("outer", func(t *testing.T) {
-        t.Run("isolated", func(t *testing.T) { t.Parallel(); holdfasttest.StartIsolated(t) })
+        t.Run("isolated", func(t *testing.T) {
+            t.Parallel()
+            cleanLater(t)
+            holdfasttest.StartIsolated(t)
+        })
     })
     t.Run("real", func(t *testing.T) { t.Cleanup(func() { useTheRealCluster(t) }) })
 }

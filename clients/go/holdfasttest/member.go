@@ -44,8 +44,8 @@ func Start(t testing.TB) *Member {
 // whatever its endpoints, unless they name a Member. While several such members run, they must name one. If a client of
 // another cluster is open already, the test fails here.
 //
-// Clean-ups that were registered earlier, also by an enclosing test, run after the member has ended or failed to start.
-// A client that they create is refused with [holdfast.ErrInvalid], unless another such member runs.
+// Clean-ups that this test has registered earlier run after the member has ended or failed to start. A client that they
+// create is refused with [holdfast.ErrInvalid], unless another such member runs. An enclosing test is not guarded.
 func StartIsolated(t testing.TB) *Member {
 	t.Helper()
 	return start(t, true)

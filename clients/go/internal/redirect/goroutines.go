@@ -10,10 +10,7 @@ import (
 // goroutine shows whether they still run. tests/clients/test_fixtures.py fails if a release of Go changes these texts.
 const cleanUpFrame = "\ntesting.(*common).runCleanup("
 
-var (
-	header     = regexp.MustCompile(`^goroutine (\d+) `)
-	parentTest = regexp.MustCompile(`\ncreated by testing\.\(\*T\)\.Run in goroutine (\d+)\n`)
-)
+var header = regexp.MustCompile(`^goroutine (\d+) `)
 
 // goroutines has stack traces by the numbers of their goroutines, which are never used again.
 type goroutines map[string]string
@@ -21,26 +18,13 @@ type goroutines map[string]string
 func allGoroutines() goroutines {
 	all := goroutines{}
 	for trace := range strings.SplitSeq(stackTraces(true), "\n\n") {
-		all[submatch(header, trace)] = trace
+		all[numberOf(trace)] = trace
 	}
 	delete(all, "")
 	return all
 }
 
-func currentGoroutine() string { return submatch(header, stackTraces(false)) }
-
-// lineage returns the goroutine of a test, and those of the tests that enclose it. It omits the root above all tests,
-// which lasts as long as the process.
-func (g goroutines) lineage(test string) []string {
-	lineage := []string{test}
-	for {
-		test = submatch(parentTest, g[test])
-		if !parentTest.MatchString(g[test]) {
-			return lineage
-		}
-		lineage = append(lineage, test)
-	}
-}
+func currentGoroutine() string { return numberOf(stackTraces(false)) }
 
 func (g goroutines) exists(id string) bool { return g[id] != "" }
 
@@ -55,8 +39,8 @@ func stackTraces(all bool) string {
 	}
 }
 
-func submatch(pattern *regexp.Regexp, text string) string {
-	if match := pattern.FindStringSubmatch(text); match != nil {
+func numberOf(trace string) string {
+	if match := header.FindStringSubmatch(trace); match != nil {
 		return match[1]
 	}
 	return ""

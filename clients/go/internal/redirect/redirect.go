@@ -22,8 +22,8 @@ var (
 type endedTest struct {
 	// member is the HOST:PORT of its member. A client that names it meets an outage.
 	member string
-	// goroutines run the test and those that enclose it.
-	goroutines []string
+	// goroutine runs the test.
+	goroutine string
 }
 
 // AddMember registers a test member. One that redirects is refused while a client of another cluster is open.
@@ -46,10 +46,10 @@ func RemoveMember(endpoint string) {
 	delete(members, address(endpoint))
 }
 
-// GuardCleanUps refuses clients of other clusters during the remaining clean-ups of the calling test, and during those
-// of the tests that enclose it. A clean-up of that test must call it, with the endpoint of its member if it has one.
+// GuardCleanUps refuses clients of other clusters during the remaining clean-ups of the calling test. A clean-up of
+// that test must call it, with the endpoint of its member if it has one.
 func GuardCleanUps(endpoint string) {
-	test := endedTest{address(endpoint), allGoroutines().lineage(currentGoroutine())}
+	test := endedTest{address(endpoint), currentGoroutine()}
 	mu.Lock()
 	defer mu.Unlock()
 	ended = append(ended, test)
@@ -99,10 +99,10 @@ func guardedMembers() map[string]bool {
 	}
 	running, guarded := allGoroutines(), map[string]bool{}
 	ended = slices.DeleteFunc(ended, func(test endedTest) bool {
-		return !slices.ContainsFunc(test.goroutines, running.exists)
+		return !running.exists(test.goroutine)
 	})
 	for _, test := range ended {
-		if slices.ContainsFunc(test.goroutines, running.isInCleanUp) {
+		if running.isInCleanUp(test.goroutine) {
 			guarded[test.member] = true
 		}
 	}
