@@ -421,6 +421,24 @@ def test_a_service_starts_however_many_migrations_have_failed(tmp_path: Path) ->
         assert all(starts() for starts in instances)
 
 
+def test_a_migration_that_ends_in_an_outage_releases_its_lock_after_it(tmp_path: Path) -> None:
+    with Site() as site:
+        recipe = Recipe(site, tmp_path, "python", "A migration at start-up", "billing/schema")
+        with (recipe.folder / "app.py").open("a") as service:
+            service.write('work("serving")\n')
+        recipe.call()
+        recipe.await_work()
+        (place,) = json.loads(site.etcdctl("get", "--prefix", "billing/schema/", "-w=json"))["kvs"]
+        site.link.refuses = True
+        site.link.lead_to(site.endpoints[0])
+        recipe.work.close()
+        recipe.await_work()
+        assert site.places(recipe.name)
+        site.link.refuses = False
+        site.await_places(recipe.name, 0)
+        assert "expired" not in site.etcdctl("lease", "timetolive", f"{place['lease']:x}")
+
+
 @pytest.mark.parametrize(("hour", "calls"), [(0, False), (2, False), (3, True), (9, True)])
 def test_a_boot_repeats_the_call_only_after_its_time(
     tmp_path: Path, hour: int, calls: bool
