@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"holdfast.invalid/holdfast/internal/protocol"
@@ -30,6 +31,8 @@ type Held struct {
 	// settled is closed when the wait has ended.
 	settled chan struct{}
 	asks    chan Ask
+	// hasSucceeded is set after the work of a Once, so that a later loss has nothing to abort.
+	hasSucceeded atomic.Bool
 
 	// fencing is held shared by fenced calls, so that Downgrade waits for them. It guards shared.
 	fencing sync.RWMutex
@@ -151,10 +154,11 @@ func (h *Held) WaitReleased(ctx context.Context) error {
 }
 
 // OnLost calls abort in a goroutine of its own, with the cause, if [Held.Context] ends before the release: after a loss,
-// a transfer or the move of a shard. Use it for work that takes no context.
+// a transfer or the move of a shard. Use it for work that takes no context. It is not called after the work of a [Once]
+// has succeeded.
 func (h *Held) OnLost(abort func(error)) {
 	context.AfterFunc(h.ctx, func() {
-		if cause := context.Cause(h.ctx); cause != ErrReleased {
+		if cause := context.Cause(h.ctx); cause != ErrReleased && !h.hasSucceeded.Load() {
 			abort(cause)
 		}
 	})

@@ -126,7 +126,10 @@ func (o Once) Retention(retention time.Duration) Once {
 // An attempt fails if work returns an error or panics. It also fails if ctx ends, the lock is
 // lost or the client is closed before work returns, because work may then have given up half way. Do passes the failure
 // on like [Lock.Do], and the next caller makes the next attempt. Do can also fail with [ErrExhausted], and with
-// [ErrBusy] or [ErrUnavailable] at the end of the wait.
+// [ErrBusy] or [ErrUnavailable] at the end of the wait. A call that is stopped before work begins uses no attempt.
+//
+// A full store ends the call with [ErrRefused]: at the end of the wait with [Once.Wait] or [Once.RetryPause], and
+// otherwise after a minute.
 //
 // Once work has returned, Do ignores ctx, and offers the result until the cluster accepts or fences it. Only a further
 // wait or [Client.Close] ends that. After [ErrUnrecorded], or a crash at that moment, the work can run again.
@@ -139,6 +142,9 @@ func (o Once) Do(ctx context.Context, work func(ctx context.Context, a *Attempt)
 		o.lock.wait = o.defaultWait(o.lock.client.session.ttl())
 	}
 	call := onceCall{Once: o, deadline: deadlineIn(o.lock.wait)}
+	if o.hasWait || o.retryPause > 0 {
+		call.patientUntil = call.deadline
+	}
 	var failure error
 	for {
 		r, done, err := call.admit(ctx)
@@ -164,6 +170,8 @@ type onceCall struct {
 	Once
 	// deadline is the end of the wait, on the library's clock.
 	deadline time.Duration
+	// patientUntil is the deadline if the call outlasts a full store for its whole wait, and otherwise 0.
+	patientUntil time.Duration
 }
 
 // admit waits until the id has succeeded, or the start of an attempt is recorded. Only then does it return a holder.
@@ -225,12 +233,13 @@ func (o onceCall) waitLeft() time.Duration {
 
 // begin returns a holder that has recorded its start, or has found a success. It queues again after a loss.
 func (o onceCall) begin(ctx context.Context) (*recorder, error) {
-	refused := refusals{events: &o.lock.client.session.events, key: o.terms.Key, limit: maxRefusal}
+	refused := refusals{events: &o.lock.client.session.events, key: o.terms.Key, until: o.patientUntil}
 	for {
 		r, err := o.start(ctx)
 		switch {
 		case errors.Is(err, ErrLost), errors.Is(err, ErrStale):
 			err = fmt.Errorf("%w: the work has not begun within the wait: %v", ErrUnavailable, err)
+			refused.pause = 0
 		case errors.Is(err, ErrUnavailable):
 		case errors.Is(err, errAlarm) && refused.tolerates(err):
 		default:
@@ -239,8 +248,13 @@ func (o onceCall) begin(ctx context.Context) (*recorder, error) {
 		if o.waitLeft() <= overloadPause {
 			return nil, err
 		}
-		if err := pauseFor(ctx, overloadPause); err != nil {
-			return nil, err
+		// The last try needs time for its answer.
+		select {
+		case <-time.After(min(refused.nextPause(), o.waitLeft()-overloadPause)):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-o.lock.client.closing.Done():
+			return nil, ErrClosed
 		}
 	}
 }
@@ -253,16 +267,7 @@ func (o *onceCall) start(ctx context.Context) (*recorder, error) {
 	}
 	o.terms.TTL = o.lock.client.session.ttl()
 	r := &recorder{held: held, ledger: ledger.New(o.terms, held.Token), events: &o.lock.client.session.events}
-	err = r.settle(held.Context(), maxRefusal)
-	if err == nil && !r.ledger.HasStarted {
-		return r, nil
-	}
-	// After an outage, the start may be confirmed before a renewal is. The work would then be stopped at once.
-	for err == nil && held.Valid() && !o.lock.client.session.isFresh() {
-		held.Progress()
-		err = pauseFor(ctx, overloadPause)
-	}
-	if err = cmp.Or(ctx.Err(), held.Err(), err); err != nil {
+	if err := r.start(ctx, o.patientUntil); err != nil {
 		o.terms.Unused = append(o.terms.Unused, held.Token)
 		held.Release()
 		return nil, err

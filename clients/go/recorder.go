@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"time"
 
 	"holdfast.invalid/holdfast/internal/ledger"
@@ -14,8 +15,12 @@ import (
 )
 
 const (
-	// maxRefusal limits the refusals of a start. An alarm lasts until an operator acts, and no loss would end it.
-	maxRefusal = time.Minute
+	// Before the work, refusals are repeated for refusalTime, unless the caller has chosen to wait longer.
+	refusalTime = time.Minute
+	// The pause after a refusal doubles up to maxRefusalPause, because an alarm can last for hours.
+	maxRefusalPause = 2 * time.Second
+	// An outage delays a cancellation or a close by at most maxTakeBack. The unused start then stays.
+	maxTakeBack = 5 * time.Second
 	// checkInterval is how often a caller without work reads the clock and satisfies the watchdog.
 	checkInterval = 100 * time.Millisecond
 )
@@ -31,6 +36,71 @@ type recorder struct {
 	trouble error
 }
 
+// start records a start, or finds a success. If ctx ends or the client is closed meanwhile, it takes the start back.
+func (r *recorder) start(ctx context.Context, patientUntil time.Duration) error {
+	lasting, cancel := r.outlastStop()
+	defer cancel()
+	// An abandoned write could arrive after the read of takeBack.
+	err := r.settle(r.held.Context(), lasting, patientUntil)
+	if err == nil && !r.ledger.HasStarted {
+		return nil
+	}
+	// After an outage, the start may be confirmed before a renewal is. The work would then be stopped at once.
+	for err == nil && r.held.Valid() && !r.held.lock.client.session.isFresh() {
+		r.held.Progress()
+		err = pauseFor(ctx, overloadPause)
+	}
+	ended := cmp.Or(ctx.Err(), r.held.Err())
+	if ended != nil && !errors.Is(ended, ErrLost) && r.ledger.Start != "" {
+		if err := r.takeBack(lasting); err != nil {
+			err = cmp.Or(context.Cause(lasting), err)
+			r.events.warn("unrecorded", "an attempt without work may stay counted", "key", r.ledger.Key, "error", err)
+		}
+	}
+	return cmp.Or(ended, err)
+}
+
+// outlastStop returns a context that ends at a loss, but leaves time for takeBack after a cancellation or a close.
+func (r *recorder) outlastStop() (context.Context, context.CancelFunc) {
+	lasting, cancel := context.WithCancelCause(context.WithoutCancel(r.held.ctx))
+	unregister := context.AfterFunc(r.held.ctx, func() {
+		defer cancel(ErrUnavailable)
+		if c := r.held.lock.client; !errors.Is(r.held.Err(), ErrLost) {
+			// A closing client must not wait in vain for this.
+			r.idle(lasting, deadlineIn(maxTakeBack), c.session.grace()+c.config.Timeout/2)
+		}
+	})
+	return lasting, func() {
+		unregister()
+		cancel(nil)
+	}
+}
+
+// takeBack undoes the start, if that was written.
+func (r *recorder) takeBack(ctx context.Context) error {
+	for {
+		value, revision, err := r.get(ctx)
+		write, isStored := r.ledger.Undo(value, revision)
+		if err == nil && isStored {
+			var applied bool
+			applied, _, err = r.replace(ctx, write)
+			value, isStored = write.Value, !applied
+		}
+		switch {
+		case err == nil && !isStored:
+			if value == "" {
+				r.revoke(ctx, r.ledger.Lease)
+			}
+			return nil
+		case err != nil && !errors.Is(err, ErrUnavailable):
+			return err
+		}
+		if err := pauseFor(ctx, overloadPause); err != nil {
+			return err
+		}
+	}
+}
+
 // attempt runs work after a confirmed start, and records how it has ended. A panic continues afterwards. wait is the
 // whole wait of the call, which counts again for the result.
 func (r *recorder) attempt(ctx context.Context, wait time.Duration, work func() error) (err error) {
@@ -39,6 +109,7 @@ func (r *recorder) attempt(ctx context.Context, wait time.Duration, work func() 
 	defer func() {
 		ended := r.held.Err()
 		err = withEnd(err, ended)
+		r.held.hasSucceeded.Store(err == nil)
 		stopRenewing()
 		if ended != nil && !errors.Is(ended, ErrClosed) {
 			// An attempt that has lost its lock has no result.
@@ -61,27 +132,33 @@ func (r *recorder) finish(ctx context.Context, wait time.Duration, failure error
 	r.ledger.Finish(failure, time.Now())
 	r.hasResult = true
 	// However short the wait is, a result outlasts what a start does: an outage of a TTL, and then an alarm.
-	limit := max(wait, r.ledger.TTL+maxRefusal)
+	deadline := deadlineIn(max(wait, r.ledger.TTL+refusalTime))
 	ctx, giveUp := context.WithCancel(ctx)
 	defer giveUp()
-	go func(deadline time.Duration) {
+	go func() {
 		defer giveUp()
 		c := r.held.lock.client
 		r.idle(ctx, deadline, c.session.grace()+c.config.Timeout)
-	}(deadlineIn(limit))
-	if err := r.settle(ctx, limit); errors.Is(err, context.Canceled) {
+	}()
+	if err := r.settle(ctx, ctx, deadline); errors.Is(err, context.Canceled) {
 		return cmp.Or(r.trouble, ErrUnavailable)
 	} else if err != nil {
 		return err
 	}
-	if r.isRecorded = true; firstLease == 0 {
-		return nil
+	r.isRecorded = true
+	r.revoke(ctx, firstLease)
+	return nil
+}
+
+// revoke ends a lease that no record has. 0 is none.
+func (r *recorder) revoke(ctx context.Context, lease int64) {
+	if lease == 0 {
+		return
 	}
-	revoke := rpc.Call{Method: wire.LeaseRevokeMethod, Request: wire.EncodeLease(firstLease), Check: r.check}
+	revoke := rpc.Call{Method: wire.LeaseRevokeMethod, Request: wire.EncodeLease(lease), Check: r.check}
 	if _, _, err := r.held.call(ctx, revoke); err != nil {
 		r.events.note(slog.LevelInfo, "unrevoked", "an unused lease is left to expire", "key", r.ledger.Key, "error", err)
 	}
-	return nil
 }
 
 // idle satisfies the watchdog until ctx ends, the deadline has come, or the client has been closing for afterClose.
@@ -95,14 +172,17 @@ func (r *recorder) idle(ctx context.Context, deadline, afterClose time.Duration)
 	}
 }
 
-// settle performs steps until the ledger has no more. It outlasts outages, and for refusalLimit also an alarm. A result
-// outlasts every refusal but that of its fence.
-func (r *recorder) settle(ctx context.Context, refusalLimit time.Duration) error {
-	refused := refusals{events: r.events, key: r.ledger.Key, limit: refusalLimit}
+// settle performs steps until the ledger has no more, or ctx ends. A write in flight ends only with writeCtx. It outlasts
+// outages, and the refusals of an alarm. A result outlasts every refusal but that of its fence.
+func (r *recorder) settle(ctx, writeCtx context.Context, patientUntil time.Duration) error {
+	refused := refusals{events: r.events, key: r.ledger.Key, until: patientUntil}
 	for step := r.ledger.Next(); step != nil; step = r.ledger.Next() {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
 		// The watchdog is meant for the work.
 		r.held.Progress()
-		err := r.perform(ctx, step)
+		err := r.perform(ctx, writeCtx, step)
 		if errors.Is(err, ErrDenied) {
 			err = fmt.Errorf("%w: the user needs readwrite on the prefix %q", err, r.held.name()+".once/")
 		}
@@ -115,9 +195,12 @@ func (r *recorder) settle(ctx context.Context, refusalLimit time.Duration) error
 			return err
 		case errors.Is(err, ErrUnavailable), failure != nil && (r.hasResult || failure.Alarm()) && refused.tolerates(err):
 			r.trouble = err
-			if err := pauseFor(ctx, overloadPause); err != nil {
-				return err
+			pause := refused.nextPause()
+			// A result does not back off, because a crash meanwhile would repeat its work.
+			if r.hasResult {
+				pause = overloadPause
 			}
+			r.idle(ctx, deadlineIn(pause), forever)
 		default:
 			return err
 		}
@@ -129,23 +212,27 @@ func (r *recorder) check() error {
 	return r.held.checkToken(r.hasResult)
 }
 
-func (r *recorder) perform(ctx context.Context, step ledger.Step) error {
+func (r *recorder) perform(ctx, writeCtx context.Context, step ledger.Step) error {
 	switch step := step.(type) {
 	case ledger.Grant:
-		return r.grant(ctx, step)
+		return r.grant(writeCtx, step)
 	case ledger.Write:
-		return r.write(ctx, step)
+		return r.write(writeCtx, step)
 	default:
 		return r.read(ctx)
 	}
 }
 
-func (r *recorder) read(ctx context.Context) error {
+func (r *recorder) get(ctx context.Context) (value string, revision int64, err error) {
 	response, err := r.held.fenced(ctx, rpc.Call{Method: wire.TxnMethod, Request: wire.EncodeGet(r.ledger.Key), ReadOnly: true, Check: r.check})
 	if err != nil {
-		return err
+		return "", 0, err
 	}
-	value, revision, err := wire.DecodeRecord(response)
+	return wire.DecodeRecord(response)
+}
+
+func (r *recorder) read(ctx context.Context) error {
+	value, revision, err := r.get(ctx)
 	if err != nil {
 		return err
 	}
@@ -183,13 +270,17 @@ func (r *recorder) grant(ctx context.Context, step ledger.Grant) error {
 	return err
 }
 
-func (r *recorder) write(ctx context.Context, step ledger.Write) error {
+func (r *recorder) replace(ctx context.Context, step ledger.Write) (applied bool, revision int64, err error) {
 	request := wire.EncodeReplace(r.ledger.Key, step.Value, step.Revision, step.Lease)
 	response, err := r.held.fenced(ctx, rpc.Call{Method: wire.TxnMethod, Request: request, Check: r.check})
 	if err != nil {
-		return err
+		return false, 0, err
 	}
-	applied, revision, err := wire.DecodeReplace(response)
+	return wire.DecodeReplace(response)
+}
+
+func (r *recorder) write(ctx context.Context, step ledger.Write) error {
+	applied, revision, err := r.replace(ctx, step)
 	if err != nil {
 		return err
 	}
@@ -242,23 +333,31 @@ func (r *recorder) renew(ctx context.Context) error {
 	if !alive {
 		r.ledger.LeaseEnded()
 	}
-	return r.settle(ctx, maxRefusal)
+	return r.settle(ctx, ctx, 0)
 }
 
-// refusals logs and limits a series of refusals.
+// refusals logs, paces and limits a series of refusals: to refusalTime, or to the time until if that is later.
 type refusals struct {
-	events          *events
-	key             string
-	limit, deadline time.Duration
+	events *events
+	key    string
+	// pause is 0 before a series.
+	until, pause time.Duration
 }
 
 // tolerates reports whether the refused call should be repeated.
 func (r *refusals) tolerates(err error) bool {
-	if r.deadline == 0 {
-		r.deadline = deadlineIn(r.limit)
-		r.events.warn("refused", "the cluster refuses a call; trying again", "key", r.key, "limit", r.limit, "error", err)
+	if r.pause == 0 {
+		r.until = max(r.until, deadlineIn(refusalTime))
+		r.events.warn("refused", "the cluster refuses a call; trying again", "key", r.key, "error", err)
 	}
-	return libraryTime() < r.deadline
+	r.pause = min(max(2*r.pause, overloadPause), maxRefusalPause)
+	return libraryTime() < r.until
+}
+
+// nextPause has jitter, because the callers of a period begin together.
+func (r *refusals) nextPause() time.Duration {
+	pause := max(r.pause, overloadPause)
+	return pause - rand.N(pause/2)
 }
 
 // deadlineIn returns a time on the library's clock, without overflow.

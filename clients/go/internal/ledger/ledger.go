@@ -40,7 +40,8 @@ type Read struct{}
 // Grant asks to grant a lease, and to report Granted.
 type Grant struct{ TTL time.Duration }
 
-// Write asks to write if the record has Revision, and to report Written, Conflict or LeaseEnded.
+// Write asks to write if the record has Revision, and to report Written, Conflict or LeaseEnded. An empty Value
+// deletes the record.
 type Write struct {
 	Value           string
 	Revision, Lease int64
@@ -61,8 +62,12 @@ type Ledger struct {
 	HasStarted bool
 	// Crashed is the attempt without a result that this holder repeats, or nil. The caller reports and clears it.
 	Crashed *Record
+	// Start has the bytes of this holder's start once it is decided.
+	Start string
 
-	token int64
+	// replaced has the bytes that Start replaces, if there was a record.
+	replaced string
+	token    int64
 	// revision is that of the stored record, or 0 if there is none. It counts only if isRead.
 	revision int64
 	isRead   bool
@@ -107,6 +112,7 @@ func (l *Ledger) Found(value string, revision int64, now time.Time) error {
 		if err := l.decide(value, revision != 0, now); err != nil {
 			return err
 		}
+		l.Start, l.replaced = l.unwritten, value
 	}
 	l.revision, l.isRead = revision, true
 	return nil
@@ -145,6 +151,11 @@ func (l *Ledger) Finish(failure error, now time.Time) {
 	}
 	l.Lease = 0
 	l.unwritten = l.Record.encode()
+}
+
+// Undo is for work that can never begin. If the value that was read is its start, it returns the write that takes it back.
+func (l *Ledger) Undo(value string, revision int64) (Write, bool) {
+	return Write{l.replaced, revision, l.Lease}, revision != 0 && value == l.Start
 }
 
 func (l *Ledger) decide(value string, exists bool, now time.Time) (err error) {

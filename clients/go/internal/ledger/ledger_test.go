@@ -73,3 +73,16 @@ func TestAStartWithoutWorkCostsItsCallerNoAttempt(t *testing.T) {
 	equal(t, l.Found(`{"state":"started","attempt":1,"token":6}`, 9, now), nil)
 	equal(t, l.Next(), Write{start(1), 9, 0})
 }
+
+func TestOnlyItsOwnStartIsTakenBack(t *testing.T) {
+	const earlier = `{"state": "failed", "attempt": 1, "unknown": true}`
+	l := starting(t, time.Minute)
+	l.Granted(4)
+	l.Conflict()
+	equal(t, l.Found(earlier, 9, now), nil)
+	write, isOwn := l.Undo(start(2), 10)
+	equal(t, write, Write{earlier, 10, 4})
+	equal(t, isOwn, true)
+	_, isOwn = l.Undo(earlier, 9)
+	equal(t, isOwn, false)
+}

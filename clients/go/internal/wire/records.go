@@ -22,13 +22,16 @@ func DecodeRecord(data []byte) (value string, revision int64, err error) {
 	return pair.string(5), pair.int(3), *response.err
 }
 
-// EncodeReplace returns a TxnRequest that puts a key if its latest write has this revision.
+// EncodeReplace returns a TxnRequest that puts a key if its latest write has this revision. An empty value deletes it.
 func EncodeReplace(key, value string, revision, lease int64) []byte {
 	unchanged := encoder{}.uint(2, targetModRevision).string(3, key)
 	// The member of a oneof is sent even if it is 0.
 	unchanged = binary.AppendUvarint(unchanged.tag(6, varintType), uint64(revision))
-	put := encoder{}.message(2, EncodeLeasedPut(key, value, lease))
-	return encoder{}.message(1, unchanged).message(2, put)
+	change := encoder{}.message(2, EncodeLeasedPut(key, value, lease))
+	if value == "" {
+		change = encoder{}.message(3, EncodeDelete(key))
+	}
+	return encoder{}.message(1, unchanged).message(2, change)
 }
 
 // DecodeReplace decodes the response to EncodeReplace.
