@@ -472,6 +472,37 @@ def test_no_work_begins_if_the_lock_ends_while_its_start_is_confirmed(scene: Sce
     refuses(call, "unavailable")
 
 
+@pytest.mark.parametrize(
+    ("options", "is_patient"), [({}, False), ({"retry_pause": 1}, True), ({"wait": TTL}, True)]
+)
+def test_a_start_is_refused_for_a_minute_or_the_whole_wait(
+    scene: Scene, options: dict[str, int], is_patient: bool
+) -> None:
+    scene.connect()
+    call = queued(scene, **options)
+    grant(scene).answer(NO_SPACE)
+    start = expect_write(scene, "started")
+    scene.jump(LONGEST_REFUSAL + 1)
+    start.answer(NO_SPACE)
+    if is_patient:
+        expect_write(scene, "started").answer()
+        working(call)
+    else:
+        assert "space exceeded" in refuses(call, "other")
+
+
+@pytest.mark.parametrize("client", [it for it in CLIENTS if it != "rust"])
+def test_a_close_after_a_success_aborts_nothing(scene: Scene) -> None:
+    scene.connect()
+    call, result = reach_the_result(scene, abort=True)
+    unfinished, _ = scene.hold("b", token=6, abort=True, linger=True)
+    scene.driver.start("close")
+    unfinished.next("aborted")
+    result.answer()
+    call.succeeds()
+    assert not call.seen("aborted")
+
+
 def test_a_result_is_recorded_after_a_cancellation_and_during_a_close(scene: Scene) -> None:
     scene.connect()
     call, result = reach_the_result(scene)

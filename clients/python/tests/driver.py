@@ -93,7 +93,10 @@ class Call:
             self.wakers.discard(wake)
             self.is_released = False
             self.emit("stopped", token=guard.token, **shard)
-        if self.command.get("fail") or run.get("attempt", 0) < self.command.get("fail_until", 0):
+        self.fail_if_asked(run.get("attempt", 0))
+
+    def fail_if_asked(self, attempt: int) -> None:
+        if self.command.get("fail") or attempt < self.command.get("fail_until", 0):
             raise RuntimeError("the work has failed")
 
     def report_ask(self, ask: holdfast.Ask | None) -> None:
@@ -449,8 +452,11 @@ class Asyncio(Driver):
                 while call.command.get("linger") and not released.is_set():
                     with suppress(asyncio.CancelledError):
                         await released.wait()
-                # Many programs return here, which `once` must not take for a success.
-                if call.command["do"] != "once":
+                if not isinstance(guard, aio.Attempt):
+                    raise
+                call.fail_if_asked(guard.number)
+                # Many programs return here, which is no success after a loss or a close.
+                if guard.valid:
                     raise
             finally:
                 watcher.cancel()

@@ -87,6 +87,45 @@ async def test_a_swallowed_cancellation_is_still_a_loss(member: Member, hf: aio.
                 await for_ever()
 
 
+async def miscount() -> None:
+    """Leaves `cancelling()` raised, as a request of older HTTP clients does."""
+    this_task().cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await for_ever()
+
+
+@connected
+async def test_a_miscount_does_not_hide_a_loss(member: Member, hf: aio.Client) -> None:
+    with pytest.raises(holdfast.LockLost):
+        async with hf.lock("a") as held:
+            await miscount()
+            member.send(pb.Lost(held.token))
+            await for_ever()
+    this_task().uncancel()
+
+
+@connected
+async def test_a_loss_does_not_hide_an_earlier_cancellation(member: Member, hf: aio.Client) -> None:
+    async def lose_in_clean_up(held: aio.Held) -> None:
+        try:
+            await for_ever()
+        finally:
+            member.send(pb.Lost(held.token))
+            await for_ever()
+
+    async def lose_before_delivery(held: aio.Held) -> None:
+        lose_while_blocked(member, held)
+        asyncio.get_running_loop().call_soon(held._cancel_if_ended)
+        await asyncio.sleep(0)
+
+    for lose in (lose_in_clean_up, lose_before_delivery):
+        with pytest.raises(asyncio.CancelledError):
+            async with hf.lock("a") as held:
+                this_task().cancel()
+                await lose(held)
+        this_task().uncancel()
+
+
 @connected
 async def test_nothing_is_cancelled_after_the_block(member: Member, hf: aio.Client) -> None:
     with pytest.raises(holdfast.LockLost):

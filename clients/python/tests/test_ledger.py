@@ -52,3 +52,12 @@ def test_a_start_without_work_costs_its_caller_no_attempt() -> None:
         ledger.found(b'{"state":"started","attempt":1,"token":5}', 9, now_ms=5)
     ledger.found(b'{"state":"started","attempt":1,"token":6}', 9, now_ms=5)
     assert (ledger.record.attempt, ledger.record.token) == (1, 7)
+
+
+def test_only_its_own_start_is_taken_back() -> None:
+    assert starting().undo(START % 1, 8) == Write(None, 8, 0)
+    earlier = b'{"state": "failed", "attempt": 1, "unknown": true}'
+    ledger = after_conflict(earlier)
+    ledger.granted(4)
+    assert ledger.undo(START % 2, 10) == Write(earlier, 10, 4)
+    assert ledger.undo(earlier, 9) is ledger.undo(b"", 0) is None

@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import logging.handlers
 import os
+import queue
 import signal
 import sys
 import threading
@@ -78,7 +80,7 @@ async def with_asyncio(hf: aio.Client) -> None:
 
 
 async def with_cancellations(hf: aio.Client) -> None:
-    """Only a cancellation from outside the work is a stop."""
+    """Only a cancellation that ends the work is a stop."""
 
     async def fail() -> None:
         raise ValueError
@@ -108,30 +110,36 @@ async def with_cancellations(hf: aio.Client) -> None:
 
     assert await hf.once(NAME, "wrapped", handle_failure) == Done(True, 1)
 
-    async def stop_during_clean_up(task: asyncio.Task[Any]) -> None:
+    async def swallow(_: aio.Attempt) -> None:
+        asyncio.current_task().cancel()
         with suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
-        await asyncio.sleep(PAUSE)
-        task.cancel()
 
-    async def hide_stop(_: aio.Attempt) -> None:
-        with suppress(ExceptionGroup):
-            async with asyncio.TaskGroup() as group:
-                group.create_task(stop_during_clean_up(asyncio.current_task()))
-                group.create_task(fail())
-                with suppress(asyncio.CancelledError):
-                    await asyncio.Event().wait()
+    log: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
+    logging.getLogger("holdfast_client").addHandler(logging.handlers.QueueHandler(log))
+    assert await hf.once(NAME, "swallow", swallow) == Done(True, 1)
+    warning = next(it for it in iter(log.get, None) if ".once/swallow" in it.message)
+    assert (warning.levelname, warning.holdfast_event) == ("WARNING", "swallowed")
 
-    with pytest.raises(asyncio.CancelledError):
-        await asyncio.create_task(hf.once(NAME, "hidden", hide_stop))
-    assert await hf.once(NAME, "hidden", handle_failure) == Done(True, 2)
+    async def fail_in_clean_up(_: aio.Attempt) -> None:
+        asyncio.current_task().cancel()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await fail()
+
+    with pytest.raises(ValueError):
+        await hf.once(NAME, "replaced", fail_in_clean_up, retry_pause=PAUSE)
+    assert await hf.once(NAME, "replaced", handle_failure) == Done(True, 2)
 
     async def give_up(_: aio.Attempt) -> None:
         limit.reschedule(0)
-        with suppress(asyncio.CancelledError):
-            async with asyncio.TaskGroup() as group:
-                group.create_task(asyncio.Event().wait())
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.Event().wait())
 
+    # Before Python 3.11.3, a timeout works only in a task without earlier cancellations.
+    while asyncio.current_task().uncancel():
+        pass
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as limit:
             await hf.once(NAME, "late", give_up, retry_pause=PAUSE)

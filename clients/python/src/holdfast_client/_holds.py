@@ -88,6 +88,8 @@ class Ticket(Pending):
         self.places: dict[str, Place] = {}
         self.asked: Ask | None = None
         self.is_released = False
+        #: Whether the work of `once` has succeeded, so that a later loss has nothing to abort.
+        self.has_succeeded = False
         self.thread = threading.current_thread()
         #: The thread or task that has the guard outside a `with` block.
         self.keeper: object = None
@@ -212,6 +214,8 @@ class Ticket(Pending):
                 self._emit(logging.DEBUG, "released")
 
     def was_cut_short(self) -> bool:
+        if self.has_succeeded:
+            return False
         return getattr(self.error, "cause", None) not in (Cause.RELEASED, Cause.FORKED)
 
     def note_use(self) -> None:
@@ -328,7 +332,8 @@ class Guard(KeyJobs):
     def on_lost(self, callback: Callable[[], object]) -> None:
         """Calls `callback` on a thread of its own if the hold ends before it is released.
 
-        Use it to abort what cannot check the guard: `held.on_lost(process.kill)`.
+        Use it to abort what cannot check the guard: `held.on_lost(process.kill)`. It is not
+        called after the work of `once` has succeeded.
         """
         ticket = self._ticket
 

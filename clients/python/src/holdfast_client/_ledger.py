@@ -93,7 +93,8 @@ class Grant:
 class Write:
     """Write if the record has `revision`, and report `written`, `conflict` or `lease_ended`."""
 
-    value: bytes
+    #: None deletes the record.
+    value: bytes | None
     revision: int
     lease: int
 
@@ -122,6 +123,9 @@ class Ledger:
         self._revision: int | None = None
         #: The bytes of `record` while they are not confirmed.
         self._unwritten: bytes | None = None
+        #: The bytes of this holder's start once it is decided, and those that it replaces.
+        self.start: bytes | None = None
+        self._replaced: bytes | None = None
 
     def next(self) -> Step | None:
         if self._revision is None:
@@ -139,6 +143,8 @@ class Ledger:
             self.written(revision)
         elif not self.has_started:
             self._decide(self._decode(value) if revision else None, now_ms)
+            self.start = self._unwritten
+            self._replaced = value if revision else None
         self._revision = revision
 
     def granted(self, lease: int) -> None:
@@ -165,6 +171,10 @@ class Ledger:
         detail = shortened.decode(errors="ignore")
         self.lease = 0
         self._store(replace(self.record, state=state, ended_ms=now_ms, detail=detail))
+
+    def undo(self, value: bytes, revision: int) -> Write | None:
+        """For work that can never begin: the write that takes its start back, if that was read."""
+        return Write(self._replaced, revision, self.lease) if value == self.start else None
 
     def _store(self, record: Record) -> None:
         self.record = record

@@ -1,17 +1,20 @@
 """One call of `once`, without the waiting and the work, which differ between threads and asyncio.
 
-    begin --> the work --> finish --> done
-      ^--- after a failure ---'
+      .--> take_back, after a stop before the work
+    begin --> enter_work --> finish --> done
+      ^---- after a failure ----'
 
-The caller owns the lock, except while the job runs that records a result.
+The caller owns the lock, except while the job runs that records a result or takes a start back.
 """
 
 import inspect
+import logging
 import math
 import threading
 import traceback
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from . import _blocks, _clock
@@ -107,6 +110,8 @@ class Call(Generic[A]):
         usual_wait = default_wait(attempts, engine.ttl(), self._pause)
         self._wait = usual_wait if wait is None else wait
         self._deadline = _clock.now() + self._wait
+        #: With a pause or a wait of its own, the call outlasts a full store for its whole wait.
+        self._patient_until = self._deadline if self._pause or wait is not None else -math.inf
         #: What `begin` has found, and the number of that attempt or success.
         self.must_work, self._number = False, 0
         #: Whether the work was told to stop, and the exception of the latest attempt.
@@ -119,6 +124,8 @@ class Call(Generic[A]):
         #: The job that reads, writes or renews before the result, and the one that writes that.
         self._starting: Job[Any] | None = None
         self._finishing: Job[None] | None = None
+        #: The job that writes a start, until the work is entered or the lock is left.
+        self._unused: Job[None] | None = None
 
     def __enter__(self) -> Self:
         self._statement = _blocks.take_statement(self)
@@ -150,9 +157,33 @@ class Call(Generic[A]):
             if self._failure is None or isinstance(error, errors.Closed):
                 raise
 
+    def enter_work(self) -> A:
+        """Returns the argument of the work. From here on, the attempt counts."""
+        if self._terms.retention_seconds:
+            self._run(self._recorder.renew)
+        self._unused = None
+        return self.attempt
+
+    def take_back(self) -> Wait:
+        """After any exception, begins to take back a start whose work was not entered."""
+        settling, self._unused = self._unused, None
+        if settling is None or settling.error:
+            return Wait(Changes(), lambda: True)
+
+        async def undo() -> None:
+            try:
+                await self._recorder.take_back(settling)
+            finally:
+                self._stop_starting()
+
+        return self._conclude(undo)
+
     def finish(self, error: BaseException | None, *, was_cancelled: bool = False) -> Wait:
-        """Begins to record the end of the work. That continues even if the caller does not wait."""
+        """Begins to record the end of the work. Raises `error` if the work was not entered."""
+        if error is not None and self._unused:
+            raise error
         ticket, failure = self.attempt._ticket, None
+        ticket.has_succeeded = error is None
         self._stop_starting()
         if error is not None:
             failure = "".join(traceback.format_exception_only(error)).strip()
@@ -167,15 +198,33 @@ class Call(Generic[A]):
             self._will_pause = self._pause > 0 and has_attempt and not self.was_stopped
 
         async def record() -> None:
+            await self._recorder.finish(failure, self._wait)
+            self._is_recorded = True
+
+        return self._conclude(record)
+
+    def report_swallowed_cancellation(self) -> None:
+        key = to_text(self._terms.key)
+        text = (
+            f"the work for {key!r} has returned after a cancellation, and counts as a success: "
+            "work that gives up must raise (older versions of anyio, aiohttp and TaskGroup also "
+            "cause this warning, which is then harmless)"
+        )
+        self._engine.events.emit(logging.WARNING, "swallowed", text, key=key)
+
+    def _conclude(self, write: Callable[[], Routine[None]]) -> Wait:
+        """Passes the lock to a job, which continues even if the caller does not wait."""
+        ticket = self.attempt._ticket
+
+        async def write_and_release() -> None:
             try:
-                await self._recorder.finish(failure, self._wait)
-                self._is_recorded = True
+                await write()
             finally:
                 if not self.tries_again():
                     ticket.release()
                 self._engine.withdraw(job)
 
-        job = _RecorderJob(self._engine, record)
+        job = _RecorderJob(self._engine, write_and_release)
         job.start()
         self._finishing = job
         ticket.statement = None
@@ -229,23 +278,27 @@ class Call(Generic[A]):
         return None
 
     def _take_turn(self) -> Iterator[Wait]:
-        refusals = Refusals(self._engine.events, self._terms.key)
+        engine, refusals = self._engine, None
         while True:
             try:
                 yield from self._acquire(self._wait_left())
                 yield from self._start()
                 return
             except errors.Passing as refusal:
-                refusals.tolerate(refusal)
+                refusals = refusals or Refusals(engine.events, self._terms.key, self._patient_until)
+                pause = refusals.tolerate(refusal)
                 failure: errors.HoldfastError = refusal
             except errors.LockLost as loss:
                 if loss.cause is errors.Cause.CLOSED:
                     raise errors.Closed("the client is closed") from None
                 failure = errors.Unavailable(f"the work has not begun within the wait: {loss}")
+                pause, refusals = PAUSE_SECONDS, None
             self._leave()
             if self._wait_left() <= PAUSE_SECONDS:
                 raise failure
-            yield Wait(Changes(), bool, PAUSE_SECONDS)
+            # The last try needs time for its answer.
+            pause = min(pause, self._wait_left() - PAUSE_SECONDS)
+            yield Wait(engine.finished.changes, engine.finished.is_settled, pause)
 
     def _wait_left(self) -> float:
         return min(max(round(self._deadline - _clock.now(), 3), _LAST_MOMENT_SECONDS), self._wait)
@@ -267,7 +320,7 @@ class Call(Generic[A]):
         ledger = Ledger(self._terms, ticket.token, self._earlier_tokens)
         self._earlier_tokens += (ticket.token,)
         self._recorder = Recorder(self.attempt, ledger)
-        job = self._run(self._recorder.settle)
+        job = self._unused = self._run(partial(self._recorder.settle, self._patient_until))
         yield Wait(ticket.changes, lambda: job.is_settled() or ticket.has_ended())
         if job.is_done and not ledger.has_started:
             self._number = ledger.record.attempt
@@ -278,13 +331,14 @@ class Call(Generic[A]):
         while not ticket.has_ended() and ticket.seconds_left() < self._terms.ttl_seconds / 4:
             ticket.progress()
             yield Wait(ticket.changes, ticket.has_ended, PAUSE_SECONDS)
+        if self._engine.is_closing:
+            # The session's thread may not have ended the hold yet.
+            raise errors.Closed("the client is closed")
         ticket.check()
         ticket.progress()
         self.attempt.id = self._id
         self.attempt.number = self._number = ledger.record.attempt
         self.must_work = True
-        if ledger.lease:
-            self._run(self._recorder.renew)
 
     def _run(self, routine: Callable[[], Routine[None]]) -> Job[None]:
         job = _RecorderJob(self._engine, routine, self.attempt._ticket.changes)
@@ -302,6 +356,7 @@ class Call(Generic[A]):
             self._starting = None
 
     def _leave(self) -> None:
+        self._unused = None
         self._stop_starting()
         if self._ticket:
             self._ticket.release()

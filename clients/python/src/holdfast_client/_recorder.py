@@ -4,13 +4,15 @@ There, neither a blocked event loop nor an interrupted caller keeps a result fro
 """
 
 import logging
+import random
 import time
 from math import inf
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from . import _clock
 from . import _errors as errors
 from . import _messages as pb
+from ._engine import Job
 from ._errors import Cause, HoldfastError
 from ._events import Events
 from ._holds import Guard
@@ -19,6 +21,7 @@ from ._ledger import Grant, Ledger, Read, Step, Write
 from ._loop import Task
 from ._machine import CLOSE_SECONDS
 from ._settings import to_text
+from ._timing import with_jitter
 
 M = TypeVar("M")
 
@@ -26,28 +29,33 @@ M = TypeVar("M")
 PAUSE_SECONDS = 0.25
 #: How often a caller without work reads the clock and satisfies the watchdog.
 CHECK_SECONDS = 0.1
-#: For a start. An alarm lasts until an operator acts, and no loss of the lock would end it.
-_LONGEST_REFUSAL_SECONDS = 60.0
+#: Before the work, refusals are repeated this long, unless the caller has chosen to wait longer.
+_REFUSAL_SECONDS = 60.0
+#: The pause after a refusal doubles up to this, because an alarm can last for hours.
+_LONGEST_PAUSE_SECONDS = 2.0
+#: An outage delays a cancellation or a close at most this long. The unused start then stays.
+_TAKE_BACK_SECONDS = 5.0
 
 
 class Refusals:
-    """Logs and limits a series of refusals."""
+    """Logs, paces and limits a series of refusals: to a minute, or to `until` if that is later."""
 
-    def __init__(self, events: Events, key: bytes, limit: float = _LONGEST_REFUSAL_SECONDS) -> None:
+    def __init__(self, events: Events, key: bytes, until: float) -> None:
         self._events = events
         self._key = to_text(key)
-        self._limit = limit
-        self._began = inf
+        self._until = until
+        self._pause = 0.0
 
-    def tolerate(self, error: HoldfastError) -> None:
-        """Raises `Refused` once the series has lasted too long."""
-        text = f"the cluster refuses a call for {self._key!r}: {error}"
-        if _clock.now() >= self._began + self._limit:
+    def tolerate(self, error: HoldfastError) -> float:
+        """Returns the seconds until the next try, or raises `Refused` at the limit."""
+        text, now = f"the cluster refuses a call for {self._key!r}: {error}", _clock.now()
+        if not self._pause:
+            self._until = max(self._until, now + _REFUSAL_SECONDS)
+            self._events.emit(logging.WARNING, "refused", f"{text}; trying again", key=self._key)
+        elif now >= self._until:
             raise errors.Refused(text) from None
-        if self._began == inf:
-            self._began = _clock.now()
-            text += f"; trying again for up to {self._limit:.0f} s"
-            self._events.emit(logging.WARNING, "refused", text, key=self._key)
+        self._pause = min(2 * self._pause or PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
+        return with_jitter(self._pause, random.SystemRandom().random())
 
 
 class _ResultGuard(Guard):
@@ -57,7 +65,7 @@ class _ResultGuard(Guard):
 
 
 class Recorder:
-    """Only one of its coroutines may run at a time."""
+    """Only one of its coroutines may run at a time, except that `take_back` ends `settle`."""
 
     def __init__(self, guard: Guard, ledger: Ledger) -> None:
         self._guard = guard
@@ -67,13 +75,14 @@ class Recorder:
         self._key = ledger.terms.key
         #: The latest error after which a step was repeated.
         self._trouble: HoldfastError = errors.Unavailable("no answer in time")
+        self._is_abandoned = False
 
-    async def settle(self) -> None:
-        """Performs the steps before a result, through outages and a short alarm."""
-        await self._settle(errors.Passing, Refusals(self._engine.events, self._key))
+    async def settle(self, patient_until: float = -inf) -> None:
+        """Performs the steps before a result, through outages and the `Refusals` of an alarm."""
+        await self._settle(errors.Passing, Refusals(self._engine.events, self._key, patient_until))
 
     async def _settle(self, tolerated: type[HoldfastError], refusals: Refusals) -> None:
-        while step := self._ledger.next():
+        while not self._is_abandoned and (step := self._ledger.next()):
             # The watchdog is meant for the work.
             self._ticket.progress()
             try:
@@ -84,9 +93,46 @@ class Recorder:
                 raise
             except (errors.Unavailable, tolerated) as error:
                 self._trouble = error
-                if not isinstance(error, errors.Unavailable):
-                    refusals.tolerate(error)
-                await self._engine.calls.loop.sleep(PAUSE_SECONDS)
+                is_outage = isinstance(error, errors.Unavailable)
+                pause = PAUSE_SECONDS if is_outage else refusals.tolerate(error)
+                # A result does not back off, because a crash meanwhile would repeat its work.
+                await self._idle(PAUSE_SECONDS if self._ledger.has_started else pause)
+
+    async def _idle(self, seconds: float) -> None:
+        loop = self._engine.calls.loop
+        end = loop.time() + seconds
+        while not self._is_abandoned and (left := end - loop.time()) > 0:
+            self._ticket.progress()
+            await loop.sleep(min(left, CHECK_SECONDS))
+
+    async def take_back(self, settling: Job[Any]) -> None:
+        """Undoes the start that the job `settling` may have written, or logs why it stays."""
+        self._is_abandoned = True
+        if self._ledger.start is None:
+            return
+        # A closing client must not wait in vain for this.
+        limit = min(_TAKE_BACK_SECONDS, self._engine.grace() + CLOSE_SECONDS / 2)
+        try:
+            await self._engine.calls.loop.within(limit, self._undo(settling), self._trouble)
+        except HoldfastError as error:
+            what = "an attempt without work may stay counted in the record"
+            self._log(logging.WARNING, "unrecorded", what, error)
+
+    async def _undo(self, settling: Job[Any]) -> None:
+        loop = self._engine.calls.loop
+        # A write in flight could otherwise arrive after the read.
+        await loop.until(settling.changes, settling.is_settled)
+        while True:
+            try:
+                pair = await self._read()
+                write = self._ledger.undo(pair.value, pair.mod_revision)
+                if write is None or await self._write(write):
+                    break
+            except (errors.Unavailable, errors.LeaseEnded):
+                await loop.sleep(PAUSE_SECONDS)
+        remaining = write.value if write else pair.value
+        if self._ledger.lease and not remaining:
+            await self._revoke(self._ledger.lease)
 
     async def renew(self) -> None:
         """Keeps the lease of the start, until this is cancelled or the lock is lost."""
@@ -114,7 +160,7 @@ class Recorder:
         try:
             self._ledger.finish(failure, _now_ms())
             # A result outlasts at least what a start does: an outage of a TTL, and then an alarm.
-            await self._offer(max(wait, self._ledger.terms.ttl_seconds + _LONGEST_REFUSAL_SECONDS))
+            await self._offer(max(wait, self._ledger.terms.ttl_seconds + _REFUSAL_SECONDS))
             if first_lease:
                 await self._revoke(first_lease)
         except HoldfastError as error:
@@ -124,7 +170,7 @@ class Recorder:
     async def _offer(self, limit: float) -> None:
         """Tries for `limit` seconds, but only as long as a closing client waits for its work."""
         engine, deadline = self._engine, _clock.now() + limit
-        refusals = Refusals(engine.events, self._key, limit)
+        refusals = Refusals(engine.events, self._key, deadline)
         task = Task(engine.calls.loop, self._settle(HoldfastError, refusals))
         try:
             while not await engine.calls.loop.until(task.ended, task.is_done, CHECK_SECONDS):
@@ -146,10 +192,7 @@ class Recorder:
     async def _perform(self, step: Step) -> None:
         match step:
             case Read():
-                request = pb.TxnRequest((pb.RequestOp(pb.RangeRequest(self._key)),))
-                answer = await self._call(pb.TXN, request, pb.TxnResponse)
-                found = answer.responses[0].response_range if answer.responses else None
-                pair = found.kvs[0] if found and found.kvs else pb.KeyValue()
+                pair = await self._read()
                 self._ledger.found(pair.value, pair.mod_revision, _now_ms())
                 self._report_crash()
             case Grant(ttl_seconds):
@@ -157,14 +200,27 @@ class Recorder:
                 lease = await self._call(pb.LEASE_GRANT, grant, pb.LeaseResponse, writes=True)
                 self._ledger.granted(lease.id)
             case Write():
-                put = pb.RequestOp(request_put=pb.PutRequest(self._key, step.value, step.lease))
-                is_unchanged = pb.Compare(self._key, pb.Target.MOD, mod_revision=step.revision)
-                request = pb.TxnRequest((put,), (is_unchanged,))
-                answer = await self._call(pb.TXN, request, pb.TxnResponse, writes=True)
-                if answer.succeeded:
-                    self._ledger.written((answer.header or pb.Header()).revision)
+                if header := await self._write(step):
+                    self._ledger.written(header.revision)
                 else:
                     self._ledger.conflict()
+
+    async def _read(self) -> pb.KeyValue:
+        request = pb.TxnRequest((pb.RequestOp(pb.RangeRequest(self._key)),))
+        answer = await self._call(pb.TXN, request, pb.TxnResponse)
+        found = answer.responses[0].response_range if answer.responses else None
+        return found.kvs[0] if found and found.kvs else pb.KeyValue()
+
+    async def _write(self, write: Write) -> pb.Header | None:
+        """Returns None if the record has another revision."""
+        if write.value is None:
+            change = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(self._key))
+        else:
+            change = pb.RequestOp(request_put=pb.PutRequest(self._key, write.value, write.lease))
+        is_unchanged = pb.Compare(self._key, pb.Target.MOD, mod_revision=write.revision)
+        request = pb.TxnRequest((change,), (is_unchanged,))
+        answer = await self._call(pb.TXN, request, pb.TxnResponse, writes=True)
+        return (answer.header or pb.Header()) if answer.succeeded else None
 
     async def _call(
         self, method: str, request: object, kind: type[M], *, writes: bool = False

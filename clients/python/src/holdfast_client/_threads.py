@@ -583,33 +583,14 @@ class Client(BaseClient[Lock], _Keys):
                 the latest one. By default a call makes one attempt.
         """
         _once.check_work(work, may_be_async=False)
-        thread, guard = threading.current_thread(), partial(Attempt, client=self)
+        guard = partial(Attempt, client=self)
         options = attempts, wait, retention, retry_pause
         with _once.Call(self._engine(), guard, name, id, *options) as call:
-            while True:
-                for step in call.begin(thread):
-                    block(*step)
-                if not call.must_work:
-                    return call.done()
-                value = None
-                try:
-                    _blocks.note_entered(thread, call.attempt._ticket)
-                    value = work(call.attempt)
-                    _once.check_returned(value)
-                    call.attempt.check()
-                except BaseException as error:
-                    recording = call.finish(error)
-                else:
-                    recording = call.finish(None)
-                try:
-                    block(*recording)
-                except BaseException:
-                    # The process may be about to end, so only a second interruption ends the wait.
-                    if not call.was_stopped:
-                        block(*recording)
-                    raise
-                if not call.tries_again():
-                    return call.done(value)
+            try:
+                return _make_attempts(call, work)
+            except BaseException:
+                block(*call.take_back())
+                raise
 
     def lead(self, name: str, *, value: str | bytes = b"") -> Campaign:
         """Campaigns in an election, and yields each term that this process wins.
@@ -681,6 +662,34 @@ def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Opti
         client._engine().shut_down()
         raise
     return client
+
+
+def _make_attempts(call: _once.Call[Attempt], work: Callable[[Attempt], T]) -> _once.Done[T]:
+    thread = threading.current_thread()
+    while True:
+        for step in call.begin(thread):
+            block(*step)
+        if not call.must_work:
+            return call.done()
+        value = None
+        try:
+            _blocks.note_entered(thread, call.attempt._ticket)
+            value = work(call.enter_work())
+            _once.check_returned(value)
+            call.attempt.check()
+        except BaseException as error:
+            recording = call.finish(error)
+        else:
+            recording = call.finish(None)
+        try:
+            block(*recording)
+        except BaseException:
+            # The process may be about to end, so only a second interruption ends the wait.
+            if not call.was_stopped:
+                block(*recording)
+            raise
+        if not call.tries_again():
+            return call.done(value)
 
 
 def _run(job: Job[T]) -> T:

@@ -12,6 +12,7 @@ Errors, `Options` and the other plain types are those of `holdfast_client`.
 """
 
 import asyncio
+import inspect
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -26,12 +27,12 @@ from dataclasses import replace
 from functools import partial, wraps
 from math import inf
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, ParamSpec, Self, TypeVar, Unpack, cast
 
 from . import _blocks, _jobs, _loop, _once
 from ._base import BaseClient, BaseLock, candidacy, check_closed, namer
 from ._blocks import Blocks
-from ._cancellation import Cancellation
+from ._cancellation import has_replaced_cancellation, was_cancelled_only_for
 from ._engine import Job, Pending
 from ._errors import Busy, Closed, LockLost, StillHeld
 from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
@@ -97,6 +98,8 @@ class Held(Guard, _Keys):
     #: The task in the block, its `cancelling()` at the start, and how often we have cancelled it.
     _task: asyncio.Task[Any] | None = None
     _cancelling = _cancellations = 0
+    #: The part of `cancelling()` that was delivered before our first cancellation.
+    _delivered = 0
     _repetition: asyncio.TimerHandle | None = None
     _deadline: asyncio.TimerHandle | None = None
 
@@ -104,7 +107,7 @@ class Held(Guard, _Keys):
         if self._task is not None:
             raise RuntimeError("this guard is already in an `async with` block")
         self._task = task = _current_task()
-        self._cancelling = task.cancelling()
+        self._cancelling = self._delivered = task.cancelling()
         self._listener = partial(self._wake_if_ended, task.get_loop())
         self._ticket.keeper = None
         _blocks.note_entered(task, self._ticket)
@@ -129,9 +132,16 @@ class Held(Guard, _Keys):
         is_ours = False
         while task and self._cancellations:
             self._cancellations -= 1
-            is_ours = task.uncancel() <= self._cancelling
-        if (was_lost and error is None) or (is_ours and isinstance(error, asyncio.CancelledError)):
+            is_ours = self._is_own_cancellation(error, others=task.uncancel())
+        if (was_lost and error is None) or is_ours:
             self._ticket.raise_error()
+
+    def _is_own_cancellation(self, error: BaseException | None, others: int) -> bool:
+        if not isinstance(error, asyncio.CancelledError):
+            return False
+        if others <= self._cancelling:
+            return True
+        return others <= self._delivered and was_cancelled_only_for(self._ticket.error, error)
 
     def _set_deadline(self) -> None:
         """The block's own loop ends it in time, even if the session's thread cannot run."""
@@ -149,7 +159,10 @@ class Held(Guard, _Keys):
             _call_soon(loop, self._cancel_if_ended)
 
     def _cancel_if_ended(self) -> None:
-        if not self._cancellations:
+        if self._task and not self._cancellations:
+            # A cancellation that is still undelivered would arrive with our message.
+            if not getattr(self._task, "_must_cancel", True):
+                self._delivered = self._task.cancelling()
             self._cancel()
 
     def _cancel(self) -> None:
@@ -467,7 +480,9 @@ class Client(BaseClient[Lock], _Keys):
     ) -> _once.Done[T]:
         """Like `holdfast_client.Client.once`, for an async function.
 
-        A loss cancels the work. Cancelled work is no success, even if it catches that and returns.
+        The work runs in the caller's task. A loss or a close cancels it, and it is then no success,
+        even if it returns. Work that swallows any other cancellation and returns has succeeded.
+
         A cancellation after the work has ended is raised when the result is recorded. A second one
         is raised at once, and the client continues to record in the background.
         """
@@ -475,31 +490,48 @@ class Client(BaseClient[Lock], _Keys):
         guard = partial(Attempt, client=self)
         options = attempts, wait, retention, retry_pause
         with _once.Call(self._engine(), guard, name, id, *options) as call:
-            while True:
-                for step in call.begin(_current_task()):
-                    await _wait(*step)
-                if not call.must_work:
-                    return call.done()
-                value, cancellation = None, Cancellation(_current_task())
-                try:
-                    async with _WorkScope(call.attempt._ticket, self):
-                        value = await cancellation.finish(work(call.attempt))
-                    _once.check_returned(value)
-                except BaseException as error:
-                    recording = call.finish(error, was_cancelled=cancellation.is_requested())
-                    # A coroutine that is being closed must not suspend.
-                    if isinstance(error, GeneratorExit):
-                        raise
-                else:
-                    recording = call.finish(None)
-                try:
-                    await _wait(*recording)
-                except asyncio.CancelledError:
-                    if not call.was_stopped:
-                        await _wait(*recording)
+            try:
+                return await self._make_attempts(call, work)
+            except BaseException as error:
+                taking_back = call.take_back()
+                if not isinstance(error, GeneratorExit):
+                    await _wait(*taking_back)
+                raise
+
+    async def _make_attempts(
+        self, call: _once.Call[Attempt], work: Callable[[Attempt], Awaitable[T]]
+    ) -> _once.Done[T]:
+        task = _current_task()
+        while True:
+            for step in call.begin(task):
+                await _wait(*step)
+            if not call.must_work:
+                return call.done()
+            value, cancelling = None, task.cancelling()
+            try:
+                async with _WorkScope(call.attempt._ticket, self):
+                    returned = work(call.enter_work())
+                    # A plain function has done its work already, and an error here would repeat it.
+                    value = await returned if inspect.isawaitable(returned) else cast(T, returned)
+                _once.check_returned(value)
+            except BaseException as error:
+                was_cancelled = task.cancelling() > cancelling and has_replaced_cancellation(error)
+                recording = call.finish(error, was_cancelled=was_cancelled)
+                # A coroutine that is being closed must not suspend.
+                if isinstance(error, GeneratorExit):
                     raise
-                if not call.tries_again():
-                    return call.done(value)
+            else:
+                recording = call.finish(None)
+                if task.cancelling() > cancelling:
+                    call.report_swallowed_cancellation()
+            try:
+                await _wait(*recording)
+            except asyncio.CancelledError:
+                if not call.was_stopped:
+                    await _wait(*recording)
+                raise
+            if not call.tries_again():
+                return call.done(value)
 
     async def lead(
         self, name: str, work: Callable[[Held], Awaitable[T]], *, value: str | bytes = b""
