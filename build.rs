@@ -15,7 +15,7 @@ use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
 const PROTO: &str = "../../proto";
-const FILES: [&str; 21] = [
+const FILES: [&str; 23] = [
     "etcd/mvccpb.proto",
     "etcd/authpb.proto",
     "etcd/header.proto",
@@ -37,6 +37,8 @@ const FILES: [&str; 21] = [
     "holdfast/v1/accounts.proto",
     "holdfast/v1/usage.proto",
     "holdfast/v1/jobs.proto",
+    "holdfast/v1/losses.proto",
+    "holdfast/v1/waits.proto",
 ];
 
 /// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while

@@ -33,6 +33,7 @@ use holdfast::raft::wire;
 use holdfast::storage::{Batch, Engine, Memory};
 use holdfast::types::{KeyRange, LeaseId, MemberId, Timestamp};
 use holdfast::vfs::{MemVfs, Vfs};
+use holdfast_state::machine::{Ending, EndingCall, GiveUpCause, GivenUpHold};
 use openraft::alias::{CommittedLeaderIdOf, StoredMembershipOf};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
@@ -355,7 +356,43 @@ fn entries() -> Vec<(&'static str, CommandEntry)> {
     entries.extend(account_commands().into_iter().map(|(name, it)| (name, entry_of(it))));
     let grant = Command::LeaseGrantForLock { id: LeaseId(7), ttl_seconds: 60 };
     entries.push(("32-lease-grant-for-lock", entry_of(grant)));
+    entries.extend(endings().map(|(name, it)| (name, entry_of(it))));
     entries
+}
+
+fn endings() -> [(&'static str, Command); 5] {
+    let call = |call| Command::Ending(Ending::Call { client: "10.0.0.9:9".to_owned(), call });
+    let release = ReleaseHold { name: bytes("lock"), token: 2, hold: "a".to_owned() };
+    let holds = GiveUpCause::ALL.map(|cause| GivenUpHold { name: bytes("lock"), token: 2, cause });
+    [
+        ("33-lease-revoke", call(EndingCall::LeaseRevoke { id: LeaseId(7) })),
+        ("33-unlock", call(EndingCall::Unlock { key: bytes("lock/7") })),
+        ("33-leave", call(EndingCall::Leave { key: bytes("lock/7"), create_revision: 2 })),
+        ("33-release-hold", call(EndingCall::ReleaseHold(release))),
+        ("33-given-up", Command::Ending(Ending::GivenUp(holds.into()))),
+    ]
+}
+
+#[test]
+fn a_revoked_and_a_given_up_place_in_the_history() {
+    let [(_, revoke), .., (_, report)] = endings();
+    let close = SessionCommand { lease: LeaseId(7), epoch: 1, action: SessionAction::Close };
+    let stored = |(name, end): (&str, Command)| {
+        let (mut machine, mut engine) = (Machine::new(), Memory::new());
+        let hold = session_commands().into_iter().take(2).map(|(_, command)| command);
+        let commands = [Command::RaiseVersion(ClusterVersion::SUPPORTED)].into_iter().chain(hold);
+        for (command, index) in commands.chain([end, report.clone()]).zip(1..) {
+            let mut batch = Batch::default();
+            let outcome =
+                machine.apply(Position { term: 1, index }, &entry_of(command), &mut batch);
+            outcome.expect("applied").reply.expect("not rejected");
+            engine.apply(batch).expect("stored");
+        }
+        let value = engine.get(b"e\0\0\0\0\0\0\0\0").expect("read").expect("it is stored");
+        (name.to_owned(), value)
+    };
+    let ends = [("e-value-revoked", revoke), ("e-value-given-up", Command::Session(close))];
+    compare("stored_endings.txt", &ends.map(stored).into());
 }
 
 /// The commands of cluster version 4, in an order in which they succeed.

@@ -11,6 +11,7 @@ use holdfast_rpc::pb::holdfastpb::inspector_client::InspectorClient;
 use holdfast_rpc::pb::holdfastpb::past_place::End;
 use holdfast_rpc::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
 use holdfast_service::client::endpoints::Endpoints;
+use holdfast_state::machine::GiveUpCause;
 
 /// Prints the newest `limit` places that have left the queue `name`. Zero: all that are kept.
 pub(super) async fn print(
@@ -73,18 +74,57 @@ fn ended(place: &PastPlace, history: &HistoryResponse) -> String {
     format!("{}{} ago", time.unwrap_or_default(), format_duration(age_ms(place, history)))
 }
 
+/// The cause, as in the log and the metric, if a holder has lost its lock.
+fn loss(place: &PastPlace) -> Option<&str> {
+    let cause = match place.end() {
+        End::Expired if !place.reason.is_empty() => &place.reason,
+        End::Expired => "expired",
+        End::Revoked if is_by_other_user(place) => "revoked",
+        End::Forced => "forced",
+        End::ReleasedByOther => "released_by_other",
+        End::Deleted => "deleted",
+        End::Detached => "detached",
+        End::Released | End::Revoked | End::Abandoned | End::Unknown => return None,
+    };
+    place.granted.then_some(cause)
+}
+
+fn is_by_other_user(place: &PastPlace) -> bool {
+    !place.user.is_empty() && !place.by_user.is_empty() && place.user != place.by_user
+}
+
+/// The client that has ended the place, if it is known.
+fn caller(place: &PastPlace) -> Option<String> {
+    match (place.by_user.as_str(), place.by_client.as_str()) {
+        ("", "") => None,
+        ("", client) => Some(client.to_owned()),
+        (user, "") => Some(format!("user {user}")),
+        (user, client) => Some(format!("user {user} at {client}")),
+    }
+}
+
 fn how(place: &PastPlace) -> String {
     let taker = releaser_text(&place.by, &place.by_user, &place.by_client);
+    let by = caller(place).map(|caller| format!(" by {caller}")).unwrap_or_default();
     let end = match place.end() {
-        End::Released | End::Revoked if !place.granted => "gave up",
+        End::Released | End::Revoked if !place.granted && by.is_empty() => "gave up",
+        End::Released if !place.granted => &format!("gave up: its place was removed{by}"),
         End::Released => &place
             .exit_code
-            .map_or("released".to_owned(), |code| format!("released, exit code {code}")),
-        End::Revoked => "released: its lease was revoked",
-        End::Expired => "expired",
+            .map_or(format!("released{by}"), |code| format!("released{by}, exit code {code}")),
+        End::Revoked if is_by_other_user(place) => &format!("lost: its lease was revoked{by}"),
+        End::Revoked if !place.granted => &format!("gave up: its lease was revoked{by}"),
+        End::Revoked => &format!("released: its lease was revoked{by}"),
+        End::Expired => match GiveUpCause::from_name(&place.reason) {
+            Some(GiveUpCause::Unconfirmed) => "lost: no renewal was confirmed in time",
+            Some(GiveUpCause::Watchdog) => "lost: its watchdog saw no progress",
+            None => "expired",
+        },
         End::Forced => &format!("forced by {taker}: {}", place.reason),
-        End::ReleasedByOther => &format!("released by another client: {taker}"),
-        End::Deleted => "its key was deleted",
+        End::ReleasedByOther => {
+            &format!("released by another client: {}", caller(place).unwrap_or(taker))
+        }
+        End::Deleted => &format!("its key was deleted{by}"),
         End::Detached => "its key was overwritten",
         End::Abandoned => "disconnected while waiting",
         End::Unknown => "unknown",
@@ -115,6 +155,7 @@ fn place_json(name: &str, place: &PastPlace, history: &HistoryResponse) -> Value
         "age_ms": age_ms(place, history),
         "exit_code": place.exit_code,
         "end": place.end().as_str_name().to_ascii_lowercase(),
+        "loss": loss(place),
         "by": place.by,
         "reason": place.reason,
         "by_user": place.by_user,

@@ -27,8 +27,8 @@ use super::shared_claims::{ClaimRef, GrantedClaim, SharedClaims, StoredClaim};
 use crate::node::{Caller, Failure, Node, until_true};
 use holdfast_replication::raft::frame;
 use holdfast_state::machine::{
-    Command, DeleteRange, JoinWithClaim, OWNERS_SINCE, Principal, Proclaim, Rejection, Reply,
-    names_lease,
+    Command, DeleteRange, EndingCall, Fenced, JoinWithClaim, KvWrite, OWNERS_SINCE, Principal,
+    Proclaim, Rejection, Reply, WriteFrom, names_lease,
 };
 use holdfast_state::mutant;
 use holdfast_state::types::text::escaped;
@@ -612,12 +612,30 @@ async fn renew_while_connected(
 /// Returns whether a key was deleted. With [`UnlockRule::Strict`], only the key of a place in a queue is
 /// deleted.
 pub async fn unlock(queues: &QueueServices, caller: Caller, key: Bytes) -> Result<bool, Failure> {
+    unlock_from(queues, caller, key, String::new()).await
+}
+
+/// As [`unlock`], for a caller with the address `client`.
+pub async fn unlock_from(
+    queues: &QueueServices,
+    caller: Caller,
+    key: Bytes,
+    client: String,
+) -> Result<bool, Failure> {
     let node = &queues.node;
     let command = match queues.rules.unlock {
-        UnlockRule::Strict => Command::Unlock { key: key.clone() },
+        UnlockRule::Strict => {
+            super::endings::command(node, EndingCall::Unlock { key: key.clone() }, client)
+        }
         UnlockRule::Etcd => {
             let range = KeyRange::One(key.clone());
-            Command::DeleteRange(DeleteRange { range, prev_kv: false })
+            let delete = DeleteRange { range, prev_kv: false };
+            if node.supports(WriteFrom::SINCE) {
+                let write = Fenced { fences: Vec::new(), write: KvWrite::DeleteRange(delete) };
+                Command::WriteFrom(WriteFrom { client, write })
+            } else {
+                Command::DeleteRange(delete)
+            }
         }
     };
     let released = match node.propose_for(caller, command).await?.reply {

@@ -15,8 +15,8 @@ use crate::node::{Caller, Failure, LockQuery, Node, QueueFront, QueuePosition};
 use holdfast_replication::budget::Charge;
 use holdfast_replication::watch::{Delivery, WatchSpec, WatchStream};
 use holdfast_state::machine::{
-    Command, ForcedRelease, QueueKey, ReleaseFrom, ReleaseHold, Reply, RequestRelease, queue_key,
-    queue_name, queue_range,
+    Command, EndingCall, ForcedRelease, QueueKey, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
+    queue_key, queue_name, queue_range,
 };
 use holdfast_state::types::{KeyRange, LeaseId, Timestamp};
 
@@ -290,7 +290,18 @@ pub async fn release_hold(
     caller: Caller,
     release: ReleaseHold,
 ) -> Result<ReleaseHoldResult, Failure> {
-    match node.propose_for(caller, Command::ReleaseHold(release)).await?.reply {
+    release_hold_from(node, caller, release, String::new()).await
+}
+
+/// As [`release_hold`], for a caller with the address `client`.
+pub async fn release_hold_from(
+    node: &Node,
+    caller: Caller,
+    release: ReleaseHold,
+    client: String,
+) -> Result<ReleaseHoldResult, Failure> {
+    let command = super::endings::command(node, EndingCall::ReleaseHold(release), client);
+    match node.propose_for(caller, command).await?.reply {
         Reply::Left(true) => Ok(ReleaseHoldResult::Last),
         Reply::StillClaimed => Ok(ReleaseHoldResult::StillHeld),
         Reply::Left(false) => Ok(ReleaseHoldResult::Gone),

@@ -15,12 +15,14 @@
 //! - [`hold`]: a lease, a lock and its notifications in one stream;
 //! - [`session`]: all locks of a client in one stream, which the leader serves;
 //! - [`polled`]: a session with one request and no stream, for callers over plain HTTP;
+//! - [`endings`]: the addresses and causes for the history of locks;
 //! - [`returning`]: which calls are exempt from their user's share;
 //! - [`rules`]: the operator's settings for etcd's services, and the leases that the server creates for them;
 //! - [`election`]: reads and observes the leader of an election.
 
 pub mod call;
 pub mod election;
+pub mod endings;
 pub mod hold;
 pub mod leader;
 pub mod locks;

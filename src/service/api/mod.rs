@@ -44,6 +44,7 @@ use holdfast_rpc::pb::holdfastpb::inspector_server::InspectorServer;
 use holdfast_rpc::pb::holdfastpb::jobs_server::JobsServer;
 use holdfast_rpc::pb::holdfastpb::journal_server::JournalServer;
 use holdfast_rpc::pb::holdfastpb::locks_server::LocksServer;
+use holdfast_rpc::pb::holdfastpb::losses_server::LossesServer;
 use holdfast_rpc::pb::holdfastpb::monitor_server::MonitorServer;
 use holdfast_rpc::pb::holdfastpb::upgrade_server::UpgradeServer;
 use holdfast_rpc::pb::holdfastpb::usage_server::UsageServer;
@@ -301,6 +302,8 @@ client_services! {
     usage: UsageServer<holdfast::usage::UsageService> =
         |api| holdfast::usage::UsageService::new(api.node.clone());
     jobs: JobsServer<holdfast::jobs::JobsService> = |api| holdfast::jobs::JobsService::new(api.node.clone());
+    losses: LossesServer<holdfast::losses::LossesService> =
+        |api| holdfast::losses::LossesService { node: api.node.clone() };
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<etcd::lease::LeaseService> = |api| etcd::lease::LeaseService::new(api.node.clone());

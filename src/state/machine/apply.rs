@@ -9,7 +9,7 @@ use super::alarm::Alarms;
 use super::auth::Auth;
 use super::lease::{self, LeaseTerms, OWNERS_SINCE};
 use super::locks::{
-    End, JoiningClient, LASTING_SESSIONS_SINCE, Name, Place, Places, Queues, Sessions,
+    Ender, JoiningClient, LASTING_SESSIONS_SINCE, Name, Place, Places, Queues, Sessions,
     names_request,
 };
 use super::mvcc::Writer;
@@ -82,7 +82,7 @@ impl Machine {
             is_by_server: matches!(entry.principal, Some(super::Principal::Server)),
             joining_client: JoiningClient::default(),
             writer_client: None,
-            end: End::of(entry),
+            ender: Ender::of(entry),
             now: self.now,
             index: position.index,
             effects: Vec::new(),
@@ -138,7 +138,7 @@ pub(super) struct Edit<'m> {
     /// The address of the writing client, if the command carries one.
     pub(super) writer_client: Option<&'m str>,
     /// How the entry ends places, for their history.
-    pub(super) end: End,
+    pub(super) ender: Ender<'m>,
     pub(super) now: Timestamp,
     index: u64,
     pub(super) effects: Vec<Effect>,
@@ -166,13 +166,7 @@ impl<'m> Edit<'m> {
             }
             Command::LeaseGrant { id, ttl_seconds }
             | Command::LeaseGrantForLock { id, ttl_seconds } => self.grant(*id, *ttl_seconds),
-            Command::LeaseRevoke { id } => {
-                if !self.leases.contains(*id) {
-                    return Err(Rejection::LeaseNotFound(*id));
-                }
-                self.end_leases([*id]);
-                Ok(Reply::LeaseRevoked)
-            }
+            Command::LeaseRevoke { id } => self.revoke(*id),
             Command::LeaseRenew { ids } => {
                 Ok(Reply::LeaseRenewed(ids.iter().map(|id| self.renew(*id)).collect()))
             }
@@ -210,6 +204,7 @@ impl<'m> Edit<'m> {
                 Ok(Reply::Done)
             }
             Command::Note(note) => Ok(self.note(note)),
+            Command::Ending(ending) => self.ending(ending),
             Command::Tick => Ok(Reply::Done),
             Command::DropTombstones => {
                 self.writer.drop_tombstones();
@@ -353,6 +348,14 @@ impl<'m> Edit<'m> {
         self.leases.insert(id, lease);
         self.charge_row();
         Ok(Reply::LeaseGranted { id, ttl_seconds })
+    }
+
+    pub(super) fn revoke(&mut self, id: LeaseId) -> Result<Reply, Rejection> {
+        if !self.leases.contains(id) {
+            return Err(Rejection::LeaseNotFound(id));
+        }
+        self.end_leases([id]);
+        Ok(Reply::LeaseRevoked)
     }
 
     /// Returns the granted TTL; `None` if the lease does not exist.

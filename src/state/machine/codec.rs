@@ -120,6 +120,12 @@ pub(super) fn encode_exactly(format: u8, value: &impl Serialize) -> Bytes {
     encode_as(format, value, size.bytes_written).into()
 }
 
+/// Decodes only the first fields of a value whose format was checked before.
+pub(super) fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let (start, _) = bincode::serde::decode_from_slice(bytes.get(1..)?, config()).ok()?;
+    Some(start)
+}
+
 thread_local! {
     static TXN_DEPTH: Cell<usize> = const { Cell::new(1) };
 }

@@ -147,7 +147,7 @@ pub enum Command {
     ReleaseHold(ReleaseHold),
     /// Raises the cluster version. Takes effect from the next entry on.
     RaiseVersion(ClusterVersion),
-    /// A write that may create a place in a queue, as client-side lock recipes do.
+    /// A write that may create a place in a queue, as client-side lock recipes do, or end one.
     WriteFrom(WriteFrom),
     /// [`Release`] with the identity of the client.
     ReleaseFrom(ReleaseFrom),
@@ -169,6 +169,7 @@ pub enum Command {
         id: LeaseId,
         ttl_seconds: i64,
     },
+    Ending(super::Ending),
 }
 
 /// The cluster version of [`Command::DropTombstones`].
@@ -266,7 +267,7 @@ pub struct Fenced {
     pub write: KvWrite,
 }
 
-/// A write with the address of its client, which is stored if the write creates a place in a queue.
+/// A write with the address of its client, which is stored if the write creates or ends a place in a queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteFrom {
     pub client: String,

@@ -64,7 +64,8 @@ pub use group::{GROUPS_SINCE, SERIES_SINCE};
 pub use lease::{Lease, LeaseTable, OWNERS_SINCE};
 pub use lease_keys::LeaseKeys;
 pub use locks::{
-    Candidacy, Claim, End, Enter, ForcedRelease, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
+    Candidacy, Claim, ENDINGS_SINCE, End, Ender, Ending, EndingCall, Enter, ForcedRelease,
+    GiveUpCause, GivenUpHold, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
     LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, PackedPlace, PastJob, PastPlace, PlaceChange,
     PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax, ReleaseHold, ReleaseRequest,
     Releaser, RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session,

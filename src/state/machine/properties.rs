@@ -6,8 +6,9 @@
 use super::alarm::ROW_BYTES;
 use super::mvcc::RECORD_OVERHEAD_BYTES;
 use super::{
-    ACCOUNTS_SINCE, AlarmAction, AlarmKind, AuthChange, Command, Enqueue, Fenced, Join, KvWrite,
-    Proclaim, Put, ReleaseFrom, SESSIONS_SINCE, SessionAction, Txn, TxnOp, WriteFrom,
+    ACCOUNTS_SINCE, AlarmAction, AlarmKind, AuthChange, Command, ENDINGS_SINCE, Ending, Enqueue,
+    Fenced, Join, KvWrite, Proclaim, Put, ReleaseFrom, SESSIONS_SINCE, SessionAction, Txn, TxnOp,
+    WriteFrom,
 };
 
 /// The operation of etcd that a command corresponds to. etcd's lock and election services use transactions.
@@ -68,7 +69,13 @@ impl Command {
             Command::Txn(txn) => write(Operation::Txn, txn_growth(txn)),
             Command::Fenced(fenced) => write(Operation::Txn, fenced_growth(fenced)),
             Command::WriteFrom(from) => {
-                let operation = if from.is_put() { Operation::Put } else { Operation::Txn };
+                let operation = match &from.write.write {
+                    KvWrite::Put(_) if from.is_put() => Operation::Put,
+                    KvWrite::DeleteRange(_) if from.write.fences.is_empty() => {
+                        Operation::DeleteRange
+                    }
+                    _ => Operation::Txn,
+                };
                 Properties {
                     since: WriteFrom::SINCE,
                     ..write(operation, fenced_growth(&from.write))
@@ -106,6 +113,10 @@ impl Command {
                 Properties { since: SESSIONS_SINCE, ..write(Operation::Txn, 0) }
             }
             Command::Note(_) => Properties { since: super::NOTES_SINCE, ..internal },
+            Command::Ending(Ending::Call { call, .. }) => {
+                Properties { since: ENDINGS_SINCE, ..call.without_client().properties() }
+            }
+            Command::Ending(Ending::GivenUp(_)) => Properties { since: ENDINGS_SINCE, ..internal },
             Command::Compact { .. } => write(Operation::Compaction, 0),
             Command::DropTombstones => {
                 Properties { since: super::DROP_TOMBSTONES_SINCE, changes_data: true, ..internal }

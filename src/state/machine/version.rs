@@ -29,6 +29,8 @@
 //! | | | leases have users (`lease.rs`), and other users cannot use a session without a place (`auth/rights.rs`) |
 //! | | | a full store grants locks from a reserve (`reserve.rs`); the command `LeaseGrantForLock` |
 //! | | | the largest user makes room in the history of locks |
+//! | 5 | 0.7.0 | the command `Ending`; the history of locks names who has ended a place (`locks/endings.rs`) |
+//! | | | it records a request that still waits for one of its names as a waiter for all |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -68,7 +70,7 @@ impl ClusterVersion {
 
     /// The newest version that this release supports.
     pub const SUPPORTED: ClusterVersion =
-        ClusterVersion { number: 4, release: Release { major: 0, minor: 5, patch: 0 } };
+        ClusterVersion { number: 5, release: Release { major: 0, minor: 7, patch: 0 } };
 
     /// The first version that has places of sessions. Later ones store them in the same form.
     pub(super) const WITH_SESSIONS: ClusterVersion =
@@ -78,7 +80,7 @@ impl ClusterVersion {
     /// notes, users and those of leases, the reserve, the roles in tombstones and the history of locks.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
-            2..=4 => {
+            2..=5 => {
                 ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } }
             }
             _ => self,

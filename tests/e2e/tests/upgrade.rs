@@ -506,7 +506,7 @@ async fn releases_save_and_restore_a_backup_of_the_newest_cluster_version() {
     let _held = client.lock("held").acquire().await.expect("the lock");
     // The first release does not read etcd's format.
     for release in Release::all().into_iter().skip(1) {
-        let file = cluster.dir().join(format!("backup-{}", release.cluster_version));
+        let file = cluster.dir().join(format!("backup-{}", release.name));
         let (file, released) = (file.display().to_string(), release.program());
         let saved = run(&released, &cluster, &["snapshot", "save", &file, &at]).await;
         assert_eq!(saved.exit, Exit::Code(0), "{release:?}: {saved:?}");

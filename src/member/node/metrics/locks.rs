@@ -1,4 +1,4 @@
-//! Statistics of locks and elections, and the log lines about holders that lose their locks.
+//! Statistics of locks and elections.
 //!
 //! The ledger counts holders and waiters by their ages, so that a query takes the same time for any number of locks.
 //! It follows the changes of places, and is rebuilt from the machine when the state is replaced. In cluster version 0
@@ -13,36 +13,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::losses::{AppliedEntry, LOSS_NAMES};
 use crate::node::{Node, locked};
 use holdfast_state::machine::{
-    Command, CommandEntry, Machine, Origin, Outcome, PackedPlace, PlaceChange, PlaceRole, Record,
-    Rejection, Release, ReleaseFrom, Reply, queue_name,
+    Command, CommandEntry, Machine, Origin, Outcome, PlaceChange, PlaceRole, Rejection, queue_name,
 };
 use holdfast_state::metrics::{Counter, Histogram, LOCK_BOUNDS_US};
 use holdfast_state::types::Timestamp;
-use holdfast_state::types::text::escaped;
 
 /// An upper bound on the calls of one process, which numbers them from a random start.
 const MAX_CALLS_OF_PROCESS: u64 = 1 << 48;
-/// The losses of one entry that get a line of their own. One more line counts the others.
-const MAX_LINES_PER_ENTRY: usize = 100;
-
-/// Why a holder lost a lock that it had not released.
-///
-/// Many clients release by revoking their lease, and recipes by deleting their key. Neither is a loss.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Loss {
-    Expired,
-    Forced,
-    ReleasedByOther,
-    /// The key of a client of our own API was deleted as an ordinary key.
-    Deleted,
-    /// The key was put again without its lease.
-    Detached,
-}
-
-/// The names of the variants of [`Loss`], in their order.
-const LOSS_NAMES: [&str; 5] = ["expired", "forced", "released_by_other", "deleted", "detached"];
 
 /// The holders and waiters of some locks, at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -172,11 +152,12 @@ impl LockLedger {
 
     /// The index of the prefix of a place.
     fn group(&self, key: &[u8]) -> usize {
-        let listed = &self.meters[..self.meters.len() - 1];
-        let matches = |it: &LockMeters| {
-            queue_name(key).is_some_and(|name| name.starts_with(it.prefix.as_bytes()))
-        };
-        listed.iter().position(matches).unwrap_or(listed.len())
+        self.group_of_lock(queue_name(key).unwrap_or_default())
+    }
+
+    fn group_of_lock(&self, name: &[u8]) -> usize {
+        let found = self.meters.iter().position(|it| name.starts_with(it.prefix.as_bytes()));
+        found.expect("the last prefix is empty")
     }
 
     /// Follows an entry that `machine` has just applied.
@@ -188,40 +169,33 @@ impl LockLedger {
         }
         // A new cluster version registers places that exist already.
         let counts_events = is_own && !matches!(entry.command, Command::RaiseVersion(_));
-        // The events have the order of the changes.
-        let (mut losses, mut replaced) = (0, outcome.events.iter().flat_map(|event| &event.prev));
         for change in machine.place_changes() {
-            let Some(held_for) = self.follow(change, machine, counts_events) else {
-                continue;
-            };
-            let (Some(holder), after) = change else { continue };
-            let Some(loss) = loss(entry, outcome, &holder.1, after.is_some()) else { continue };
-            self.meters[self.group(&holder.0)].losses[loss as usize].increment();
-            // The call that releases another client's lock logs that itself, with its caller.
-            if !matches!(loss, Loss::Forced | Loss::ReleasedByOther) {
-                losses += 1;
-                if losses <= MAX_LINES_PER_ENTRY {
-                    let record = replaced.find(|record| record.key() == holder.0);
-                    log_loss(machine, holder, record.map(Record::create_revision), held_for, loss);
-                }
-            }
+            self.follow(change, machine, counts_events);
         }
-        if losses > MAX_LINES_PER_ENTRY {
-            let (holders, at_revision) = (losses - MAX_LINES_PER_ENTRY, outcome.revision);
-            tracing::warn!(holders, at_revision, "more holders lost their locks at once");
+        if counts_events {
+            self.account_for(&AppliedEntry::new(machine, entry, outcome));
         }
     }
 
-    /// Counts one change. If `counts_events` and it ends a hold, returns how long that has lasted.
-    fn follow(
-        &self,
-        change: &PlaceChange,
-        machine: &Machine,
-        counts_events: bool,
-    ) -> Option<Duration> {
+    /// Counts and logs what an entry of this process has taken from holders and jobs.
+    fn account_for(&self, applied: &AppliedEntry<'_>) {
+        let ended = applied.ended_holds();
+        for hold in &ended {
+            if let Some(loss) = hold.loss {
+                self.meters[self.group_of_lock(hold.name)].losses[loss as usize].increment();
+            }
+        }
+        applied.log_holds(&ended);
+        applied.log_deleted_records();
+    }
+
+    /// Counts one change.
+    fn follow(&self, change: &PlaceChange, machine: &Machine, counts_events: bool) {
         let now = machine.now();
         let [before, after] = [&change.0, &change.1].map(|row| row.as_ref()?.1.role());
-        let row = change.0.as_ref().or(change.1.as_ref()).filter(|_| before != after)?;
+        let Some(row) = change.0.as_ref().or(change.1.as_ref()).filter(|_| before != after) else {
+            return;
+        };
         let group = self.group(&row.0);
         let (ages, meters) = (&mut locked(&self.ages)[group], &self.meters[group]);
         before.inspect(|role| ages.remove(&row.0, *role));
@@ -230,7 +204,6 @@ impl LockLedger {
             _ if !counts_events => {}
             (Some((PlaceRole::Holds, since)), None) => {
                 meters.holds.observe(now.since(since));
-                return Some(now.since(since));
             }
             (Some((PlaceRole::Waits, since)), Some((PlaceRole::Holds, _))) => {
                 meters.waits.observe(now.since(since));
@@ -241,7 +214,6 @@ impl LockLedger {
             }
             _ => {}
         }
-        None
     }
 
     /// The counts for each prefix, in the order of `meters`.
@@ -254,55 +226,6 @@ impl LockLedger {
         };
         locked(&self.ages).iter().map(counts).collect()
     }
-}
-
-/// Why `entry` has taken the lock from `holder`. `None` if that was a release.
-fn loss(
-    entry: &CommandEntry,
-    outcome: &Outcome,
-    holder: &PackedPlace,
-    is_queued: bool,
-) -> Option<Loss> {
-    match &entry.command {
-        Command::LeaseExpire { .. } | Command::ExpireRequests(_) => Some(Loss::Expired),
-        Command::Release(Release { forced: Some(_), .. })
-        | Command::ReleaseFrom(ReleaseFrom { release: Release { forced: Some(_), .. }, .. }) => {
-            Some(Loss::Forced)
-        }
-        _ if outcome.reply == Ok(Reply::ReleasedByOther) => Some(Loss::ReleasedByOther),
-        Command::Put(_)
-        | Command::DeleteRange(_)
-        | Command::Txn(_)
-        | Command::Fenced(_)
-        | Command::FencedShared { .. }
-        | Command::WriteFrom(_) => match is_queued {
-            true => Some(Loss::Detached),
-            false => holder.uses_own_api().then_some(Loss::Deleted),
-        },
-        _ => None,
-    }
-}
-
-fn log_loss(
-    machine: &Machine,
-    (key, holder): &(Bytes, PackedPlace),
-    fence: Option<i64>,
-    held_for: Duration,
-    loss: Loss,
-) {
-    let (name, names) = (queue_name(key).unwrap_or_default(), &holder.names);
-    let (_, length) = machine.queue(name, 0);
-    tracing::warn!(
-        lock = escaped(name),
-        cause = LOSS_NAMES[loss as usize],
-        owner = escaped(names.owner.as_bytes()),
-        client = names.client,
-        // The log hides fields that are called tokens.
-        fence,
-        held_ms = held_for.as_millis() as u64,
-        waiters = length.saturating_sub(usize::from(loss == Loss::Detached)),
-        "a holder lost its lock"
-    );
 }
 
 impl Node {

@@ -14,8 +14,8 @@ use crate::node::auth::AuthState;
 use crate::node::replica::Replica;
 use holdfast_replication::fair::{self, Flow, Resource, Units};
 use holdfast_state::machine::{
-    Command, DeleteRange, Enqueue, Fenced, Join, KvWrite, Principal, Right, SessionAction,
-    SessionCommand, Txn, TxnOp, View, WriteFrom,
+    Command, DeleteRange, Ending, EndingCall, Enqueue, Fenced, Join, KvWrite, Principal, Right,
+    SessionAction, SessionCommand, Txn, TxnOp, View, WriteFrom,
 };
 use holdfast_state::mutant;
 use holdfast_state::types::{KeyRange, LeaseId};
@@ -118,12 +118,16 @@ impl WriteLimit {
                 }
             }
             Command::LeaseRevoke { id: lease }
+            | Command::Ending(Ending::Call {
+                call: EndingCall::LeaseRevoke { id: lease }, ..
+            })
             | Command::Session(SessionCommand { lease, action: SessionAction::Close, .. }) => {
                 self.key_count_of(*lease) / ENDED_KEYS_PER_UNIT
             }
             Command::Session(SessionCommand { action: SessionAction::Enter(enter), .. }) => {
                 enter.wants.len().saturating_sub(1) as u64
             }
+            Command::Ending(Ending::GivenUp(holds)) => holds.len() as u64,
             // It writes its value again.
             Command::Session(SessionCommand {
                 lease, action: SessionAction::Relax(relax), ..

@@ -6,8 +6,8 @@
 
 use crate::node::{Failure, Node};
 use holdfast_state::machine::{
-    Alarm, Candidacy, ForcedRelease, HashKv, Machine, PastJob, PastPlace, QueueKey, Record,
-    ReleaseRequest, RequestState, RequestSummary, View, Want,
+    Alarm, Candidacy, ForcedRelease, GivenUpHold, HashKv, Machine, PastJob, PastPlace, QueueKey,
+    Record, ReleaseRequest, RequestState, RequestSummary, View, Want,
 };
 use holdfast_state::types::{LeaseId, Timestamp};
 
@@ -178,6 +178,10 @@ impl Node {
 
     pub fn past_jobs(&self, name: &[u8]) -> Vec<PastJob> {
         self.replica.machine().past_jobs(name)
+    }
+
+    pub(crate) fn is_recorded_as_released(&self, hold: &GivenUpHold, user: &str) -> bool {
+        self.replica.machine().is_recorded_as_released(hold, user)
     }
 
     pub fn recent_jobs(

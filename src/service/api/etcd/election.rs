@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 use holdfast_member::concurrency::QueueServices;
 use holdfast_member::concurrency::call::{self, EnterFailure};
 use holdfast_member::concurrency::election::{self, ElectionState, Observer};
+use holdfast_member::concurrency::endings;
 use holdfast_member::concurrency::request::{self, Kind};
 use holdfast_member::node::{Caller, Failure, Node};
 use holdfast_rpc::pb::v3electionpb::election_server::Election;
@@ -17,7 +18,7 @@ use holdfast_rpc::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use holdfast_state::machine::{Command, Proclaim, Right, queue_range};
+use holdfast_state::machine::{EndingCall, Proclaim, Right, queue_range};
 use holdfast_state::types::LeaseId;
 
 use super::{convert, header, lock};
@@ -171,12 +172,13 @@ impl Election for ElectionService {
         &self,
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
+        let client = Connection::from_extensions(request.extensions()).peer_address();
         let (metadata, _, request) = request.into_parts();
         lock::check_size(&self.node, &request)?;
         let leader = leader_key(request.leader)?;
         let caller = self.caller(&metadata).await?;
-        let leave = Command::Leave { key: leader.key, create_revision: leader.rev };
-        let left = self.node.propose_for(caller, leave).await;
+        let leave = EndingCall::Leave { key: leader.key, create_revision: leader.rev };
+        let left = self.node.propose_for(caller, endings::command(&self.node, leave, client)).await;
         let revision = left.map_err(as_unknown)?.revision;
         let header = Some(header::at(&self.node, revision));
         Ok(Response::new(ResignResponse { header }))

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
+use holdfast_member::concurrency::endings;
 use holdfast_member::node::{Applied, Caller, Failure, Node};
 use holdfast_rpc::pb::etcdserverpb::lease_server::Lease;
 use holdfast_rpc::pb::etcdserverpb::{
@@ -12,12 +13,12 @@ use holdfast_rpc::pb::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use holdfast_state::machine::{Command, Rejection, Reply, Right};
+use holdfast_state::machine::{Command, EndingCall, Rejection, Reply, Right};
 use holdfast_state::types::{KeyRange, LeaseId};
 
 use super::keep_alive::{self, KeepAlives};
 use super::{convert, header};
-use crate::api::grpc::connection::call_memory;
+use crate::api::grpc::connection::{Connection, call_memory};
 use crate::api::grpc::large::{AnswerSize, BlockingPool};
 use crate::api::grpc::{callers, status};
 
@@ -72,8 +73,10 @@ impl Lease for LeaseService {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let caller = callers::caller(&self.node, request.metadata()).await?;
+        let client = Connection::from_extensions(request.extensions()).peer_address();
         let id = LeaseId(request.into_inner().id);
-        let applied = self.node.propose_for(caller, Command::LeaseRevoke { id }).await?;
+        let revoke = endings::command(&self.node, EndingCall::LeaseRevoke { id }, client);
+        let applied = self.node.propose_for(caller, revoke).await?;
         let header = header::at(&self.node, applied.revision);
         Ok(Response::new(LeaseRevokeResponse { header: Some(header) }))
     }

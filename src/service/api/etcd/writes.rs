@@ -1,13 +1,13 @@
 //! Chooses the command for a Put, DeleteRange or Txn: the plain one, or one with fences or with the client's address.
 //!
-//! A client-side lock recipe joins a lock's queue with a plain Put or Txn. Only such a write is replicated with the
-//! client's address, so that lock listings can show it.
+//! A write is replicated with that address only if it may create or end a place in a queue, or delete a record of `once`.
+//! Listings, the history of locks and the log show it.
 
 use std::net::SocketAddr;
 
 use holdfast_member::node::Node;
 use holdfast_state::machine::{
-    Command, Fence, Fenced, KvWrite, Put, SESSIONS_SINCE, Txn, TxnOp, WriteFrom, names_lease,
+    Command, Fence, Fenced, KvWrite, SESSIONS_SINCE, Txn, TxnOp, WriteFrom, queue_name,
 };
 
 use super::fence::{self, Fences};
@@ -41,13 +41,13 @@ pub fn command(
     write: KvWrite,
     client: Option<SocketAddr>,
 ) -> Command {
-    let joins_queue = match &write {
-        KvWrite::Put(put) => is_queue_put(put),
-        KvWrite::Txn(txn) => joins_queue(txn),
-        KvWrite::DeleteRange(_) => false,
+    let is_named = match &write {
+        KvWrite::Put(put) => may_name_place(&put.key),
+        KvWrite::Txn(txn) => needs_address(txn),
+        KvWrite::DeleteRange(_) => true,
     };
     match client {
-        Some(client) if joins_queue && node.supports(WriteFrom::SINCE) => {
+        Some(client) if is_named && node.supports(WriteFrom::SINCE) => {
             let (client, write) = (client.to_string(), Fenced { fences, write });
             Command::WriteFrom(WriteFrom { client, write })
         }
@@ -55,14 +55,17 @@ pub fn command(
     }
 }
 
-fn is_queue_put(put: &Put) -> bool {
-    put.lease.is_some_and(|lease| names_lease(&put.key, lease))
+/// Whether `key` may end with the id of a lease. The state of this member may be too old to show that it is a place.
+fn may_name_place(key: &[u8]) -> bool {
+    let is_of_id = |byte: &u8| byte.is_ascii_hexdigit() || matches!(byte, b'-' | b'.');
+    queue_name(key).is_some_and(|name| key[name.len() + 1..].iter().all(is_of_id))
 }
 
-fn joins_queue(txn: &Txn) -> bool {
+fn needs_address(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
-        TxnOp::Put(put) => is_queue_put(put),
-        TxnOp::Txn(nested) => joins_queue(nested),
-        TxnOp::Range(_) | TxnOp::DeleteRange(_) => false,
+        TxnOp::Put(put) => may_name_place(&put.key),
+        TxnOp::Txn(nested) => needs_address(nested),
+        TxnOp::DeleteRange(_) => true,
+        TxnOp::Range(_) => false,
     })
 }

@@ -19,7 +19,7 @@ use crate::api::etcd::convert;
 pub use own::{LockRefusal, from_enter_failure, from_watch_failure, holdfast_status};
 pub(crate) use own::{
     accounts_status, bad_revocation, bad_rotation, late_first_message, misread_json,
-    refused_password, session_status,
+    refused_password, session_status, too_many_lost_holds,
 };
 
 pub(crate) use holdfast_rpc::reason::{reason_of, with_reason};

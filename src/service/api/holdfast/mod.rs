@@ -1,4 +1,4 @@
-//! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`], [`jobs`],
+//! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`], [`jobs`], [`losses`],
 //! [`accounts`], [`usage`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
 pub(crate) mod accounts;
@@ -8,6 +8,7 @@ pub(crate) mod inspector;
 pub(crate) mod jobs;
 pub(crate) mod journal;
 pub mod locks;
+pub(crate) mod losses;
 pub mod monitor;
 pub(crate) mod session;
 pub mod upgrade;

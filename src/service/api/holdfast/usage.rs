@@ -13,13 +13,15 @@ use super::locks::{check_auth_unchanged, check_size};
 use super::monitor::report;
 use crate::api::etcd::audit::{Audit, Subject};
 use crate::api::grpc::callers;
+use crate::api::grpc::connection::Connection;
 use crate::api::grpc::connection::call_memory;
 use crate::api::grpc::large::AnswerSize;
 use crate::api::grpc::status::{LockRefusal, bad_revocation, holdfast_status};
+use holdfast_member::concurrency::endings;
 use holdfast_member::node::{Caller, Failure, Holdings, LeaseUse, Node};
 use holdfast_rpc::pb::holdfastpb as pb;
 use holdfast_rpc::pb::holdfastpb::usage_server::Usage;
-use holdfast_state::machine::{Command, OWNERS_SINCE, Rejection};
+use holdfast_state::machine::{EndingCall, OWNERS_SINCE, Rejection};
 use holdfast_state::types::LeaseId;
 use holdfast_state::types::text::escaped;
 
@@ -81,8 +83,9 @@ impl UsageService {
     }
 
     /// Returns whether the lease still existed.
-    async fn revoke(&self, caller: &Caller, id: LeaseId) -> Result<bool, Failure> {
-        match self.node.propose_for(caller.clone(), Command::LeaseRevoke { id }).await {
+    async fn revoke(&self, caller: &Caller, client: String, id: LeaseId) -> Result<bool, Failure> {
+        let revoke = endings::command(&self.node, EndingCall::LeaseRevoke { id }, client);
+        match self.node.propose_for(caller.clone(), revoke).await {
             Ok(_) => Ok(true),
             Err(Failure::Rejected(Rejection::LeaseNotFound(_))) => Ok(false),
             Err(failure) => Err(failure),
@@ -170,11 +173,12 @@ impl Usage for UsageService {
         if leases.len() > MAX_REVOKED_LEASES {
             return Err(bad_revocation(MAX_REVOKED_LEASES));
         }
+        let client = Connection::from_extensions(&extensions).peer_address();
         let (mut revocations, mut spared) = (Vec::new(), 0);
         for id in leases.into_iter().map(LeaseId) {
             match self.node.lease_use(&user, id) {
                 Some(LeaseUse::JobRecord) => spared += 1,
-                Some(_) => revocations.push(self.revoke(&caller, id)),
+                Some(_) => revocations.push(self.revoke(&caller, client.clone(), id)),
                 None => {}
             }
         }

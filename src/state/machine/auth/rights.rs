@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::single_key;
 use super::{Auth, AuthChange, AuthRejection, Permission, PermissionKind, Principal, ROOT, Role};
 use crate::machine::{
-    AlarmAction, Command, CommandEntry, DeleteRange, Enqueue, Fence, Join, KvWrite, LeaseTable,
-    Note, Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease,
+    AlarmAction, Command, CommandEntry, DeleteRange, Ending, Enqueue, Fence, Join, KvWrite,
+    LeaseTable, Note, Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease,
     SessionAction, SessionCommand, Txn, TxnOp, WriteFrom, queue_key, queue_range,
 };
 use crate::mutant;
@@ -383,6 +383,12 @@ impl Auth {
                 access.key(Right::Read, key)?;
                 access.key(Right::Write, key)
             }
+            Command::Ending(Ending::Call { call, .. }) => {
+                let (command, principal) = (call.without_client(), principal.cloned());
+                self.check(&CommandEntry { command, principal, ..*entry }, leases)
+            }
+            // It changes only rows of its own user.
+            Command::Ending(Ending::GivenUp(_)) => access().map(drop),
             Command::Unlock { key } => access()?.key(Right::Write, key),
             Command::Release(Release { name, .. })
             | Command::ReleaseFrom(ReleaseFrom { release: Release { name, .. }, .. })

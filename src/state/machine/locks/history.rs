@@ -9,18 +9,19 @@
 //!   the user with the most, or an earlier one of the same lock.
 //!
 //! A row has a hash of its lock's name in place of the name, which can be as long as a request. From cluster version
-//! 3 on, a head with the name and a job's exit code precedes it: see [`Row`].
+//! 3 on, a head with the name and the holder's later notes precedes it: see [`Row`].
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{LockHistory, PlaceInfo, ReleaseRequest, queue_name};
-use crate::machine::apply::Edit;
-use crate::machine::{
-    Command, CommandEntry, Machine, NOTES_SINCE, OWNERS_SINCE, Principal, Record, codec,
+use super::{
+    ENDINGS_SINCE, GiveUpCause, GivenUpHold, LockHistory, PackedPlace, PlaceInfo, PlaceRole,
+    ReleaseRequest, queue_name,
 };
+use crate::machine::apply::Edit;
+use crate::machine::{Machine, NOTES_SINCE, OWNERS_SINCE, Record, codec};
 use crate::types::Timestamp;
 
 /// The first cluster version with a history of locks.
@@ -42,7 +43,7 @@ pub struct PastPlace {
     pub granted_at: Option<Timestamp>,
     pub ended_at: Timestamp,
     pub end: End,
-    /// Set with [`End::Forced`] and [`End::ReleasedByOther`].
+    /// The caller that has ended it. With [`End::Expired`], it has only the reason for which the holder gave up.
     pub taker: Option<Taker>,
     pub release_request: Option<ReleaseRequest>,
 }
@@ -55,7 +56,7 @@ pub enum End {
     Revoked,
     Forced,
     ReleasedByOther,
-    /// The key of a client of our own API was deleted as an ordinary key.
+    /// The key of a client of our own API, or of another user, was deleted as an ordinary key.
     Deleted,
     /// The key was put again without its lease.
     Detached,
@@ -80,50 +81,50 @@ type NameHash = [u8; 16];
 /// The rows that share a limit: those of one lock that were granted, or were not.
 pub(super) type Group = (NameHash, bool);
 
-impl End {
-    /// How `entry` ends places, unless a place has a cause of its own.
-    pub(in crate::machine) fn of(entry: &CommandEntry) -> End {
-        match entry.command {
-            Command::LeaseExpire { .. } | Command::ExpireRequests(_) => End::Expired,
-            // A member revokes the lease that it has created for a call which has given up.
-            Command::LeaseRevoke { .. } if entry.principal != Some(Principal::Server) => {
-                End::Revoked
-            }
-            Command::DeleteRange(_)
-            | Command::Txn(_)
-            | Command::Fenced(_)
-            | Command::FencedShared { .. }
-            | Command::WriteFrom(_) => End::Deleted,
-            _ => End::Released,
-        }
-    }
-}
-
 /// A stored row: an encoded [`PastPlace`], alone or after a head.
 ///
 /// ```text
-/// WITH_HEAD, 1 if there is an exit code, the code, the length of the name, the name (none above 255 bytes)
+/// WITH_HEAD, notes, the exit code, the length of the name, the name (none above 255 bytes)
 /// ```
+///
+/// The lowest bit of the notes is set if there is an exit code. The others are a [`GiveUpCause`], or zero.
 struct Row<'a> {
     name: &'a [u8],
     exit_code: Option<u8>,
+    given_up: Option<GiveUpCause>,
     place: &'a [u8],
 }
 
 const WITH_HEAD: u8 = 2;
+const HAS_CODE: u8 = 1;
 
 impl Row<'_> {
     fn split(row: &[u8]) -> Row<'_> {
-        if let [WITH_HEAD, has_code, code, length, rest @ ..] = row
+        if let [WITH_HEAD, notes, code, length, rest @ ..] = row
             && let Some((name, place)) = rest.split_at_checked(usize::from(*length))
         {
-            return Row { name, exit_code: (*has_code == 1).then_some(*code), place };
+            let exit_code = (notes & HAS_CODE != 0).then_some(*code);
+            let given_up = GiveUpCause::ALL.into_iter().find(|cause| *cause as u8 == notes >> 1);
+            return Row { name, exit_code, given_up, place };
         }
-        Row { name: &[], exit_code: None, place: row }
+        Row { name: &[], exit_code: None, given_up: None, place: row }
     }
 
     fn decode(&self) -> PastJob {
-        (codec::decode(self.place).expect("a row was encoded or checked"), self.exit_code)
+        let mut place: PastPlace = codec::decode(self.place).expect("a row was encoded or checked");
+        if let Some(cause) = self.given_up {
+            // Commands of earlier releases show this end as a loss too.
+            place.end = End::Expired;
+            place.taker = Some(Taker { reason: cause.name().to_owned(), ..Taker::default() });
+        }
+        (place, self.exit_code)
+    }
+
+    /// Much cheaper than [`Row::decode`].
+    fn token(&self) -> i64 {
+        let start: (NameHash, i64) =
+            codec::decode_start(self.place).expect("a row was encoded or checked");
+        start.1
     }
 }
 
@@ -140,14 +141,38 @@ pub(super) fn check_row(row: &[u8]) -> Result<(Group, String), String> {
 
 impl LockHistory {
     pub(in crate::machine) fn note_exit(&mut self, name: &[u8], token: i64, user: &str, code: u8) {
-        let found = self.numbers((name_hash(name), true)).rfind(|number| {
-            let row = self.row(*number);
-            let (place, noted) = Row::split(row).decode();
-            (place.token, &*place.user, noted, row[0]) == (token, user, None, WITH_HEAD)
-        });
-        if let Some(number) = found {
-            self.row_mut(number)[1..3].copy_from_slice(&[1, code]);
+        if let Some(number) = self.find_hold(name, token, user, |(_, code)| code.is_none()) {
+            let row = self.row_mut(number);
+            row[1] |= HAS_CODE;
+            row[2] = code;
         }
+    }
+
+    /// Turns the release of `hold` by `user` into a loss, and returns its place. `None` if there is no such release.
+    pub(super) fn note_given_up(&mut self, hold: &GivenUpHold, user: &str) -> Option<PastPlace> {
+        let row = self.row_mut(self.find_release(hold, user)?);
+        row[1] |= (hold.cause as u8) << 1;
+        Some(Row::split(row).decode().0)
+    }
+
+    fn find_release(&self, hold: &GivenUpHold, user: &str) -> Option<u64> {
+        self.find_hold(&hold.name, hold.token, user, |(place, _)| place.end == End::Released)
+    }
+
+    /// The number of the newest wanted row of this hold, among those that have a head for notes.
+    fn find_hold(
+        &self,
+        name: &[u8],
+        token: i64,
+        user: &str,
+        is_wanted: fn(&PastJob) -> bool,
+    ) -> Option<u64> {
+        self.numbers((name_hash(name), true)).rfind(|number| {
+            let bytes = self.row(*number);
+            let row = Row::split(bytes);
+            let job = (bytes[0] == WITH_HEAD && row.token() == token).then(|| row.decode());
+            job.is_some_and(|job| job.0.user == user && is_wanted(&job))
+        })
     }
 }
 
@@ -157,21 +182,22 @@ fn name_hash(name: &[u8]) -> NameHash {
 
 impl Edit<'_> {
     /// Adds the place of `record`, which is leaving its queue, to the history.
-    pub(super) fn record_end(&mut self, record: &Record, info: PlaceInfo) {
+    pub(super) fn record_end(&mut self, record: &Record, packed: &PackedPlace, info: PlaceInfo) {
         let is_kept = self.version.number >= HISTORY_SINCE;
         let Some(name) = queue_name(record.key()).filter(|_| is_kept) else { return };
         let token = record.create_revision();
-        let uses_own_api = info.session || info.share.is_some() || !info.owner.is_empty();
+        let has_endings = self.version.number >= ENDINGS_SINCE;
         let is_detached = info.registration.as_ref().is_some_and(|it| it.lease != record.lease());
         // A release by another client is recorded just before it deletes the key.
         let forced = self.places.forced.back().map(|(_, forced)| forced);
         let forced = forced.filter(|it| it.token == token && it.at == self.now && it.name == name);
         let releaser = forced.and_then(|forced| forced.releaser.as_ref());
-        let end = match self.end {
+        let end = match self.ender.usual {
             _ if releaser.is_some_and(|it| !it.by_force) => End::ReleasedByOther,
             _ if forced.is_some() => End::Forced,
             _ if is_detached => End::Detached,
-            End::Deleted if !uses_own_api => End::Released,
+            _ if has_endings => self.ender.end_of(packed),
+            End::Deleted if !packed.uses_own_api() => End::Released,
             end => end,
         };
         let taker = forced.map(|forced| Taker {
@@ -180,6 +206,8 @@ impl Edit<'_> {
             user: self.user.to_owned(),
             client: releaser.map(|it| it.client.clone()).unwrap_or_default(),
         });
+        let taker = taker.or_else(|| self.ender.taker(packed, end).filter(|_| has_endings));
+        let only_waited = has_endings && self.places.is_partly_granted(packed);
         let place = PastPlace {
             lock: name_hash(name),
             token,
@@ -190,7 +218,7 @@ impl Edit<'_> {
             limit: info.share.map_or(1, |share| share.limit),
             slot: info.share.and_then(|share| share.slot),
             joined_at: info.joined_at,
-            granted_at: info.granted_at,
+            granted_at: info.granted_at.filter(|_| !only_waited),
             ended_at: self.now,
             end,
             taker,
@@ -209,6 +237,22 @@ impl Edit<'_> {
 }
 
 impl Machine {
+    /// Since when `place`, of [`Machine::place_changes`], has held its lock. `None` if its client could not begin to work.
+    pub fn working_since(&self, place: &PackedPlace) -> Option<Timestamp> {
+        let (role, since) = place.role()?;
+        (role == PlaceRole::Holds && !self.places.is_partly_granted(place)).then_some(since)
+    }
+
+    /// The releases that the newest entry has turned into losses.
+    pub fn given_up_holds(&self) -> &[(GivenUpHold, PastPlace)] {
+        &self.places.given_up
+    }
+
+    /// Whether a report of `hold` by `user` would have an effect.
+    pub fn is_recorded_as_released(&self, hold: &GivenUpHold, user: &str) -> bool {
+        self.places.history.find_release(hold, user).is_some()
+    }
+
     /// The places that have left the queue `name` and are still kept, newest first.
     pub fn past_places(&self, name: &[u8]) -> Vec<PastPlace> {
         self.past_jobs(name).into_iter().map(|(place, _)| place).collect()

@@ -7,7 +7,9 @@
 //! A place that has its turn *holds* the lock if its key is also attached to the lease that it names. Without that lease
 //! it holds nothing, but still blocks the queue, as it does for the lock recipes of etcd's clients.
 
-use super::{End, LASTING_SESSIONS_SINCE, Place, PlaceInfo, Places, Queues, Standing, queue_name};
+use super::{
+    Ender, LASTING_SESSIONS_SINCE, Place, PlaceInfo, Places, Queues, Standing, queue_name,
+};
 use crate::machine::apply::Edit;
 use crate::machine::{Effect, Machine, Record};
 use crate::mutant;
@@ -101,7 +103,7 @@ impl Edit<'_> {
                 && (self.sessions.is_absent(lease)
                     || is_lasting && self.has_lost_rights(lease, share.id))
             {
-                self.end = End::Abandoned;
+                self.ender = Ender::QUEUE;
                 self.delete_request(lease, share.id);
                 return;
             }

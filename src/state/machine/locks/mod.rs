@@ -11,6 +11,7 @@
 //! - [`places`], [`packed_place`]: what is stored about a place besides its key;
 //! - [`cells`]: where the places of sessions are stored;
 //! - [`history`], [`history_rows`], [`history_users`]: the places that have left their queues;
+//! - [`endings`]: who has ended a place, and whether that was a loss;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`shares`]: the weights, limits and slots of places;
 //! - [`commands`], [`sessions`]: what entries do to queues;
@@ -19,6 +20,7 @@
 mod cells;
 mod claims;
 mod commands;
+mod endings;
 mod history;
 mod history_rows;
 mod history_users;
@@ -34,6 +36,7 @@ mod sessions;
 mod shares;
 
 pub use claims::{Claim, JoinKind, JoinWithClaim, ReleaseHold};
+pub use endings::{ENDINGS_SINCE, Ender, Ending, EndingCall, GiveUpCause, GivenUpHold};
 pub use history::{End, HISTORY_SINCE, PastJob, PastPlace, Taker};
 pub use key::{names_lease, names_request, queue_key, queue_name, queue_range};
 pub use packed_place::{PackedPlace, PlaceRole};

@@ -214,6 +214,10 @@ impl PackedPlace {
         (!self.has(IS_DETACHED)).then_some(role)
     }
 
+    pub fn has_session(&self) -> bool {
+        self.has(HAS_SHARE)
+    }
+
     /// Whether its client is one of our own API. Those of etcd release by deleting the key.
     pub fn uses_own_api(&self) -> bool {
         self.has(OWNS_LEASE | HAS_SHARE) || !self.names.owner.is_empty()

@@ -9,7 +9,7 @@ use super::cells::{Cell, ChangedCells, FreeCells};
 use super::history_rows::LockHistory;
 use super::packed_place::{NamePool, PackedPlace};
 use super::shares::Shares;
-use super::{Claim, DetachedKeys, PlaceRow, Registration, Share, Standing};
+use super::{Claim, DetachedKeys, GivenUpHold, PastPlace, PlaceRow, Registration, Share, Standing};
 use crate::machine::mvcc::SharedKey;
 use crate::machine::{Table, codec, schema};
 use crate::storage::Batch;
@@ -95,6 +95,10 @@ pub struct Places {
     changed_cells: ChangedCells,
     /// What the newest entry has done to `by_key`, in order.
     pub(super) changes: Vec<PlaceChange>,
+    /// The requests with several names that were still waiting when the newest entry removed one of their places.
+    ended_waiting: BTreeSet<(LeaseId, u64)>,
+    /// The releases that the newest entry has turned into losses.
+    pub(super) given_up: Vec<(GivenUpHold, PastPlace)>,
     pub shares: Shares,
     /// The calls that refer to each key. A key has no entry if only its creator refers to it.
     pub claims: Table<Bytes, BTreeSet<Claim>>,
@@ -108,6 +112,8 @@ impl Places {
     pub fn begin_entry(&mut self) {
         self.changes.clear();
         self.changes.shrink_to(USUAL_CHANGES);
+        self.ended_waiting.clear();
+        self.given_up.clear();
     }
 
     /// Adds the [`PlaceInfo`] of a key that has none.
@@ -199,8 +205,8 @@ impl Places {
         after
     }
 
-    /// Removes everything that is stored about `key`. Returns the key and the [`PlaceInfo`] of its place.
-    pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<(Bytes, PlaceInfo)> {
+    /// Removes everything that is stored about `key`. Returns its place in both forms.
+    pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<(PlaceRow, PlaceInfo)> {
         let info = self.by_key.remove(key).map(|row| {
             let (key, place) = &*row;
             match place.cell {
@@ -211,8 +217,11 @@ impl Places {
                 None => batch.remove(schema::place_key(key)),
             }
             place.lease().inspect(|lease| self.remove_detached(*lease, key));
+            if self.is_partly_granted(place) {
+                self.ended_waiting.extend(place.lease().map(|lease| (lease, place.id())));
+            }
             self.shares.remove(&row);
-            let removed = (key.clone(), self.names.release(place));
+            let removed = (row.clone(), self.names.release(place));
             self.changes.push((Some(row), None));
             removed
         });
@@ -220,6 +229,15 @@ impl Places {
             batch.remove(schema::claims_key(key));
         }
         info
+    }
+
+    /// Whether the request of `place` has several names and waits for some, or did when the newest entry removed it.
+    pub(super) fn is_partly_granted(&self, place: &PackedPlace) -> bool {
+        let Some((lease, share)) = place.session_share().filter(|(_, it)| it.places > 1) else {
+            return false;
+        };
+        let mut shares = self.shares.request(lease, share.id).filter_map(|it| it.row.1.share());
+        self.ended_waiting.contains(&(lease, share.id)) || shares.any(|it| it.slot.is_none())
     }
 
     /// The session and the share of `key`, if it is a place of a session.

@@ -172,7 +172,7 @@ impl Edit<'_> {
             return None;
         }
         // Most keys are in no queue and return early here.
-        let (shared_key, info) = self.places.remove(key, self.writer.batch()).unzip();
+        let (row, info) = self.places.remove(key, self.writer.batch()).unzip();
         if self.places.has_registrations && info.is_none() {
             return None;
         }
@@ -184,16 +184,16 @@ impl Edit<'_> {
             }
             self.effects.push(Effect::RequestChanged { lease, id: share.id });
         }
-        if let Some(info) = info {
+        if let (Some(row), Some(info)) = (&row, info) {
             // The key of a detached place may stay.
             if let Some(own) = info.registration.as_ref().filter(|it| it.lease == record.lease()) {
                 self.reserve.refund_place(&own.user, record, self.writer.batch());
             }
-            self.record_end(record, info);
+            self.record_end(record, &row.1, info);
         }
         let place = (create_revision, self.writer.shared(key));
         if let Some((name, first)) = self.queues.remove(&place) {
-            let key = shared_key.unwrap_or_else(|| place.1.to_bytes());
+            let key = row.map_or_else(|| place.1.to_bytes(), |row| row.0.clone());
             self.removed_places.push((create_revision, key));
             self.previous_heads.entry(name).or_insert(first);
         }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::key::{queue_key, queue_name, request_key};
-use super::{End, PlaceInfo, Registration, Share, names_lease};
+use super::{Ender, PlaceInfo, Registration, Share, names_lease};
 use crate::machine::apply::Edit;
 use crate::machine::{
     AuthChange, AuthRejection, CommandEntry, Effect, ExpiredLease, OLDEST_LOGIN, OWNERS_SINCE,
@@ -315,7 +315,7 @@ impl Edit<'_> {
         let waiting = places.filter(|(_, place)| !self.places.has_slot(&place.row.0));
         for (id, key) in Vec::from_iter(waiting.map(|(id, place)| (id, place.row.0.clone()))) {
             if self.places.shares.request(lease, id).any(|it| self.places.has_slot(&it.row.0)) {
-                self.end = End::Abandoned;
+                self.ender = Ender::QUEUE;
                 self.delete_request(lease, id);
             } else if self.places.is_place(&key) {
                 self.note_changed_queue(queue_name(&key).unwrap_or_default());

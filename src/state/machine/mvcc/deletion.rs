@@ -9,8 +9,8 @@ use std::io;
 use super::Snapshot;
 use crate::machine::txn::BranchPath;
 use crate::machine::{
-    Command, CommandEntry, Fault, KvWrite, Machine, Outcome, Position, Record, SessionAction,
-    SessionCommand, Txn, TxnOp, WriteFrom, codec, schema,
+    Command, CommandEntry, Ending, EndingCall, Fault, KvWrite, Machine, Outcome, Position, Record,
+    SessionAction, SessionCommand, Txn, TxnOp, WriteFrom, codec, schema,
 };
 use crate::storage::{Batch, DeferredPuts, FlatBatch, PutVisitor};
 use crate::types::{KeyRange, LeaseId};
@@ -56,6 +56,9 @@ impl Command {
                 }
             }
             Command::LeaseRevoke { id: lease }
+            | Command::Ending(Ending::Call {
+                call: EndingCall::LeaseRevoke { id: lease }, ..
+            })
             | Command::Session(SessionCommand { lease, action: SessionAction::Close, .. }) => {
                 found.push(BulkDelete::Lease(*lease));
             }

@@ -6,6 +6,7 @@ mod auth;
 mod claims;
 mod concurrency;
 mod ended;
+mod endings;
 mod fuzz;
 mod history;
 mod locks;

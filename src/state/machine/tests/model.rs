@@ -354,6 +354,7 @@ impl Model {
             Command::Session(_)
             | Command::FencedShared { .. }
             | Command::ExpireRequests(_)
+            | Command::Ending(_)
             | Command::Note(_) => {
                 unreachable!("see `sessions.rs`")
             }

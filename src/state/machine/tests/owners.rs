@@ -10,7 +10,7 @@ const RED: i64 = 1;
 const BLUE: i64 = 2;
 
 /// A member with logins at cluster version `number`. Red and blue may write all keys.
-fn teams(number: u32) -> Member {
+pub(super) fn teams(number: u32) -> Member {
     let mut member = Member::new();
     member.ok(Command::RaiseVersion(ClusterVersion { number, ..ClusterVersion::SUPPORTED }));
     let mut change = |change| member.ok(Command::Auth(change));
@@ -36,7 +36,7 @@ fn full(number: u32) -> Member {
 }
 
 impl Member {
-    fn by(&mut self, user: &str, command: Command) -> Result<Reply, Rejection> {
+    pub(super) fn by(&mut self, user: &str, command: Command) -> Result<Reply, Rejection> {
         self.by_principal(Principal::User { name: user.into(), auth_revision: u64::MAX }, command)
     }
 
@@ -50,7 +50,7 @@ impl Member {
     }
 
     /// Restarts, and checks that neither this nor a snapshot changes the state.
-    fn reload(&mut self) {
+    pub(super) fn reload(&mut self) {
         let (hash, mut copy) = (self.machine.hash(), Member::new());
         copy.install(self.machine.image());
         self.restart();

@@ -11,7 +11,7 @@ use super::page::Page;
 #[ignore = "needs root namespaces releases"]
 fn the_holder_outlasts_every_change_and_no_job_overlaps_it_after_a_restore() {
     // The latest release with a lower cluster version, so that the upgrade has one to hold.
-    let release = Release::named("0.4.0");
+    let release = Release::named("0.6.0");
     let mut operator = Operator::new("abcdefg");
     let install = format!("dpkg --install '{}'", release.program().display());
     operator.run(&install);

@@ -193,6 +193,11 @@ pub(crate) fn bad_revocation(max_leases: usize) -> Status {
     own_status(Code::InvalidArgument, Reason::BadRequest, text)
 }
 
+pub(crate) fn too_many_lost_holds(max_holds: usize) -> Status {
+    let text = format!("a report takes at most {max_holds} holds at a time");
+    own_status(Code::InvalidArgument, Reason::BadRequest, text)
+}
+
 /// The error that ends the stream of a session. Its client attaches again after UNAVAILABLE, and logs in again after
 /// UNAUTHENTICATED.
 pub(crate) fn session_status(failure: Failure) -> Status {

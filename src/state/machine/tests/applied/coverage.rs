@@ -30,6 +30,7 @@ const SINCE: &[(u32, &str)] = &[
     (4, "command LeaseGrantForLock"),
     (4, "refusal RotationUnderWay"),
     (4, "refusal NoPassword"),
+    (5, "command Ending"),
 ];
 
 /// Defines a function that returns the name of a variant, and the list of all names.
@@ -111,6 +112,11 @@ kinds!(command, COMMANDS: Command {
     Command::Note(Note::Clock { .. }) => "command Note Clock",
     Command::Note(Note::Backup { .. }) => "command Note Backup",
     Command::Note(Note::Exit { .. }) => "command Note Exit",
+    Command::Ending(Ending::Call { call: EndingCall::LeaseRevoke { .. }, .. }) => "command Ending LeaseRevoke",
+    Command::Ending(Ending::Call { call: EndingCall::Unlock { .. }, .. }) => "command Ending Unlock",
+    Command::Ending(Ending::Call { call: EndingCall::Leave { .. }, .. }) => "command Ending Leave",
+    Command::Ending(Ending::Call { call: EndingCall::ReleaseHold(_), .. }) => "command Ending ReleaseHold",
+    Command::Ending(Ending::GivenUp(_)) => "command Ending GivenUp",
     Command::DropTombstones => "command DropTombstones",
 });
 

@@ -122,7 +122,26 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
             [1, 0x15].map(|id| Command::LeaseGrantForLock { id: LeaseId(id), ttl_seconds: 9 }),
         );
     }
+    if machine.version().number >= ENDINGS_SINCE {
+        all.extend(endings(machine, "n", 1, tokens[0]));
+        all.push(endings::call(EndingCall::LeaseRevoke { id: LeaseId(OWNED) }));
+    }
     all
+}
+
+/// Each way to end the place of `lease` with `token`, and a report of the lock's latest places as lost.
+fn endings(machine: &Machine, name: &str, lease: i64, token: i64) -> Vec<Command> {
+    let (name, id) = (key(name), LeaseId(lease));
+    let past = machine.past_places(&name).into_iter().zip(GiveUpCause::ALL);
+    let holds = past.map(|(it, cause)| GivenUpHold { name: name.clone(), token: it.token, cause });
+    let report = Command::Ending(Ending::GivenUp(holds.collect()));
+    let calls = [
+        EndingCall::LeaseRevoke { id },
+        EndingCall::Unlock { key: queue_key(&name, id) },
+        EndingCall::Leave { key: queue_key(&name, id), create_revision: token },
+        EndingCall::ReleaseHold(ReleaseHold { name, token, hold: "a".to_owned() }),
+    ];
+    calls.into_iter().map(endings::call).chain([report]).collect()
 }
 
 fn of_session(machine: &Machine, lease: i64) -> Vec<Command> {
@@ -198,6 +217,9 @@ pub fn vary(command: Command, random: &mut Random, machine: &Machine, id: u64) -
         }
         7..20 if machine.leases().get(LeaseId(lease)).is_none() => open(lease),
         7..20 => sessions::random_command(random, machine, id),
+        20 if machine.version().number >= ENDINGS_SINCE => {
+            random.pick(&endings(machine, name, lease, token))
+        }
         _ => return command,
     };
     if varied.since() <= machine.version().number { varied } else { command }

@@ -1,0 +1,51 @@
+//! The Losses service of `holdfast.v1`: holders report that they have stopped their work by their own clocks.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+
+use super::locks::checked_parts;
+use crate::api::grpc::callers;
+use crate::api::grpc::status::{holdfast_status, too_many_lost_holds};
+use holdfast_member::concurrency::endings;
+use holdfast_member::node::Node;
+use holdfast_rpc::pb::holdfastpb as pb;
+use holdfast_rpc::pb::holdfastpb::losses_server::Losses;
+use holdfast_rpc::pb::holdfastpb::lost_hold::Cause;
+use holdfast_state::machine::{GiveUpCause, GivenUpHold};
+
+/// For each hold of a report, the applier searches the history of its lock.
+const MAX_HOLDS: usize = 256;
+
+pub(crate) struct LossesService {
+    pub node: Arc<Node>,
+}
+
+#[tonic::async_trait]
+impl Losses for LossesService {
+    async fn report(
+        &self,
+        request: Request<pb::ReportLossesRequest>,
+    ) -> Result<Response<pb::ReportLossesResponse>, Status> {
+        let (metadata, pb::ReportLossesRequest { holds }) = checked_parts(&self.node, request)?;
+        if holds.len() > MAX_HOLDS {
+            return Err(too_many_lost_holds(MAX_HOLDS));
+        }
+        // The leader has answered the release, and this member may not have applied it yet.
+        self.node.read_barrier().await.map_err(holdfast_status)?;
+        let caller = callers::caller(&self.node, &metadata).await.map_err(holdfast_status)?;
+        caller.check_user().map_err(holdfast_status)?;
+        let holds = holds.into_iter().filter_map(given_up).collect();
+        endings::report(&self.node, caller, holds).await.map_err(holdfast_status)?;
+        Ok(Response::new(pb::ReportLossesResponse {}))
+    }
+}
+
+fn given_up(hold: pb::LostHold) -> Option<GivenUpHold> {
+    let cause = match hold.cause() {
+        Cause::Unknown => return None,
+        Cause::Unconfirmed => GiveUpCause::Unconfirmed,
+        Cause::Watchdog => GiveUpCause::Watchdog,
+    };
+    Some(GivenUpHold { name: hold.name, token: hold.token, cause })
+}
