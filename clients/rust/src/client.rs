@@ -197,13 +197,15 @@ impl Client {
         let (mut status, limit) = (session.status.subscribe(), session.grace() + GUARD_TIMEOUT);
         let mut patience = session.spawn(async move { tokio::time::sleep(limit).await });
         let is_still_held = async { patience.join().await.is_ok() && session.has_places() };
-        tokio::select! {
+        let closed = tokio::select! {
             biased;
             closed = status.wait_for(|status| status.closed.is_some()) => {
                 closed.ok().and_then(|status| status.closed.clone()).expect("the session has the sender")
             }
-            true = is_still_held => Err(Error::StillHeld),
-        }
+            true = is_still_held => return Err(Error::StillHeld),
+        };
+        session.reported().await;
+        closed
     }
 
     /// The session of this process.

@@ -370,7 +370,12 @@ impl fmt::Debug for Ticket {
 impl View {
     /// Makes the guards invalid. The places stay until the last one is dropped.
     pub fn stop(&self) {
-        self.session.handle(Event::Stop(self.ticket, Loss::new(Cause::Released)));
+        self.stop_for(Cause::Released);
+    }
+
+    /// Does nothing if the hold has ended before.
+    pub fn stop_for(&self, cause: Cause) {
+        self.session.handle(Event::Stop(self.ticket, Loss::new(cause)));
     }
 
     pub async fn wait_for<T>(&self, read: impl Fn(&State) -> Option<T>) -> T {

@@ -19,6 +19,7 @@
 //! - Each place that no request wants is left.
 
 mod connection;
+mod losses;
 mod requests;
 mod search;
 #[cfg(test)]
@@ -32,6 +33,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::connection::Connection;
+pub(crate) use self::losses::{ReportLossesRequest, Unreported};
 use self::requests::Requests;
 use self::search::Search;
 pub(crate) use self::search::{FEWEST_MEMBERS, Need, Offer};
@@ -266,6 +268,7 @@ pub struct Machine {
     connection: Connection,
     search: Search,
     requests: Requests,
+    pub(crate) unreported: Unreported,
     /// The time of the current step.
     now: Duration,
     orders: Vec<Order>,
@@ -298,6 +301,7 @@ impl Machine {
             connection: Connection::default(),
             search: Search::default(),
             requests: Requests::default(),
+            unreported: Unreported::default(),
             now: Duration::ZERO,
             orders: Vec::new(),
             connected: None,

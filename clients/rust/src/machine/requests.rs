@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::losses::{LostHold, given_up};
 use super::window::{Window, size_bytes};
 use super::{Asked, Machine, Ticket, Update, Wish, quoted};
 use crate::defect::defect;
@@ -57,6 +58,8 @@ struct Leaving {
     plain_names: Vec<Bytes>,
     /// The request that waits for the answer, and its loss.
     caller: Option<(Ticket, Option<Loss>)>,
+    /// To be reported when it has left.
+    given_up: Vec<LostHold>,
 }
 
 #[derive(Debug, Default)]
@@ -142,12 +145,14 @@ impl Requests {
 
     /// Separates a request from its places, which the caller must leave unless they are gone.
     fn take_id(&mut self, ticket: Ticket) -> Option<Leaving> {
-        let Entry { id, wish, .. } = self.entry(ticket);
+        let Entry { id, wish, grant, loss, .. } = self.entry(ticket);
         let id = id.take()?;
         let plain = wish.wants.iter().filter(|_| wish.plain_keys);
         let plain_names = plain.map(|want| want.name.clone()).collect();
+        let ended = grant.as_ref().zip(loss.as_ref());
+        let given_up = ended.map(|(grant, loss)| given_up(grant, loss)).unwrap_or_default();
         self.tickets.remove(&id);
-        Some(Leaving { id, plain_names, caller: None })
+        Some(Leaving { id, plain_names, caller: None, given_up })
     }
 
     fn remove(&mut self, ticket: Ticket) -> (Option<Leaving>, Option<Loss>) {
@@ -218,7 +223,12 @@ impl Machine {
 
     /// The id has no places any more. `cause` says why, if that was not its Leave.
     fn left(&mut self, id: u64, cause: Option<Cause>) {
-        if let Some((ticket, loss)) = self.requests.leaving.remove(&id).and_then(|it| it.caller) {
+        let Some(left) = self.requests.leaving.remove(&id) else { return };
+        // The cluster has recorded any other cause itself. The caller of a direct machine makes no further calls.
+        if cause.is_none() && !self.search.is_direct {
+            self.unreported.add(left.given_up);
+        }
+        if let Some((ticket, loss)) = left.caller {
             self.report(ticket, Update::Left(loss.or(cause.map(Loss::new))));
         }
     }

@@ -230,6 +230,7 @@ impl Session {
             login.set_patience(core.machine.ttl());
         }
         self.link.send_replace(Some(line.link.clone()));
+        core.report_link = Some(line.link.clone()).filter(|_| !self.fallback.is_played());
         locked(&self.calls).endpoint = line.endpoint;
         self.route.end_inquiry();
         self.route.close_unused();

@@ -4,6 +4,7 @@
 //! guard never has to wait for the task to see that its time is over. A forked child never touches that mutex.
 
 mod line;
+mod losses;
 mod rotation;
 
 use std::collections::BTreeMap;
@@ -29,7 +30,7 @@ use crate::keys::Published;
 use crate::link::Link;
 use crate::login::Login;
 use crate::machine::{
-    Event, Grace, Machine, Order, Settings, Signal, Status, Ticket, Update, Wish,
+    Closed, Event, Grace, Machine, Order, Settings, Signal, Status, Ticket, Update, Wish,
 };
 use crate::password::Password;
 use crate::pb::holdfast::SessionRequest;
@@ -82,6 +83,8 @@ pub(crate) struct Session {
     pub published: Published,
     pub events: Events,
     is_closing: watch::Sender<bool>,
+    /// Whether losses wait for their report, or for its answer.
+    is_reporting: watch::Sender<bool>,
     /// Unlike the id of the process, this is read without a system call.
     forks: forkguard::Guard,
     core: Mutex<Core>,
@@ -92,6 +95,8 @@ struct Core {
     machine: Machine,
     reporter: Reporter,
     lines: Lines,
+    /// The connection on which the session is attached, or was closed.
+    report_link: Option<Link>,
     last_ticket: Ticket,
     requests: BTreeMap<Ticket, SharedState>,
     /// The machine's attempts, among them the session's stream.
@@ -130,6 +135,7 @@ impl Session {
             machine: Machine::racing(setup.settings.clone(), setup.grace.clone()),
             reporter: Reporter::default(),
             lines: Lines::default(),
+            report_link: None,
             last_ticket: 0,
             requests: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -149,6 +155,7 @@ impl Session {
             published: Published::default(),
             events: Events::default(),
             is_closing: watch::Sender::default(),
+            is_reporting: watch::Sender::default(),
             forks: forkguard::Guard::default(),
             core: Mutex::new(core),
             wake: Notify::new(),
@@ -307,6 +314,10 @@ impl Session {
     }
 
     fn conclude(&self, core: &mut Core, mut orders: Vec<Order>) {
+        // Before the status, so that a close waits for the report.
+        if !core.machine.unreported.is_empty() {
+            self.is_reporting.send_replace(true);
+        }
         // Before the updates, so that a caller finds the renewal on which its grant rests.
         if *self.status.borrow() != *core.machine.status() {
             let before = self.status.send_replace(core.machine.status().clone());
@@ -339,6 +350,9 @@ impl Session {
                 core.running.remove(&attempt).expect("it was dialled").abort.abort();
                 if let Some((_, left)) = core.lines.present.take_if(|(id, _)| *id == attempt) {
                     self.link.send_replace(None);
+                    if core.machine.status().closed != Some(Ok(Closed::Revoked)) {
+                        core.report_link = None;
+                    }
                     if is_silent {
                         self.abandon(&left);
                     }
@@ -364,6 +378,7 @@ impl Session {
         // This polls them only when they were woken, and not for every look at the clock.
         let mut attempts = FuturesUnordered::new();
         let mut rotation = FuturesUnordered::from_iter([self.follow_password_file()]);
+        let mut reporting = FuturesUnordered::from_iter([self.report_losses()]);
         loop {
             let (unstarted, sleep) = {
                 let mut core = self.core();
@@ -377,7 +392,7 @@ impl Session {
                     *locked(&self.worker) = None;
                     self.route.end_inquiry();
                     self.route.close_unused();
-                    return;
+                    break;
                 }
                 let now = (self.setup.clock)();
                 core.wake_at =
@@ -393,8 +408,11 @@ impl Session {
                 () = tokio::time::sleep(sleep) => {}
                 Some(_) = attempts.next() => {}
                 Some(()) = rotation.next() => {}
+                Some(()) = reporting.next() => {}
             }
         }
+        drop((attempts, rotation));
+        self.finish_reports(reporting.next()).await;
     }
 }
 
