@@ -56,6 +56,7 @@ type session struct {
 	stepped map[protocol.Handle]chan struct{}
 	// highest is the greatest token so far, and highestBefore that of the earlier sessions.
 	highest, highestBefore int64
+	losses                 lossReports
 }
 
 func startSession(config Config) (*session, error) {
@@ -68,6 +69,7 @@ func startSession(config Config) (*session, error) {
 		streams:  map[protocol.StreamID]*stream{},
 		stepped:  map[protocol.Handle]chan struct{}{},
 		failures: map[string]*rpc.Error{},
+		losses:   lossReports{placed: map[protocol.Handle][]wire.LostHold{}},
 	}
 	s.logsAll = config.Logger != nil && config.Logger.Enabled(context.Background(), slog.LevelDebug)
 	passwords, err := config.passwords()
@@ -196,6 +198,7 @@ func (s *session) step(event protocol.Event) {
 			s.member = present.member + 1
 		}
 	}
+	s.reportLeft(s.machine.Touched()...)
 	s.wakeAwaiting()
 	if next := s.machine.NextTick(); !s.halted && (s.tickAt == 0 || next < s.tickAt) {
 		s.tickAt = next
@@ -222,6 +225,7 @@ func (s *session) perform(action protocol.Action) {
 	case protocol.Ready:
 		own := s.streams[action.Stream]
 		s.cluster.Adopt(own.line)
+		s.losses.line = own.line
 		s.member, s.endpoint = own.member+1, own.endpoint
 		clear(s.failures)
 		s.events.note(slog.LevelInfo, "connected", "the session is attached", "endpoint", s.endpoint)
@@ -233,6 +237,10 @@ func (s *session) perform(action protocol.Action) {
 		delete(s.holds, action.Handle)
 	case protocol.Lose:
 		held := s.holds[action.Handle]
+		// Work that was ended before, as by a close or a transfer, has not lost its lock.
+		if action.Lost.Cause == wire.CauseUnconfirmed && held.cause == nil {
+			s.noteGivenUp(held, action.Lost)
+		}
 		held.end(fromLost(held.name(), action.Lost))
 		if held.writesUntil = time.Now(); action.Lost.Cause == wire.CauseUnconfirmed {
 			held.writesUntil = held.writesUntil.Add(s.machine.Grace())
@@ -345,6 +353,7 @@ func (s *session) abandon(held *Held, why error) {
 // release needs mu.
 func (s *session) release(held *Held) {
 	s.step(protocol.Release{Handle: held.handle})
+	s.reportLeft(held.handle)
 	delete(s.holds, held.handle)
 	if s.logsAll && held.granted {
 		s.events.note(slog.LevelDebug, "released", "a lock is released", "lock", held.name(), "token", held.Token)
@@ -353,6 +362,7 @@ func (s *session) release(held *Held) {
 
 // halt ends the alarm, the stream and the connections.
 func (s *session) halt() {
+	s.finishReports()
 	s.mu.Lock()
 	s.halted = true
 	s.alarm.stop()

@@ -20,6 +20,7 @@ def _classes() -> dict[str, Any]:
         files = [
             "holdfast/v1/accounts.proto",
             "holdfast/v1/locks.proto",
+            "holdfast/v1/losses.proto",
             "etcd/auth.proto",
             "etcd/kv.proto",
         ]

@@ -111,7 +111,7 @@ class Stream:
 
 @dataclass
 class KeyCall:
-    """A call of etcd's KV service, which waits for `answer`."""
+    """A call of etcd's KV service or a report of losses, which waits for `answer`."""
 
     method: str
     request: Any
@@ -156,6 +156,9 @@ class Server:
         self.ttl: int | None = None
         self.streams: Inbox[Stream] = Inbox()
         self.key_calls: Inbox[KeyCall] = Inbox()
+        self.reports: Inbox[KeyCall] = Inbox()
+        # If it is set, each report gets this answer at once.
+        self.report_status: Status | None = None
         self.logins: list[Any] = []
         self.login_calls: list[grpc.ServicerContext] = []
         self.login_peers: list[str] = []
@@ -175,6 +178,7 @@ class Server:
                 "Session": stream(partial(self._session, endpoint)),
                 "Get": unary(self._name_cluster),
             },
+            "holdfast.v1.Losses": {"Report": unary(self._report)},
             "etcdserverpb.Auth": {"Authenticate": unary(self._authenticate)},
             "etcdserverpb.KV": {
                 method: unary(partial(self._key_call, method))
@@ -243,6 +247,19 @@ class Server:
             context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
         response = etcd("AuthenticateResponse")(token=f"secret-token-{len(self.logins)}")
         return bytes(response.SerializeToString())
+
+    def _report(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        if context.peer() not in (stream.peer for stream in self.streams.history()):
+            self.violations.append("a report has a connection of its own")
+        message = holdfast("ReportLossesRequest").FromString(request)
+        call = KeyCall("Report", message, dict(context.invocation_metadata()))
+        if self.report_status or not context.add_callback(call.answer):
+            call.answer(self.report_status)
+        self.reports.put(call)
+        status, _ = call.answers.get()
+        if status:
+            status.apply(context)
+        return b""
 
     def _key_call(self, method: str, request: bytes, context: grpc.ServicerContext) -> bytes:
         metadata = dict(context.invocation_metadata())

@@ -95,6 +95,9 @@ func (m *Machine) lateAt() time.Duration {
 	return min(usual, max(m.sentAt, m.expectingSince)+max(m.settings.Patience, slow))
 }
 
+// ReasonStuck is that of the losses that the watchdog has caused.
+const ReasonStuck = "the watchdog has stopped the renewals, because work under a lock reported no progress"
+
 func (m *Machine) expire() {
 	if m.expired || m.now < m.cancelAt() {
 		return
@@ -102,7 +105,7 @@ func (m *Machine) expire() {
 	m.expired = true
 	reason := "the cluster has not confirmed the lease in time"
 	if m.stuck() {
-		reason = "the watchdog has stopped the renewals, because work under a lock reported no progress"
+		reason = ReasonStuck
 	}
 	for _, r := range m.inOrder() {
 		m.lose(r, wire.Lost{Cause: wire.CauseUnconfirmed, Reason: reason})

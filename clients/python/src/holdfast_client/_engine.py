@@ -85,6 +85,23 @@ class Pending:
     def sweep(self) -> None:
         """Called regularly, to clean up what an interrupted thread has left."""
 
+    def given_up(self) -> list[pb.LostHold]:
+        """Returns the names of a hold that this client has ended by its own clock."""
+        return []
+
+
+class _LossReceipt(Pending):
+    """Reports a hold that was given up, when its places have left."""
+
+    def __init__(self, engine: "Engine", holds: list[pb.LostHold]) -> None:
+        super().__init__(engine)
+        self._holds = holds
+
+    def resolve(self, error: HoldfastError | None) -> None:
+        self.engine.pending.pop(self.handle, None)
+        if error is None:
+            self.engine.session.losses.add(self._holds)
+
 
 class Job(Pending, Generic[T]):
     """A coroutine that the engine runs until it ends or is withdrawn."""
@@ -234,6 +251,7 @@ class Engine:
                 left = self.session.machine.deadline() - _clock.now()
                 self.loop.turn(min(left, _SESSION_SLEEP_SECONDS))
                 self.session.step(None)
+            self.session.losses.finish()
         finally:
             try:
                 self.loop.close()
@@ -265,6 +283,10 @@ class Engine:
     def _withdraw(self, pending: Pending) -> None:
         self.pending.pop(pending.handle, None)
         self.session.step(steps.Release(pending.handle))
+        if holds := pending.given_up():
+            receipt = _LossReceipt(self, holds)
+            self.pending[receipt.handle] = receipt
+            self.session.step(steps.Receipt(pending.handle, receipt.handle))
 
     # For the thread of the calls.
 

@@ -35,6 +35,8 @@ _LARGEST_REQUEST_BYTES = 1 << 20
 _LEAST_ANSWER_SECONDS = 1.0
 #: After these the places are kept until the work returns, so it can still save its state.
 _ORDERLY = (Cause.ASKED, Cause.MOVED, Cause.CLOSED)
+#: Only this client knows of these.
+_REPORTED = {Cause.UNCONFIRMED: pb.GiveUpCause.UNCONFIRMED, Cause.WATCHDOG: pb.GiveUpCause.WATCHDOG}
 
 
 @dataclass(frozen=True)
@@ -212,6 +214,12 @@ class Ticket(Pending):
             self.changes.notify()
             if self._logs_all and self.token:
                 self._emit(logging.DEBUG, "released")
+
+    def given_up(self) -> list[pb.LostHold]:
+        if not isinstance(self.error, errors.LockLost) or self.error.cause not in _REPORTED:
+            return []
+        cause = _REPORTED[self.error.cause]
+        return [pb.LostHold(want.name, self.token, cause) for want in self.spec.wants]
 
     def was_cut_short(self) -> bool:
         if self.has_succeeded:

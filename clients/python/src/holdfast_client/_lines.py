@@ -88,6 +88,10 @@ class Lines:
         self._family = self._family or present.address[0]
         return present.address != route.dialer.first_address(route.endpoints()[0], self._family)
 
+    def attached(self) -> Connection | None:
+        """Returns the connection on which the session is attached, or was closed."""
+        return next((it.connection for it in self._running.values() if it.was_attached), None)
+
     def adopt(self, attempt: Attempt) -> None:
         """Records that the session is attached on its line."""
         line = self._running[attempt]

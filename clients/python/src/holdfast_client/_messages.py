@@ -9,6 +9,7 @@ from . import _codec
 TXN, PUT = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/Put"
 LEASE_GRANT, LEASE_REVOKE = "/etcdserverpb.Lease/LeaseGrant", "/etcdserverpb.Lease/LeaseRevoke"
 LEASE_KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
+REPORT_LOSSES = "/holdfast.v1.Losses/Report"
 
 
 class Reason(IntEnum):
@@ -265,6 +266,26 @@ class ObserveResponse:
     leader: Annotated[Leader | None, 2] = None
     updated: Annotated[Leader | None, 3] = None
     vacant: Annotated[Empty | None, 4] = None
+
+
+# From proto/holdfast/v1/losses.proto.
+
+
+class GiveUpCause(IntEnum):
+    UNCONFIRMED = 1
+    WATCHDOG = 2
+
+
+@dataclass(frozen=True)
+class LostHold:
+    name: Annotated[bytes, 1] = b""
+    token: Annotated[int, 2] = 0
+    cause: Annotated[int, 3] = 0
+
+
+@dataclass(frozen=True)
+class ReportLossesRequest:
+    holds: Annotated[tuple[LostHold, ...], 1] = ()
 
 
 # etcd's API, from proto/etcd.

@@ -17,6 +17,7 @@ from ._calls import Calls
 from ._errors import HoldfastError
 from ._events import Events
 from ._lines import Lines
+from ._losses import LossReports
 from ._search import Search
 from ._settings import Endpoint
 from ._waiting import Changes
@@ -51,6 +52,7 @@ class Session:
         self.trouble: str | None = f"{self.endpoint.address}: no answer yet"
         self.changes = Changes()
         self._lines = Lines(calls, self.machine, self.step)
+        self.losses = LossReports(self._loop, self._lines)
         self._refusal: HoldfastError | None = None
         self._is_kept = False
         self._excused = 0.0
@@ -65,7 +67,9 @@ class Session:
         was_searching = self._search.is_running()
         for action in self.machine.step(_clock.now(), event, starved):
             self._perform(action)
-        self._lines.end_all_but((self.machine.stream, *self._search.attempts))
+        # The last reports of a closed client need its connection, which ends with the loop.
+        if self.machine.phase is not machine.Phase.FINISHED:
+            self._lines.end_all_but((self.machine.stream, *self._search.attempts))
         if was_searching and not self._search.is_running():
             self._lines.keep(None)
         self.expiry_cause = self.machine.expiry_cause()
