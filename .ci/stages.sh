@@ -122,6 +122,7 @@ stage_lint() {
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
         scripts+=(deploy/{package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
         scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})
+        scripts+=(tests/clients/programs/*.sh)
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
     fi
@@ -133,7 +134,7 @@ stage_lint() {
     ! has "the lints of the package for Java" junit java_linters || .ci/java lint
     if has "the lints of Java" java clang_format; then
         local -a java=(clients/http/*.java tests/clients/callers/*.java)
-        clang-format --dry-run --Werror --style='{BasedOnStyle: Google, ColumnLimit: 120}' "${java[@]}"
+        clang-format --dry-run --Werror --style='{BasedOnStyle: Google, ColumnLimit: 120}' "${java[@]}" tests/clients/programs/*.java
         javac --release 17 -Xlint:all -Xdoclint:all,-missing -Werror -d "$run/java" "${java[@]}"
     fi
     ! has "the check of dependencies" cargo_deny || cargo deny --locked --workspace check bans licenses sources
