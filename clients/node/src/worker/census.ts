@@ -82,7 +82,7 @@ async function askAll(
 function connectionError(endpoint: string, error: unknown): Error {
   // A port with TLS accepts a plain connection, and then breaks it.
   const mayNeedTls = endpoint.startsWith("http:") && !(error instanceof NotSent);
-  const advice = mayNeedTls ? "; the member may need https" : "";
+  const advice = mayNeedTls ? "; the member may need https, or a proxy's port lacks HTTP/2" : "";
   return new Unavailable(`no member has answered: ${endpoint}: ${messageOf(error)}${advice}`);
 }
 

@@ -80,7 +80,9 @@ final class Census {
   /** A port with TLS accepts a plain connection, and then breaks it. */
   private static Answer suggestTls(URI endpoint, Answer answer) {
     return answer.status() == Answer.BROKEN && "http".equals(endpoint.getScheme())
-        ? Answer.of(Answer.BROKEN, answer.message() + "; the member may need https")
+        ? Answer.of(
+            Answer.BROKEN,
+            answer.message() + "; the member may need https, or a proxy's port lacks HTTP/1.1")
         : answer;
   }
 
