@@ -39,6 +39,8 @@ export interface Options {
 export interface Settings {
   /** Origins such as `https://a:2379`, in the order in which they are tried. */
   endpoints: string[];
+  /** The application has chosen that order. */
+  isListed: boolean;
   ttlMs: number;
   graceMs?: number;
   timeoutMs: number;
@@ -82,8 +84,10 @@ export function resolveSettings(options: Options, variables: Variables): Setting
   const isGrace = graceMs === undefined || (graceMs >= 0 && graceMs <= ttlMs / 2);
   expect(isGrace, `graceMs must be from 0 to half of the TTL of ${ttlMs} ms, not ${graceMs}`);
   expect(Buffer.byteLength(owner) <= MAX_OWNER_BYTES, `owner exceeds ${MAX_OWNER_BYTES} bytes`);
+  const keepsOrder = options.listedOrder ?? isListed(variables);
   return {
-    endpoints: (options.listedOrder ?? isListed(variables)) ? endpoints : shuffled(endpoints),
+    endpoints: keepsOrder ? endpoints : shuffled(endpoints),
+    isListed: keepsOrder,
     ttlMs,
     graceMs,
     timeoutMs: duration("timeoutMs", options.timeoutMs) ?? DEFAULT_TIMEOUT_MS,

@@ -18,7 +18,7 @@ async function connected(context: TestContext, serve: (stream: ServerHttp2Stream
   server.on("stream", (stream) => serve(stream.on("error", () => {}).resume()));
   await once(server.listen(0, "127.0.0.1"), "listening");
   const endpoint = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-  const connection = dialer([endpoint], () => assert.fail("it needs no TLS"))(endpoint);
+  const connection = dialer([endpoint], () => assert.fail("it needs no TLS")).dial(endpoint);
   const stop = newController();
   context.after(() => {
     stop.abort();

@@ -75,6 +75,8 @@ export class World {
   readonly delaysMs = new Map<string, number>();
   /** The members of other clusters than `home`. */
   readonly clusters = new Map<string, string>();
+  /** The members behind each name that has several. Connections take turns at them. */
+  readonly names = new Map<string, string[]>();
   script: Script = () => undefined;
   readonly #received: Received[] = [];
   #lastHold = 0;
@@ -86,8 +88,16 @@ export class World {
       notify({ kind: "event", event, text });
     });
     const login = { user: "app", passwords: this.passwords };
-    const dial = (endpoint: string) => this.#dial(new URL(endpoint).hostname);
-    this.service = createService(settings, { clock: this.clock, dial, login, notify });
+    const addressesOf = (endpoint: string) => {
+      const { hostname } = new URL(endpoint);
+      return this.names.get(hostname) ?? [hostname];
+    };
+    const lookUp = async (endpoint: string) => addressesOf(endpoint);
+    const dial = (endpoint: string, address?: string) => {
+      const all = addressesOf(endpoint);
+      return this.#dial(address ?? (all[this.dialed.length % all.length] as string));
+    };
+    this.service = createService(settings, { clock: this.clock, dial, lookUp, login, notify });
   }
 
   static async connected(options?: Options): Promise<World> {
@@ -135,6 +145,7 @@ export class World {
     this.dialed.push(member);
     const connection = {
       isOpen: true,
+      address: member,
       retire: () => {
         connection.isOpen = false;
       },

@@ -47,7 +47,7 @@ export class Caller {
     network: Network,
     private readonly login?: Login,
   ) {
-    this.lane = new Lane(network, "calls");
+    this.lane = new Lane(network, this, "calls");
     this.#clock = network.clock;
     this.#home = network.home;
     this.#settings = network.settings;

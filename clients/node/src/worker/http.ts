@@ -14,6 +14,7 @@ import {
   type Body,
   type Connection,
   type Dial,
+  type LookUp,
   NotSent,
   type Request,
   type Response,
@@ -29,24 +30,51 @@ const UNTRUSTED = /^(UNABLE_TO_(GET|VERIFY)|SELF_SIGNED|DEPTH_ZERO_SELF_SIGNED)/
 
 type Open = (signal: AbortSignal) => Promise<Socket>;
 
-export function dialer(endpoints: string[], trust: () => Promise<SecureContext>): Dial {
-  const openers = new Map(endpoints.map((it) => [it, opener(it, trust)]));
-  return (endpoint) => new Pool(endpoint, openers.get(endpoint) as Open);
+interface Host {
+  resolve(): Promise<LookupAddress[]>;
+  open(signal: AbortSignal, address?: string): Promise<Socket>;
+}
+
+export function dialer(
+  endpoints: string[],
+  trust: () => Promise<SecureContext>,
+): { dial: Dial; lookUp: LookUp } {
+  const hosts = new Map(endpoints.map((it) => [it, hostOf(it, trust)]));
+  const host = (endpoint: string) => hosts.get(endpoint) as Host;
+  return {
+    dial: (endpoint, address) =>
+      new Pool(endpoint, (signal) => host(endpoint).open(signal, address)),
+    // A connection to that name reports the failure.
+    lookUp: (endpoint) =>
+      host(endpoint)
+        .resolve()
+        .then(
+          (all) => all.map((it) => it.address),
+          () => [],
+        ),
+  };
 }
 
 /** Successive sockets begin with successive addresses of the host's name. */
-function opener(endpoint: string, trust: () => Promise<SecureContext>): Open {
+function hostOf(endpoint: string, trust: () => Promise<SecureContext>): Host {
   const url = new URL(endpoint);
   const host = url.hostname.replace(/^\[|\]$/g, "");
   const port = Number(endpoint.slice(endpoint.lastIndexOf(":") + 1));
   const resolve = lastKnown<LookupAddress[]>(() => lookup(host, { all: true }));
   let turn = Math.floor(Math.random() * 2 ** 16);
-  return async (signal) => {
+  const open: Host["open"] = async (signal, address) => {
     const addresses = await resolve();
     const secureContext = url.protocol === "https:" ? await trust() : undefined;
     signal.throwIfAborted();
+    if (address)
+      turn = Math.max(
+        addresses.findIndex((it) => it.address === address),
+        0,
+      );
     const first = turn++ % addresses.length;
-    const ordered = [...addresses.slice(first), ...addresses.slice(0, first)];
+    const ordered = address
+      ? [{ address, family: isIP(address) }]
+      : [...addresses.slice(first), ...addresses.slice(0, first)];
     const known: LookupFunction = (_host, _options, done) => setImmediate(done, null, ordered);
     const families = { autoSelectFamily: true, autoSelectFamilyAttemptTimeout: TCP_CONNECT_MS };
     const target = { host, port, lookup: known, ...families };
@@ -56,7 +84,7 @@ function opener(endpoint: string, trust: () => Promise<SecureContext>): Open {
       : connectPlain(target);
     const timer = setTimeout(() => {
       if (socket.connecting) socket.destroy(new Error("the connection is not accepted in time"));
-    }, TCP_CONNECT_MS * addresses.length);
+    }, TCP_CONNECT_MS * ordered.length);
     try {
       await once(socket, secureContext ? "secureConnect" : "connect", { signal });
       return socket.setNoDelay();
@@ -68,6 +96,7 @@ function opener(endpoint: string, trust: () => Promise<SecureContext>): Open {
       clearTimeout(timer);
     }
   };
+  return { resolve, open };
 }
 
 /** As many sessions with one endpoint as its open requests need. */
@@ -79,6 +108,10 @@ class Pool implements Connection {
     private readonly endpoint: string,
     private readonly open: Open,
   ) {}
+
+  get address(): string | undefined {
+    return this.#sessions[0]?.address;
+  }
 
   get isOpen(): boolean {
     return !this.#isRetired && this.#sessions.every((it) => it.isOpen);
@@ -109,6 +142,7 @@ class Pool implements Connection {
 class Session {
   streams = 0;
   isOpen = true;
+  address?: string;
   readonly #destroyed = newController();
   readonly #session: Promise<ClientHttp2Session>;
   #socket?: Socket;
@@ -119,6 +153,7 @@ class Session {
     };
     this.#session = open(this.#destroyed.signal).then((socket) => {
       this.#socket = socket;
+      this.address = socket.remoteAddress;
       const session = connect(endpoint, { createConnection: () => socket });
       // The streams receive the error too.
       return session.on("error", close).on("goaway", close).on("close", close);

@@ -8,9 +8,25 @@ import { type Clock, type Deferred, deferred, unlessAborted } from "../clock.js"
 import { messageOf } from "../errors.js";
 import type { Log } from "../messages.js";
 import type { Settings } from "../settings.js";
+import type { Caller } from "./caller.js";
+import { Failback } from "./failback.js";
 import type { Home } from "./home.js";
-import { ATTEMPT_MS, backoff, hedgingDelay, LEAST_DIRECT_ADDRESSES, MAX_HEDGED } from "./timing.js";
-import { type Connection, clusterOf, type Dial, type Failure, QUESTION } from "./wire.js";
+import {
+  ATTEMPT_MS,
+  backoff,
+  hedgingDelay,
+  LEAST_DIRECT_ADDRESSES,
+  MAX_HEDGED,
+  redialInterval,
+} from "./timing.js";
+import {
+  type Connection,
+  clusterOf,
+  type Dial,
+  type Failure,
+  type LookUp,
+  QUESTION,
+} from "./wire.js";
 
 const FORGET_MS = 10_000;
 /** A failover or an election usually takes less, and needs no warning. */
@@ -25,15 +41,17 @@ export interface Link {
 }
 
 export interface Network {
-  settings: Pick<Settings, "endpoints" | "ttlMs" | "timeoutMs" | "login">;
+  settings: Pick<Settings, "endpoints" | "isListed" | "ttlMs" | "timeoutMs" | "login">;
   clock: Clock;
   dial: Dial;
+  lookUp: LookUp;
   home: Home;
   log: Log;
 }
 
 interface Attempt {
   endpoint: string;
+  beganAt: number;
   stop: AbortController;
 }
 
@@ -41,6 +59,7 @@ export class Lane {
   /** The latest failure since a request was served. */
   failure?: Failure;
   readonly #network: Network;
+  readonly #failback: Failback;
   readonly #isDirect: boolean;
   /** The addresses in the order in which they are tried next. */
   readonly #turns: string[];
@@ -63,10 +82,12 @@ export class Lane {
    */
   constructor(
     network: Network,
+    caller: Pick<Caller, "send">,
     private readonly purpose: string,
     private readonly deadline = () => Infinity,
   ) {
     this.#network = network;
+    this.#failback = new Failback(network, caller);
     this.#turns = [...network.settings.endpoints];
     this.#isDirect = this.#turns.length >= LEAST_DIRECT_ADDRESSES;
   }
@@ -96,6 +117,7 @@ export class Lane {
     }
     this.failure = undefined;
     this.restart();
+    void this.#failBack(link);
   }
 
   /** Leaves the member of `link`. If it was silent for `silentMs`, also the connection. */
@@ -135,9 +157,9 @@ export class Lane {
     this.#cancelTimer();
     if (this.#present || this.#waiters.size === 0) return;
     this.#reportOutage();
-    if (clock.now() >= this.#attemptDue) {
-      const [endpoint] = this.#available();
-      if (endpoint === undefined) return;
+    const [endpoint, freeAt] = this.#nextTurn();
+    if (freeAt === Infinity) return;
+    if (clock.now() >= Math.max(this.#attemptDue, freeAt)) {
       for (const silent of this.#attempts) home.noteAnswer(silent.endpoint, undefined, clock.now());
       this.#searchBegan ??= clock.now();
       this.#attemptDue = clock.now() + this.hedgingDelay();
@@ -145,7 +167,26 @@ export class Lane {
       this.#attemptsInSearch++;
       void this.#attempt(endpoint);
     }
-    this.#cancelTimer = clock.at(this.#attemptDue, () => this.#advance());
+    this.#cancelTimer = clock.at(Math.max(this.#attemptDue, freeAt), () => this.#advance());
+  }
+
+  /** The address of the next attempt, and when it has room for that. */
+  #nextTurn(): [endpoint: string, freeAt: number] {
+    const [free] = this.#available();
+    if (free !== undefined) return [free, 0];
+    const endpoint = this.#turns[0] as string;
+    if (this.deadline() === Infinity) return [endpoint, Infinity];
+    // Silent attempts last longer than a hold. They continue, because they may only be slow.
+    const latest = [...this.#attempts].findLast((it) => it.endpoint === endpoint);
+    return [endpoint, (latest?.beganAt ?? 0) + redialInterval(this.#network.settings.ttlMs)];
+  }
+
+  /** Requests on the present link continue to their end. */
+  async #failBack(present: Link): Promise<void> {
+    const preferred = await this.#failback.attempt(present);
+    if (!preferred) return;
+    this.#present?.connection.retire();
+    this.#win(preferred);
   }
 
   /** A wait without a limit has no error that could show an outage. */
@@ -167,7 +208,7 @@ export class Lane {
 
   async #attempt(endpoint: string): Promise<void> {
     const { clock, dial } = this.#network;
-    const attempt = { endpoint, stop: new AbortController() };
+    const attempt = { endpoint, beganAt: clock.now(), stop: new AbortController() };
     this.#attempts.add(attempt);
     const kept = this.#kept.get(endpoint);
     this.#kept.delete(endpoint);
@@ -204,6 +245,9 @@ export class Lane {
     for (const loser of this.#attempts) loser.stop.abort();
     this.#attempts.clear();
     this.#present = link;
+    this.#failback.noteMove();
+    this.#kept.get(link.endpoint)?.retire();
+    this.#kept.delete(link.endpoint);
     this.#attemptDue = 0;
     this.#cancelTimer();
     // If the member closes an idle connection, it is tried first again.

@@ -17,7 +17,7 @@ async function start(settings: Settings): Promise<Service> {
   const trust = lastKnown(() => loadTrust(settings));
   if (settings.endpoints.some((it) => it.startsWith("https:"))) await trust();
   const login = await loadLogin(settings, log);
-  return createService(settings, { clock, dial: dialer(settings.endpoints, trust), login, notify });
+  return createService(settings, { clock, ...dialer(settings.endpoints, trust), login, notify });
 }
 
 let service: Promise<Service> | undefined;

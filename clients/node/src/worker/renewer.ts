@@ -52,6 +52,8 @@ export class Renewer {
   readonly #running = new Set<AbortController>();
   #changed = newController();
   #isLooping = false;
+  /** The link of the latest answer. */
+  #served?: Link;
   #tookMs = 0;
   #trouble?: string;
 
@@ -62,7 +64,7 @@ export class Renewer {
     private readonly notify: (notice: Notice) => void,
   ) {
     this.#clock = network.clock;
-    this.#lane = new Lane(network, "renewals", () => this.#firstDeadline());
+    this.#lane = new Lane(network, caller, "renewals", () => this.#firstDeadline());
   }
 
   /** The lease of `place` was last renewed at `renewedAt`. */
@@ -169,6 +171,8 @@ export class Renewer {
         trouble = answer.message;
       }
     }
+    if (this.#served && link !== this.#served) this.#renewEarly(places);
+    this.#served = link;
     this.#report(trouble);
     this.#changed.abort();
   }
@@ -179,6 +183,15 @@ export class Renewer {
     if (!grant.asked || upkeep.wasAsked) return;
     upkeep.wasAsked = true;
     this.notify({ kind: "asked", hold: place.hold, ask: grant.asked });
+  }
+
+  /** Clients that have found a member at the same moment would otherwise renew in step. */
+  #renewEarly(places: Place[]): void {
+    const [now, share] = [this.#clock.now(), Math.random()];
+    for (const place of places) {
+      const upkeep = this.#places.get(place);
+      if (upkeep) upkeep.renewAt = Math.min(upkeep.renewAt, now + share * intervalOf(place));
+    }
   }
 
   #fail(link: Link, failure: Failure, silentMs?: number): void {

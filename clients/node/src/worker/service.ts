@@ -9,19 +9,21 @@ import { Home } from "./home.js";
 import { Keys } from "./keys.js";
 import { Locks } from "./locks.js";
 import { Renewer } from "./renewer.js";
-import type { Dial } from "./wire.js";
+import { type Dial, GREETING, type LookUp } from "./wire.js";
 
 export interface World {
   clock: Clock;
   dial: Dial;
+  lookUp: LookUp;
   login?: Login;
   notify(notice: Notice): void;
 }
 
-export function createService(settings: Settings, { clock, dial, login, notify }: World): Service {
+export function createService(settings: Settings, world: World): Service {
+  const { clock, dial, lookUp, login, notify } = world;
   const log: Log = (event, text) => notify({ kind: "event", event, text });
   const home = new Home(settings.endpoints.length, log);
-  const network = { settings, clock, dial, home, log };
+  const network = { settings, clock, dial, lookUp, home, log };
   const caller = new Caller(network, login);
   const renewer = new Renewer(network, settings, caller, notify);
   const tools = { settings, clock, home, caller, renewer, log };
@@ -31,8 +33,7 @@ export function createService(settings: Settings, { clock, dial, login, notify }
     async connect() {
       home.name = await findCluster(settings, dial, clock);
       // An older member would grant a lock, and then refuse to renew it in this form.
-      const request = () => ({ path: "/v1/locks/renew", body: { handles: [] } });
-      await caller.call({ request, endAt: clock.now() + settings.timeoutMs });
+      await caller.call({ request: () => GREETING, endAt: clock.now() + settings.timeoutMs });
     },
     acquire: (wish) => locks.acquire(wish),
     cancel: async (hold) => locks.cancel(hold),

@@ -11,6 +11,7 @@ export const LEAST_DIRECT_ADDRESSES = 3;
 const LEAST_DELAY_MS = 100;
 const IDLE_HEDGING_MS = { least: 2_000, most: 10_000 };
 const MAX_CALL_PAUSE_MS = 1_000;
+const MAX_PROMPT_MS = 1_000;
 const JITTER = 0.25;
 
 export function timed(ttlMs: number): number {
@@ -44,4 +45,14 @@ export function renewalPatience(ttlMs: number, tookMs: number): number {
 export function callPatience(ttlMs: number, tookMs: number): number {
   const least = Math.min(timed(ttlMs) / 6, IDLE_HEDGING_MS.least);
   return Math.max(least, Math.min(2 * tookMs, timed(ttlMs)));
+}
+
+/** A member that answers within this time is not overloaded. */
+export function promptAnswer(ttlMs: number): number {
+  return Math.min(ttlMs / 20, MAX_PROMPT_MS);
+}
+
+/** While all its attempts are silent, a holder adds one at each address this often at most. */
+export function redialInterval(ttlMs: number): number {
+  return timed(ttlMs) / 12;
 }

@@ -57,13 +57,19 @@ export interface Granted {
 
 export interface Connection {
   readonly isOpen: boolean;
+  /** The IP address that it has reached. */
+  readonly address?: string;
   /** Rejects with `NotSent` if the member has certainly not processed the request. */
   send(request: Request, signal: AbortSignal): Promise<Response>;
   /** Closes it when its present requests have ended. */
   retire(): void;
 }
 
-export type Dial = (endpoint: string) => Connection;
+/** With an IP `address`, it uses no other one of the endpoint's name. */
+export type Dial = (endpoint: string, address?: string) => Connection;
+
+/** Returns the IP addresses of an endpoint's name, as far as they are known. It never rejects. */
+export type LookUp = (endpoint: string) => Promise<string[]>;
 
 export class NotSent extends Error {}
 
@@ -88,6 +94,8 @@ export const CLUSTER = "holdfast-cluster";
 export const NEEDS_RELEASE = "all members must run Holdfast 0.6.0 or later";
 /** A member refuses it with the name of its cluster. That needs no login and no leader. */
 export const QUESTION: Request = { path: "/v1/locks/renew", headers: { [CLUSTER]: "?" } };
+/** It checks the login, the member's release, and that the member has a leader. */
+export const GREETING: Request = { path: "/v1/locks/renew", body: { handles: [] } };
 
 const OLDER = /^unknown field|^handle must be|invalid auth token$/;
 const NOT_PROCESSED =

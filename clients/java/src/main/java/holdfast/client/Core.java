@@ -3,9 +3,7 @@ package holdfast.client;
 import holdfast.client.HoldfastException.Closed;
 import holdfast.client.HoldfastException.StillHeld;
 import holdfast.client.HoldfastException.Unavailable;
-import holdfast.client.Request.Route;
 import java.util.List;
-import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
@@ -56,10 +54,11 @@ final class Core {
     boolean isConnected = false;
     try {
       core = new Core(context, new Census(context).take(deadline));
-      var greeting = new Request(Route.GREETING, Map.of("handles", List.of()));
       // A silent endpoint may have cost the census much of the time.
       double greetedBy = Math.max(deadline, core.deadline());
-      new Calls(core.cluster, core.renewer.lane).make(greeting, greetedBy, () -> {}).success();
+      new Calls(core.cluster, core.renewer.lane)
+          .make(Request.GREETING, greetedBy, () -> {})
+          .success();
       core.start();
       isConnected = true;
       return core;

@@ -5,6 +5,7 @@ import holdfast.client.HoldfastException.Refused;
 import java.net.InetAddress;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.ThreadLocalRandom;
 
 /**
  * A client of one Holdfast cluster. Make one for the process, and share it between threads. It
@@ -39,7 +40,8 @@ public final class Holdfast implements AutoCloseable {
     var settings = new Settings(options, System.getenv());
     var credentials = new Credentials(settings);
     var threads = new Threads();
-    var dialer = new HttpDialer(InetAddress::getAllByName, credentials::tls, threads);
+    int offset = settings.isListed ? 0 : ThreadLocalRandom.current().nextInt();
+    var dialer = new HttpDialer(InetAddress::getAllByName, credentials::tls, threads, offset);
     return new Holdfast(
         Core.connect(new Context(settings, credentials, Clock.SYSTEM, threads, dialer)));
   }

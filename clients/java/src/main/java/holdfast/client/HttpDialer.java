@@ -15,6 +15,7 @@ import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.security.NoSuchAlgorithmException;
 import java.time.Duration;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
@@ -44,26 +45,38 @@ final class HttpDialer implements Connection.Dialer {
   private final Resolver resolver;
   private final Supplier<SSLContext> tls;
   private final Threads threads;
+  private final int offset;
+
+  /** The index of the address that each name has used last. */
   private final Map<URI, Integer> turns = new ConcurrentHashMap<>();
+
   private final Map<URI, InetAddress[]> lastAddresses = new ConcurrentHashMap<>();
 
-  HttpDialer(Resolver resolver, Supplier<SSLContext> tls, Threads threads) {
+  /** The offset chooses the first of a name's addresses, if those may be members. */
+  HttpDialer(Resolver resolver, Supplier<SSLContext> tls, Threads threads, int offset) {
     this.resolver = resolver;
     this.tls = tls;
     this.threads = threads;
+    this.offset = offset;
   }
 
   @Override
-  public Connection open(URI endpoint) {
-    return new HttpConnection(endpoint);
+  public Connection open(URI endpoint, InetAddress address) {
+    return new HttpConnection(endpoint, address);
   }
 
-  /**
-   * HttpClient uses only the first address of a name, so connections take turns at the others. They
-   * use the last known addresses while the name cannot be looked up.
-   */
-  private URI choose(URI endpoint)
-      throws UnknownHostException, URISyntaxException, InterruptedException {
+  @Override
+  public List<InetAddress> lookUp(URI endpoint) throws InterruptedException {
+    try {
+      refresh(endpoint);
+    } catch (UnknownHostException reportedByConnections) {
+      return List.of();
+    }
+    return List.of(lastAddresses.get(endpoint));
+  }
+
+  /** Returns false if the name cannot be looked up, so that its last addresses stay in use. */
+  private boolean refresh(URI endpoint) throws UnknownHostException, InterruptedException {
     boolean isKnown = lastAddresses.containsKey(endpoint);
     var lookup =
         new FutureTask<>(() -> lastAddresses.put(endpoint, resolver.lookUp(endpoint.getHost())));
@@ -78,13 +91,7 @@ final class HttpDialer implements Connection.Dialer {
             new UnknownHostException(failure.getMessage()).initCause(failure);
       }
     }
-    InetAddress[] addresses = lastAddresses.get(endpoint);
-    int turn = Math.floorMod(turns.merge(endpoint, 1, Integer::sum) - 1, addresses.length);
-    if (isResolved && turn == 0) {
-      return endpoint;
-    }
-    String address = addresses[turn].getHostAddress();
-    return new URI(endpoint.getScheme(), null, address, endpoint.getPort(), null, null, null);
+    return isResolved;
   }
 
   private HttpClient build(URI endpoint, URI target) throws NoSuchAlgorithmException {
@@ -135,11 +142,18 @@ final class HttpDialer implements Connection.Dialer {
 
   private final class HttpConnection implements Connection {
     private final URI endpoint;
+    private volatile InetAddress address;
     private Client client;
     private boolean isClosed;
 
-    HttpConnection(URI endpoint) {
+    HttpConnection(URI endpoint, InetAddress address) {
       this.endpoint = endpoint;
+      this.address = address;
+    }
+
+    @Override
+    public InetAddress address() {
+      return address;
     }
 
     @Override
@@ -180,11 +194,34 @@ final class HttpDialer implements Connection.Dialer {
         throw new ConnectException("the connection was given up");
       }
       if (client == null) {
-        URI target = choose(endpoint);
+        URI target = choose();
         HttpClient http = build(endpoint, target);
         client = new Client(http, target, closer(http));
       }
       return client;
+    }
+
+    /**
+     * HttpClient uses only the first address of a name, so connections take turns at the others.
+     */
+    private URI choose() throws UnknownHostException, URISyntaxException, InterruptedException {
+      boolean isResolved = refresh(endpoint);
+      List<InetAddress> all = List.of(lastAddresses.get(endpoint));
+      if (address == null) {
+        int first =
+            all.size() < Search.MIN_DIRECT_ADDRESSES ? 0 : Math.floorMod(offset, all.size());
+        address =
+            all.get(
+                turns.compute(
+                    endpoint, (it, last) -> last == null ? first : (last + 1) % all.size()));
+      } else {
+        turns.put(endpoint, all.indexOf(address));
+      }
+      if (isResolved && address.equals(all.get(0))) {
+        return endpoint;
+      }
+      String host = address.getHostAddress();
+      return new URI(endpoint.getScheme(), null, host, endpoint.getPort(), null, null, null);
     }
 
     @Override

@@ -32,6 +32,7 @@ final class Lane {
   private final List<URI> endpoints;
   private final DoubleSupplier stopAt;
   private final Search search;
+  private final Failback failback;
   private final Signal changed = new Signal();
   private final List<Link> links = new ArrayList<>();
   private final List<Exchange> probes = new ArrayList<>();
@@ -54,6 +55,7 @@ final class Lane {
     clock = cluster.context.clock();
     endpoints = cluster.context.settings().endpoints;
     search = new Search(endpoints.size());
+    failback = new Failback(cluster, this::adopt);
   }
 
   /**
@@ -71,7 +73,9 @@ final class Lane {
         return start(link, request, home, then);
       }
       reportOutage();
-      search.begin(clock.now(), stopAt.getAsDouble()).ifPresent(address -> probe(address, home));
+      search
+          .begin(clock.now(), stopAt.getAsDouble(), cluster.timing)
+          .ifPresent(address -> probe(address, home));
       change = changed.next();
       dueAt = search.dueAt();
     }
@@ -93,6 +97,10 @@ final class Lane {
   /** Each connection ends with its last request. */
   synchronized void close() {
     isClosed = true;
+    dropLinks();
+  }
+
+  private void dropLinks() {
     endSearch();
     var open = List.copyOf(links);
     links.clear();
@@ -158,7 +166,7 @@ final class Lane {
       if (isProbe) {
         probed(link, answer);
       } else if (exchange.verdict() == Verdict.SERVED) {
-        served(link);
+        served(link, clock.now() - exchange.sentAt - exchange.request.waitSeconds());
       } else if (links.contains(link)) {
         refused(link, answer, exchange.verdict());
       }
@@ -173,10 +181,11 @@ final class Lane {
       failed(link, answer.message());
     } else if (usableLink() == null) {
       links.add(link);
+      failback.moved();
     }
   }
 
-  private void served(Link link) {
+  private void served(Link link, double took) {
     cluster.identity.served(clock.now());
     // A late answer that comes before another member ends the search.
     if (link.isLate && links.isEmpty()) {
@@ -188,6 +197,23 @@ final class Lane {
       reportService(link);
       endSearch();
     }
+    // Further links only take the requests for which the first has no stream.
+    if (links.indexOf(link) == 0) {
+      failback.served(link.address, link.connection, took);
+    }
+  }
+
+  /** Sends further requests to the preferred member. Those that are open continue. */
+  private synchronized void adopt(Connection preferred) {
+    if (isClosed) {
+      preferred.close();
+      return;
+    }
+    dropLinks();
+    links.add(new Link(0, preferred));
+    search.returned();
+    failback.moved();
+    changed.fire();
   }
 
   private void refused(Link link, Answer answer, Verdict verdict) {
@@ -289,7 +315,9 @@ final class Lane {
 
     /** Further requests go to another member. This one continues. */
     void markLate() {
-      giveUp(link);
+      if (answer == null) {
+        giveUp(link);
+      }
     }
 
     /** Hangs up, unless the exchange has ended. */

@@ -21,6 +21,7 @@ final class Lease {
   private final double watchdog;
   private double validUntil;
   private double retryAt = Clock.LONG_AGO;
+  private double earlyAt = Clock.NEVER;
   private double progressAt;
   private String loss;
   private String ownCause;
@@ -47,12 +48,18 @@ final class Lease {
   synchronized void renewed(Json answer, double sentAt, double now) {
     expire(now);
     if (answer.has("valid_seconds")) {
+      earlyAt = Clock.NEVER;
       validUntil = Math.max(validUntil, sentAt + answer.number("valid_seconds"));
     } else if ("lost".equals(answer.text("error"))) {
       revoke(answer.text("message"));
     } else {
       retryAt = now + interval / 2;
     }
+  }
+
+  /** Brings the next renewal forward, to this share of the interval. */
+  synchronized void renewEarly(double now, double share) {
+    earlyAt = now + share * interval;
   }
 
   /** The cluster has ended the hold. */
@@ -99,7 +106,8 @@ final class Lease {
 
   synchronized double renewAt(double now) {
     expire(now);
-    return isRenewed ? Math.max(validUntil - TRUSTED * ttl + interval, retryAt) : Clock.NEVER;
+    double dueAt = Math.min(validUntil - TRUSTED * ttl + interval, earlyAt);
+    return isRenewed ? Math.max(dueAt, retryAt) : Clock.NEVER;
   }
 
   /** When the work must stop without a further renewal, unless it has been told to. */

@@ -10,6 +10,7 @@ import java.util.Deque;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * Renews all holds together when the first is due, on a thread and a lane of its own. A round that
@@ -30,6 +31,7 @@ final class Renewer {
   private final Clock clock;
   private final Holds holds;
   private final Deque<List<Exchange>> lateRounds = new ArrayDeque<>();
+  private final AtomicBoolean hasSearched = new AtomicBoolean();
   private List<Exchange> round = List.of();
   private double lateAt;
   private boolean isRepeating;
@@ -75,6 +77,7 @@ final class Renewer {
           new Request(Route.RENEW, Map.of("handles", part.stream().map(it -> it.handle).toList()));
       Exchange exchange = lane.trySend(request, home, Clock.NEVER, it -> apply(part, it));
       if (exchange == null) {
+        hasSearched.set(true);
         break;
       }
       sent.add(exchange);
@@ -125,6 +128,11 @@ final class Renewer {
       for (int index = 0; index < part.size(); index++) {
         Json answer = answers.size() == part.size() ? answers.get(index) : new Json(null);
         part.get(index).renewed(answer, exchange.sentAt, now);
+      }
+      // Clients that have found a member at the same moment would otherwise renew in step.
+      if (hasSearched.getAndSet(false)) {
+        double share = Math.random();
+        part.forEach(it -> it.lease.renewEarly(now, share));
       }
       holds.changed.fire();
     }

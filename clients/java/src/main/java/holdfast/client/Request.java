@@ -1,6 +1,7 @@
 package holdfast.client;
 
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 
 /**
@@ -14,6 +15,8 @@ record Request(
 
   /** Asks a member for the name of its cluster. It carries no password. */
   static final Request QUESTION = new Request(Route.QUESTION, "", Map.of(CLUSTER, "?"), 0);
+
+  static final Request GREETING = new Request(Route.GREETING, Map.of("handles", List.of()));
 
   enum Route {
     QUESTION("/v1/locks/renew", ""),

@@ -18,6 +18,8 @@ final class Search {
   private static final double MIN_OUTAGE = 5;
 
   private final int[] running;
+  private final double[] dialedAt;
+  private double redialInterval = Clock.NEVER;
   private int next;
   private int failures;
   private long attempts;
@@ -28,28 +30,37 @@ final class Search {
 
   Search(int addresses) {
     running = new int[addresses];
+    dialedAt = new double[addresses];
   }
 
   /** Returns the address of the attempt that must begin now, if any. */
-  OptionalInt begin(double now, double stopAt) {
+  OptionalInt begin(double now, double stopAt, Timing timing) {
     touch(now);
+    // Silent attempts last longer than a hold. They continue, because they may only be slow.
+    redialInterval = Double.isFinite(stopAt) ? timing.redialInterval() : Clock.NEVER;
     if (now < dueAt()) {
       return OptionalInt.empty();
     }
-    while (running[next] >= attemptsPerAddress()) {
+    while (hasRoom() && running[next] >= attemptsPerAddress()) {
       next = (next + 1) % running.length;
     }
     int address = next;
     next = (next + 1) % running.length;
     running[address]++;
+    dialedAt[address] = now;
     attempts++;
     hedgeAt = now + Timing.hedgingDelay(stopAt - now, now - beganAt);
     return OptionalInt.of(address);
   }
 
   double dueAt() {
-    boolean hasRoom = Arrays.stream(running).anyMatch(it -> it < attemptsPerAddress());
-    return hasRoom ? Math.max(hedgeAt, pausedUntil) : Clock.NEVER;
+    double freeAt = hasRoom() ? Clock.LONG_AGO : dialedAt[next] + redialInterval;
+    return Math.max(freeAt, Math.max(hedgeAt, pausedUntil));
+  }
+
+  /** The lane has returned to the first address, so the next search begins behind that. */
+  void returned() {
+    next = 1 % running.length;
   }
 
   /** Whether the search has tried each address, and has lasted so long that it must be reported. */
@@ -98,6 +109,10 @@ final class Search {
       failures = 0;
     }
     activeAt = now;
+  }
+
+  private boolean hasRoom() {
+    return Arrays.stream(running).anyMatch(it -> it < attemptsPerAddress());
   }
 
   private int attemptsPerAddress() {

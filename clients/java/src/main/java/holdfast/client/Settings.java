@@ -27,6 +27,9 @@ final class Settings {
   /** In the order in which this client tries them. */
   final List<URI> endpoints;
 
+  /** The application has chosen that order. */
+  final boolean isListed;
+
   final long ttl;
 
   /** By default it follows the granted TTL. */
@@ -99,6 +102,7 @@ final class Settings {
     require(
         (cert == null) == (key == null),
         "give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
+    isListed = options.listedOrder == null ? asksForListed() : options.listedOrder;
     endpoints = endpoints(options);
   }
 
@@ -130,13 +134,13 @@ final class Settings {
       }
     }
     require(!found.isEmpty(), "give at least one endpoint, such as " + DEFAULT_ENDPOINT);
-    if (!(options.listedOrder == null ? isListed() : options.listedOrder)) {
+    if (!isListed) {
       Collections.shuffle(found);
     }
     return List.copyOf(found);
   }
 
-  private boolean isListed() {
+  private boolean asksForListed() {
     String order = variable("HOLDFAST_ENDPOINT_ORDER");
     require(
         List.of("", "listed", "random").contains(order),

@@ -28,6 +28,16 @@ record Timing(double grantedTtl) {
     return Math.max(Math.min(ttl() / 6, PROMPT), Math.min(2 * previousTook, ttl()));
   }
 
+  /** A member that answers within this time is not overloaded. */
+  double promptAnswer() {
+    return Math.min(ttl() / 20, 1);
+  }
+
+  /** While all its attempts are silent, a holder adds one at each address this often at most. */
+  double redialInterval() {
+    return ttl() / 12;
+  }
+
   /** A wait consists of polls of this length, so that a member that hangs is noticed. */
   double poll() {
     return Math.min(ttl() / 3, MAX_DELAY);

@@ -5,6 +5,9 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import holdfast.client.HoldfastException.Unavailable;
+import java.net.InetAddress;
+import java.net.URI;
+import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -33,12 +36,28 @@ class CensusTest {
           }
 
           @Override
+          public InetAddress address() {
+            return null;
+          }
+
+          @Override
           public void close() {}
+        };
+    var dialer =
+        new Connection.Dialer() {
+          @Override
+          public Connection open(URI member, InetAddress address) {
+            return connection;
+          }
+
+          @Override
+          public List<InetAddress> lookUp(URI member) {
+            return List.of();
+          }
         };
     var settings = new Settings(new Options().endpoints(endpoint), Map.of());
     var threads = new Threads();
-    var context =
-        new Context(settings, new Credentials(settings), Clock.SYSTEM, threads, it -> connection);
+    var context = new Context(settings, new Credentials(settings), Clock.SYSTEM, threads, dialer);
     try {
       // On a loaded machine, the time may be over before any question has failed.
       for (double seconds = 0.05; ; seconds *= 2) {

@@ -83,7 +83,7 @@ class HttpDialerTest {
     var isFirst = new AtomicBoolean(true);
     HttpDialer.Resolver resolver =
         host -> isFirst.getAndSet(false) ? InetAddress.getAllByName("127.0.0.1") : Scene.hang();
-    var dialer = new HttpDialer(resolver, () -> null, new Threads());
+    var dialer = new HttpDialer(resolver, () -> null, new Threads(), 0);
     try (var member = listen()) {
       member.setSoTimeout(60_000);
       var endpoint = URI.create("http://localhost:" + member.getLocalPort());
@@ -102,7 +102,7 @@ class HttpDialerTest {
   }
 
   private static Connection dial(ServerSocket member) {
-    return new HttpDialer(InetAddress::getAllByName, () -> null, new Threads())
+    return new HttpDialer(InetAddress::getAllByName, () -> null, new Threads(), 0)
         .open(URI.create("http://127.0.0.1:" + member.getLocalPort()));
   }
 

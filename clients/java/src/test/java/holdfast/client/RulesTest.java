@@ -30,7 +30,7 @@ class RulesTest {
     var search = new Search(3);
     int attempts = 0;
     for (double now = 0; now < 300; now = Math.max(now, search.dueAt())) {
-      search.ended(search.begin(now, Clock.NEVER).orElseThrow());
+      search.ended(search.begin(now, Clock.NEVER, TIMING).orElseThrow());
       search.failed(now, Clock.NEVER, TIMING, 0);
       attempts++;
     }
@@ -41,18 +41,30 @@ class RulesTest {
   @Test
   void attemptsOverlapSoonerAsTheStopApproaches() {
     var search = new Search(3);
-    assertEquals(OptionalInt.of(0), search.begin(0, 9));
-    assertEquals(OptionalInt.empty(), search.begin(2.9, 9));
-    assertEquals(OptionalInt.of(1), search.begin(3, 9));
-    assertEquals(OptionalInt.of(2), search.begin(5, 9));
-    assertEquals(Clock.NEVER, search.dueAt());
+    assertEquals(OptionalInt.of(0), search.begin(0, 9, TIMING));
+    assertEquals(OptionalInt.empty(), search.begin(2.9, 9, TIMING));
+    assertEquals(OptionalInt.of(1), search.begin(3, 9, TIMING));
+    assertEquals(OptionalInt.of(2), search.begin(5, 9, TIMING));
+  }
+
+  @Test
+  void silentAttemptsEndOnlyTheSearchOfAClientWithoutHolds() {
+    for (double stopAt : List.of(10.0, Clock.NEVER)) {
+      var search = new Search(3);
+      int attempts = 0;
+      for (double now = 0; now < stopAt; now = search.dueAt()) {
+        assertEquals(attempts % 3, search.begin(now, stopAt, TIMING).orElseThrow());
+        attempts++;
+      }
+      assertEquals(Double.isFinite(stopAt) ? 7 : 3, attempts);
+    }
   }
 
   @Test
   void aSoleAddressHasALimitedNumberOfAttempts() {
     var search = new Search(1);
     for (int attempt = 0; attempt < Search.MAX_ATTEMPTS; attempt++) {
-      search.begin(10.0 * attempt, Clock.NEVER).orElseThrow();
+      search.begin(10.0 * attempt, Clock.NEVER, TIMING).orElseThrow();
     }
     assertEquals(Clock.NEVER, search.dueAt());
   }

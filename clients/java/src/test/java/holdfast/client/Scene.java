@@ -3,6 +3,7 @@ package holdfast.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 
 import holdfast.client.Request.Route;
+import java.net.InetAddress;
 import java.net.URI;
 import java.time.Duration;
 import java.util.List;
@@ -56,6 +57,10 @@ abstract class Scene {
   final List<String> events = new CopyOnWriteArrayList<>();
   final Set<Connection> open = ConcurrentHashMap.newKeySet();
   volatile Script script = request -> null;
+
+  /** The members behind each name, if it has several. The first is the usual one. */
+  volatile List<InetAddress> addresses = List.of();
+
   Core core;
   private final Set<String> senders = ConcurrentHashMap.newKeySet();
   private final AtomicInteger tokens = new AtomicInteger();
@@ -75,7 +80,7 @@ abstract class Scene {
     var clock = new Clock(() -> System.nanoTime() / 1e9 + jumped);
     core =
         Core.connect(
-            new Context(settings, new Credentials(settings), clock, new Threads(), this::dial));
+            new Context(settings, new Credentials(settings), clock, new Threads(), new Members()));
     return new Holdfast(core);
   }
 
@@ -212,7 +217,19 @@ abstract class Scene {
     };
   }
 
-  private Connection dial(URI endpoint) {
+  private final class Members implements Connection.Dialer {
+    @Override
+    public Connection open(URI endpoint, InetAddress address) {
+      return dial(endpoint, address == null && !addresses.isEmpty() ? addresses.get(0) : address);
+    }
+
+    @Override
+    public List<InetAddress> lookUp(URI endpoint) {
+      return addresses;
+    }
+  }
+
+  private Connection dial(URI endpoint, InetAddress address) {
     var connection =
         new Connection() {
           @Override
@@ -221,7 +238,7 @@ abstract class Scene {
             senders.add(Thread.currentThread().getName());
             var arrived =
                 new Seen(
-                    endpoint.getHost(),
+                    address == null ? endpoint.getHost() : address.getHostAddress(),
                     request.route(),
                     Json.parse(request.body()),
                     Map.copyOf(headers));
@@ -230,6 +247,11 @@ abstract class Scene {
             seen.add(arrived);
             Answer answer = present.answer(arrived);
             return answer == null ? usual(arrived) : answer;
+          }
+
+          @Override
+          public InetAddress address() {
+            return address;
           }
 
           @Override

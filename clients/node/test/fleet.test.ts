@@ -1,0 +1,118 @@
+// How clients spread over members and over time.
+
+import assert from "node:assert/strict";
+import { beforeEach, test } from "node:test";
+import { problem, TTL_MS, World } from "./world.js";
+
+const MEMBERS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
+const MINUTE_MS = 60_000;
+const FLEET = 30;
+
+beforeEach(() => {
+  let state = 12_345;
+  Math.random = () => {
+    state = (state * 48_271) % 2_147_483_647;
+    return state / 2_147_483_647;
+  };
+});
+
+const memberOf = (world: World) => world.received("renew").at(-1)?.member as string;
+
+async function settled(endpoints = MEMBERS.join(), listedOrder = false) {
+  const world = new World({ endpoints, listedOrder });
+  world.names.set("all", MEMBERS).set("proxies", MEMBERS.slice(1));
+  await world.service.connect();
+  const held = await world.hold();
+  await world.clock.advance(MINUTE_MS);
+  return { world, held, first: memberOf(world) };
+}
+
+async function restart(world: World, member: string): Promise<void> {
+  world.down.add(member);
+  await world.clock.advance(10_000);
+  world.down.clear();
+}
+
+for (const endpoints of [MEMBERS.join(), "all"]) {
+  test(`a minute after a rolling restart, each client of ${endpoints} is where it was`, async () => {
+    const used = new Set<string>();
+    for (let count = 0; count < FLEET / 3; count++) {
+      const { world, held, first } = await settled(endpoints);
+      await world.clock.advance(2 * MINUTE_MS);
+      for (const member of MEMBERS) await restart(world, member);
+      await world.clock.advance(MINUTE_MS);
+      assert.deepEqual([memberOf(world), held.isValid(), world.events()], [first, true, []]);
+      const connections = world.dialed.length;
+      await world.clock.advance(MINUTE_MS);
+      assert.equal(world.dialed.length, connections);
+      used.add(first);
+    }
+    assert.equal(used.size, MEMBERS.length);
+  });
+}
+
+test("a client with the listed order, or behind proxies, stays where it is", async () => {
+  for (const { world, first } of [await settled(undefined, true), await settled("proxies")]) {
+    await restart(world, first);
+    await world.clock.advance(5 * MINUTE_MS);
+    assert.notEqual(memberOf(world), first);
+  }
+});
+
+const FAULTS: Record<string, [mostAttempts: number, (world: World, member: string) => void]> = {
+  silent: [9, (world, member) => world.silent.add(member)],
+  slow: [9, (world, member) => world.delaysMs.set(member, 2_000)],
+  foreign: [60, (world, member) => world.clusters.set(member, "other")],
+  leaderless: [
+    60,
+    (world, member) => {
+      world.script = (it) => (it.member === member ? problem(503, "unavailable") : undefined);
+    },
+  ],
+  flapping: [
+    9,
+    (world, member) => {
+      world.script = (it) =>
+        it.member === member && it.body.handles?.length ? problem(503, "unavailable") : undefined;
+    },
+  ],
+};
+for (const [fault, [mostAttempts, strike]] of Object.entries(FAULTS)) {
+  test(`a preferred member that is ${fault} costs no lock, and few connections`, async () => {
+    const { world, held, first } = await settled();
+    world.down.add(first);
+    await world.clock.advance(10_000);
+    world.down.clear();
+    strike(world, first);
+    world.dialed.length = 0;
+    await world.clock.advance(20 * MINUTE_MS);
+    const attempts = world.dialed.filter((it) => it === first).length;
+    assert.ok(attempts > 1 && attempts <= mostAttempts, `${attempts} attempts`);
+    assert.ok(held.isValid());
+    assert.notEqual(memberOf(world), first);
+  });
+}
+
+test("silent attempts at all addresses do not end a holder's search", async () => {
+  const world = await World.connected();
+  const held = await world.hold();
+  await world.clock.advance(TTL_MS / 4);
+  world.dialed.length = 0;
+  world.silent.add("a").add("b").add("c");
+  await world.clock.advance(20_000);
+  world.silent.clear();
+  await world.clock.advance(TTL_MS);
+  assert.ok(held.isValid());
+  assert.equal(world.dialed.length, 5);
+});
+
+test("clients that find a member at the same moment do not renew in step", async () => {
+  const seconds = new Set<number>();
+  for (let count = 0; count < FLEET; count++) {
+    const { world, first } = await settled(undefined, true);
+    await restart(world, first);
+    await world.clock.advance(TTL_MS);
+    seconds.add(Math.floor((world.received("renew").at(-1)?.at ?? 0) / 1_000));
+  }
+  assert.ok(seconds.size >= 7, `${seconds.size} different seconds`);
+});
