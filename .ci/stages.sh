@@ -235,9 +235,9 @@ stage_faults() {
 stage full overload 1 rust "holders on members with a tenth of a core, beside three noisy neighbours"
 stage_overload() { overload pages deletes sessions; }
 
-stage full api 2 code "the public API of the three libraries still has all that a release had"
+stage full api 2 code "the public API of the five libraries still has all that a release had"
 stage_api() {
-    needs cc python micromamba
+    needs cc python micromamba apt java
     .ci/clients api
 }
 
@@ -373,7 +373,7 @@ stage_all_packages() {
     needs docker python micromamba apt kubernetes maven emulator arm64 optimized
     # Debian's plugins stand in for Maven's public repository.
     cp --recursive --dereference --symbolic-link /usr/share/maven-repo "$run/maven"
-    export MAVEN_OPTS=-Dmaven.repo.local=$run/maven
+    export MAVEN_OPTS="-Dmaven.repo.local=$run/maven -Dsurefire.version=2.22.3"
     X86_64_PROGRAM=$HOLDFAST_BIN AARCH64_PROGRAM=$HOLDFAST_ARM64_BIN deploy/package-all
     # The next run cleans the checkout. The name keeps these files from being taken for those of another commit.
     local kept
