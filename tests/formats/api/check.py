@@ -8,11 +8,14 @@ adds lines. So where an addition would break programs, one line lists all: the v
 exhaustive enum, the methods of an interface, the required parameters of a function.
 """
 
+import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+import java_api
+import node_api
 import python_api
 import rust_api
 
@@ -20,6 +23,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 RECORDED = HERE.parent / "golden/api"
 WITHOUT_LIBRARIES = {"0.1.0", "0.2.0"}
+WITHOUT_THIN_CLIENTS = WITHOUT_LIBRARIES | {"0.3.0", "0.4.0", "0.5.0"}
 
 
 def go_api() -> list[str]:
@@ -27,8 +31,15 @@ def go_api() -> list[str]:
     return subprocess.check_output(command, cwd=ROOT / "clients/go", text=True).splitlines()
 
 
+def build_node() -> Path:
+    subprocess.check_call([ROOT / ".ci/node", "build"])
+    return Path(os.environ["CARGO_TARGET_DIR"], "clients/node/package")
+
+
 LIBRARIES: dict[str, Callable[[], Iterable[str]]] = {
     "go": go_api,
+    "java": lambda: java_api.facts(ROOT / "clients/java"),
+    "node": lambda: node_api.facts(build_node()),
     "python": lambda: python_api.facts(ROOT / "clients/python/src"),
     "rust": lambda: rust_api.Crate("holdfast-client").facts(),
 }
@@ -40,7 +51,8 @@ def compare() -> bool:
     is_kept = True
     for language, facts in LIBRARIES.items():
         present = set(facts())
-        for release in sorted(releases - WITHOUT_LIBRARIES):
+        earlier = WITHOUT_THIN_CLIENTS if language in ("java", "node") else WITHOUT_LIBRARIES
+        for release in sorted(releases - earlier):
             recorded = (RECORDED / release / f"{language}.txt").read_text().splitlines()
             lost = [fact for fact in recorded if fact not in present]
             print(f"{language}: {len(lost)} of the {len(recorded)} facts of {release} are lost")
