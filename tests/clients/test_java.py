@@ -17,6 +17,7 @@ from drivers import ROOT, THIN_CLIENTS, Driver, lock
 from inbox import eventually, in_some_round
 from test_certificates import Certificate, authority
 from test_manual import blocks, run
+from thin import REAL_LOGIN, stop_leader_and_standby
 
 pytestmark = pytest.mark.skipif("java" not in THIN_CLIENTS, reason="needs the Java client")
 
@@ -24,14 +25,20 @@ PACKAGE = ROOT / "clients/java"
 GUIDE = ROOT / "docs/guide/java.md"
 # These flags make a short run cheaper.
 CHEAP_JVM = {"JDK_JAVA_OPTIONS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
+# Maven Central lacks this version, so the POM must not name it.
+DEBIANS_SUREFIRE = "2.22.3"
 APPLICATION = """<project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>example</groupId><artifactId>example</artifactId><version>1</version>
   <properties><maven.compiler.release>17</maven.compiler.release></properties>
-  <dependencies>{dependency}</dependencies>
+  <dependencies>{dependency}<dependency>
+    <groupId>org.junit.jupiter</groupId><artifactId>junit-jupiter</artifactId>
+    <version>5.9.2</version><scope>test</scope>
+  </dependency></dependencies>
   <build><plugins>
     <plugin><artifactId>maven-resources-plugin</artifactId><version>3.3.0</version></plugin>
     <plugin><artifactId>maven-compiler-plugin</artifactId><version>3.10.1</version></plugin>
+    <plugin><artifactId>maven-surefire-plugin</artifactId><version>{surefire}</version></plugin>
   </plugins></build>
 </project>"""
 
@@ -53,7 +60,11 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     shutil.copytree("/usr/share/maven-repo", repository, copy_function=os.symlink)
     maven = ("mvn", "--batch-mode", "--offline", f"-Dmaven.repo.local={repository}")
     source = Path(shutil.copytree(PACKAGE, tmp_path / "source"))
-    assert "Failures: 0, Errors: 0" in run(single, source, *maven, "install", **CHEAP_JVM)
+    assert f">{DEBIANS_SUREFIRE}<" not in (source / "pom.xml").read_text()
+    install = (*maven, f"-Dsurefire.version={DEBIANS_SUREFIRE}", "install")
+    assert "Failures: 0, Errors: 0" in run(single, source, *install, **CHEAP_JVM)
+    run(single, source, "sh", "-c", *blocks("sh", GUIDE))
+    assert (source / "target/reference/holdfast/client/Holdfast.html").exists()
     shutil.rmtree(source)
     (jar,) = repository.glob("holdfast/holdfast-client/*/*.jar")
     with ZipFile(jar) as archive:
@@ -62,12 +73,21 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     application = tmp_path / "application"
     (code := application / "src/main/java").mkdir(parents=True)
     (dependency,) = blocks("xml", GUIDE)
-    (application / "pom.xml").write_text(APPLICATION.format(dependency=dependency))
-    whole, *snippets = blocks("java", GUIDE)
+    (application / "pom.xml").write_text(
+        APPLICATION.format(dependency=dependency, surefire=DEBIANS_SUREFIRE)
+    )
+    whole, service, test = (it for it in blocks("java", GUIDE) if it.startswith("import"))
+    snippets = [it for it in blocks("java", GUIDE) if not it.startswith("import")]
     (readme,) = blocks("java", PACKAGE / "README.md")
     (code / "Example.java").write_text(whole)
     (code / "All.java").write_text(example_program([*snippets, readme.replace("hf", "own")]))
-    run(single, application, *maven, "compile", **CHEAP_JVM)
+    (code / "Service.java").write_text(service)
+    (tests := application / "src/test/java").mkdir(parents=True)
+    (tests / "ExportTest.java").write_text(test)
+    report = run(single, application, *maven, "test", **CHEAP_JVM, **REAL_LOGIN)
+    assert "Tests run: 1, Failures: 0, Errors: 0" in report
+    classes = f"{jar}:{application}/target/classes"
+    stop_leader_and_standby(single, "java", "--class-path", classes, "Service")
 
     def run_all() -> None:
         single.etcdctl("del", "--prefix", "")

@@ -12,6 +12,7 @@ from cluster import Cluster
 from drivers import ROOT, TARGET, THIN_CLIENTS, Call, Driver, lock
 from inbox import PATIENCE, now
 from test_manual import blocks, run
+from thin import REAL_LOGIN, stop_leader_and_standby
 
 TOOLS = TARGET / "clients/node"
 GUIDE = ROOT / "docs/guide/node.md"
@@ -64,7 +65,12 @@ def test_the_guide_runs_as_printed(single: Cluster, project: Path) -> None:
     options = ["--strict", "--target", "es2022", "--module", "nodenext", "--skipLibCheck"]
     types = ["--lib", "es2022,esnext.disposable", "--typeRoots", f"{TOOLS}/node_modules/@types"]
     tool(project, "tsc", *options, *types, "--types", "node", *files)
-    output = "".join(run(single, project, NODE, file.with_suffix(".js")) for file in files)
+    programs = [file.with_suffix(".js") for file in files]
+    (service,) = (it for it in programs if "SIGTERM" in it.read_text())
+    (test,) = (it for it in programs if "node:test" in it.read_text())
+    stop_leader_and_standby(single, NODE, service)
+    assert "pass 1" in run(single, project, NODE, test, **REAL_LOGIN)
+    output = "".join(run(single, project, NODE, it) for it in programs if it not in (service, test))
     for line in ("in attempt 1", "billed here", "leader is 10.0.0.7:8080", "in slot 0", "token"):
         assert line in output
     stored = single.etcdctl("get", "--prefix", "--keys-only", "").split()

@@ -1,16 +1,20 @@
 """Fixtures that give a module's tests to the thin clients, also tests that it has imported."""
 
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import cluster
 from drivers import CLIENTS, THIN_CLIENTS, Call, Driver
+from inbox import PATIENCE
 
 # The thin clients lack these commands, and writes without a hold.
 INSPECTIONS = ("queue", "list")
 WRITES = ("put", "delete")
+# A developer may have this in the shell that runs the tests of the guides.
+REAL_LOGIN = {"ETCDCTL_USER": "app:secret"}
 
 
 class AssistedDriver(Driver):
@@ -51,3 +55,17 @@ def only_thin_clients() -> Iterator[None]:
 @pytest.fixture(params=THIN_CLIENTS)
 def client(request: pytest.FixtureRequest) -> str:
     return str(request.param)
+
+
+def stop_leader_and_standby(members: cluster.Cluster, *service: str | Path) -> None:
+    """SIGTERM must end a guide's service without an error, and leave no place."""
+    command = ("sh", "-c", 'exec "$@" 2>&1', "-", *service)
+    leader = members.spawn(*command)
+    assert "scheduling\n" in leader.stdout
+    standby = members.spawn(*command)
+    members.await_places("scheduler", 2)
+    for process, remaining in ((standby, 1), (leader, 0)):
+        process.terminate()
+        process.wait(PATIENCE.get())
+        assert set(process.stdout) <= {"scheduling\n"}
+        assert len(members.places("scheduler")) == remaining
