@@ -4,6 +4,7 @@
 //! start -> all serve -> faults, one at a time -> heal: all must serve -> idle -> compare all members
 //! ```
 
+mod disks;
 mod liveness;
 mod memory;
 mod scenarios;
@@ -213,6 +214,8 @@ pub enum Scenario {
     Storm,
     /// Some members have so little memory that they compact the history, under several faults of any kind.
     Memory,
+    /// Waiters at all members, while any of them have low, full or hanging disks.
+    Disks,
 }
 
 pub fn run(seed: u64, scenario: Scenario) -> Outcome {
@@ -248,6 +251,7 @@ pub fn run(seed: u64, scenario: Scenario) -> Outcome {
         Scenario::Transfer => transfer::vary(&mut setup),
         Scenario::Storm => setup.members = storm::MEMBERS,
         Scenario::Memory => memory::vary(&mut setup, &mut rng),
+        Scenario::Disks => disks::vary(&mut setup, &mut rng),
         _ => {}
     }
     let segments = setup.sizes.log_segments_kept + rng.random_range(3..8);
@@ -345,6 +349,7 @@ impl Run {
             Scenario::SplitVote => self.run_split_vote(sim)?,
             Scenario::Storm => self.run_storm(sim, seed)?,
             Scenario::Memory => self.run_memory(sim)?,
+            Scenario::Disks => self.run_disks(sim)?,
         }
         self.cluster.record.faults_over.set(true);
         let healed = sim.elapsed();

@@ -17,10 +17,12 @@
 //! cargo test --test sim -- --split N       the same for simultaneous candidates on very slow disks
 //! cargo test --test sim -- --storm N       the same for 200 sessions that reconnect during and after an outage
 //! cargo test --test sim -- --memory N      the same for members whose history fills their memory
+//! cargo test --test sim -- --disks N       the same for waiters at members with low, full or hanging disks
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
 //! cargo test --test sim -- --only-polls    the same for `--polls`
 //! cargo test --test sim -- --only-thin     the same for `--thin`
 //! cargo test --test sim -- --only-liveness the same for `--liveness`
+//! cargo test --test sim -- --only-disks    the same for `--disks`
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: two short runs]
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
@@ -66,6 +68,8 @@ const LEASE_SEEDS: [u64; 5] = [2, 3, 4, 5, faults::DISTANT_SEED];
 const HOLDS_EVERY: u64 = 5;
 /// Seeds that are multiples of this also run [`Scenario::Expiry`].
 const EXPIRY_EVERY: u64 = 5;
+/// Seeds that are multiples of this also run [`Scenario::Disks`].
+const DISKS_EVERY: u64 = 2;
 
 fn main() -> ExitCode {
     if !cfg!(target_os = "linux") {
@@ -95,6 +99,8 @@ fn main() -> ExitCode {
         seeds.map(Run::Thin).collect()
     } else if has_flag("--only-liveness") {
         seeds.map(Run::Liveness).collect()
+    } else if has_flag("--only-disks") {
+        seeds.map(Run::Disks).collect()
     } else if count.is_some() {
         all_runs(seeds)
     } else {
@@ -124,6 +130,7 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     // An odd step, so that every second one has logins.
     runs.extend(seeds.clone().step_by(3).map(Run::Thin));
     runs.extend(seeds.clone().step_by(5).map(Run::Memory));
+    runs.extend(every(DISKS_EVERY).map(Run::Disks));
     runs.extend(corpus);
     // The corpus may have some of the same seeds.
     runs.sort_unstable();
@@ -153,6 +160,7 @@ enum Run {
     Split(u64),
     Storm(u64),
     Memory(u64),
+    Disks(u64),
 }
 
 impl Run {
@@ -172,6 +180,7 @@ impl Run {
             "--split" => Some(Run::Split as fn(u64) -> Run),
             "--storm" => Some(Run::Storm as fn(u64) -> Run),
             "--memory" => Some(Run::Memory as fn(u64) -> Run),
+            "--disks" => Some(Run::Disks as fn(u64) -> Run),
             _ => None,
         })?;
         let seed = arguments.next().and_then(|seed| seed.parse().ok());
@@ -191,7 +200,8 @@ impl Run {
         | Run::Transfer(seed)
         | Run::Split(seed)
         | Run::Storm(seed)
-        | Run::Memory(seed)) = self;
+        | Run::Memory(seed)
+        | Run::Disks(seed)) = self;
         seed
     }
 }
@@ -212,6 +222,7 @@ impl fmt::Display for Run {
             Run::Split(seed) => write!(f, "--split {seed}"),
             Run::Storm(seed) => write!(f, "--storm {seed}"),
             Run::Memory(seed) => write!(f, "--memory {seed}"),
+            Run::Disks(seed) => write!(f, "--disks {seed}"),
         }
     }
 }
@@ -250,6 +261,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Split(seed) => cluster::run(seed, Scenario::SplitVote),
         Run::Storm(seed) => cluster::run(seed, Scenario::Storm),
         Run::Memory(seed) => cluster::run(seed, Scenario::Memory),
+        Run::Disks(seed) => cluster::run(seed, Scenario::Disks),
         Run::Founders(seed) => founders::run(seed),
     };
     if print_trace {

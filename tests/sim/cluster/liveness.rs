@@ -104,25 +104,17 @@ impl Run {
 
         // The simulated network does not reset the connections of a stopped member.
         silent.borrow_mut().retain(|member| sim.is_host_running(member::address(*member)));
-        let leader = self.find_leader(sim)?;
-        silent.borrow_mut().retain(|member| !receives_only_heartbeats(*member, leader, &lasting));
+        silent.borrow_mut().retain(|member| !cannot_send(*member, &lasting));
         self.wait(sim, &case, STREAM_LIMIT, || silent.borrow().is_empty())
             .map_err(|error| format!("silent watches at {:?} with {error}", silent.borrow()))?;
         Ok(faults)
     }
 }
 
-/// Whether `member`, which is outside the majority, has the heartbeats of `leader` but none of its entries. Such a
-/// member keeps its watches open, which is a stated limit.
-fn receives_only_heartbeats(member: usize, leader: usize, faults: &[&Fault]) -> bool {
-    let link = (member.min(leader), member.max(leader));
-    let is_cut = faults.iter().any(|it| matches!(it, Fault::Cut(links) if links.contains(&link)));
-    faults.iter().any(|fault| match fault {
-        // Unlike TCP, the simulated network also connects to a member whose packets are all lost.
-        Fault::DropOutbound(it) => *it == member,
-        Fault::FullDisk(it, _) => *it == member && member != leader && !is_cut,
-        _ => false,
-    })
+/// Unlike TCP, the simulated network also connects to a member whose packets are all lost. Such a member receives
+/// heartbeats but no entries, and keeps its watches open.
+fn cannot_send(member: usize, faults: &[&Fault]) -> bool {
+    faults.iter().any(|fault| matches!(fault, Fault::DropOutbound(it) if *it == member))
 }
 
 /// A smallest majority, and the other members. The leader is usually among those.

@@ -63,7 +63,12 @@ pub fn wait_limit(client: &mut Client) -> Duration {
     if client.rng.random_ratio(1, 4) { SHORT_WAIT.mul_f64(client.rng.random()) } else { LONG_WAIT }
 }
 
-async fn lock(client: &mut Client, name: &str, lease: i64, wait_limit: Duration) -> Option<String> {
+pub async fn lock(
+    client: &mut Client,
+    name: &str,
+    lease: i64,
+    wait_limit: Duration,
+) -> Option<String> {
     let mut locks = LockClient::new(client.channel());
     let call = async {
         let request = LockRequest { name: Bytes::from(name.to_owned()), lease };
@@ -115,7 +120,7 @@ pub async fn fenced_put(client: &mut Client, owner: &str, token: i64) {
     client.call(Request::FencedPut { key, value, holder: owner.to_owned(), token }, call).await;
 }
 
-async fn unlock(client: &mut Client, key: String) -> bool {
+pub async fn unlock(client: &mut Client, key: String) -> bool {
     let mut locks = LockClient::new(client.channel());
     let request = UnlockRequest { key: Bytes::from(key.clone()) };
     let call = async { Ok(done(locks.unlock(request).await?.into_inner().header)) };

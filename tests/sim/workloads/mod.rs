@@ -1,6 +1,7 @@
 //! The workloads. Each repeats until the run stops it.
 
 mod compact;
+pub mod disks;
 mod election;
 mod expiry;
 mod fleet;
