@@ -19,9 +19,11 @@ const MAX_DURATION: Duration = Duration::from_millis(5_000);
 const BRIEF_PARTITION: std::ops::Range<Duration> =
     Duration::from_millis(20)..Duration::from_millis(400);
 
-/// The free space during a full-disk fault. At the low end a member refuses all writes; the high end is enough. The
+/// The free space during a full-disk fault. At the low end a member is out of service; the high end is enough. The
 /// minimum exceeds what a member writes between two checks of its disk.
 const FREE_BYTES: std::ops::Range<u64> = (4 << 20)..(320 << 20);
+/// With less, a member is out of service at once or after a few writes.
+const FULL_BYTES: u64 = 129 << 20;
 /// The bytes per second of a slow disk, and the duration of the fault.
 const SLOW_DISK_RATE: std::ops::Range<u64> = (20 << 10)..(60 << 10);
 const SLOW_DISK_DURATION: std::ops::Range<Duration> =
@@ -334,6 +336,9 @@ impl TimedFault {
                 cluster.disk(*member).limit_rate(Some(*bytes_per_second));
             }
             Fault::FullDisk(member, free_bytes) => {
+                if *free_bytes < FULL_BYTES {
+                    cluster.record.full_disks.borrow_mut().push((*member, sim.elapsed()));
+                }
                 cluster.disk(*member).set_free_bytes(*free_bytes)
             }
             Fault::DiskError { member, operation, after, .. } => {

@@ -58,6 +58,8 @@ pub struct Record {
     pub reachable: Cell<Option<(Duration, Duration)>>,
     /// When a member's process stopped, or its removal may have begun.
     pub stops: RefCell<Vec<(usize, Duration)>>,
+    /// When the disk of a member became full.
+    pub full_disks: RefCell<Vec<(usize, Duration)>>,
     /// The last observed Raft leader.
     pub leader: Cell<Option<usize>>,
     /// Set from the promotion of the extra member until its removal is requested.

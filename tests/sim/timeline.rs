@@ -36,6 +36,7 @@ pub struct Timeline {
     /// When each term acknowledged its first write.
     terms: Vec<Duration>,
     stops: Vec<(usize, Duration)>,
+    full_disks: Vec<(usize, Duration)>,
     faults: Vec<(Duration, Duration)>,
     outages: Vec<(Duration, Duration)>,
     reachable: Option<(Duration, Duration)>,
@@ -72,6 +73,7 @@ impl Timeline {
             disturbances,
             terms: record.terms_seen.borrow().values().copied().collect(),
             stops: record.stops.borrow().clone(),
+            full_disks: record.full_disks.borrow().clone(),
             faults: record.faults.borrow().clone(),
             outages: record.outages.borrow().clone(),
             reachable: record.reachable.get(),
@@ -154,11 +156,16 @@ impl Environment for Timeline {
         self.stops.iter().any(|(member, at)| Some(*member) == call.member && window.contains(at))
     }
 
-    /// A member cannot clean up if it stops, or if it installs a snapshot instead of applying the key's entry.
+    /// A member cannot clean up if it stops, or if it installs a snapshot instead of applying the key's entry. One whose disk
+    /// fills leaves the places of its waiters on purpose.
     fn excuses_ghost(&self, abandoned: &Call, attempts: &[&Call]) -> bool {
         let deadline = self.deadline(abandoned.ended);
         attempts.iter().any(|call| {
-            self.deadline(call.began) > call.began + RESPONSE_LIMIT
+            let is_sent_away = self.full_disks.iter().any(|(member, at)| {
+                Some(*member) == call.member && (call.began..=call.ended).contains(at)
+            });
+            is_sent_away
+                || self.deadline(call.began) > call.began + RESPONSE_LIMIT
                 || self.excuses_silence(call, deadline)
         })
     }

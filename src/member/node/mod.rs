@@ -174,7 +174,7 @@ pub enum Failure {
     /// Some member may run a release that does not support the command.
     #[error("not every member of the cluster runs a release that supports this")]
     NotYetSupported,
-    /// This member's disk has no room for the command.
+    /// The leader's disk has no room for the command.
     #[error("the disk is nearly full")]
     DiskFull,
     /// This member would run out of memory while it applies the command.

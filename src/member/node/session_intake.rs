@@ -52,9 +52,12 @@ impl SessionIntake {
         &self.move_requests
     }
 
-    /// How many sessions this member can have, with the present ones. Zero for a learner, and while it starts or stops.
+    /// How many sessions this member can have, with the present ones. Zero for a learner, and while it starts, stops or
+    /// is out of service.
     pub fn session_capacity(&self) -> u64 {
-        if !self.welcomes_sessions.load(Ordering::Relaxed) || *self.replica.shared.learner.borrow()
+        if !self.welcomes_sessions.load(Ordering::Relaxed)
+            || *self.replica.shared.learner.borrow()
+            || self.replica.is_out_of_service()
         {
             return 0;
         }

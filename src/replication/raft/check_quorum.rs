@@ -42,12 +42,6 @@ impl CheckQuorum {
         self.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&member);
     }
 
-    /// Whether a member is receiving the state, and has answered lately.
-    pub fn has_transfer(&self) -> bool {
-        let transfers = self.transfers.lock().unwrap_or_else(PoisonError::into_inner);
-        transfers.values().any(|answered_at| answered_at.elapsed() < TRANSFER_GAP)
-    }
-
     /// Whether a majority of `voters`, counting `me`, has answered since this last returned true.
     pub fn check(&self, me: u64, voters: &[BTreeSet<u64>]) -> bool {
         let mut answered = self.answered.lock().unwrap_or_else(PoisonError::into_inner);
@@ -78,14 +72,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_transfer_counts_until_it_ends_or_falls_silent() {
-        let quorum = CheckQuorum::default();
+        let (quorum, voters) = (CheckQuorum::default(), [BTreeSet::from([1, 2, 3])]);
         quorum.record_transfer_answer(2);
-        assert!(quorum.has_transfer());
+        assert!(quorum.check(1, &voters));
         tokio::time::sleep(TRANSFER_GAP).await;
-        assert!(!quorum.has_transfer());
+        assert!(!quorum.check(1, &voters));
         quorum.record_transfer_answer(2);
         quorum.end_transfer(2);
-        assert!(!quorum.has_transfer());
+        assert!(!quorum.check(1, &voters));
     }
 
     #[test]

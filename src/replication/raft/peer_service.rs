@@ -83,6 +83,7 @@ impl PeerService {
         if *self.lost_acked_entries.borrow() {
             return Err(Status::unavailable(LOST_ENTRIES));
         }
+        self.admission.check_space()?;
         if (self.may_participate)() { Ok(()) } else { Err(Status::unavailable(NOT_PARTICIPATING)) }
     }
 }
@@ -106,17 +107,16 @@ pub struct AppendAdmission {
 }
 
 impl AppendAdmission {
-    /// A full disk refuses entries. It refuses votes too, or it would elect leaders that can commit nothing.
+    /// A full disk refuses every call. Its votes and its answers to heartbeats would keep a leader that commits nothing.
     fn check_space(&self) -> Result<(), Status> {
         if !(self.has_disk_space)() {
-            return Err(Status::resource_exhausted(DISK_FULL));
+            return Err(Status::unavailable(DISK_FULL));
         }
         Ok(())
     }
 
     /// Accepts an append with `bytes` of entries, or refuses it.
     fn accept(&self, bytes: usize) -> Result<(), Status> {
-        self.check_space()?;
         if !(self.is_stalled)() {
             self.accepted_bytes.store(0, Ordering::Relaxed);
         } else if self.accepted_bytes.fetch_add(bytes as u64, Ordering::Relaxed)
@@ -266,6 +266,7 @@ async fn next_append(
     let Some(frame) = frames.message().await? else { return Ok(None) };
     let request: AppendEntriesRequest<Raft> =
         frame::decode::<wire::AppendRequest<'_>>(&frame)?.into();
+    checks.admission.check_space()?;
     check_request(&request)?;
     checks.consistency.check_append(&request)?;
     checks.slow_transfers.observe(&frame);
@@ -375,7 +376,6 @@ impl raft_server::Raft for PeerService {
 
     async fn vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
-        self.admission.check_space()?;
         let request: wire::VoteRequest = frame::decode(request.get_ref())?;
         let mut request = VoteRequest::<Raft>::from(request);
         if request.leadership_transfer_from.is_some() {
@@ -389,7 +389,6 @@ impl raft_server::Raft for PeerService {
 
     async fn pre_vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_participation()?;
-        self.admission.check_space()?;
         let request: wire::VoteRequest = frame::decode(request.get_ref())?;
         let request = VoteRequest::<Raft>::from(request);
         // The candidate of a fast failover has the result of the last election: its winner is dead.

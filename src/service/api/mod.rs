@@ -231,7 +231,7 @@ macro_rules! client_services {
     ($($field:ident: $server:ident<$service:ty> = $make:expr;)*) => {
         /// The gRPC services on the client port, each with its gate.
         pub struct ClientServices {
-            $($field: Gate<$server<$service>>,)*
+            $($field: Gate<grpc::dismissal::Dismissing<$server<$service>>>,)*
             node: Arc<Node>,
             reflection: Gate<Reflection<false>>,
             alpha_reflection: Gate<Reflection<true>>,
@@ -245,6 +245,7 @@ macro_rules! client_services {
                     let server = $server::new(make(api))
                         .max_decoding_message_size(api.receive_bytes())
                         .accept_compressed(CompressionEncoding::Gzip);
+                    let server = grpc::dismissal::Dismissing { service: server, node: api.node.clone() };
                     let $field = Gate::new(server, state.clone()).with_users_of(&api.node);
                 )*
                 let reflection = Gate::new(Reflection, state.clone());

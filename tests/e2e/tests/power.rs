@@ -102,7 +102,7 @@ async fn value(client: &Client, key: &str, serializable: bool) -> Option<String>
 
 #[tokio::test]
 #[ignore = "needs disks"]
-async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_continues_when_there_is_room() {
+async fn a_follower_serves_until_its_disk_is_full_and_continues_when_there_is_room() {
     let mut machines = Machines::start(3).await;
     let load = Load::start(&machines.cluster);
     load.wait_for_writes(WRITES_PER_ROUND).await;
@@ -113,21 +113,18 @@ async fn a_member_with_a_full_disk_refuses_writes_keeps_reading_and_continues_wh
     let elsewhere = machines.cluster.client(leader).await;
 
     machines.disks[victim].fill(200);
-    refuses_puts(&client).await;
-    elsewhere.clone().put("full/a", "low", None).await.expect("others have room");
+    machines.cluster.wait_for_log(victim, "the disk is nearly full").await;
+    client.clone().put("full/a", "low", None).await.expect("the leader has room");
     assert_eq!(value(&client, "full/a", false).await.as_deref(), Some("low"));
     client.clone().delete("full/a", None).await.expect("a delete makes room");
     let status = client.clone().status().await.expect("a status");
     let output = errors(&status);
     assert!(output.contains("nearly full"), "{output}");
     assert_eq!(machines.cluster.metric(victim, "holdfast_disk_low").await, Some(1.0));
-    machines.cluster.wait_for_log(victim, "the disk is nearly full").await;
 
     machines.disks[victim].fill(100);
-    eventually(SOON, "the member says that its disk is full", || async {
-        machines.cluster.log(victim).contains("the disk is full").then_some(())
-    })
-    .await;
+    machines.cluster.wait_for_log(victim, "this member is out of service").await;
+    assert_eq!(status_of(client.clone().put("full/b", "refused", None).await).0, Code::Unavailable);
     elsewhere.clone().put("full/b", "stored elsewhere", None).await.expect("a quorum has room");
     load.wait_for_writes(WRITES_PER_ROUND).await;
     assert_eq!(value(&client, "full/b", true).await, None, "what cannot be stored is not taken");
@@ -155,7 +152,7 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
     let others = machines.cluster.others(old);
     // One follower's disk is full too, so leadership must move to the other.
     machines.disks[others[0]].fill(200);
-    refuses_puts(&machines.cluster.client(others[0]).await).await;
+    machines.cluster.wait_for_log(others[0], "the disk is nearly full").await;
     machines.disks[old].fill(200);
     let filled = Instant::now();
     let cluster = &mut machines.cluster;
@@ -168,8 +165,11 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
     .expect("the member with room leads");
     report(&format!("another leads {:?} after the disk was full", filled.elapsed()));
     accepts_puts(&machines.cluster.client(others[1]).await).await;
-    machines.disks[old].empty();
-    machines.disks[others[0]].empty();
+    machines.disks[others[1]].fill(200);
+    refuses_puts(&machines.cluster.client(old).await).await;
+    for member in [old, others[0], others[1]] {
+        machines.disks[member].empty();
+    }
     for member in 0..3 {
         accepts_puts(&machines.cluster.client(member).await).await;
     }

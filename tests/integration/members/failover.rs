@@ -17,7 +17,7 @@ async fn put(channel: &Channel, key: &str) {
 }
 
 /// Calls `found` every few milliseconds until it returns a value.
-async fn seen<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
+pub(super) async fn seen<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
     within(what, async {
         loop {
             if let Some(value) = found() {
@@ -130,6 +130,8 @@ pub(super) struct Stalling {
     unsynced: AtomicU64,
     /// The time that each sync takes in addition.
     latency_ms: AtomicU64,
+    /// Replaces the real free space.
+    pub(super) free_bytes: Mutex<Option<u64>>,
 }
 
 impl Stalling {
@@ -206,7 +208,7 @@ impl Vfs for StallingVfs {
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        OsVfs.free_bytes(dir)
+        self.0.free_bytes.lock().unwrap().map_or_else(|| OsVfs.free_bytes(dir), Ok)
     }
 }
 
@@ -250,7 +252,7 @@ impl Drop for UnblockOnDrop {
 }
 
 /// Three members with default flags, and their disks.
-async fn with_disks() -> (Vec<Running>, Vec<Arc<Stalling>>) {
+pub(super) async fn with_disks() -> (Vec<Running>, Vec<Arc<Stalling>>) {
     let mut disks = Vec::new();
     let members = cluster_of(3, &[], async |setup| {
         let disk = Arc::new(Stalling::default());

@@ -15,7 +15,7 @@ fn assert_no_leader(status: Status) {
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "holdfast: no leader"));
 }
 
-async fn end_of<T>(stream: &mut tonic::Streaming<T>) -> Status {
+pub(super) async fn end_of<T>(stream: &mut tonic::Streaming<T>) -> Status {
     loop {
         match within("the end", stream.message()).await {
             Ok(message) => assert!(message.is_some(), "it ends with an error"),

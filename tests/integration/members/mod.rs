@@ -7,6 +7,7 @@ mod auth;
 mod backup;
 mod compaction;
 mod damaged;
+mod disks;
 mod divergence;
 mod edges;
 mod elections;

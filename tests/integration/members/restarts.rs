@@ -284,11 +284,33 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
     let mut member = founders.start(reverted).await;
     let stopped = within("its end", member.server.faults.wait()).await;
     assert!(stopped.contains("lacks entries that it has confirmed"), "{stopped}");
+    assert_eq!(member.node().role().leader, None, "it would send proposals there");
     member.end().await;
     for member in members.iter().flatten() {
         assert!(member.has("last").await, "the other members still work");
     }
     for member in members.into_iter().flatten() {
+        member.end().await;
+    }
+}
+
+/// It lacks no entry, so it passes the checks at its start.
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_clone_at_another_address_does_not_publish_its_client_url() {
+    let mut founders = Founders::new().await;
+    let mut members = Vec::from(founders.start_all().await);
+    let cloned = members.iter().position(|it| it.node().role().leading.is_none()).unwrap();
+    members.remove(cloned).end().await;
+    founders.flags =
+        &["--advertise-client-urls=http://127.0.7.9:2379", "--listen-peer-urls=http://127.0.7.9:0"];
+    let clone = founders.start(cloned).await;
+    within("the clone finds no leader", clone.node().leaderless()).await.unwrap();
+    members[0].put("later").await;
+    let urls =
+        Vec::from_iter(members[0].node().members().into_iter().flat_map(|it| it.client_urls));
+    assert!(urls.len() == 3 && !urls.iter().any(|url| url.contains("127.0.7.9")), "{urls:?}");
+    for member in members.into_iter().chain([clone]) {
         member.end().await;
     }
 }

@@ -22,6 +22,17 @@ impl Node {
         self.replica.disk_stalled()
     }
 
+    /// Whether a full or stalled disk keeps this member from serving clients.
+    #[doc(hidden)]
+    pub fn is_out_of_service(&self) -> bool {
+        self.replica.is_out_of_service()
+    }
+
+    #[doc(hidden)]
+    pub fn watch_out_of_service(&self) -> watch::Receiver<bool> {
+        self.replica.out_of_service.subscribe()
+    }
+
     pub fn watch_leaderless(&self) -> watch::Receiver<bool> {
         self.replica.watch_leaderless()
     }

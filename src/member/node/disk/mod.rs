@@ -1,26 +1,15 @@
-//! Protects the member from its disk.
+//! Protects the member and its clients from its disk.
 //!
-//! - [`space`]: refuses writes before the disk is full;
+//! - [`space`]: how much room the disk has;
+//! - [`growth`]: what the leader's disk refuses when it is low;
 //! - [`stall`]: a disk that hangs;
-//! - [`followers`]: a leader whose quorum includes a full disk.
+//! - [`guard`]: takes the member out of service while its disk keeps it from following the cluster.
+//!
+//! `leadership/rank.rs` moves the leadership away from such disks.
 
-mod followers;
+pub(super) mod growth;
+mod guard;
 pub(super) mod space;
 pub(super) mod stall;
 
-use std::sync::Arc;
-
-use crate::node::leadership::Leadership;
-use crate::node::replica::Replica;
-
-/// Moves the leadership away from a disk that is full or stalled.
-pub(super) struct DiskGuard {
-    replica: Arc<Replica>,
-    leadership: Arc<Leadership>,
-}
-
-impl DiskGuard {
-    pub fn new(replica: Arc<Replica>, leadership: Arc<Leadership>) -> DiskGuard {
-        DiskGuard { replica, leadership }
-    }
-}
+pub(super) use guard::DiskGuard;

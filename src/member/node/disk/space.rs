@@ -3,18 +3,16 @@
 //! ```text
 //! free space   enough          | low                             | full
 //!                           256 MiB                           128 MiB
-//! writes       accepted        | refused, except deletes         | the same
-//! leadership   kept            | moved to a member with room     | the same
-//! replication  accepted        | accepted                        | refused, so not confirmed
-//! votes        given           | given                           | refused
-//! reads        answered        | answered                        | answered
+//! leadership   kept            | moved to a member with room     | given up
+//! as leader    accepts all     | refuses growth, except locks    |
+//! as follower  takes part      | takes part                      | answers no Raft call or ping
+//! clients      served          | served                          | sent away
 //! ```
 //!
 //! The member refuses writes before log or engine get an error from the disk, because the engine cannot be
 //! used after one, and the member would have to stop. When there is room again, the member continues by
 //! itself. The free space is checked per member, independently of the cluster's quota.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,13 +22,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::DiskGuard;
-use crate::node::until_true;
 use holdfast_state::types::CHANGE;
 use holdfast_state::vfs::Vfs;
 
-/// Writes are refused below this. The remaining space is for entries that any member accepted before, and for
-/// the removal of data.
+/// A leader refuses growth below this. The remaining space is for locks, for entries that were accepted before, and
+/// for the removal of data.
 const LOW_BYTES: u64 = 256 << 20;
 /// No entries are accepted below this. The remaining space is for accepted entries: a log segment, the queue
 /// of the state writer, and the engine's unflushed data.
@@ -46,10 +42,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while [`AMPLE_BYTES`] are free: few disks can write that much in this time.
 const AMPLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const AMPLE_BYTES: u64 = 4 << 30;
-/// How often a leader that is low on disk space tries to hand over leadership.
-pub(super) const HAND_OVER_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout for a peer to report whether it has enough disk space.
-const SPACE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The level of free disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,60 +152,18 @@ fn report(state: DiskState) {
     let free_bytes = state.free_bytes;
     match state.room {
         DiskSpace::Enough => {
-            tracing::info!(target: CHANGE, free_bytes, "the disk has room again; accepting writes")
+            tracing::info!(target: CHANGE, free_bytes, "the disk has room again")
         }
         DiskSpace::Low => tracing::warn!(target: CHANGE,
             free_bytes,
             low_bytes = LOW_BYTES,
-            "the disk is nearly full; refusing writes until there is room again"
+            "the disk is nearly full: make room; while this member leads, it refuses writes other than locks"
         ),
         DiskSpace::Full => tracing::error!(target: CHANGE,
             free_bytes,
             full_bytes = FULL_BYTES,
-            "the disk is full; refusing entries until there is room again"
+            "the disk is full: make room, and this member continues by itself"
         ),
-    }
-}
-
-impl DiskGuard {
-    /// Hands over leadership to a voter with enough disk space whenever this member leads and is low on space.
-    /// Also watches the disks of its [followers](super::followers).
-    pub(in crate::node) async fn run_disk_space_check(self: Arc<Self>) {
-        let mut disk = self.replica.disk.subscribe();
-        let mut stopping = self.replica.stopping();
-        let me = self.replica.identity.member_id;
-        let attempts = async {
-            while disk.wait_for(|state| state.room < DiskSpace::Enough).await.is_ok() {
-                if self.replica.role().leader == Some(me) {
-                    let mut eligible = self.ask_for_disk_space().await;
-                    eligible.retain(|_, has_space| *has_space);
-                    if !eligible.is_empty() {
-                        tracing::warn!(target: CHANGE, "moving leadership to a member whose disk has room");
-                        self.leadership.hand_over_among(|id| eligible.contains_key(&id)).await;
-                    }
-                }
-                tokio::time::sleep(HAND_OVER_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            () = attempts => {}
-            () = self.resign_for_full_followers() => {}
-            () = until_true(&mut stopping) => {}
-        }
-    }
-
-    /// Whether each other voter that is reachable has enough disk space.
-    pub(super) async fn ask_for_disk_space(&self) -> BTreeMap<u64, bool> {
-        let requests = self.replica.other_voters().into_iter().map(|(id, node)| async move {
-            let mut client = self.replica.links.peer(id, &node).ok()?.forward();
-            let encoded = holdfast_replication::raft::frame::encode(&()).ok()?;
-            let response = tokio::time::timeout(SPACE_QUERY_TIMEOUT, client.room(encoded)).await;
-            let has_space =
-                holdfast_replication::raft::frame::decode::<bool>(response.ok()?.ok()?.get_ref())
-                    .ok()?;
-            Some((id, has_space))
-        });
-        futures::future::join_all(requests).await.into_iter().flatten().collect()
     }
 }
 

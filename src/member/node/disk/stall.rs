@@ -11,7 +11,7 @@
 //!
 //! | stalled | leader | follower |
 //! | --- | --- | --- |
-//! | log | hands over leadership; if no member takes over in time, stops its heartbeats | starts no elections |
+//! | log | hands over leadership, or resigns | starts no elections |
 //! | state, with a full queue | the same | the same; reads return the applied state |
 //!
 //! No acknowledged data is at risk in either case. When the disk makes progress again, so does the member.
@@ -22,9 +22,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::DiskGuard;
-use crate::node::until_true;
-use holdfast_state::clock::time_to_aligned_tick;
+use crate::node::replica::Replica;
 use holdfast_state::types::CHANGE;
 use holdfast_state::vfs::DiskActivity;
 
@@ -81,13 +79,13 @@ fn find_stall(
     }
 }
 
-/// The applier's current wait for the state writer, and when it was first seen.
+/// The number of the current wait, and when it was first seen.
 #[derive(Default)]
-struct WaitTimer(Option<(u64, Duration)>);
+pub(super) struct WaitTimer(Option<(u64, Duration)>);
 
 impl WaitTimer {
     /// How long the current wait has lasted since it was first seen.
-    fn time(&mut self, wait: Option<u64>, now: Duration) -> Duration {
+    pub fn time(&mut self, wait: Option<u64>, now: Duration) -> Duration {
         match (wait, self.0) {
             (Some(wait), Some((seen, since))) if wait == seen => now.saturating_sub(since),
             (wait, _) => {
@@ -98,81 +96,43 @@ impl WaitTimer {
     }
 }
 
-impl DiskGuard {
-    /// Monitors the disk, and moves leadership to another member while it is stalled. Runs as long as the
-    /// member.
-    pub(in crate::node) async fn run_disk_stall_check(self: Arc<Self>) {
-        let limit = self.replica.limits.election_timeout;
-        let mut stopping = self.replica.stopping();
-        let mut waits = WaitTimer::default();
-        let mut heartbeats_stopped = false;
-        let mut checks = CHECKS_PER_LIMIT;
-        loop {
-            let pause = time_to_aligned_tick(self.replica.clock.as_ref(), limit / checks);
-            tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = until_true(&mut stopping) => return,
-            }
-            let wait = self.replica.writer.waits();
-            let is_idle = wait.is_none()
-                && [&*self.replica.stall.log, self.replica.writer.work()]
-                    .iter()
-                    .all(|it| it.elapsed().is_none());
-            checks = if is_idle && !heartbeats_stopped {
-                IDLE_CHECKS_PER_LIMIT
-            } else {
-                CHECKS_PER_LIMIT
-            };
-            let waited = waits.time(wait, self.replica.clock.monotonic());
-            let stalled =
-                find_stall(&self.replica.stall.log, self.replica.writer.work(), waited, limit);
-            self.report_stall(stalled);
-            if stalled.is_none() {
-                heartbeats_stopped = false;
-                continue;
-            }
-            let leads = self.replica.role().leader == Some(self.replica.identity.member_id);
-            if !leads || self.replica.raft.voter_ids().count() == 1 {
-                continue;
-            }
-            tokio::select! {
-                () = self.leadership.hand_over() => {}
-                () = until_true(&mut stopping) => return,
-            }
-            if self.replica.role().leader == Some(self.replica.identity.member_id)
-                && !heartbeats_stopped
-            {
-                // After the start of a transfer, openraft accepts no proposals and sends no heartbeats in this term.
-                // The other members have to elect a leader.
-                tracing::warn!(target: CHANGE,
-                    "disk is stalled and no other member took over leadership; stopping heartbeats to \
-                     force an election"
-                );
-                heartbeats_stopped = true;
-            }
-        }
-    }
+/// Keeps the [`StallMonitor`] up to date.
+#[derive(Default)]
+pub(super) struct StallCheck {
+    /// The applier's waits for the state writer.
+    waits: WaitTimer,
+}
 
-    fn report_stall(&self, stalled: Option<StallKind>) {
-        if self.replica.stall.stalled.swap(stalled.is_some(), Ordering::Relaxed)
-            == stalled.is_some()
-        {
-            return;
+impl StallCheck {
+    /// Checks the disk once, and returns the interval until the next check.
+    pub fn run(&mut self, replica: &Replica) -> Duration {
+        let limit = replica.limits.election_timeout;
+        let (log, state) = (&*replica.stall.log, replica.writer.work());
+        let wait = replica.writer.waits();
+        let is_idle = wait.is_none() && log.elapsed().is_none() && state.elapsed().is_none();
+        let waited = self.waits.time(wait, replica.clock.monotonic());
+        report(replica, find_stall(log, state, waited, limit));
+        limit / if is_idle { IDLE_CHECKS_PER_LIMIT } else { CHECKS_PER_LIMIT }
+    }
+}
+
+fn report(replica: &Replica, stalled: Option<StallKind>) {
+    if replica.stall.stalled.swap(stalled.is_some(), Ordering::Relaxed) == stalled.is_some() {
+        return;
+    }
+    replica.stall.changed.notify_one();
+    match stalled {
+        Some(stalled) => {
+            replica.meters().disk_stalls.increment();
+            let limit_ms = replica.limits.election_timeout.as_millis();
+            tracing::warn!(target: CHANGE,
+                ?stalled,
+                limit_ms,
+                "disk is stalled: it has made no progress for longer than an election takes; letting \
+                 another member lead"
+            );
         }
-        self.replica.stall.changed.notify_one();
-        match stalled {
-            Some(stalled) => {
-                self.replica.meters().disk_stalls.increment();
-                let limit_ms = self.replica.limits.election_timeout.as_millis();
-                tracing::warn!(target: CHANGE,
-                    ?stalled,
-                    limit_ms,
-                    "disk is stalled: it has made no progress for longer than an election takes; letting \
-                     another member lead"
-                );
-            }
-            None => tracing::info!(target: CHANGE, "disk makes progress again"),
-        }
+        None => tracing::info!(target: CHANGE, "disk makes progress again"),
     }
 }
 

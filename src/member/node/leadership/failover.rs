@@ -20,8 +20,7 @@ impl Leadership {
     pub(in crate::node) async fn run_fast_failover(self: Arc<Self>) {
         loop {
             self.failover.suspicion().await;
-            // With a stalled disk, this member could not persist its own vote.
-            if self.replica.disk_stalled() {
+            if !self.replica.is_fit_to_lead() {
                 continue;
             }
             if let Some(rank) = self.failover.rank_if_leader_dead().await {

@@ -4,6 +4,7 @@
 //! - [`report`]: the log lines about leaders, the quorum, and a leader that commits nothing;
 //! - [`clock`], [`wall_clock`]: cluster time on the leader, and the time of day;
 //! - [`reluctance`]: which members would rather not lead;
+//! - [`rank`], [`succession`]: which member should lead, and the hand-over to it;
 //! - [`heartbeats`], [`resignation`]: the leader's heartbeats, and what it does if no quorum answers them;
 //! - [`failover`]: an election as soon as the leader's process has died;
 //! - [`transfer`]: moves leadership on request, or when this member cannot lead any more.
@@ -11,18 +12,21 @@
 mod clock;
 pub(super) mod failover;
 mod heartbeats;
+mod rank;
 pub(super) mod reluctance;
 mod report;
 mod resignation;
 pub(super) mod role;
+mod succession;
 mod tracking;
 pub(super) mod transfer;
 pub(super) mod wall_clock;
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
 
 use self::reluctance::Reluctance;
+use self::succession::RankHistory;
 use crate::node::membership::contacts::{Contacts, Pinger};
 use crate::node::replica::Replica;
 use holdfast_replication::raft::confirmations::Confirmations;
@@ -42,6 +46,8 @@ pub(super) struct Leadership {
     commits_nothing: tokio::sync::watch::Sender<bool>,
     /// The last term in which this member has begun a transfer, which ends its heartbeats.
     transferred_term: AtomicU64,
+    ranks: Mutex<RankHistory>,
+    rank_changed: tokio::sync::Notify,
 }
 
 impl Leadership {
@@ -63,6 +69,8 @@ impl Leadership {
             change_lock: Default::default(),
             commits_nothing: Default::default(),
             transferred_term: Default::default(),
+            ranks: Default::default(),
+            rank_changed: Default::default(),
         }
     }
 }

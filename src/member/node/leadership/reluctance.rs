@@ -4,7 +4,7 @@
 //! of each answer to a ping. Members with less go first in a failover, and are preferred in a hand-over.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use tonic::metadata::MetadataMap;
 
@@ -14,8 +14,6 @@ use holdfast_state::types::MemberId;
 
 const METADATA: &str = "holdfast-reluctance";
 const AVOIDS: u64 = u64::MAX;
-/// A hand-over pauses writes, so one that fails is repeated only after this many election timeouts.
-const RETRY_AFTER_TIMEOUTS: u32 = 30;
 
 pub(in crate::node) struct Reluctance {
     own: u64,
@@ -32,6 +30,10 @@ impl Reluctance {
             assumed,
             others: Mutex::default(),
         }
+    }
+
+    pub fn avoids_leading(&self) -> bool {
+        self.own == AVOIDS
     }
 
     pub fn announce(&self, answer: &mut MetadataMap) {
@@ -58,24 +60,5 @@ impl Leadership {
                 reluctance.of(*id) < reluctance.own && self.contacts.since(MemberId(*id)).is_some()
             })
             .collect()
-    }
-
-    /// Passes the leadership on whenever this member has it. Runs as long as the member.
-    pub(in crate::node) async fn avoid_leading(self: Arc<Self>) {
-        let (mut role, timeout) = (self.replica.watch_role(), self.replica.limits.election_timeout);
-        while role.wait_for(|role| role.leading.is_some()).await.is_ok() {
-            self.pinger.ping_reachable(None).await;
-            let mut pause = timeout / 4;
-            for target in self.keener_voters() {
-                if self.move_leader(MemberId(target)).await.is_ok() {
-                    tracing::info!(
-                        "handed the leadership over, because of --holdfast-avoid-leading"
-                    );
-                    break;
-                }
-                pause = timeout * RETRY_AFTER_TIMEOUTS;
-            }
-            tokio::time::sleep(pause).await;
-        }
     }
 }

@@ -60,7 +60,9 @@ impl Leadership {
                 biased;
                 () = until_true(&mut has_leader) => {}
                 () = async {
-                    until_true(&mut leaderless).await;
+                    // A member that is out of service cannot tell whether the others have a quorum.
+                    let is_lost = |is_leaderless: &bool| *is_leaderless && !self.replica.is_out_of_service();
+                    _ = leaderless.wait_for(is_lost).await.map(drop);
                     self.report_lost_quorum().await;
                 } => lost_at = Some(since),
             }
@@ -74,10 +76,6 @@ impl Leadership {
     /// Whether this member leads a quorum, but has committed none of its waiting entries for so long that calls time out.
     pub fn commits_nothing(&self) -> bool {
         *self.commits_nothing.borrow()
-    }
-
-    pub(in crate::node) async fn until_nothing_commits(&self) {
-        until_true(&mut self.commits_nothing.subscribe()).await;
     }
 
     /// Updates [`Leadership::commits_nothing`], and logs its changes.

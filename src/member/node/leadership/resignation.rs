@@ -68,12 +68,8 @@ impl Leadership {
         self.resign(term).await
     }
 
-    pub(in crate::node) fn is_sending_state(&self) -> bool {
-        self.confirmations.quorum.has_transfer()
-    }
-
     /// Call this on the leader of `term`.
-    pub(in crate::node) async fn resign(&self, term: u64) -> Result<(), Failure> {
+    pub(super) async fn resign(&self, term: u64) -> Result<(), Failure> {
         self.confirmations.quorum.resign(term);
         self.begin_transfer(self.replica.identity.member_id.0).await
     }

@@ -49,7 +49,10 @@ impl Leadership {
         let (mut absence, mut is_due) = (LeaderAbsence::default(), true);
         let mut was_connected = false;
         let (mut applies, mut commits) = (CommitStall::default(), CommitStall::default());
+        let mut out_of_service = self.replica.out_of_service.subscribe();
         loop {
+            let may_participate = *participation.borrow_and_update() == Participation::Allowed;
+            let is_out = *out_of_service.borrow_and_update();
             let now = server.borrow_and_update().clone();
             let is_only_voter = now.membership_config.voter_ids().count() == 1;
             let (term, leader, silence) = {
@@ -63,6 +66,9 @@ impl Leadership {
                 // The metrics show the last durable vote, but possibly the leader of a later one.
                 let voted = now.vote.leader_id.voted_for;
                 let leader = now.current_leader.filter(|leader| *leader == voted).map(MemberId);
+                // Every proposal needs a leader, so none leaves this member before its checks at the start have passed.
+                let leader =
+                    leader.filter(|_| may_participate || mutant::is("unchecked-member-proposes"));
                 let term = now.vote.leader_id.term;
                 let silence = match leader {
                     None => None,
@@ -83,7 +89,7 @@ impl Leadership {
                 };
                 (term, leader, silence)
             };
-            let connected = silence.is_some_and(|silence| silence <= timeout);
+            let connected = !is_out && silence.is_some_and(|silence| silence <= timeout);
             let is_stable = silence.is_some_and(|silence| silence < timer_off_period)
                 && !contact.is_transferring();
             let awaits_leader = silence.is_some()
@@ -99,8 +105,7 @@ impl Leadership {
             if mutant::is("transfer-endless") && is_stable {
                 needs_timer = false;
             }
-            let may_stand = *participation.borrow_and_update() == Participation::Allowed
-                && !self.replica.disk_stalled();
+            let may_stand = may_participate && self.replica.is_fit_to_lead();
             self.set_election_timer(needs_timer && may_stand);
             if leader.is_none_or(|leader| followed != Some((term, leader))) {
                 followed = leader.map(|leader| (term, leader));
@@ -128,7 +133,11 @@ impl Leadership {
                 connected && leader == Some(self.replica.identity.member_id),
             );
             has_leader.send_if_modified(|has| std::mem::replace(has, connected) != connected);
-            if connected || is_due {
+            if is_out {
+                // After its return, the member gets the usual time to find the leader.
+                absence = LeaderAbsence::default();
+                self.replica.shared.role.set_leaderless(true);
+            } else if connected || is_due {
                 self.replica.shared.role.set_leaderless(absence.on_check(connected));
             }
             if connected || was_connected || is_due {
@@ -146,6 +155,7 @@ impl Leadership {
             tokio::select! {
                 changed = leadership_change(&mut server, &now, is_stable) => if changed.is_none() { return },
                 Ok(()) = participation.changed() => {}
+                Ok(()) = out_of_service.changed() => is_due = true,
                 () = contact.transfer_begun.notified() => {}
                 // If a leader or a quorum returns, only these metrics change.
                 changed = metrics.changed(), if !connected => if changed.is_err() { return },

@@ -1,5 +1,5 @@
 //! Moves leadership to another member: to a given one when an operator asks for it, or to the most suitable
-//! one when this member stops or its disk fails.
+//! one when this member stops.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -62,11 +62,6 @@ impl Leadership {
     /// Transfers leadership to the voter with the longest log. Returns when that member leads, or when no
     /// member has taken over in time.
     pub async fn hand_over(&self) {
-        self.hand_over_among(|_| true).await;
-    }
-
-    /// Like [`Leadership::hand_over`], but only to members for which `is_eligible` returns true.
-    pub(in crate::node) async fn hand_over_among(&self, is_eligible: impl Fn(u64) -> bool) {
         let me = self.replica.identity.member_id;
         let mut role = self.replica.watch_role();
         let attempts = async {
@@ -84,7 +79,7 @@ impl Leadership {
                     // Prefer members that answer and keep up, then those that want to lead, then the longest log.
                     let is_reachable = |id| self.contacts.since(MemberId(id)).is_some();
                     progress
-                        .filter(|(id, _)| **id != me.0 && voters.contains(id) && is_eligible(**id))
+                        .filter(|(id, _)| **id != me.0 && voters.contains(id))
                         .max_by_key(|(id, matched)| {
                             let index = matched.as_ref().map(|log_id| log_id.index);
                             let is_near =

@@ -270,6 +270,7 @@ async fn assemble(
         disk,
         stall,
         has_leader,
+        out_of_service: watch::Sender::new(false),
         stopping: watch::Sender::new(false),
         background: TaskTracker::new(),
         is_simulated,
@@ -344,7 +345,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.router.clone().run_router());
     tasks.spawn(node.router.clone().run_forwarding());
     tasks.spawn(node.leadership.clone().run_fast_failover());
-    tasks.spawn(node.disk_guard.clone().run_disk_stall_check());
+    tasks.spawn(node.disk_guard.clone().run_disk_check());
     tasks.spawn(node.leadership.clone().send_heartbeats(settings.heartbeat_interval));
     tasks.spawn(node.reader.clone().run_read_index());
     tasks.spawn(node.leases.clone().run_lease_renewal());
@@ -361,13 +362,10 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.members.clone().promote_added_voters());
     tasks.spawn(node.divergence.clone().run_divergence_check());
     tasks.spawn(node.upgrade.clone().raise_cluster_version());
-    tasks.spawn(node.disk_guard.clone().run_disk_space_check());
+    tasks.spawn(node.leadership.clone().yield_to_better_members());
     tasks.spawn(node.hub().clone().run_deferred_wake_ups());
     if let Some(mode) = settings.auto_compaction {
         tasks.spawn(node.auto_compactor.clone().run_auto_compaction(mode));
-    }
-    if settings.avoids_leading {
-        tasks.spawn(node.leadership.clone().avoid_leading());
     }
     tasks.spawn(node.clone().run_wall_clock_notes());
     tasks.spawn(

@@ -73,6 +73,8 @@ impl Node {
         let mut stopping = self.stopping();
         let me = self.replica.identity.member_id;
         let attempts = async {
+            // A recent clone passes the checks at the start, but the leader only contacts the original.
+            until_true(&mut self.has_leader()).await;
             if let Some(hash) = &root {
                 self.logins.create_root(hash).await;
             }

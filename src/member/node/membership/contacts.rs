@@ -13,6 +13,7 @@ use std::time::Duration;
 use openraft::Instant;
 use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Status;
+use tonic::metadata::MetadataMap;
 
 use super::false_founder::Founding;
 use crate::node::leadership::reluctance::Reluctance;
@@ -234,11 +235,21 @@ impl Pinger {
     }
 
     pub(super) async fn ping(&self, id: u64, node: &PeerNode) -> Result<(), Status> {
+        self.ping_for_metadata(id, node).await.map(drop)
+    }
+
+    pub(in crate::node) async fn ping_for_metadata(
+        &self,
+        id: u64,
+        node: &PeerNode,
+    ) -> Result<MetadataMap, Status> {
         let mut client = self.replica.links.peer(id, node)?.membership();
         let call = client.ping(self.ping_request(frame::encode(&())?));
         match tokio::time::timeout(PING_TIMEOUT, call).await {
             Ok(result) => {
-                result.map(|answer| self.reluctance.record(MemberId(id), answer.metadata()))
+                let (metadata, ..) = result?.into_parts();
+                self.reluctance.record(MemberId(id), &metadata);
+                Ok(metadata)
             }
             Err(_) => Err(Status::deadline_exceeded("no answer within the deadline")),
         }

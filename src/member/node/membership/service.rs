@@ -18,8 +18,13 @@ pub struct MembersService {
 impl membership_server::Membership for MembersService {
     async fn ping(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
+        if self.node.replica.is_too_full() {
+            // So no member hands the leadership to this one, or counts on it in a change of the members.
+            return Err(Status::unavailable("the disk of that member is full"));
+        }
         let mut answer = Response::new(frame::encode(&())?);
         self.node.pinger.reluctance.announce(answer.metadata_mut());
+        self.node.leadership.offered_rank().announce(answer.metadata_mut());
         Ok(answer)
     }
 

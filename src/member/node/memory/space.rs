@@ -52,6 +52,13 @@ impl Space {
         }
     }
 
+    /// What a client receives for `failure`. Without the alarm, a limit that `is_local` must not pass for a full store,
+    /// because another member may accept the write.
+    fn reported(&self, failure: Failure, is_local: bool) -> Failure {
+        let is_misleading = failure == Rejection::NoSpace.into() && is_local && !self.is_alarmed();
+        if is_misleading { Failure::TooManyRequests } else { failure }
+    }
+
     /// Why `command` must not be proposed, or `None`. The store may grow to `limit_bytes`.
     fn obstacle(&self, command: &Command, limit_bytes: Option<u64>) -> Option<Obstacle> {
         if let Some(rejection) = self.alarm_kinds().refusal(command) {
@@ -164,7 +171,12 @@ impl MemoryGuard {
             Some(Obstacle::Alarm(rejection)) => Err(rejection.into()),
             Some(Obstacle::Quota { limit_bytes }) => {
                 let (guard, growth_bytes) = (self.clone(), command.growth_bytes());
-                as_member(async move { guard.make_room(growth_bytes, limit_bytes).await }).await
+                let made =
+                    as_member(async move { guard.make_room(growth_bytes, limit_bytes).await })
+                        .await;
+                let is_follower = self.replica.role().leading.is_none();
+                let is_memory = self.replica.limits.quota_bytes != Some(limit_bytes);
+                made.map_err(|failure| space.reported(failure, is_follower && is_memory))
             }
         }
     }
@@ -191,6 +203,16 @@ mod tests {
             lease: Some(LeaseId::NONE),
             prev_kv: false,
         })
+    }
+
+    #[test]
+    fn a_local_shortage_is_a_full_store_only_with_the_alarm() {
+        let (space, full) = (Space::default(), || Failure::from(Rejection::NoSpace));
+        assert_eq!(space.reported(full(), true), Failure::TooManyRequests);
+        assert_eq!(space.reported(full(), false), full());
+        assert_eq!(space.reported(Failure::Stopping, true), Failure::Stopping);
+        space.no_space.store(true, Ordering::Relaxed);
+        assert_eq!(space.reported(full(), true), full());
     }
 
     #[test]

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use super::Router;
 use super::calls::Answer;
 use super::write_limit::WriteLimit;
+use crate::node::disk::growth;
 use crate::node::memory::MemoryGuard;
 use crate::node::replica::Replica;
-use crate::node::{Applied, DiskSpace, Failure};
+use crate::node::{Applied, Failure};
 use holdfast_state::machine::{Command, CommandEntry, Origin, Principal, SERIES_SINCE};
 
 /// The next proposal waits until this is dropped.
@@ -48,7 +49,6 @@ impl Proposer {
         if *self.replica.stopping.borrow() {
             return Err(Failure::Stopping);
         }
-        self.check_disk_space(&command)?;
         let answer = self.replica.with_timeout(self.call(principal, command)).await;
         let answer = answer.inspect_err(|_| self.replica.meters().proposals_failed.increment())?;
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
@@ -61,7 +61,6 @@ impl Proposer {
         principal: Option<Principal>,
         command: Command,
     ) -> Result<Applied, Failure> {
-        self.check_disk_space(&command)?;
         let answer = self.call(principal, command).await?;
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
@@ -75,7 +74,11 @@ impl Proposer {
         command: Command,
         turn: Turn,
     ) -> Result<Applied, Failure> {
-        self.check_disk_space(&command).and(self.replica.check_version(&command))?;
+        self.replica.check_version(&command)?;
+        // Without a wait for another leader, because the next commands of the session wait for this one.
+        if !self.fits_own_disk(&command) {
+            return Err(self.disk_refusal());
+        }
         self.memory_guard.check_space(principal.as_ref(), &command).await?;
         let permit = self.write_limit.admit(principal.as_ref(), from_ref(&command), true).await?;
         let (id, payload) = self.router.encode(principal, command, self.router.time_in(term)?)?;
@@ -87,7 +90,7 @@ impl Proposer {
 
     /// Whether `commands` may be proposed as a series. If not, each has to be proposed alone.
     pub fn accepts_series(&self, commands: &[Command]) -> bool {
-        let passes = |it| self.memory_guard.has_space(it) && self.check_disk_space(it).is_ok();
+        let passes = |it| self.memory_guard.has_space(it) && self.fits_own_disk(it);
         self.replica.supports(SERIES_SINCE) && commands.iter().all(passes)
     }
 
@@ -117,11 +120,21 @@ impl Proposer {
         Ok(all.map(|(revision, reply)| Ok(Applied { revision, reply: reply? })).collect())
     }
 
-    fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {
-        let refused = self.replica.disk().room < DiskSpace::Enough
-            && command.growth_bytes() > 0
-            && !self.memory_guard.needs_no_space(command);
-        if refused { Err(Failure::DiskFull) } else { Ok(()) }
+    fn fits_own_disk(&self, command: &Command) -> bool {
+        growth::fits(self.replica.disk().room, command) || self.memory_guard.needs_no_space(command)
+    }
+
+    async fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {
+        // Boxed, so that the future of every write stays small.
+        if self.fits_own_disk(command) || Box::pin(growth::has_leader_room(&self.replica)).await {
+            return Ok(());
+        }
+        Err(self.disk_refusal())
+    }
+
+    fn disk_refusal(&self) -> Failure {
+        // A full member is leaving the cluster, which may well have room.
+        if self.replica.is_too_full() { Failure::NoLeader } else { Failure::DiskFull }
     }
 
     /// Proposes `command` as an entry, and waits until it is applied here.
@@ -131,6 +144,7 @@ impl Proposer {
         command: Command,
     ) -> Result<Answer, Failure> {
         self.replica.check_version(&command)?;
+        self.check_disk_space(&command).await?;
         self.memory_guard.check_space(principal.as_ref(), &command).await?;
         let permit = self.write_limit.admit(principal.as_ref(), from_ref(&command), false).await?;
         // After the wait, during which other deletes may have taken memory.

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::node::proposals::forward::ReadPoint;
 use crate::node::replica::Replica;
-use crate::node::{Failure, locked};
+use crate::node::{Failure, locked, until_true};
 use holdfast_replication::raft::confirmations::{Confirmations, RequestNumber};
 use holdfast_replication::raft::consistency::ConsistencyCheck;
 use holdfast_replication::raft::frame;
@@ -61,7 +61,8 @@ impl Reader {
     ///
     /// # Errors
     ///
-    /// [`Failure::ReadTimedOut`] if no leader was confirmed in time.
+    /// [`Failure::ReadTimedOut`] if no leader was confirmed in time, and [`Failure::NoLeader`] while this member is out
+    /// of service.
     pub async fn read_barrier(&self) -> Result<(), Failure> {
         self.read_point().await.map(drop)
     }
@@ -75,6 +76,9 @@ impl Reader {
     pub(in crate::node) async fn read_point(&self) -> Result<ReadPoint, Failure> {
         if *self.replica.stopping.borrow() {
             return Err(Failure::Stopping);
+        }
+        if self.replica.is_out_of_service() {
+            return Err(Failure::NoLeader);
         }
         let (sender, receiver) = oneshot::channel();
         locked(&self.waiting).push(sender);
@@ -94,6 +98,7 @@ impl Reader {
 
     /// Answers the waiting reads, round by round. Runs as long as the member.
     pub(in crate::node) async fn run_read_index(self: Arc<Self>) {
+        let mut out_of_service = self.replica.out_of_service.subscribe();
         loop {
             self.arrived.notified().await;
             let mut waiting = std::mem::take(&mut *locked(&self.waiting));
@@ -102,7 +107,11 @@ impl Reader {
                 continue;
             }
             let started_at = self.replica.clock.monotonic();
-            let result = self.replica.with_timeout(self.round()).await;
+            let result = tokio::select! {
+                biased;
+                result = self.replica.with_timeout(self.round()) => result,
+                () = until_true(&mut out_of_service) => Err(Failure::NoLeader),
+            };
             if self.replica.clock.monotonic().saturating_sub(started_at) >= SLOW_ROUND {
                 self.replica.meters().slow_reads.increment();
             }
@@ -111,6 +120,11 @@ impl Reader {
                     for read in waiting {
                         // Fails if the caller has stopped waiting.
                         let _ = read.send(Ok(point));
+                    }
+                }
+                Err(_) if self.replica.is_out_of_service() => {
+                    for read in waiting {
+                        let _ = read.send(Err(Failure::NoLeader));
                     }
                 }
                 Err(_) => {

@@ -16,7 +16,9 @@ use tokio_util::task::TaskTracker;
 use crate::node::disk::space::DiskMonitor;
 use crate::node::disk::stall::StallMonitor;
 use crate::node::thread_safe::thread_safe;
-use crate::node::{DiskState, Failure, Identity, Limits, Member, Meters, Role, locked, membership};
+use crate::node::{
+    DiskSpace, DiskState, Failure, Identity, Limits, Member, Meters, Role, locked, membership,
+};
 use holdfast_replication::fair::{self, Scheduler};
 use holdfast_replication::raft::applier::SharedMachine;
 use holdfast_replication::raft::links::{Links, Peer};
@@ -52,6 +54,8 @@ thread_safe!(
         pub stall: StallMonitor,
         /// Whether this member has a leader that a quorum follows.
         pub has_leader: watch::Receiver<bool>,
+        /// Whether the disk keeps this member from serving clients (`disk/guard.rs`).
+        pub out_of_service: watch::Sender<bool>,
         pub stopping: watch::Sender<bool>,
         /// Tasks that continue after their client has disconnected. The shutdown waits for them.
         pub background: TaskTracker,
@@ -83,7 +87,7 @@ impl Replica {
         self.has_leader.clone()
     }
 
-    /// True while this member has had no leader for three election timeouts.
+    /// True while this member has had no leader for three election timeouts, or is out of service.
     pub fn watch_leaderless(&self) -> watch::Receiver<bool> {
         self.shared.role.watch_leaderless()
     }
@@ -252,5 +256,23 @@ impl Replica {
     /// Whether this member's disk has made no progress for longer than an election takes.
     pub fn disk_stalled(&self) -> bool {
         self.stall.is_stalled()
+    }
+
+    pub fn is_only_voter(&self) -> bool {
+        self.voters_in_log() == [self.identity.member_id]
+    }
+
+    /// Whether the disk is full, so that this member must appear stopped to the others.
+    pub fn is_too_full(&self) -> bool {
+        self.disk().room == DiskSpace::Full && !self.is_only_voter()
+    }
+
+    /// Whether the disk can store a vote and entries.
+    pub fn is_fit_to_lead(&self) -> bool {
+        !self.disk_stalled() && !self.is_too_full()
+    }
+
+    pub fn is_out_of_service(&self) -> bool {
+        *self.out_of_service.borrow()
     }
 }

@@ -389,7 +389,12 @@ async fn run_simulated_writer(
         if let Some(bytes_per_second) = vfs.simulated_rate() {
             time += Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
         }
-        tokio::time::sleep(time + seal_time).await;
+        with_writer(&writer, |writer| writer.begin_simulated_sync(bytes));
+        tokio::time::sleep(time).await;
+        if !seal_time.is_zero() {
+            with_writer(&writer, |writer| writer.begin_simulated_sync(0));
+            tokio::time::sleep(seal_time).await;
+        }
         with_writer(&writer, |writer| {
             writer.record_sync_time(bytes, time);
             writer.run(shared.take(limit_bytes), &shared);

@@ -59,6 +59,8 @@ pub struct Writer {
     sealed: bool,
     batches: BatchLimit,
     work: Arc<DiskActivity>,
+    /// The time of each sync passes before its batch runs, so this writer must not measure it.
+    is_simulated: bool,
 }
 
 /// The limits for one batch.
@@ -112,6 +114,7 @@ impl Writer {
             sealed: false,
             batches,
             work: Arc::default(),
+            is_simulated: false,
         };
         if new {
             writer.add_segment(0)?;
@@ -121,6 +124,13 @@ impl Writer {
 
     pub fn work(&self) -> &Arc<DiskActivity> {
         &self.work
+    }
+
+    /// Reports that a simulated disk begins to sync `bytes`, so that a stall can be detected.
+    pub fn begin_simulated_sync(&mut self, bytes: u64) {
+        self.is_simulated = true;
+        self.work.start_clock();
+        self.work.begin(bytes);
     }
 
     /// Records how long the disk took for `bytes`.
@@ -386,7 +396,7 @@ impl Writer {
         self.work.begin(bytes);
         let segment = self.last_segment();
         segment.file.sync().map_err(|e| with_context(&segment.path, "sync", e))?;
-        if let Some(took) = self.work.elapsed() {
+        if let Some(took) = self.work.elapsed().filter(|_| !self.is_simulated) {
             self.record_sync_time(bytes, took);
         }
         self.work.begin(0);

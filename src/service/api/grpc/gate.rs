@@ -1,7 +1,7 @@
 //! The common layer around all generated gRPC servers.
 //!
-//! For requests, the gate rejects everything that is not gRPC, most calls on a learner, and those for which
-//! the client budget has no room. For responses, it
+//! For requests, the gate rejects everything that is not gRPC, most calls on a learner or a member that is out of
+//! service, and those for which the client budget has no room. For responses, it
 //! replaces tonic's own errors by those that etcd's clients know. It also counts calls and messages.
 //!
 //! A client may require a leader with metadata. If such a call arrives during an election, it waits for the new
@@ -32,6 +32,7 @@ use tower::Service;
 
 use super::callers;
 use super::connection::call_memory;
+use super::dismissal;
 use super::large;
 use super::request_head::is_grpc;
 use super::request_memory::{RequestLimits, ReservedRequest, call_kind};
@@ -134,6 +135,11 @@ where
         if *self.state.learner.borrow() && !OPEN_TO_LEARNERS.contains(&path) {
             return refused(call, Refusal::on_learner_for(S::NAME, request.headers()));
         }
+        if let Some(node) = &self.node
+            && let Some(refusal) = dismissal::refusal(node, path, request.headers())
+        {
+            return refused(call, refusal);
+        }
         let is_stream = call.as_ref().is_some_and(|call| call.rpc_kind().is_stream());
         let memory = call_memory(request.extensions());
         if let Err(exhausted) = self.admit(&memory, call_kind(path, is_stream), request.headers()) {
@@ -143,7 +149,8 @@ where
         if !requires_leader(request.headers()) {
             return self.forward(request, call, None);
         }
-        let leader_loss = is_stream.then(|| leader_lost(self.state.leaderless.clone()));
+        let leader_loss =
+            is_stream.then(|| leader_lost(self.state.leaderless.clone(), self.node.clone()));
         if *self.state.has_leader.borrow() {
             return self.forward(request, call, leader_loss);
         }
@@ -220,9 +227,11 @@ fn refused<F>(mut call: Option<Call>, reason: impl Into<Status>) -> GateFuture<F
 /// Completes when the member is leaderless.
 type LeaderLoss = BoxFuture<'static, ()>;
 
-fn leader_lost(mut leaderless: watch::Receiver<bool>) -> LeaderLoss {
+fn leader_lost(mut leaderless: watch::Receiver<bool>, node: Option<Arc<Node>>) -> LeaderLoss {
+    // A member that is out of service ends its streams with an error that clients do not treat as final.
+    let is_in_service = move || node.as_ref().is_none_or(|node| !node.is_out_of_service());
     async move {
-        if leaderless.wait_for(|leaderless| *leaderless).await.is_err() {
+        if leaderless.wait_for(|leaderless| *leaderless && is_in_service()).await.is_err() {
             // The member has stopped, and its connections will be closed soon.
             std::future::pending().await
         }

@@ -6,6 +6,7 @@
 //! | [`request_memory`] | memory for a request, before it is decoded |
 //! | [`connection`], [`callers`] | where a call comes from, and its user |
 //! | [`revocation`] | a stream ends with its user's right |
+//! | [`dismissal`] | a member whose disk fails sends its clients away |
 //! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
 //! | [`large`], [`poll_on_wake`], [`stopping`] | large answers, and streams |
 //! | [`identity`], [`heartbeat`] | a client notices another cluster, and a silent member |
@@ -15,6 +16,7 @@
 pub(crate) mod callers;
 pub mod connection;
 pub(crate) mod deadline;
+pub(crate) mod dismissal;
 pub mod dispatch;
 pub mod gate;
 pub mod grant_tracker;

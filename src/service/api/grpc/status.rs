@@ -133,10 +133,26 @@ pub fn is_disk_error(text: &str) -> bool {
 pub fn disk_error_text(disk: DiskState) -> Option<String> {
     let what = match disk.room {
         DiskSpace::Enough => return None,
-        DiskSpace::Low => "nearly full, writes are refused",
-        DiskSpace::Full => "full, no log entries are accepted",
+        DiskSpace::Low => "nearly full",
+        DiskSpace::Full => "full",
     };
     Some(format!("{DISK_ERROR} {what}: {} bytes are free", disk.free_bytes))
+}
+
+/// Ends a call at a member that is out of service. After the exact text of [`Refusal::NoLeader`], etcd's clients would not
+/// resume a watch.
+pub(crate) fn out_of_service(reason: Reason) -> Status {
+    let text = format!("{DISK_ERROR} full or stalled: use another member, or repair the disk");
+    with_reason(Status::unavailable(text), reason)
+}
+
+/// Refuses a call that has not begun, at a member that is out of service.
+pub(crate) fn refused_out_of_service(headers: &http::HeaderMap) -> Status {
+    if headers.contains_key("client-api-version") {
+        // etcd's Go client keeps sending a share of its calls here. With this text it repeats even a write elsewhere.
+        return Status::unavailable("there is no connection available");
+    }
+    out_of_service(Reason::NoLeader)
 }
 
 /// Converts `status` for etcd's lock and election services: the same text with the code UNKNOWN.

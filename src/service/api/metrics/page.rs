@@ -189,7 +189,7 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     page.gauge(name, "Free space on the data directory's disk.", stats.disk.free_bytes);
     let name = "holdfast_disk_low";
     let low = u8::from(stats.disk.room < DiskSpace::Enough);
-    page.gauge(name, "Whether this member refuses writes because its disk is nearly full.", low);
+    page.gauge(name, "Whether this member's disk is nearly full.", low);
     let name = "etcd_mvcc_db_open_read_transactions";
     let help = "Reads, snapshots and backups that keep compacted history in memory.";
     page.gauge(name, help, stats.history_holds);

@@ -133,9 +133,11 @@ impl From<LockRefusal> for Status {
             LockRefusal::TooManyHolds(max) => Rejection::TooManyHolds(max).into(),
             LockRefusal::TooManyRequests => many("too many requests"),
             LockRefusal::NoSpace => full(
-                "the store is larger than its quota: alarm NOSPACE; `holdfast usage` shows what fills it",
+                "the store is full, by its quota or by the memory of a member: alarm NOSPACE; `holdfast status` shows the limit, and `holdfast usage` shows what fills it",
             ),
-            LockRefusal::DiskFull => full("the disk is nearly full"),
+            LockRefusal::DiskFull => full(
+                "the disk is nearly full on the leader: make room on the members that `holdfast status` names",
+            ),
             LockRefusal::Corrupt => own_status(
                 Code::DataLoss,
                 Reason::Corrupt,

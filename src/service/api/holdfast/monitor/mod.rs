@@ -44,10 +44,17 @@ impl MonitorService {
     /// Why no lock can be taken through this member.
     async fn problem(&self) -> Option<String> {
         let node = &self.node;
+        if node.is_out_of_service() {
+            let disk = if node.disk().room == DiskSpace::Full { "full" } else { "stalled" };
+            return Some(format!(
+                "its disk is {disk}, so it sends its clients to the other members"
+            ));
+        }
         if node.leader().is_none() {
             return Some(verdict::NO_LEADER.to_owned());
         }
-        if node.disk().room < DiskSpace::Enough {
+        if node.disk().room < DiskSpace::Enough && node.leader() == Some(node.identity().member_id)
+        {
             let free_bytes = node.disk().free_bytes;
             return Some(format!("{}: {free_bytes} bytes are free", verdict::DISK_LOW));
         }

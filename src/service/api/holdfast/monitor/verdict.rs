@@ -10,6 +10,8 @@ const MAX_LAG_ENTRIES: u64 = 5_000;
 pub(super) const NO_LEADER: &str =
     "it has no leader: a majority of the members must run and reach each other";
 pub(super) const DISK_LOW: &str = "its disk is nearly full, so it refuses writes";
+const FOLLOWER_DISK_LOW: &str =
+    "its disk is nearly full: make room, because a full member serves no client";
 const COMMITS_NOTHING: &str = "it leads, but commits nothing: unless another member is catching up or has a failing \
      disk, stop it and check its network";
 
@@ -40,11 +42,12 @@ fn problems_of(member: &MemberOverview, has_quorum: bool, now_unix_seconds: u64)
         return Vec::from_iter((!member.answers).then(|| problem.to_owned()));
     };
     let lag = member.lag_entries.filter(|lag| *lag > MAX_LAG_ENTRIES);
+    let disk_low = if report.leader_id == member.id { DISK_LOW } else { FOLLOWER_DISK_LOW };
     let conditions = [
         (has_quorum && report.leader_id == 0).then(|| "it has no leader".to_owned()),
         report.commits_nothing.then(|| COMMITS_NOTHING.to_owned()),
         lag.map(|lag| format!("it is {lag} entries behind")),
-        report.is_disk_low.then(|| DISK_LOW.to_owned()),
+        report.is_disk_low.then(|| disk_low.to_owned()),
         report.has_refused_files.then(|| "its new TLS files have faults, which its log names: correct them before it restarts".to_owned()),
     ];
     let ending = report.certificates.iter().filter(|it| it.warn_unix_seconds <= now_unix_seconds);
@@ -203,7 +206,7 @@ mod tests {
         };
         check(|it| it.leader_id = 0, 0, "m3: it has no leader");
         check(|it| it.applied_index = 3_999, 1, "m3: it is 5001 entries behind");
-        check(|it| it.is_disk_low = true, 0, &format!("m3: {DISK_LOW}"));
+        check(|it| it.is_disk_low = true, 0, &format!("m3: {FOLLOWER_DISK_LOW}"));
         check(|it| it.commits_nothing = true, 1, &format!("m3: {COMMITS_NOTHING}"));
         let full = "the store is nearly full: live data take 799 B of 900 B (88 %)";
         check(|it| it.limit_bytes = 900, 1, full);

@@ -34,6 +34,7 @@ use super::locks::StreamPermit;
 use crate::api::grpc::callers;
 use crate::api::grpc::connection::Connection;
 use crate::api::grpc::status::{self, LockRefusal};
+use crate::api::grpc::stopping::Stopping;
 use holdfast_member::concurrency::session::messages::{Begin, FromClient, ToClient};
 use holdfast_member::concurrency::session::{self, Client, Messages};
 use holdfast_member::node::{Credentials, Node, Role, until_true};
@@ -132,8 +133,11 @@ pub(super) async fn start(
     // The task outlives the client's connection.
     node.clone().spawn(async move {
         let _open = (permit, node.meters().sessions.enter());
+        let mut out_of_service = Stopping::new(node.watch_out_of_service());
         let result = tokio::select! {
             biased;
+            // First, or the leader would take the end of the stream for that of the client.
+            () = &mut out_of_service => Err(status::out_of_service(Reason::NoLeader)),
             result = follow_leaders(&node, &uplink, role, client, memory, &downstream) => result,
             () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
         };
