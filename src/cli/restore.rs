@@ -27,6 +27,12 @@ admin.env has another one, start the cluster, run `holdfast init --update --save
 and enter root's password from the time of the backup
 holdfast: if these settings are from a new `holdfast init`, all clients need its ca.crt";
 
+/// Also for a file without records, because a job can have had its first run since.
+const JOBS_ADVICE: &str = "\
+jobs that have succeeded since the file was saved would run again: stop their schedulers and waiting callers before \
+you start this member. Then read `holdfast runs`, and mark each finished id with \
+`holdfast lock NAME --once ID --attempts unlimited -- true`";
+
 /// The command line of `restore`.
 #[derive(Debug, Clone, Args)]
 #[command(
@@ -149,6 +155,10 @@ pub fn restore(options: Options) -> ExitCode {
                 );
             }
             report(&restored, &member);
+            // A move loses no record.
+            if !options.keep_revisions {
+                println!("{JOBS_ADVICE}");
+            }
             print_warnings(&restored, rebase);
             for warning in &config.warnings {
                 eprintln!("holdfast: {}", printable(warning));

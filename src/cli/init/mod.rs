@@ -121,8 +121,12 @@ fn create(options: &Options) -> Result<String> {
     }
     let [admin, secrets, ca] =
         [ADMIN_FILE, PLAN_FILE, CA_FILE].map(|name| quoted(&out.join(name).display().to_string()));
+    let out = quoted(&out.display().to_string());
     Ok(format!(
-        "{text}\nThen run:\n\n  . {admin} && holdfast status\n\nKeep {admin} and {secrets} secret, and do not lose them. Clients need {ca}."
+        "{text}\nThen run:\n\n  . {admin} && holdfast status\n\n\
+         As soon as the cluster serves, run this and copy the files that it names. Otherwise members that lose \
+         their data could found a second cluster:\n\n  holdfast init --update --out {out}\n\n\
+         Keep {admin} and {secrets} secret, and do not lose them. Clients need {ca}."
     ))
 }
 

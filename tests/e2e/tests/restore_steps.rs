@@ -29,7 +29,7 @@ fn every_runbook_for_a_restore_waits_for_the_longest_ttl() {
 }
 
 #[tokio::test]
-async fn the_command_names_the_wait() {
+async fn the_command_names_the_wait_and_warns_of_jobs() {
     let cluster = Cluster::start(1).await;
     let save =
         ["snapshot", "save", "saved.db", "--endpoints", &cluster.endpoint(0)].map(str::to_owned);
@@ -37,4 +37,5 @@ async fn the_command_names_the_wait() {
     let restore = ["restore", "saved.db"].map(str::to_owned);
     let restored = run_to_end(cluster.dir(), &restore, SOON).await.expect("it ends");
     assert!(restored.stdout.contains(WAIT), "{restored:?}");
+    assert!(restored.stdout.contains("stop their schedulers"), "{restored:?}");
 }

@@ -148,6 +148,8 @@ fn the_data_outlive_a_lost_member_and_a_lost_majority() {
     let members = site.start(&MACHINES, &backup.take("Restore"));
     assert_equal(&operator.run(&backup.take("Compare")));
     assert_eq!(color(&mut operator, ""), "green");
+    operator.run(&format!("JOB=bill ID=tuesday\n{}", page.take("Restore a backup")));
+    operator.run("holdfast lock bill --once tuesday -- false");
 
     drop(members);
     let least_revision = revision_by_the_clock();
