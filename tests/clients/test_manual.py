@@ -133,6 +133,49 @@ def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> Non
     assert shown in run(single, tmp_path, "bash", "-euc", script, HOST=single.endpoints[0])
 
 
+def test_the_lines_for_curl_fail_unless_the_work_is_done(single: Cluster) -> None:
+    (lines,) = [it for it in blocks("sh", ROOT / "docs/guide/http.md") if "echo reporting" in it]
+
+    def call(work: str) -> tuple[int, str]:
+        script = lines.replace("echo reporting", work)
+        code = single.spawn("bash", "-c", script, HOST=single.endpoints[0]).wait()
+        return code, json.loads(single.holdfast("runs", "report", "--json").stdout)["state"]
+
+    # The last call finds the attempts used up.
+    assert [call(it) for it in ("false", "false", "false", "true")] == [(1, "failed")] * 4
+    single.holdfast("runs", "report", "2030-01-31", "--clear").check_returncode()
+    assert [call(it) for it in ("true", "false")] == [(0, "succeeded")] * 2
+
+
+def test_worker_ids_differ_and_a_freeze_needs_no_process(single: Cluster, tmp_path: Path) -> None:
+    worker, freeze, end = blocks("sh", ROOT / "docs/guide/recipes.md")
+    beside_another = f"{worker.split(' -- ')[0]} -- {worker}"
+    assert run(single, tmp_path, "sh", "-c", beside_another) == "worker 1\n"
+
+    deploy = ["lock", "deploy", "--try", "--", "true"]
+    run(single, tmp_path, "sh", "-c", freeze, HOST=single.endpoints[0])
+    refused = single.holdfast(*deploy)
+    assert refused.returncode == 75
+    assert "frozen for the sale" in refused.stderr
+    run(single, tmp_path, "sh", "-c", end, HOST=single.endpoints[0])
+    single.holdfast(*deploy).check_returncode()
+
+
+def test_the_step_of_a_restore_also_marks_an_exhausted_id(single: Cluster, tmp_path: Path) -> None:
+    (mark,) = [it for it in blocks("sh", ROOT / "docs/recovery.md") if "--once" in it]
+    job = ["lock", "bill", "--once=monday", "--", "false"]
+    assert [single.holdfast(*job).returncode for _ in range(4)] == [1, 1, 1, 77]
+    run(single, tmp_path, "sh", "-c", mark, JOB="bill", ID="monday")
+    single.holdfast(*job).check_returncode()
+
+
+def test_init_prints_the_step_that_must_not_be_skipped(tmp_path: Path) -> None:
+    init = [PROGRAM, "init", "a=127.0.0.1", "--out=cluster"]
+    step = "holdfast init --update --out cluster"
+    assert step in (ROOT / "docs/operate/production.md").read_text()
+    assert step in subprocess.check_output(init, cwd=tmp_path, text=True).replace("'", "")
+
+
 def type_in(cluster: Cluster, folder: Path, script: str) -> str:
     """Runs a reader's commands in a copy of a built checkout, with a network of their own."""
     shutil.copytree(ROOT / "clients/python", folder / "clients/python")
