@@ -1,5 +1,7 @@
 """What needs a client with a session: semaphores, and a holder that receives a request."""
 
+import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 from holdfast_client import Ask, Client, connect
@@ -30,6 +32,30 @@ def test_a_semaphore_shows_its_holders_and_permits(page: Page, cluster: Cluster)
         expect(column(page, "Queue", "Owner")).to_have_text(["1maintenance"])
         expect(page.locator(".track .hold")).to_have_count(2)
         check_layout(page, "semaphore")
+
+
+def test_a_request_for_two_names_waits_until_it_has_both(page: Page, cluster: Cluster) -> None:
+    obstacle = cluster.hold("pair/<busy>", "obstacle")
+    with ThreadPoolExecutor() as pool, client(cluster, "both") as session:
+        request = pool.submit(session.all("pair/free", "pair/<busy>").acquire)
+        page.goto(cluster.page("locks?prefix=pair/&order=name"))
+        waits = "bothWaits for pair/<busy>"
+        expect(column(page, "Locks", "Holder")).to_have_text(["obstacle", waits])
+        check_layout(page, "pairs")
+        page.get_by_role("link", name="pair/free").click()
+        expect(column(page, "Holder", "Owner")).to_have_text([waits])
+        expect(column(page, "Holder", "Held for")).not_to_contain_text("s")
+        expect(page.locator(".track i")).to_have_class(["wait"])
+        check_layout(page, "pair")
+
+        cluster.release("pair/<busy>", obstacle)
+        with request.result(PATIENCE_SECONDS):
+            expect(column(page, "Holder", "Owner")).to_have_text(["both"])
+            expect(page.locator(".track .hold")).to_have_count(1)
+    moment = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC$")
+    expect(column(page, "History", "Ended")).to_have_text([moment])
+    page.goto(cluster.page("locks?prefix=pair/free"))
+    expect(column(page, "Recently used", "Ended")).to_have_text([moment])
 
 
 def test_a_holder_receives_the_request_and_releases(page: Page, cluster: Cluster) -> None:

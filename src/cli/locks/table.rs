@@ -6,6 +6,7 @@ use bytes::Bytes;
 use holdfast_client::internal::once::LOCK_VALUE;
 use serde_json::{Value, json};
 
+use super::waits::Waits;
 use crate::cli::table::aligned;
 use holdfast_rpc::pb::holdfastpb::{Forced, Lock, Place};
 use holdfast_state::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
@@ -51,21 +52,25 @@ pub fn other_holders_text(lock: &Lock) -> String {
 }
 
 /// One line per holder of each lock.
-pub fn format_locks(locks: &[Lock]) -> String {
-    let rows = locks.iter().flat_map(|lock| holder_rows(lock, &lock.waiting.to_string()));
+pub fn format_locks(locks: &[Lock], waits: &Waits) -> String {
+    let rows = locks.iter().flat_map(|lock| holder_rows(lock, waits, |_| lock.waiting.to_string()));
     with_shares("WAITERS", rows.collect())
 }
 
 /// A row, and the place that it shows.
 type Row<'a> = (Vec<String>, Option<&'a Place>);
 
-/// The rows of the holders, or one row for a lock without any.
-fn holder_rows<'a>(lock: &'a Lock, last: &str) -> Vec<Row<'a>> {
-    let listed = holders(lock).iter().map(|place| (row(lock, Some(place), last), Some(place)));
+/// The rows of the holders, or one row for a lock without any. `last` makes the last cell of each.
+fn holder_rows<'a>(
+    lock: &'a Lock,
+    waits: &Waits,
+    last: impl Fn(Option<&Place>) -> String,
+) -> Vec<Row<'a>> {
+    let listed = holders(lock).iter().map(Some).map(|it| (row(lock, it, waits, &last(it)), it));
     let mut rows: Vec<Row> = listed.collect();
     let unlisted = holding(lock) - rows.len();
     if rows.is_empty() || unlisted > 0 {
-        let mut cells = row(lock, None, last);
+        let mut cells = row(lock, None, waits, &last(None));
         if unlisted > 0 {
             cells[1] = format!("({unlisted} more)");
         }
@@ -101,11 +106,11 @@ fn weight_text(place: &Place) -> String {
 }
 
 /// One line per election, with its leader and the proclaimed value.
-pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
+pub fn format_elections(elections: &[(Lock, Bytes)], waits: &Waits) -> String {
     let header =
         ["NAME", "LEADER", "ADDRESS", "LEASE", "LEFT", "LEADS", "TERM", "WAITING", "VALUE"];
     let rows = elections.iter().map(|(lock, value)| {
-        let mut row = row(lock, lock.holder.as_ref(), &lock.waiting.to_string());
+        let mut row = row(lock, lock.holder.as_ref(), waits, &lock.waiting.to_string());
         row.push(value_text(value));
         row
     });
@@ -114,18 +119,17 @@ pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
 
 /// One line per place in the queue of a lock. Below them are requests to release the lock, forced releases, and
 /// the proclaimed value.
-pub fn format_places(lock: &Lock, value: &Bytes) -> String {
-    let mut rows = holder_rows(lock, lock.holder.as_ref().map_or(PLACEHOLDER, |_| "holder"));
+pub fn format_places(lock: &Lock, value: &Bytes, waits: &Waits) -> String {
+    let mut rows = holder_rows(lock, waits, |place| match place {
+        Some(place) if waits.name(lock, place).is_some() => position_text(place),
+        _ => lock.holder.as_ref().map_or(PLACEHOLDER, |_| "holder").to_owned(),
+    });
     for place in &lock.waiters {
-        let waits = match place.inferred {
-            true => place.position.to_string(),
-            false => format!("{} (waits {})", place.position, format_duration(place.waited_ms)),
-        };
-        rows.push((row(lock, Some(place), &waits), Some(place)));
+        rows.push((row(lock, Some(place), waits, &position_text(place)), Some(place)));
     }
     let mut table = with_shares("POSITION", rows);
     if lock.holders.is_empty() && value == LOCK_VALUE {
-        table += "this job runs once for each id, and its waiters are reserves\n";
+        table += "this job runs once for each id, and its waiters are standbys\n";
     } else if lock.holders.is_empty() && !value.is_empty() {
         table += &format!("value: {}\n", value_text(value));
     }
@@ -152,6 +156,15 @@ pub fn format_places(lock: &Lock, value: &Bytes) -> String {
     table
 }
 
+/// The position of a place that waits, and the time since it has joined the queue.
+fn position_text(place: &Place) -> String {
+    let waited = format_duration(place.waited_ms.saturating_add(place.held_ms));
+    match place.inferred {
+        true => place.position.to_string(),
+        false => format!("{} (waits {waited})", place.position),
+    }
+}
+
 fn releaser(forced: &Forced) -> String {
     releaser_text(&forced.by, &forced.user, &forced.by_client)
 }
@@ -168,7 +181,7 @@ pub fn releaser_text(by: &str, user: &str, client: &str) -> String {
 }
 
 /// A table row with the name of the lock, the details of one place, and `last`.
-fn row(lock: &Lock, place: Option<&Place>, last: &str) -> Vec<String> {
+fn row(lock: &Lock, place: Option<&Place>, waits: &Waits, last: &str) -> Vec<String> {
     let mut row = vec![escaped(&lock.name)];
     match place {
         None => row.extend([PLACEHOLDER; 6].map(str::to_owned)),
@@ -179,8 +192,8 @@ fn row(lock: &Lock, place: Option<&Place>, last: &str) -> Vec<String> {
                 (false, owner, "") => owner.to_owned(),
                 (false, owner, user) => format!("{owner} ({user})"),
             };
-            let known = |time: String| if place.inferred { PLACEHOLDER.to_owned() } else { time };
             let holds = place.position == 0 || place.slot.is_some();
+            let held = (holds && !place.inferred).then(|| format_duration(place.held_ms));
             row.extend([
                 or_placeholder(&owner),
                 or_placeholder(&place.client),
@@ -190,7 +203,7 @@ fn row(lock: &Lock, place: Option<&Place>, last: &str) -> Vec<String> {
                 } else {
                     PLACEHOLDER.to_owned()
                 },
-                if holds { known(format_duration(place.held_ms)) } else { PLACEHOLDER.to_owned() },
+                waits.text(lock, place).or(held).unwrap_or_else(|| PLACEHOLDER.to_owned()),
                 place.token.to_string(),
             ]);
         }
@@ -200,11 +213,18 @@ fn row(lock: &Lock, place: Option<&Place>, last: &str) -> Vec<String> {
 }
 
 /// A lock as one line of JSON.
-pub fn json(lock: &Lock) -> Value {
+pub fn json(lock: &Lock, waits: &Waits) -> Value {
+    let holder_json = |place: &Place| {
+        let mut json = place_json(place);
+        if let Some(name) = waits.name(lock, place) {
+            json["waits_for"] = String::from_utf8_lossy(name).into();
+        }
+        json
+    };
     json!({
         "name": String::from_utf8_lossy(&lock.name),
-        "holder": lock.holder.as_ref().map(place_json),
-        "holders": holders(lock).iter().map(place_json).collect::<Vec<_>>(),
+        "holder": lock.holder.as_ref().map(holder_json),
+        "holders": holders(lock).iter().map(holder_json).collect::<Vec<_>>(),
         "holding": holding(lock),
         "held_weight": lock.held_weight.max(lock.holder.is_some().into()),
         "waiters": lock.waiters.iter().map(place_json).collect::<Vec<_>>(),
@@ -304,7 +324,7 @@ mod tests {
     fn a_lock_is_one_line_under_aligned_titles() {
         let free = Lock { name: "x".into(), ..Lock::default() };
         assert_eq!(
-            format_locks(&[held(), free]),
+            format_locks(&[held(), free], &Waits::default()),
             "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  WAITERS\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     1\n\
              x     -       -           -      -     -      -      0\n"
@@ -314,14 +334,14 @@ mod tests {
     #[test]
     fn the_places_of_a_lock_follow_its_holder() {
         assert_eq!(
-            format_places(&held(), &"host:1".into()),
+            format_places(&held(), &"host:1".into(), &Waits::default()),
             "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  POSITION\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     holder\n\
              jobs  a?b     10.0.0.1:5  1f     8.2s  -      50     1 (waits 1.5s)\n\
              value: host:1\n"
         );
         assert_eq!(
-            format_elections(&[(held(), "host:1".into())]),
+            format_elections(&[(held(), "host:1".into())], &Waits::default()),
             "NAME  LEADER  ADDRESS     LEASE  LEFT  LEADS  TERM  WAITING  VALUE\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42    1        host:1\n"
         );
@@ -336,7 +356,7 @@ mod tests {
         (lock.holders, lock.holding, lock.held_weight) = (vec![first, second], 2, 3);
         lock.waiters[0].position = 2;
         assert_eq!(
-            format_places(&lock, &Bytes::new()),
+            format_places(&lock, &Bytes::new(), &Waits::default()),
             "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  POSITION        WEIGHT     SLOT\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     holder          2/5        0\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  43     holder          shared     1\n\
@@ -345,12 +365,18 @@ mod tests {
         );
         lock.holding = 30;
         assert_eq!(other_holders_text(&lock), " and 29 others");
-        assert!(format_locks(&[lock]).lines().nth(3).unwrap().starts_with("jobs  (28 more)"));
+        assert!(
+            format_locks(&[lock], &Waits::default())
+                .lines()
+                .nth(3)
+                .unwrap()
+                .starts_with("jobs  (28 more)")
+        );
     }
 
     #[test]
     fn a_lock_of_an_earlier_release_is_exclusive_in_json() {
-        let lock = json(&held());
+        let lock = json(&held(), &Waits::default());
         assert_eq!(lock["holders"], json!([lock["holder"]]));
         let (holder, waiter) = (&lock["holder"], &lock["waiters"][0]);
         assert_eq!([&lock["holding"], &lock["held_weight"], &holder["weight"]], [1, 1, 1]);
@@ -361,7 +387,7 @@ mod tests {
     fn users_are_shown_beside_names_and_instead_of_them() {
         let mut lock = held();
         let holder = |lock: &Lock| {
-            let table = format_locks(std::slice::from_ref(lock));
+            let table = format_locks(std::slice::from_ref(lock), &Waits::default());
             table.lines().nth(1).unwrap().split("  ").nth(1).unwrap().trim().to_owned()
         };
         let place = lock.holder.as_mut().unwrap();
@@ -379,17 +405,17 @@ mod tests {
     fn inferred_locks_are_marked_and_have_no_times() {
         let holder = Place { token: 7, lease: 0x1f, inferred: true, ..Place::default() };
         let lock = Lock { name: "a".into(), holder: Some(holder), ..Lock::default() };
-        let table = format_locks(&[lock]);
+        let table = format_locks(&[lock], &Waits::default());
         let row: Vec<&str> = table.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["a", "(inferred)", "-", "1f", "-", "-", "7", "0"]);
     }
 
     #[test]
     fn an_absent_holder_is_null_in_json() {
-        let lock = json(&Lock { name: "a".into(), ..Lock::default() });
+        let lock = json(&Lock { name: "a".into(), ..Lock::default() }, &Waits::default());
         assert_eq!(lock["holder"], Value::Null);
-        assert_eq!(json(&held())["waiters"][0]["token"], 50);
-        assert!(!json(&held()).to_string().contains('\n'));
+        assert_eq!(json(&held(), &Waits::default())["waiters"][0]["token"], 50);
+        assert!(!json(&held(), &Waits::default()).to_string().contains('\n'));
     }
 
     #[test]

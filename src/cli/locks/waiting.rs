@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::find;
 use super::table::{self, owner_text};
+use super::waits::Waits;
 use crate::cli::notice;
 use holdfast_rpc::pb::holdfastpb::Lock;
 use holdfast_service::client::endpoints::Endpoints;
@@ -27,10 +28,12 @@ pub async fn show(mut endpoints: Endpoints, names: &[String], owner: &str) -> In
             let Some(holder) = lock.holder.as_ref().filter(|_| !is_own) else { continue };
             let waiters_ahead =
                 lock.waiters.iter().position(|waiter| waiter.owner == owner).unwrap_or(0);
-            let state = Some((name, holder.token, waiters_ahead));
+            let waits = Waits::find(&endpoints, [&lock]).await;
+            let state = Some((name, holder.token, waiters_ahead, waits.text(&lock, holder)));
             if last_shown != state {
                 let name = escaped(name.as_bytes());
-                notice::print(format_args!("waiting for {name}: {}", text(&lock, waiters_ahead)));
+                let text = text(&lock, &waits, waiters_ahead);
+                notice::print(format_args!("waiting for {name}: {text}"));
                 last_shown = state;
             }
             break;
@@ -40,13 +43,15 @@ pub async fn show(mut endpoints: Endpoints, names: &[String], owner: &str) -> In
 }
 
 /// `held by HOST:PID for 12.0s, 2 others before you`
-fn text(lock: &Lock, waiters_ahead: usize) -> String {
+fn text(lock: &Lock, waits: &Waits, waiters_ahead: usize) -> String {
     let Some(holder) = &lock.holder else { return String::new() };
     let mut text = format!("held by {}", owner_text(holder));
     if holder.owner.is_empty() && !holder.client.is_empty() {
         text += &format!(" at {}", holder.client);
     }
-    if !holder.inferred {
+    if let Some(wait) = waits.text(lock, holder) {
+        text += &format!(" (which still {wait})");
+    } else if !holder.inferred {
         text += &format!(" for {}", table::format_duration(holder.held_ms));
     }
     text += &table::other_holders_text(lock);
@@ -76,7 +81,10 @@ mod tests {
             (&recipe, 0, "held by key a/1f at 10.0.0.1:5 for 2.0s"),
         ] {
             let lock = Lock { holder: Some(holder.clone()), ..Lock::default() };
-            assert_eq!(text(&lock, waiters_ahead), expected);
+            assert_eq!(text(&lock, &Waits::default(), waiters_ahead), expected);
         }
+        let lock = Lock { holder: Some(Place { slot: Some(0), ..place }), ..Lock::default() };
+        let waits = Waits::of_holder(&lock, "b");
+        assert_eq!(text(&lock, &waits, 0), "held by vm:7 (which still waits for b)");
     }
 }

@@ -48,6 +48,7 @@ use holdfast_rpc::pb::holdfastpb::losses_server::LossesServer;
 use holdfast_rpc::pb::holdfastpb::monitor_server::MonitorServer;
 use holdfast_rpc::pb::holdfastpb::upgrade_server::UpgradeServer;
 use holdfast_rpc::pb::holdfastpb::usage_server::UsageServer;
+use holdfast_rpc::pb::holdfastpb::waits_server::WaitsServer;
 use holdfast_rpc::pb::v3electionpb::election_server::ElectionServer;
 use holdfast_rpc::pb::v3lockpb::lock_server::LockServer;
 use holdfast_state::machine::Right;
@@ -305,6 +306,7 @@ client_services! {
     jobs: JobsServer<holdfast::jobs::JobsService> = |api| holdfast::jobs::JobsService::new(api.node.clone());
     losses: LossesServer<holdfast::losses::LossesService> =
         |api| holdfast::losses::LossesService { node: api.node.clone() };
+    waits: WaitsServer<holdfast::waits::WaitsService> = |api| holdfast::waits::WaitsService { node: api.node.clone() };
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<etcd::lease::LeaseService> = |api| etcd::lease::LeaseService::new(api.node.clone());

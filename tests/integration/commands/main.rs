@@ -17,6 +17,7 @@ mod terminal;
 mod transfers;
 mod usage;
 mod users;
+mod waits;
 mod warnings;
 
 use std::process::{Output, Stdio};

@@ -157,6 +157,11 @@ impl Node {
         self.replica.machine().request_names(lease, id)
     }
 
+    /// See [`Machine::missing_names`].
+    pub fn missing_names(&self, name: &[u8], token: i64) -> Vec<bytes::Bytes> {
+        self.replica.machine().missing_names(name, token)
+    }
+
     pub(crate) fn is_busy_for(&self, want: &Want) -> bool {
         self.replica.machine().is_busy_for(want)
     }

@@ -1,5 +1,5 @@
 //! The services of `holdfast.v1`: [`locks`], [`elections`], [`inspector`], [`journal`], [`jobs`], [`losses`],
-//! [`accounts`], [`usage`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
+//! [`accounts`], [`usage`], [`waits`], [`monitor`] and [`upgrade`]. [`convert`] makes their messages.
 
 pub(crate) mod accounts;
 pub(crate) mod convert;
@@ -13,3 +13,4 @@ pub mod monitor;
 pub(crate) mod session;
 pub mod upgrade;
 pub mod usage;
+pub(crate) mod waits;

@@ -169,6 +169,7 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
     ),
     ("holdfast.v1.Jobs", &[("ListJobs", RpcKind::Unary)]),
     ("holdfast.v1.Losses", &[("Report", RpcKind::Unary)]),
+    ("holdfast.v1.Waits", &[("FindWaits", RpcKind::Unary)]),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::{ForcedRelease, PackedPlace, PlaceChange, PlaceInfo, Share};
+use super::{ForcedRelease, PackedPlace, PlaceChange, PlaceInfo, Share, queue_name};
 use crate::machine::{Machine, Record};
 use crate::types::Timestamp;
 
@@ -82,6 +82,16 @@ impl Machine {
     /// The place with this create revision in the queue `name`.
     pub fn place_at(&self, name: &[u8], create_revision: i64) -> Option<QueueKey> {
         self.queues.at(name, create_revision).map(|(_, key)| self.queue_key(name, key))
+    }
+
+    /// The names that the request of the place with this token in the queue `name` still waits for, in any order.
+    /// Empty unless that is a place of a session.
+    pub fn missing_names(&self, name: &[u8], token: i64) -> Vec<Bytes> {
+        let share = self.queues.at(name, token).and_then(|(_, key)| self.places.share(key));
+        let Some((lease, share)) = share else { return Vec::new() };
+        let places = self.places.shares.request(lease, share.id).map(|place| &*place.row);
+        let waiting = places.filter(|(_, place)| place.share().is_some_and(|it| it.slot.is_none()));
+        waiting.filter_map(|(key, _)| Some(key.slice_ref(queue_name(key)?))).collect()
     }
 
     fn queue_key(&self, name: &[u8], key: &[u8]) -> QueueKey {
