@@ -1,4 +1,4 @@
-"""Proxies that do more than forward: one balances connections, and one breaks a call."""
+"""Proxies that do more than forward: they balance connections, break a call, or delay one."""
 
 import itertools
 import socket
@@ -102,6 +102,25 @@ class Breaker(Proxy):
                 with self._writing:
                     client.sendall(frame)
             client.shutdown(socket.SHUT_WR)
+
+
+class StartDelay(Proxy):
+    """Keeps the write of a start of `once` back until `passes_start` is set. It needs plain text."""
+
+    def __init__(self, target: str) -> None:
+        self._member = ("127.0.0.1", int(target.split(":")[2]))
+        self.has_start, self.passes_start = threading.Event(), threading.Event()
+        super().__init__(target)
+
+    def _serve(self, client: socket.socket) -> None:
+        with client, suppress(OSError), socket.create_connection(self._member) as member:
+            threading.Thread(target=self._copy, args=(member, client), daemon=True).start()
+            while data := client.recv(1 << 16):
+                if b'"started"' in data:
+                    self.has_start.set()
+                    self.passes_start.wait()
+                member.sendall(data)
+            member.shutdown(socket.SHUT_RDWR)
 
 
 def _read_frame(source: socket.socket) -> bytes:

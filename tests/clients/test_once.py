@@ -20,7 +20,7 @@ from cluster import ETCDCTL, Cluster, RecommendedCluster
 from drivers import CLIENTS, ROOT, Call, Driver, lock
 from inbox import PATIENCE, eventually
 from messages import etcd
-from middleboxes import PROTOCOL_ERROR, RST_STREAM, Breaker
+from middleboxes import PROTOCOL_ERROR, RST_STREAM, Breaker, StartDelay
 from scene import GRACE, TTL, Scene
 from scripted import NO_LEADER, STALE_TOKEN, KeyCall, Status
 from test_manual import go_module, rustc_flags
@@ -440,6 +440,11 @@ def grant(scene: Scene, token: int = 5) -> KeyCall:
     return expect_write(scene, "started", token)
 
 
+def refuse_the_lock(scene: Scene, enter: Any) -> None:
+    refusal = {"command": "ENTER", "reason": "NO_SPACE", "message": NO_SPACE.text}
+    scene.stream.send("refused", id=enter.id, **refusal)
+
+
 def reach_the_result(scene: Scene, **options: Any) -> tuple[Call, KeyCall]:
     call = queued(scene, **options)
     grant(scene).answer()
@@ -489,6 +494,60 @@ def test_a_start_is_refused_for_a_minute_or_the_whole_wait(
         working(call)
     else:
         assert "space exceeded" in refuses(call, "other")
+
+
+@pytest.mark.parametrize(
+    ("options", "is_patient"), [({}, False), ({"retry_pause": 1}, True), ({"wait": TTL}, True)]
+)
+def test_a_refused_lock_is_requested_for_a_minute_or_the_whole_wait(
+    scene: Scene, options: dict[str, int], is_patient: bool
+) -> None:
+    scene.connect()
+    call = queued(scene, **options)
+    refuse_the_lock(scene, scene.stream.expect("enter"))
+    repeated = scene.stream.expect("enter")
+    scene.jump(LONGEST_REFUSAL + 1)
+    refuse_the_lock(scene, repeated)
+    if is_patient:
+        grant(scene).answer()
+        working(call)
+    else:
+        assert "space exceeded" in refuses(call, "other")
+
+
+def test_a_try_is_not_repeated_in_a_full_store(scene: Scene) -> None:
+    scene.connect()
+    call = queued(scene, wait=0, retry_pause=1)
+    refuse_the_lock(scene, scene.stream.expect("enter"))
+    assert "space exceeded" in refuses(call, "other")
+
+
+@pytest.mark.parametrize("stop", ["cancel", "close"])
+@pytest.mark.parametrize("earlier", [None, b'{"state":"failed","attempt":1,"detail":"x"}'])
+def test_a_call_that_is_stopped_during_its_start_takes_it_back(
+    single: Cluster, client: str, stop: str, earlier: bytes | None
+) -> None:
+    if (client, stop) == ("threads", "cancel"):
+        pytest.skip("a thread cannot be cancelled")
+    key = "a.once/1"
+    if earlier:
+        single.etcdctl("put", key, earlier.decode())
+    with closing(StartDelay(single.endpoints[0])) as proxy:
+        driver = single.connect(client, [proxy])
+        call = once(driver, "1", "a")
+        assert proxy.has_start.wait(PATIENCE.get())
+        closing_call = driver.start("close") if stop == "close" else call.cancel()
+        # Nothing announces that the stop has reached the call.
+        time.sleep(0.3)
+        proxy.passes_start.set()
+        assert not call.next("granted", "done").get("ran")
+        single.await_places("a", 0)
+        if stop == "close":
+            closing_call.succeeds()
+    found = json.loads(single.etcdctl("get", "-w=json", key))
+    assert [b64decode(it["value"]) for it in found.get("kvs", [])] == [earlier] * bool(earlier)
+    # The place, the start, its undoing, and the end of the place.
+    assert found["header"]["revision"] == 1 + bool(earlier) + 4
 
 
 @pytest.mark.parametrize("client", [it for it in CLIENTS if it != "rust"])

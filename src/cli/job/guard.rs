@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, getpid, setpgid};
 use serde::{Deserialize, Serialize};
 
 use super::sentinel::Sentinel;
-use super::stop::{Action, Deadlines, Stop, StopPolicy};
+use super::stop::{Action, Deadlines, Exit, Stop, StopPolicy};
 use super::system::{Events, System};
 use super::{Kind, processes, signals, spawn};
 use crate::cli::boot_time::BootTime;
@@ -224,11 +224,15 @@ impl Guard<'_> {
             // A script that handles a signal reports it in its exit code.
             let reports_signal =
                 status.exit_status().is_some_and(|code| signals::ENDING.contains(&(code - 128)));
-            let ends_job = match self.kind {
-                Kind::Plain => status.signaled() || reports_signal || was_interrupted,
-                Kind::Attempt => status.exit_status() != Some(0) || interruption.is_some(),
+            let exit = match self.kind {
+                Kind::Plain if status.signaled() || reports_signal || was_interrupted => {
+                    Exit::EndsJob
+                }
+                Kind::Attempt if interruption.is_some() => Exit::EndsJob,
+                Kind::Attempt if status.exit_status() != Some(0) => Exit::FailsAttempt,
+                Kind::Plain | Kind::Attempt => Exit::Detaches,
             };
-            if self.stop.on_exit(ends_job, now) {
+            if self.stop.on_exit(exit, now) {
                 self.is_detached = true;
                 self.wrapper.send(&Report::Detached);
                 return Ok(true);

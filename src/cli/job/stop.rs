@@ -1,8 +1,8 @@
 //! Decides when the job gets which signal. This is pure: events and the time go in, actions come out.
 //!
 //! ```text
-//! running --- TERM, a loss, or the command was ended ---> TERM to all --- grace ---> KILL to all
-//!    \--- INT to the command's group --- grace -----------^
+//! running --- TERM, a loss, or the command was ended ---------------> TERM to all --- grace ---> KILL to all
+//!    \--- INT to the command's group, or a failed attempt --- grace ---^
 //! ```
 //!
 //! Invariant: whatever else happens, the job is killed at [`Deadlines::kill_at`].
@@ -73,6 +73,17 @@ pub enum Action {
     Kill,
 }
 
+/// What the end of the command means for its other processes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// They may run on.
+    Detaches,
+    /// They must end before the next attempt, but may first finish, as a log filter does.
+    FailsAttempt,
+    /// They are stopped now.
+    EndsJob,
+}
+
 /// The progress of stopping one job.
 #[derive(Debug)]
 pub struct Stop {
@@ -119,15 +130,16 @@ impl Stop {
         Action::Pass(signal)
     }
 
-    /// Handles the end of the command, the job's first process. Returns whether it has ended by itself; other
-    /// processes are then left running.
-    pub fn on_exit(&mut self, ends_job: bool, now: BootTime) -> bool {
+    /// Handles the end of the command, the job's first process. Returns whether its other processes are left running.
+    pub fn on_exit(&mut self, exit: Exit, now: BootTime) -> bool {
         let is_stopping = self.terminate_at.or(self.terminated_at).is_some();
-        let by_itself = !(ends_job || self.was_asked_to_end || is_stopping);
-        if !by_itself {
-            self.terminate_by(now);
+        let exit = if self.was_asked_to_end || is_stopping { Exit::EndsJob } else { exit };
+        match exit {
+            Exit::Detaches => {}
+            Exit::FailsAttempt => self.terminate_by(now + self.policy.grace),
+            Exit::EndsJob => self.terminate_by(now),
         }
-        by_itself
+        exit == Exit::Detaches
     }
 
     /// Returns what is due at `now`. [`Action::Kill`] stays due.
@@ -223,7 +235,7 @@ mod tests {
         let (mut stop, start) = job(OnLost::Term, 5);
         assert_eq!(stop.on_signal(libc::SIGTERM, start), Terminate);
         stop.on_lost(start + SECOND);
-        assert!(!stop.on_exit(false, start + SECOND));
+        assert!(!stop.on_exit(Exit::Detaches, start + SECOND));
         assert_eq!(actions(stop, start + SECOND), [(start + 5 * SECOND, Kill)]);
     }
 
@@ -238,18 +250,33 @@ mod tests {
     }
 
     #[test]
+    fn the_processes_of_a_failed_attempt_may_finish_until_a_loss() {
+        for is_lost in [false, true] {
+            let (mut stop, start) = job(OnLost::Term, 5);
+            assert!(!stop.on_exit(Exit::FailsAttempt, start));
+            if is_lost {
+                stop.on_lost(start + SECOND);
+            }
+            let term_at = start + if is_lost { SECOND } else { 5 * SECOND };
+            let expected = [(term_at, Terminate), (term_at + 5 * SECOND, Kill)];
+            assert_eq!(actions(stop, start + SECOND), expected);
+        }
+    }
+
+    #[test]
     fn other_processes_stay_only_if_the_command_has_ended_by_itself() {
-        for (signal, was_killed, by_itself) in [
-            (libc::SIGUSR1, false, true),
-            (libc::SIGUSR1, true, false),
-            (libc::SIGHUP, false, false),
-            (libc::SIGQUIT, false, false),
+        for (signal, exit, by_itself) in [
+            (libc::SIGUSR1, Exit::Detaches, true),
+            (libc::SIGUSR1, Exit::EndsJob, false),
+            (libc::SIGHUP, Exit::Detaches, false),
+            (libc::SIGHUP, Exit::FailsAttempt, false),
+            (libc::SIGQUIT, Exit::Detaches, false),
         ] {
             let (mut stop, start) = job(OnLost::Term, 5);
             assert_eq!(stop.on_signal(signal, start), Pass(signal));
             let later = start + 15 * SECOND;
             assert_eq!(stop.on_time(later), None, "the signal alone stops nothing");
-            assert_eq!(stop.on_exit(was_killed, later), by_itself);
+            assert_eq!(stop.on_exit(exit, later), by_itself);
             assert_eq!(stop.on_time(later), (!by_itself).then_some(Terminate));
         }
     }

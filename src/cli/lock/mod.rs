@@ -1,18 +1,20 @@
 //! `lock` and `elect`: run a command while holding a lock or leading an election.
 
 mod fence;
+mod input;
 mod once;
 mod options;
 mod place;
 mod variables;
 
+use std::cell::OnceCell;
 use std::io::{self, IsTerminal, Write};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
-use holdfast_client::internal::once::Started;
+use holdfast_client::internal::once::Start;
 use holdfast_client::{Error, Reason};
 use tokio::time::{Instant, timeout};
 
@@ -24,6 +26,7 @@ use holdfast_rpc::pb::holdfastpb::NoteExitRequest;
 use holdfast_rpc::pb::holdfastpb::journal_client::JournalClient;
 use holdfast_service::client::ClientError;
 use holdfast_service::client::endpoints::{Endpoints, login_required};
+use input::Input;
 use once::Admission;
 pub use options::{ElectOptions, LockOptions};
 use options::{HoldOptions, Mode, Wanted};
@@ -101,6 +104,8 @@ struct Call<'a> {
     deadline: Option<Instant>,
     /// A shorter outage is not reported.
     report_after: Duration,
+    /// What the first attempt has found, if a retry is possible.
+    input: OnceCell<Input>,
 }
 
 /// How a turn has ended, with its exit code.
@@ -128,7 +133,7 @@ async fn take_turns(
         Mode::Once(_) if !io::stderr().is_terminal() => once::REPORT_OUTAGE_AFTER,
         _ => outage::REPORT_AFTER,
     };
-    let call = Call { wanted, options, wait, deadline, report_after };
+    let call = Call { wanted, options, wait, deadline, report_after, input: OnceCell::new() };
     let mut last_failure = None;
     loop {
         match wait_and_hold(&call, endpoints.clone(), job.as_mut(), signals).await {
@@ -150,7 +155,7 @@ async fn wait_and_hold(
     job: Option<&mut Job>,
     signals: &mut Signals,
 ) -> Result<End, u8> {
-    let Call { wanted, options, wait, deadline, report_after } = *call;
+    let Call { wanted, options, wait, deadline, report_after, .. } = *call;
     let owner = options.owner.clone().unwrap_or_else(default_owner);
     let client = place::client(&endpoints, &owner, options.ttl(&wanted.mode), options.policy());
     let client = client.map_err(|error| failed(error, 1))?;
@@ -164,7 +169,7 @@ async fn wait_and_hold(
         Some(error) = OptionFuture::from(job.as_deref().map(Job::guard_ended)) => {
             Err(failed(format_args!("cannot supervise a command: {error}"), 1))
         }
-        acquired = once::admit(&client, wanted, deadline, &mut token) => {
+        acquired = once::admit(&client, call, &mut token) => {
             let has_waited = wait != Some(Duration::ZERO) && deadline.is_some_and(|at| Instant::now() >= at);
             acquired.map_err(|error| not_acquired(error, wanted, options, has_waited))
         }
@@ -176,11 +181,11 @@ async fn wait_and_hold(
         }
     };
     match acquired {
-        Ok(Admission::Run(held, started)) => {
+        Ok(Admission::Run(held, start)) => {
             endpoints.share_home(&client);
             endpoints.follow(&client.status().borrow());
             let place = HeldPlace::new(client, held, wanted.clone());
-            Ok(hold(call, place, endpoints, job, started, signals).await)
+            Ok(hold(call, place, endpoints, job, start, signals).await)
         }
         Ok(Admission::Skip) => {
             // If this fails, the lease expires by itself. The work is done, so nothing needs attention.
@@ -233,18 +238,22 @@ async fn hold(
     place: HeldPlace,
     endpoints: Endpoints,
     mut job: Option<&mut Job>,
-    started: Option<Started>,
+    start: Option<Start>,
     signals: &mut Signals,
 ) -> End {
     let Call { wanted, options, .. } = *call;
     let hold_until = options.hold_at_least.map(|length| BootTime::now() + length);
     let fence_check = tokio::spawn(fence::warn_if_ignored(endpoints.clone()));
     let (token, mut is_out_of_time) = (place.grant.token(), false);
+    let started = start.map(Start::begin_work);
     let outcome = match &mut job {
         Some(job) => {
             let mut variables = variables::for_job(&place.grant, &wanted.mode);
             if let (Mode::Once(plan), Some(started)) = (&wanted.mode, &started) {
                 variables.extend(variables::for_attempt(&plan.id, started.attempt()));
+                if plan.retry_pause.is_some() {
+                    call.input.get_or_init(Input::mark);
+                }
             }
             let removed = login::VARIABLES.into_iter().filter(|_| !options.keep_login);
             variables.extend(removed.map(|name| (name.to_owned(), None)));

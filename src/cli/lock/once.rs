@@ -5,11 +5,13 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_client::internal::once::{self, DEFAULT_ATTEMPTS, Plan, Record, Started, Turn};
+use holdfast_client::internal::once::{
+    self, DEFAULT_ATTEMPTS, Patience, Plan, Record, Start, Started, Turn,
+};
 use holdfast_client::{Client, Error, Grant, Held};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::options::{Mode, Wanted};
+use super::options::Mode;
 use super::{Call, EXIT_DELAY, EXIT_UNRECORDED, End, failed, place, signal_code};
 use crate::cli::job::{Job, Signals};
 use crate::cli::locks::runs::time_text;
@@ -82,19 +84,19 @@ pub fn check_expanded(id: &str) -> Result<(), String> {
 #[allow(clippy::large_enum_variant, reason = "it is only returned, never stored")]
 pub enum Admission {
     /// The job may start. With `--once`, that is recorded.
-    Run(Held, Option<Started>),
+    Run(Held, Option<Start>),
     /// The id of `--once` has succeeded before.
     Skip,
 }
 
-/// Waits for the lock until `deadline`, and with `--once` consults the record. If that fails or is cancelled under
-/// the lock, `token` is left with the token of that hold.
-pub async fn admit(
+/// Waits for the lock, and with `--once` consults the record. If that fails or is cancelled under the lock, `token` is
+/// left with the token of that hold.
+pub(super) async fn admit(
     client: &Client,
-    wanted: &Wanted,
-    deadline: Option<Instant>,
+    call: &Call<'_>,
     token: &mut Option<i64>,
 ) -> Result<Admission, Error> {
+    let Call { wanted, options, deadline, .. } = *call;
     let Mode::Once(plan) = &wanted.mode else {
         return Ok(Admission::Run(place::acquire(client, wanted, deadline).await?, None));
     };
@@ -103,11 +105,13 @@ pub async fn admit(
     if let Some(record) = once::find_success(client, plan, time_left(deadline)).await? {
         return Ok(skip(plan, &record));
     }
+    let mut patience = Patience::new(client, plan, time_left(deadline), options.has_chosen_wait());
     let mut unused = Vec::new();
     loop {
-        let held = place::acquire(client, wanted, deadline).await?;
+        let acquire = || place::acquire(client, wanted, deadline);
+        let held = patience.outlast_alarms(client, plan, acquire).await?;
         *token = Some(held.token());
-        let turn = match once::begin(&held, plan, &unused).await {
+        let turn = match once::begin(&held, plan, &unused, &patience).await {
             Ok(turn) => turn,
             Err(error) => {
                 // If this fails, the end of the session frees the lock.
@@ -117,7 +121,7 @@ pub async fn admit(
         };
         *token = None;
         match turn {
-            Turn::Started(started) => return Ok(Admission::Run(held, Some(started))),
+            Turn::Started(start) => return Ok(Admission::Run(held, Some(start))),
             Turn::Succeeded(record) => return Ok(skip(plan, &record)),
             Turn::Lost if !time_left(deadline).is_zero() => unused.push(held.token()),
             Turn::Lost => return Err(once::lost_after_wait()),
@@ -172,16 +176,23 @@ impl Ended<'_> {
             _ => return End::Exit(code),
         };
         let left = time_left(call.deadline);
-        let next = if pause < left {
-            &format!("queueing again in {pause:?}")
-        } else {
-            "the wait leaves no time for another"
+        let prepared = match call.input.get() {
+            _ if pause >= left => Err("the wait leaves no time for another".to_owned()),
+            Some(input) => {
+                input.rewind().map_err(|it| format!("this call makes no other, because {it}"))
+            }
+            None => Ok(()),
+        };
+        let (end, next) = match prepared {
+            Ok(()) => (End::Retry(code), format!("queueing again in {pause:?}")),
+            Err(reason) => (End::Exit(code), reason),
         };
         notice::print(format_args!("attempt {attempt} has failed with exit code {code}; {next}"));
+        // The pause also keeps the other callers from using up the attempts at once.
         tokio::select! {
             biased;
             signal = signals.next_ending() => End::Exit(signal_code(signal)),
-            _ = once::pause(grant, pause.min(left)) => if pause < left { End::Retry(code) } else { End::Exit(code) },
+            _ = once::pause(grant, pause.min(left)) => end,
         }
     }
 }

@@ -265,6 +265,10 @@ impl HoldOptions {
         }
     }
 
+    pub fn has_chosen_wait(&self) -> bool {
+        self.wait.is_some()
+    }
+
     /// `None` leaves the choice to the cluster.
     pub fn ttl(&self, mode: &Mode) -> Option<Duration> {
         self.ttl.or(matches!(mode, Mode::Once(_)).then_some(once::DEFAULT_TTL))

@@ -30,10 +30,10 @@ pub fn with_grace(
 
 /// The record and the steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
 pub mod once {
+    pub use crate::once::patience::Patience;
     pub use crate::once::record::{
         DEFAULT_ATTEMPTS, Decision, LOCK_VALUE, Plan, Record, SEPARATOR, State, check_name, job_of,
     };
-    pub use crate::once::turn::{
-        Started, Turn, begin, find_success, lost_after_wait, pause, unix_ms,
-    };
+    pub use crate::once::start::{Start, Turn, begin, lost_after_wait};
+    pub use crate::once::turn::{Started, find_success, pause, unix_ms};
 }

@@ -3,8 +3,10 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use super::patience::Patience;
 use super::record::{LOCK_VALUE, Plan};
-use super::turn::{self, Started, Turn};
+use super::start::{self, Start, Turn};
+use super::turn::{self, Started};
 use super::{Attempt, Done, Once};
 use crate::client::Client;
 use crate::error::{Cause, Error};
@@ -17,6 +19,7 @@ pub(super) struct Call {
     client: Client,
     plan: Plan,
     wait: Duration,
+    has_chosen_wait: bool,
     /// The end of the wait, on the client's clock.
     deadline: Duration,
 }
@@ -24,7 +27,7 @@ pub(super) struct Call {
 /// How a wait has ended well.
 #[allow(clippy::large_enum_variant, reason = "it is only returned, never stored")]
 pub(super) enum Admission {
-    Run(Attempt, Running),
+    Run(Attempt, Start),
     Skip { attempt: u32 },
 }
 
@@ -32,8 +35,10 @@ impl Call {
     pub fn new(Once { client, plan, wait }: Once) -> Result<Call, Error> {
         plan.check()?;
         let ttl = client.session()?.ttl();
+        let has_chosen_wait = wait.is_some();
         let wait = wait.unwrap_or_else(|| plan.default_wait(None, ttl));
-        Ok(Call { deadline: client.now().saturating_add(wait), client, plan, wait })
+        let deadline = client.now().saturating_add(wait);
+        Ok(Call { client, plan, wait, has_chosen_wait, deadline })
     }
 
     /// Waits until the id has succeeded, or the start of an attempt is recorded.
@@ -42,25 +47,50 @@ impl Call {
         {
             return Ok(Admission::Skip { attempt: record.attempt });
         }
+        let Call { client, plan, .. } = self;
+        let left = self.deadline.saturating_sub(client.now());
+        let mut patience = Patience::new(client, plan, left, self.has_chosen_wait);
+        // The guard must not keep the client open. A program that drops this call and its client during the work then
+        // waits for the record and the release before it ends.
+        let request = client.unowned()?.lock(&plan.name).value(LOCK_VALUE);
+        let acquire = || request.clone().wait(self.wait_left()).acquire();
         let mut unused = Vec::new();
         loop {
-            // The guard must not keep the client open. A program that drops this call and its client during the
-            // work then waits for the record and the release before it ends.
-            let request = self.client.unowned()?.lock(&self.plan.name).value(LOCK_VALUE);
-            let held = request.wait(self.wait_left()).acquire().await?;
-            match turn::begin(&held, &self.plan, &unused).await? {
+            let held = patience.outlast_alarms(client, plan, acquire).await?;
+            match start::begin(&held, plan, &unused, &patience).await? {
                 Turn::Succeeded(record) => return Ok(Admission::Skip { attempt: record.attempt }),
-                Turn::Started(started) => {
-                    let (id, number) = (self.plan.id.clone(), started.attempt());
-                    let attempt = Attempt { held: held.clone(), id, number };
-                    let client = self.client.clone();
-                    let running = Running { started: Some(started), held, client, wait: self.wait };
-                    return Ok(Admission::Run(attempt, running));
+                Turn::Started(start) => {
+                    let attempt = Attempt { held, id: plan.id.clone(), number: start.attempt() };
+                    return Ok(Admission::Run(attempt, start));
                 }
                 Turn::Lost if self.has_time() => unused.push(held.token()),
-                Turn::Lost => return Err(turn::lost_after_wait()),
+                Turn::Lost => return Err(start::lost_after_wait()),
             }
         }
+    }
+
+    /// Runs the `work` of `start` under `held`, and records its result.
+    pub async fn run<T, E: Display>(
+        &self,
+        held: Held,
+        start: Start,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<Result<Done<T>, E>, Error> {
+        let attempt = start.attempt();
+        let mut running = Running { started: None, held: held.clone(), wait: self.wait };
+        // This is never polled if the hold has ended already.
+        let work = async {
+            running.started = Some(start.begin_work());
+            work.await
+        };
+        // Work that returns after the end of its hold may have given up half way, so its result does not count.
+        let result = held.supervise(work).await?;
+        let failure = result.as_ref().err().map(E::to_string);
+        let started = running.started.take().expect("the work has begun");
+        // If this future is dropped with the last client, closing the session would cut the offer short.
+        let guards = Box::new((running.held.clone(), self.client.clone()));
+        started.finish(failure, self.wait, Some(guards)).await?;
+        Ok(result.map(|output| Done { attempt, output: Some(output) }))
     }
 
     /// Pauses under the lock of a `failed` attempt if another is left. Returns whether to queue again.
@@ -78,29 +108,11 @@ impl Call {
     }
 }
 
-/// An attempt without a result. Dropping it records a failure, unless the lock is lost.
-pub(super) struct Running {
+/// An attempt without a result. Dropping it records a failure, if its work has begun and the lock is not lost.
+struct Running {
     started: Option<Started>,
     held: Held,
-    client: Client,
     wait: Duration,
-}
-
-impl Running {
-    pub async fn run<T, E: Display>(
-        mut self,
-        work: impl Future<Output = Result<T, E>>,
-    ) -> Result<Result<Done<T>, E>, Error> {
-        // Work that returns after the end of its hold may have given up half way, so its result does not count.
-        let result = self.held.clone().supervise(work).await?;
-        let failure = result.as_ref().err().map(E::to_string);
-        let started = self.started.take().expect("only this and the drop take it");
-        let attempt = started.attempt();
-        // If this future is dropped with the last client, closing the session would cut the offer short.
-        let guards = Box::new((self.held.clone(), self.client.clone()));
-        started.finish(failure, self.wait, Some(guards)).await?;
-        Ok(result.map(|output| Done { attempt, output: Some(output) }))
-    }
 }
 
 impl Drop for Running {

@@ -5,12 +5,14 @@
 //!    \-> it has succeeded                  \-> it has succeeded, or has no attempt left -------------------------^
 //! ```
 //!
-//! `record.rs` has the format and the pure rules, `store.rs` the reads and writes, and `turn.rs` the steps, which
-//! `holdfast lock --once` shares. `call.rs` puts them around a future. `docs/reference/once.md` is the contract with the
-//! other libraries.
+//! `record.rs` has the format and the pure rules, and `store.rs` the reads and writes. `patience.rs`, `start.rs` and
+//! `turn.rs` have the steps, which `holdfast lock --once` shares. `call.rs` puts them around a future.
+//! `docs/reference/once.md` is the contract with the other libraries.
 
 mod call;
+pub(crate) mod patience;
 pub(crate) mod record;
+pub(crate) mod start;
 mod store;
 pub(crate) mod turn;
 
@@ -35,7 +37,7 @@ impl Client {
     }
 }
 
-/// Work that any number of callers may ask for. One does it, and the others wait as reserves.
+/// Work that any number of callers may ask for. One does it, and the others wait as standbys.
 ///
 /// A crash between the work and its record repeats the work. So pass [`Attempt::id`] to a system that can refuse a
 /// duplicate, or allow only one attempt. Work that calls [`std::process::exit`] has crashed too, whatever its code. The
@@ -72,6 +74,8 @@ impl Once {
 
     /// How long to wait for the lock, and after the work again for the record of its result. The default is an hour,
     /// two TTLs and the retry pause for each attempt, and one more minute.
+    ///
+    /// With this or a retry pause, the call outlasts a full store for its whole wait, and otherwise for a minute.
     pub fn wait(mut self, limit: Duration) -> Once {
         self.wait = Some(limit);
         self
@@ -95,7 +99,8 @@ impl Once {
     ///
     /// A loss drops `work` where it waits. Its attempt then counts as crashed, as it does if `work` returns after a loss.
     /// It has failed if `work` panics, or if this future is dropped or the client closed before `work` returns. A result
-    /// is recorded even if this future is dropped, and [`Client::close`] waits for that as for a guard.
+    /// is recorded even if this future is dropped, and [`Client::close`] waits for that as for a guard. A call that is
+    /// dropped or closed before `work` begins uses no attempt.
     ///
     /// # Errors
     ///
@@ -110,7 +115,9 @@ impl Once {
         let call = Call::new(self)?;
         match call.admit().await? {
             Admission::Skip { attempt } => Ok(Ok(Done { attempt, output: None })),
-            Admission::Run(attempt, running) => running.run(async { work(attempt).await }).await,
+            Admission::Run(attempt, start) => {
+                call.run(attempt.held(), start, async { work(attempt).await }).await
+            }
         }
     }
 }
@@ -134,12 +141,13 @@ impl Retrying {
         let call = Call::new(self.0)?;
         let mut admission = call.admit().await?;
         loop {
-            let (attempt, running) = match admission {
+            let (attempt, start) = match admission {
                 Admission::Skip { attempt } => return Ok(Ok(Done { attempt, output: None })),
-                Admission::Run(attempt, running) => (attempt, running),
+                Admission::Run(attempt, start) => (attempt, start),
             };
             let kept = attempt.clone();
-            let failure = match running.run(async { work(attempt).await }).await? {
+            let running = call.run(kept.held(), start, async { work(attempt).await });
+            let failure = match running.await? {
                 Ok(done) => return Ok(Ok(done)),
                 Err(failure) => failure,
             };

@@ -11,6 +11,7 @@ use log::Level;
 use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::patience::MAX_REFUSED;
 use super::record::{Plan, Record, SEPARATOR, State};
 use crate::calls::{Backoff, Effect};
 use crate::error::Error;
@@ -20,10 +21,10 @@ use crate::held::Grant;
 use crate::pb::etcd::compare::{CompareTarget, TargetUnion};
 use crate::pb::etcd::request_op::Request;
 use crate::pb::etcd::response_op::Response;
-use crate::pb::etcd::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::pb::etcd::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 
-/// How long a start is repeated during an alarm. A compaction may end that soon, but otherwise it needs an operator.
-pub(super) const MAX_REFUSED: Duration = Duration::from_secs(60);
 /// How long the removal of an empty lease may delay the caller.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -39,10 +40,28 @@ pub(super) struct Store {
     value: Option<Bytes>,
     /// For the record's present state, if it has a retention.
     lease: Option<RecordLease>,
-    /// Whether the work has ended. Giving up would then repeat it.
-    has_result: bool,
+    phase: Phase,
+    /// The latest start that may have been sent.
+    sent_start: Option<SentStart>,
     /// The latest error after which a call was repeated.
     trouble: Mutex<Option<Error>>,
+}
+
+/// Decides which failures end a call.
+enum Phase {
+    /// No further call begins after the end of `hold`. An alarm is outlasted at least `until` then.
+    Starting {
+        hold: Grant,
+        until: Duration,
+    },
+    Started,
+    /// The work has ended, so giving up would repeat it.
+    Ended,
+}
+
+struct SentStart {
+    value: Bytes,
+    replaced: Option<Bytes>,
 }
 
 #[derive(Clone, Copy)]
@@ -52,13 +71,15 @@ struct RecordLease {
 }
 
 impl Store {
-    /// Reads the record.
-    pub async fn open(grant: &Grant, plan: Plan) -> Result<Store, Error> {
-        let fence = grant.unchecked();
-        let (revision, value, lease, has_result, trouble) = Default::default();
-        let mut store = Store { fence, plan, revision, value, lease, has_result, trouble };
-        store.read().await?;
-        Ok(store)
+    /// Before its start, the holder of `grant` outlasts an alarm at least `until` this time of its clock.
+    pub fn new(grant: &Grant, plan: Plan, until: Duration) -> Store {
+        let (fence, phase) = (grant.unchecked(), Phase::Starting { hold: grant.clone(), until });
+        let (revision, value, lease, sent_start, trouble) = Default::default();
+        Store { fence, plan, revision, value, lease, phase, sent_start, trouble }
+    }
+
+    pub fn plan(&self) -> &Plan {
+        &self.plan
     }
 
     /// As last read or written.
@@ -66,13 +87,43 @@ impl Store {
         self.value.as_deref()
     }
 
+    /// As [`Store::replace`], for the start of an attempt.
+    pub async fn start(&mut self, record: &Record) -> Result<bool, Error> {
+        let (value, replaced) = (record.to_bytes().into(), self.value.clone());
+        self.sent_start = Some(SentStart { value, replaced });
+        let is_written = self.replace(record).await?;
+        if is_written {
+            self.phase = Phase::Started;
+        }
+        Ok(is_written)
+    }
+
+    /// Undoes the start, if that was written. Returns its lease, if that is empty now.
+    pub async fn take_back(&mut self) -> Result<Option<i64>, Error> {
+        let Some(SentStart { value, mut replaced }) = self.sent_start.take() else {
+            return Ok(None);
+        };
+        self.phase = Phase::Started;
+        let lease = self.lease.map(|lease| lease.id);
+        self.read().await?;
+        while self.value.as_ref() == Some(&value) {
+            let request = self.write_request(replaced.clone(), lease.unwrap_or(0));
+            let write = || self.fence.raw_txn(Effect::Writes, request.clone());
+            match self.repeat(write).await?.succeeded {
+                true => self.value = replaced.take(),
+                false => self.read().await?,
+            }
+        }
+        Ok(lease.filter(|_| self.value.is_none()))
+    }
+
     /// Writes `record`, unless another client has changed the key. It then reads that, and returns false.
-    pub async fn replace(&mut self, record: &Record) -> Result<bool, Error> {
+    async fn replace(&mut self, record: &Record) -> Result<bool, Error> {
         let value = Bytes::from(record.to_bytes());
         let mut backoff = Backoff::default();
         let answer = loop {
             let lease = self.lease_for(record.state).await?;
-            let request = self.write_request(value.clone(), lease);
+            let request = self.write_request(Some(value.clone()), lease);
             match self.repeat(|| self.fence.raw_txn(Effect::Writes, request.clone())).await {
                 Err(error) if is_lease_gone(&error) => self.lease = None,
                 answer => break answer?,
@@ -92,7 +143,9 @@ impl Store {
     /// Writes `record` with a new lease, whatever the key has. Returns the earlier lease, which is empty now.
     pub async fn overwrite(&mut self, record: &Record) -> Result<Option<i64>, Error> {
         let earlier = self.lease.take();
-        self.has_result = record.state != State::Started;
+        if record.state != State::Started {
+            self.phase = Phase::Ended;
+        }
         let mut backoff = Backoff::default();
         while !self.replace(record).await? {
             backoff.pause().await;
@@ -130,7 +183,7 @@ impl Store {
         self.fence.view.session.events.emit(Level::Warn, event, text);
     }
 
-    async fn read(&mut self) -> Result<(), Error> {
+    pub async fn read(&mut self) -> Result<(), Error> {
         let range = RangeRequest { key: self.plan.key().into(), ..RangeRequest::default() };
         let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
         let request = TxnRequest { success, ..TxnRequest::default() };
@@ -145,7 +198,8 @@ impl Store {
         Ok(())
     }
 
-    fn write_request(&self, value: Bytes, lease: i64) -> TxnRequest {
+    /// Without a `value`, the record is deleted.
+    fn write_request(&self, value: Option<Bytes>, lease: i64) -> TxnRequest {
         let key = Bytes::from(self.plan.key());
         let unchanged = Compare {
             key: key.clone(),
@@ -153,8 +207,13 @@ impl Store {
             target_union: Some(TargetUnion::ModRevision(self.revision)),
             ..Compare::default()
         };
-        let put = PutRequest { key, value, lease, ..PutRequest::default() };
-        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+        let write = match value {
+            Some(value) => {
+                Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
+            }
+            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
+        };
+        let success = vec![RequestOp { request: Some(write) }];
         TxnRequest { compare: vec![unchanged], success, ..TxnRequest::default() }
     }
 
@@ -186,8 +245,8 @@ impl Store {
         Ok(answer.into_inner())
     }
 
-    /// Repeats `call` through any outage, and through an alarm for [`MAX_REFUSED`]. For a result, it is repeated
-    /// through every refusal but that of its fence.
+    /// Repeats `call` through any outage, and through an alarm for at least [`MAX_REFUSED`]. For a result, it is
+    /// repeated through every refusal but that of its fence.
     async fn repeat<T, F>(&self, call: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -195,6 +254,9 @@ impl Store {
         let mut backoff = Backoff::default();
         let mut refused_at = None;
         loop {
+            if let Phase::Starting { hold, .. } = &self.phase {
+                hold.check()?;
+            }
             let error = match call().await {
                 Ok(answer) => return Ok(answer),
                 Err(error @ (Error::Stale | Error::Lost(_) | Error::Closed)) => return Err(error),
@@ -210,7 +272,12 @@ impl Store {
             if !error.may_pass() {
                 let now = (self.fence.view.session.setup.clock)();
                 let is_recent = refused_at.is_none_or(|at| now < at + MAX_REFUSED);
-                if !(self.has_result || error.is_alarm() && is_recent) {
+                let is_outlasted = match self.phase {
+                    Phase::Starting { until, .. } => error.is_alarm() && (is_recent || now < until),
+                    Phase::Started => error.is_alarm() && is_recent,
+                    Phase::Ended => true,
+                };
+                if !is_outlasted {
                     return Err(error);
                 }
                 if refused_at.is_none() {

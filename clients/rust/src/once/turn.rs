@@ -1,38 +1,28 @@
-//! What a caller does before and after the work.
+//! What a caller does before it queues, and after its work.
 //!
-//! Invariants: work begins only after its start is confirmed, while the hold is valid. The result is written by a task
-//! that no caller can cancel, and which ignores the deadline for work, because the fence protects that write.
+//! Invariant: the result is written by a task that no caller can cancel, and which ignores the deadline for work,
+//! because the fence protects that write.
 
 use std::time::{Duration, SystemTime};
 
-use log::Level;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use super::patience::MAX_REFUSED;
 use super::record::{Decision, Plan, Record, State};
-use super::store::{MAX_REFUSED, Store};
+use super::store::Store;
 use crate::calls::Backoff;
 use crate::client::{Client, GUARD_TIMEOUT};
 use crate::error::{Cause, Error, Loss};
 use crate::held::Grant;
 
 /// How often the hold is checked while a call is under way. Timers would miss a suspension of the system.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Even a shorter wait allows this for the first read.
 const MIN_READ_TIME: Duration = Duration::from_secs(1);
 
-/// What a holder has found.
-pub enum Turn {
-    /// Another call has done the work.
-    Succeeded(Record),
-    /// The caller must do the work now.
-    Started(Started),
-    /// The lock was lost first. The caller queues again if its wait allows.
-    Lost,
-}
-
-/// An attempt whose start is recorded. If this is dropped, the record stays as after a crash.
+/// An attempt whose work has begun. If this is dropped, the record stays as after a crash.
 pub struct Started {
     plan: Plan,
     record: Record,
@@ -82,84 +72,14 @@ pub async fn find_success(
     })
 }
 
-/// Reads the record under the lock of `grant`, and records a start if `plan` allows one. `unused` has the
-/// tokens with which this call has met [`Turn::Lost`].
-///
-/// # Errors
-///
-/// [`Error::Exhausted`], an unreadable record, or a refusal of the cluster.
-pub async fn begin(grant: &Grant, plan: &Plan, unused: &[i64]) -> Result<Turn, Error> {
-    let (holder, plan, unused) = (grant.clone(), plan.clone(), unused.to_vec());
-    let mut task = grant.view.session.spawn_on_worker(async move {
-        tokio::select! {
-            biased;
-            _ = holder.lost() => Ok(Turn::Lost),
-            () = idle_until(&holder, || !holder.valid()) => Ok(Turn::Lost),
-            turn = start(&holder, plan, &unused) => turn,
-        }
-    });
-    match task.join().await? {
-        Err(Error::Stale) => Ok(Turn::Lost),
-        Ok(Turn::Started(_)) if !grant.valid() => Ok(Turn::Lost),
-        turn => turn,
-    }
-}
-
-/// The error of a caller that has no time left after [`Turn::Lost`].
-pub fn lost_after_wait() -> Error {
-    Error::Unavailable("the lock was lost before the work began, and the wait is over".to_owned())
-}
-
-async fn start(grant: &Grant, plan: Plan, unused: &[i64]) -> Result<Turn, Error> {
-    let mut store = Store::open(grant, plan.clone()).await?;
-    let record = loop {
-        let attempt = match plan.decide(store.value(), unused)? {
-            Decision::Skip(record) => return Ok(Turn::Succeeded(record)),
-            Decision::Start { attempt } => attempt,
-        };
-        let last = store.value().and_then(|value| Record::parse(value).ok());
-        // A start that this call takes over from itself keeps its number.
-        if let Some(last) = last.filter(|it| it.state == State::Started && it.attempt < attempt) {
-            report_crash(grant, &plan, &last).await;
-        }
-        let record = Record {
-            state: State::Started,
-            attempt,
-            owner: grant.view.session.setup.settings.owner.clone(),
-            token: grant.token(),
-            started_ms: unix_ms(),
-            ended_ms: None,
-            detail: None,
-        };
-        if store.replace(&record).await? {
-            break record;
-        }
-    };
-    // After an outage, the write may be confirmed before a renewal is. The work would then be stopped at once.
-    while !is_fresh(grant) {
-        sleep(CHECK_INTERVAL).await;
-    }
-    grant.progress();
-    let (result, receiver) = oneshot::channel();
-    let recorder = tokio::spawn(record_result(grant.clone(), store, record.clone(), receiver));
-    Ok(Turn::Started(Started { plan, record, result, recorder }))
-}
-
-/// The process of a crashed attempt could not report it. This one may end in the same way, so it waits for the logger.
-async fn report_crash(grant: &Grant, plan: &Plan, Record { attempt, owner, .. }: &Record) {
-    let events = &grant.view.session.events;
-    let causes = "it has crashed, lost its lock, or ended its process during the work";
-    events.emit(
-        Level::Warn,
-        "crashed",
-        format_args!(
-            "{plan} is repeated, because attempt {attempt} by {owner:?} has recorded no result: {causes}"
-        ),
-    );
-    events.flushed().await;
-}
-
 impl Started {
+    pub(super) fn new(grant: Grant, store: Store, record: Record) -> Started {
+        let (plan, (result, receiver)) = (store.plan().clone(), oneshot::channel());
+        let worker = grant.view.session.worker();
+        let recorder = worker.spawn(record_result(grant, store, record.clone(), receiver));
+        Started { plan, record, result, recorder }
+    }
+
     /// Counts from 1.
     pub fn attempt(&self) -> u32 {
         self.record.attempt
@@ -263,18 +183,11 @@ fn loss_of_place(grant: &Grant) -> Option<Loss> {
 }
 
 /// Satisfies the watchdog meanwhile, which is meant for the work.
-async fn idle_until(grant: &Grant, mut is_over: impl FnMut() -> bool) {
+pub(super) async fn idle_until(grant: &Grant, mut is_over: impl FnMut() -> bool) {
     while !is_over() {
         grant.progress();
         sleep(CHECK_INTERVAL).await;
     }
-}
-
-/// Whether the lease of `grant` was confirmed within half of its TTL.
-fn is_fresh(grant: &Grant) -> bool {
-    let session = &grant.view.session;
-    let lease = session.status.borrow().lease.filter(|lease| lease.id == grant.lease());
-    lease.is_some_and(|lease| (session.setup.clock)() < lease.confirmed_at + lease.ttl / 2)
 }
 
 /// The present on the clock of records. No rule depends on it.

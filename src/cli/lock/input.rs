@@ -1,0 +1,166 @@
+//! Gives a later attempt of `--once` the input of the first, or finds that it cannot.
+//!
+//! All attempts inherit the descriptors of this process, so what one has read is gone for the next. A job that finds its
+//! input used up usually does nothing, and succeeds. No input is ever read here.
+
+use std::fs::File;
+use std::io::{IsTerminal, Seek, SeekFrom};
+use std::os::fd::{BorrowedFd, RawFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::ioctl_fionread;
+
+/// Devices that no reader can use up.
+const ENDLESS_DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom"];
+
+/// The descriptors from which a job can read, as they were before its first attempt.
+pub struct Input(Vec<Source>);
+
+struct Source {
+    number: RawFd,
+    /// Shares its position with the job's descriptor.
+    file: File,
+    mark: Mark,
+}
+
+enum Mark {
+    Position(u64),
+    /// A pipe or socket that receives nothing more, with the bytes that wait in it.
+    Closed {
+        unread_bytes: u64,
+    },
+    /// Data may arrive and be read without a trace.
+    Open,
+}
+
+/// A descriptor that may have less input now.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum UsedUp {
+    #[error(
+        "the standard input cannot be rewound, and may have delivered data: \
+         redirect it from a file or from /dev/null, or put the whole pipeline into the job"
+    )]
+    StandardInput,
+    #[error(
+        "the input /dev/fd/{0} cannot be rewound, and may have delivered data: \
+         use a file, produce the input within the job, or close it with {0}<&-"
+    )]
+    Other(RawFd),
+}
+
+impl Input {
+    /// Notes the state of all descriptors that a job inherits, except for its output.
+    pub fn mark() -> Input {
+        let entries = std::fs::read_dir("/dev/fd").into_iter().flatten().flatten();
+        let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let others = numbers.filter(|number| *number > libc::STDERR_FILENO);
+        let sources = [libc::STDIN_FILENO].into_iter().chain(others).filter_map(|number| {
+            let file = duplicate_input(number)?;
+            Some(Source { number, mark: mark_of(&file)?, file })
+        });
+        Input(sources.collect())
+    }
+
+    /// Restores that state. No process of the job may run.
+    pub fn rewind(&self) -> Result<(), UsedUp> {
+        match self.0.iter().find(|source| !source.rewind()).map(|source| source.number) {
+            None => Ok(()),
+            Some(libc::STDIN_FILENO) => Err(UsedUp::StandardInput),
+            Some(number) => Err(UsedUp::Other(number)),
+        }
+    }
+}
+
+impl Source {
+    /// Returns whether it has all its input again.
+    fn rewind(&self) -> bool {
+        match self.mark {
+            Mark::Position(position) => (&self.file).seek(SeekFrom::Start(position)).is_ok(),
+            Mark::Closed { unread_bytes } => ioctl_fionread(&self.file) == Ok(unread_bytes),
+            Mark::Open => false,
+        }
+    }
+}
+
+/// `None` unless a job inherits this descriptor, and can read from it.
+fn duplicate_input(number: RawFd) -> Option<File> {
+    // SAFETY: these calls take only numbers. For a closed descriptor they return -1, which has all bits set.
+    let (own_flags, shared_flags) =
+        unsafe { (libc::fcntl(number, libc::F_GETFD), libc::fcntl(number, libc::F_GETFL)) };
+    if own_flags & libc::FD_CLOEXEC != 0 || shared_flags & libc::O_ACCMODE == libc::O_WRONLY {
+        return None;
+    }
+    // SAFETY: this process has inherited the descriptor, because its own have that flag. It never closes those.
+    let descriptor = unsafe { BorrowedFd::borrow_raw(number) };
+    descriptor.try_clone_to_owned().ok().map(File::from)
+}
+
+/// `None` if no attempt can use it up.
+fn mark_of(mut file: &File) -> Option<Mark> {
+    let Ok(metadata) = file.metadata() else { return Some(Mark::Open) };
+    let kind = metadata.file_type();
+    if kind.is_file() || kind.is_block_device() {
+        Some(file.stream_position().map_or(Mark::Open, Mark::Position))
+    } else if kind.is_fifo() || kind.is_socket() {
+        let unread_bytes = unread_bytes_if_closed(file);
+        Some(unread_bytes.map_or(Mark::Open, |unread_bytes| Mark::Closed { unread_bytes }))
+    } else if kind.is_char_device() {
+        let is_same =
+            |path: &&str| std::fs::metadata(path).is_ok_and(|it| it.rdev() == metadata.rdev());
+        (!file.is_terminal() && !ENDLESS_DEVICES.iter().any(is_same)).then_some(Mark::Open)
+    } else {
+        None
+    }
+}
+
+fn unread_bytes_if_closed(file: &File) -> Option<u64> {
+    let mut polled = [PollFd::new(file, PollFlags::IN)];
+    poll(&mut polled, Some(&Timespec::default())).ok()?;
+    let (events, unread_bytes) = (polled[0].revents(), ioctl_fionread(file).ok()?);
+    // A socket whose peer has only ended its sending is readable without any bytes.
+    let is_at_end = events.contains(PollFlags::IN) && unread_bytes == 0;
+    (events.contains(PollFlags::HUP) || is_at_end).then_some(unread_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::Shutdown;
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    /// Whether a retry is allowed after an attempt that has read so many bytes.
+    fn allows_retry(descriptor: impl Into<OwnedFd>, read_bytes: usize) -> bool {
+        let mut file = File::from(descriptor.into());
+        let Some(mark) = mark_of(&file) else { return true };
+        file.read_exact(&mut vec![0; read_bytes]).expect("it has them");
+        Source { number: 0, file, mark }.rewind()
+    }
+
+    #[test]
+    fn a_stream_allows_a_retry_only_if_nothing_can_have_been_read() {
+        for (data, is_closed, read_bytes, expected) in [
+            ("", true, 0, true),
+            ("", false, 0, false),
+            ("data", true, 0, true),
+            ("data", true, 1, false),
+            ("data", false, 0, false),
+        ] {
+            let (reader, mut writer) = std::io::pipe().expect("a pipe");
+            writer.write_all(data.as_bytes()).expect("it has room");
+            let _open = (!is_closed).then_some(writer);
+            assert_eq!(allows_retry(reader, read_bytes), expected, "{data:?} {is_closed}");
+        }
+        for is_ended in [false, true] {
+            let (own, peer) = UnixStream::pair().expect("a socket");
+            if is_ended {
+                peer.shutdown(Shutdown::Write).expect("it is connected");
+            }
+            assert_eq!(allows_retry(own, 0), is_ended);
+        }
+        assert!(allows_retry(File::open("/dev/null").expect("it exists"), 0));
+    }
+}
