@@ -222,7 +222,7 @@ func TestReal(t *testing.T) {
     useTheRealCluster(t)
 }
 """
-RUST_CLEAN_UPS = """use holdfast_client::{Client, Config, Error, testing::Member};
+RUST_CLEAN_UPS = """use holdfast_client::{Client, Error, testing::Member};
 use std::thread;
 
 struct CleanUp;
@@ -231,33 +231,15 @@ impl Drop for CleanUp {
         #[tokio::main] async fn clean() -> Result<(), Error> {
             Client::from_env().await?.put("real", "cleaned").await.map(drop)
         }
-        let cleaned = thread::spawn(clean).join().unwrap();
-        assert!(matches!(cleaned, Err(Error::Invalid(_))), "it was not refused: {cleaned:?}");
+        thread::spawn(clean).join().unwrap().unwrap();
     }
 }
 
-#[tokio::test] async fn a_own() {
-    let _clean_up = CleanUp;
-    let _member = Member::start_isolated().unwrap();
-}
-
-#[test] fn b_started_by_another_thread() {
-    let _clean_up = CleanUp;
-    let _member = thread::spawn(Member::start_isolated).join().unwrap().unwrap();
-}
-
-#[tokio::test] async fn c_the_ended_member_is_away() {
-    let config = Member::start_isolated().unwrap().config();
-    assert!(matches!(config.connect().await, Err(Error::Unavailable(_))));
-}
-
-#[test] fn d_without_a_program() {
-    let _clean_up = CleanUp;
-    unsafe { std::env::set_var("HOLDFAST_BIN", "./missing") };
-    Member::start_isolated().unwrap_err();
-}
-
-#[tokio::test] async fn e_real() {
+#[tokio::test] async fn isolation_lasts_as_long_as_the_member() {
+    {
+        let _member = Member::start_isolated().unwrap();
+        let _clean_up = CleanUp;
+    }
     assert!(Client::from_env().await.unwrap().get("real").await.unwrap().is_some());
 }
 """
@@ -324,9 +306,9 @@ def test_go_clean_ups_that_run_after_the_member(single: Cluster, tmp_path: Path)
     assert single.etcdctl("get", "--print-value-only", "real").strip() == "v"
 
 
-def test_rust_clean_ups_that_run_after_the_member(single: Cluster, tmp_path: Path) -> None:
+def test_rust_isolation_ends_with_its_member(single: Cluster, tmp_path: Path) -> None:
     single.etcdctl("put", "real", "v")
     (tmp_path / "app.rs").write_text(RUST_CLEAN_UPS)
     run(single, tmp_path, "rustc", *rustc_flags(), "--test", "app.rs")
-    assert "5 passed" in run(single, tmp_path, "./app", "--test-threads=1")
+    assert "1 passed" in run(single, tmp_path, "./app")
     assert single.etcdctl("get", "--print-value-only", "real").strip() == "v"

@@ -27,7 +27,6 @@ const CURE: &str = "put Holdfast 0.4.0 or later on the path, or name it in HOLDF
 pub struct Member {
     process: Mutex<Child>,
     endpoint: String,
-    is_isolated: bool,
 }
 
 impl Member {
@@ -42,10 +41,8 @@ impl Member {
     /// client connects to the member that its thread has started, or else to the only one. This fails if a client of
     /// another cluster is open already.
     ///
-    /// A clean-up that the test has declared earlier runs after the member is dropped, or has failed to start. So until
-    /// the test's thread ends, a client that finds no running member fails with [`Error::Invalid`](crate::Error::Invalid).
+    /// Declare it first in the test, so that it is dropped last. A clean-up that connects after that is not isolated.
     pub fn start_isolated() -> io::Result<Member> {
-        redirect::isolate_thread();
         Member::run(true)
     }
 
@@ -58,7 +55,7 @@ impl Member {
         let process =
             command.arg("test-member").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let process = process.map_err(failed)?.into();
-        let mut member = Member { process, endpoint: String::new(), is_isolated: redirects };
+        let mut member = Member { process, endpoint: String::new() };
         member.endpoint = read_line(&mut locked(&member.process)).map_err(failed)?;
         redirect::add_member(&member.endpoint, redirects)?;
         Ok(member)
@@ -100,10 +97,6 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        if self.is_isolated {
-            // Another thread may have started it for the test.
-            redirect::isolate_thread();
-        }
         redirect::remove_member(&self.endpoint);
         let mut process = locked(&self.process);
         // It may have ended already.
