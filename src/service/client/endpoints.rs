@@ -145,7 +145,8 @@ impl Endpoints {
         health_reason(self.anonymous(self.current())).await
     }
 
-    /// As [`Members::repeat`]. Each attempt is limited to [`CALL_TIMEOUT`], so `call` must not block on other clients.
+    /// As [`Members::repeat`]. Each attempt has half of `limit`, which leaves time for another member, but at least
+    /// [`CALL_TIMEOUT`]. So `call` must not block on other clients.
     ///
     /// # Errors
     ///
@@ -160,7 +161,7 @@ impl Endpoints {
         C: Fn(Channel) -> F,
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        self.call_with_attempts_of(CALL_TIMEOUT, limit, call).await
+        self.call_with_attempts_of(CALL_TIMEOUT.max(limit / 2), limit, call).await
     }
 
     /// As [`Endpoints::call_with_retry`], with another time limit for each `attempt`.

@@ -14,7 +14,6 @@ use crate::cli::table::aligned;
 use holdfast_rpc::pb::holdfastpb::job::Run;
 use holdfast_rpc::pb::holdfastpb::jobs_client::JobsClient;
 use holdfast_rpc::pb::holdfastpb::{Job, ListJobsRequest, ListJobsResponse};
-use holdfast_service::client::endpoints::CALL_TIMEOUT;
 
 pub(super) fn parse_cursor(text: &str) -> Result<Bytes, &'static str> {
     let cursor = URL_SAFE_NO_PAD.decode(text).ok().filter(|it| matches!(it[..], [0 | 1, ..]));
@@ -28,9 +27,7 @@ pub(super) async fn list(options: &Options) -> Result<(), LocksError> {
         after: options.after.clone().unwrap_or_default(),
     };
     let mut endpoints = options.common.cluster.open()?;
-    // Millions of keys take longer than the usual time for one member.
-    let limit = endpoints.time_limit();
-    let answer = endpoints.call_with_attempts_of(CALL_TIMEOUT.max(limit / 2), limit, |channel| {
+    let answer = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
         let request = request.clone();
         async move { JobsClient::new(channel).list_jobs(request).await }
     });
