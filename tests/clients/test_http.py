@@ -297,7 +297,7 @@ def test_a_handle_belongs_to_its_user() -> None:
         for nobody in (None, basic("app:wrong"), {"Authorization": "Bearer x.1"}):
             call(cluster, "acquire", headers=nobody, **terms).expect(401)
         denial = call(cluster, "acquire", headers=app, name="foreign").expect(403)
-        assert "needs readwrite" in denial["message"]
+        assert 'needs readwrite on the prefix "foreign/"' in denial["message"]
         handle = call(cluster, "acquire", headers=app, **terms).expect(200)["handle"]
         call(cluster, "acquire", headers=other, **terms).expect(409)
         for verb in ("renew", "release"):
@@ -522,6 +522,43 @@ def test_a_cancelled_request_leaves_the_queue_and_uses_no_attempt(cluster: Clust
         call(cluster, "cancel", 1, **request).expect(200)
         assert len(cluster.places("job")) == places
     assert record(cluster, "job.once/1") == {}
+
+
+@pytest.mark.parametrize("verb", ["release", "cancel"])
+def test_only_the_field_unused_takes_a_start_back(cluster: Cluster, verb: str) -> None:
+    def start_and_end(attempt: int, *, compacts: bool = False, **fields: Any) -> dict[str, Any]:
+        terms = {"name": "job", "once": "1", "retention_seconds": 600, "request_id": str(uuid4())}
+        grant = call(cluster, "acquire", **terms).expect(200)
+        assert grant["attempt"] == attempt
+        if compacts:
+            revision = cluster.post("/v3/kv/put", {"key": encoded("k")})["header"]["revision"]
+            cluster.etcdctl("compact", revision)
+        request = terms if verb == "cancel" else {"handle": grant["handle"]}
+        call(cluster, verb, 1, **request, **fields).expect(200)
+        assert not cluster.places("job")
+        return record(cluster, "job.once/1") | {"lease": None}
+
+    assert start_and_end(1, unused=True) == {"lease": None}
+    crashed = start_and_end(1)
+    assert (crashed["state"], crashed["attempt"]) == ("started", 1)
+    assert start_and_end(2, unused=True) == crashed
+    assert start_and_end(2, compacts=True, unused=True)["attempt"] == 1
+    history = cluster.holdfast("locks", "history", "job", "--json").stdout.splitlines()
+    assert {json.loads(row)["end"] for row in history} == {"released"}
+
+
+def test_a_release_can_report_a_loss(single: Cluster) -> None:
+    def losses() -> list[str | None]:
+        rows = single.holdfast("locks", "history", "a/b", "--json").stdout.splitlines()
+        return [json.loads(row).get("loss") for row in rows]
+
+    for fields in ({}, {"lost": "watchdog"}, {"lost": "unconfirmed"}):
+        handle = call(single, "acquire", name="a/b").expect(200)["handle"]
+        for wrong in ({"lost": "tired"}, {"unused": True}, {"lost": "watchdog", "unused": True}):
+            call(single, "release", handle=handle, **wrong).expect(400)
+        call(single, "release", handle=handle, **fields).expect(200)
+        call(single, "release", handle=handle, lost="unconfirmed").expect(410)
+    eventually("each is recorded", lambda: losses() == ["unconfirmed", "watchdog", None])
 
 
 def test_once_needs_the_right_to_its_record() -> None:

@@ -25,12 +25,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub use self::once::{Recorded, Run, Start, Verdict};
 pub use self::renewal::{Pacing, Renewed, renew};
+use super::endings;
 use super::locks::NotGranted;
 use crate::node::{Caller, Credentials, Failure, Node, until_true};
 use holdfast_client::internal::once::Plan;
 use holdfast_state::machine::{
-    AuthRejection, Command, Enter, HeldPlace, Rejection, ReleaseRequest, Reply, RequestStanding,
-    RequestState, Right, SessionAction, SessionCommand, SessionRejection, Want,
+    AuthRejection, Command, Enter, GiveUpCause, GivenUpHold, HeldPlace, Rejection, ReleaseRequest,
+    Reply, RequestStanding, RequestState, Right, SessionAction, SessionCommand, SessionRejection,
+    Want, queue_name,
 };
 use holdfast_state::mutant;
 use holdfast_state::types::LeaseId;
@@ -351,11 +353,18 @@ impl Polled {
         }
     }
 
-    /// Removes the place, whether it waits or holds, if there is one.
-    pub async fn cancel(&self) -> Result<(), Failure> {
+    /// Removes the place, whether it waits or holds, if there is one. With the plan of an `unused` call of `once`, it
+    /// first takes back the start of that place.
+    pub async fn cancel(&self, unused: Option<&Plan>) -> Result<(), Failure> {
         self.node.read_barrier().await?;
-        if let Some(epoch) = self.node.session_epoch(self.lease) {
-            self.close_once(epoch).await?;
+        let Some(epoch) = self.node.session_epoch(self.lease) else { return Ok(()) };
+        let unused = unused.zip(self.state().map(|state| state.token));
+        if let Some((plan, token)) = unused {
+            Box::pin(self.take_back(plan, token)).await?;
+        }
+        self.close_once(epoch).await?;
+        if let Some((plan, token)) = unused {
+            self.revoke_empty_lease(plan, token);
         }
         Ok(())
     }
@@ -453,6 +462,34 @@ impl Hold {
     pub async fn release(&self) -> Result<bool, Failure> {
         self.session.node.read_barrier().await?;
         self.release_here().await
+    }
+
+    /// As [`Hold::release`], and first takes back the start of `run`, whose work will never begin.
+    pub async fn release_unused(&self, run: &Run) -> Result<bool, Failure> {
+        self.session.node.read_barrier().await?;
+        if self.session.holds_here(self.token)? {
+            self.session.take_back(&run.plan, self.token).await?;
+        }
+        self.release_here().await
+    }
+
+    /// As [`Hold::release`], and then records that the caller had given the hold up.
+    pub async fn release_lost(&self, cause: GiveUpCause) -> Result<bool, Failure> {
+        let Hold { session, token, .. } = self;
+        session.node.read_barrier().await?;
+        let key = session.granted().map(|(_, place)| place.key);
+        let has_lasted = self.release_here().await?;
+        if let Some(name) = key.as_deref().and_then(queue_name).filter(|_| has_lasted) {
+            let hold = GivenUpHold { name: name.to_vec().into(), token: *token, cause };
+            let (node, caller) = (session.node.clone(), session.caller.clone());
+            // The caller may hang up, and a repetition of its call would no longer find the name.
+            session.node.spawn(async move {
+                if let Err(failure) = endings::report(&node, caller, vec![hold]).await {
+                    tracing::debug!(%failure, "a reported loss stays recorded as a release");
+                }
+            });
+        }
+        Ok(has_lasted)
     }
 
     /// As [`Hold::release`], for a member that is up to date.

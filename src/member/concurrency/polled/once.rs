@@ -9,6 +9,7 @@
 //! 1. A grant is reported only while the record has a start with its token, and that place starts no second attempt.
 //! 2. Once a start may be in the log, only the caller or the end of the lease removes its place.
 //! 3. The first result of an attempt stays, and it is applied before the release is proposed.
+//! 4. A place that its caller has declared unused has no start, and gets none, even from a call that is still under way.
 
 use std::time::Duration;
 
@@ -20,14 +21,16 @@ use crate::node::{Applied, Failure};
 use holdfast_client::Error;
 use holdfast_client::internal::once::{Decision, Plan, Record, State};
 use holdfast_state::machine::{
-    Command, Compare, CompareResult, CompareTarget, Fence, Fenced, KvWrite, Put, Rejection, Reply,
-    Right, SessionRejection, Txn, TxnOp,
+    Command, Compare, CompareResult, CompareTarget, DeleteRange, Fence, Fenced, KvWrite, Put,
+    Range, Rejection, Reply, Right, SessionRejection, Txn, TxnOp,
 };
 use holdfast_state::mutant;
 use holdfast_state::types::{KeyRange, LeaseId};
 
 /// How often one call reads the record and tries to write it. Only a copy of the call or an operator can interfere.
 const MAX_WRITES: usize = 3;
+/// The value of a place whose caller will never work.
+const UNUSED_VALUE: Bytes = Bytes::from_static(b"holdfast:unused");
 
 /// An attempt at an id.
 #[derive(Debug, Clone, PartialEq)]
@@ -80,6 +83,14 @@ impl Stored {
 
     fn record_of(&self, token: i64) -> Option<Record> {
         self.record().filter(|record| record.token == token)
+    }
+
+    fn is_unchanged(&self, plan: &Plan) -> Compare {
+        Compare {
+            range: KeyRange::One(plan.key().into()),
+            result: CompareResult::Equal,
+            target: CompareTarget::Mod(self.revision),
+        }
     }
 }
 
@@ -135,7 +146,12 @@ impl Polled {
                         Err(verdict) => return Ok(Acquired::Settled(verdict)),
                     };
                     let start = self.new_start(plan, attempt, token);
-                    if !self.write(plan, &start, &stored).await? {
+                    let is_wanted = Compare {
+                        range: KeyRange::One(grant.place.key.clone()),
+                        result: CompareResult::NotEqual,
+                        target: CompareTarget::Value(UNUSED_VALUE),
+                    };
+                    if !self.write(plan, &start, &stored, Some(is_wanted)).await? {
                         continue;
                     }
                     (attempt, stored.record().filter(|last| last.state == State::Started))
@@ -153,9 +169,61 @@ impl Polled {
     pub(super) async fn restore_start(&self, run: &Run, token: i64) -> Result<(), Failure> {
         let stored = self.read(&run.plan);
         if stored.value.is_none() {
-            self.write(&run.plan, &self.new_start(&run.plan, run.attempt, token), &stored).await?;
+            let start = self.new_start(&run.plan, run.attempt, token);
+            self.write(&run.plan, &start, &stored, None).await?;
         }
         Ok(())
+    }
+
+    /// Marks the place with this token as unused, and undoes its start in the same step. This member must be up to date.
+    pub(super) async fn take_back(&self, plan: &Plan, token: i64) -> Result<(), Failure> {
+        if mutant::is("unused-start-stays") {
+            return Ok(());
+        }
+        for _ in 0..MAX_WRITES {
+            let place = self.node.queue_position(plan.name.as_bytes(), Some(token)).own;
+            let Some(key) = place.map(|place| Bytes::copy_from_slice(place.record.key())) else {
+                return Ok(());
+            };
+            let stored = self.read(plan);
+            let start = stored.record_of(token).filter(|own| own.state == State::Started);
+            let is_same_place = Compare {
+                range: KeyRange::One(key.clone()),
+                result: CompareResult::Equal,
+                target: CompareTarget::Create(token),
+            };
+            let mark =
+                Put { key, value: Some(UNUSED_VALUE), lease: Some(self.lease), prev_kv: false };
+            let undo = start.map(|start| self.undo(plan, &start, &stored));
+            // A waiter has no start, and would not pass a fence.
+            let fence = undo.is_some().then_some(token);
+            let compares = vec![stored.is_unchanged(plan), is_same_place];
+            let success = undo.into_iter().chain([TxnOp::Put(mark)]).collect();
+            match self.transact(plan, fence, Txn { compares, success, failure: Vec::new() }).await {
+                Ok(false) => {}
+                // A refusal must not keep the lock from the next caller. A full store refuses starts too.
+                Ok(true) | Err(Failure::Rejected(_) | Failure::DiskFull) => return Ok(()),
+                Err(failure) => return Err(failure),
+            }
+        }
+        Err(Failure::Unknown)
+    }
+
+    /// The write that restores the record from before `start`.
+    fn undo(&self, plan: &Plan, start: &Record, stored: &Stored) -> TxnOp {
+        let key = Bytes::from(plan.key());
+        if start.attempt == 1 {
+            return TxnOp::DeleteRange(DeleteRange { range: KeyRange::One(key), prev_kv: false });
+        }
+        let before =
+            Range { revision: stored.revision - 1, ..Range::all(KeyRange::One(key.clone())) };
+        let earlier =
+            self.node.view().range(&before).ok().and_then(|mut found| found.records.pop());
+        let value = earlier.map_or_else(
+            || compacted_failure(start.attempt - 1).to_bytes().into(),
+            |pair| Bytes::copy_from_slice(pair.value()),
+        );
+        TxnOp::Put(Put { key, value: Some(value), lease: stored.lease, prev_kv: false })
     }
 
     /// Removes the lease of the start after a release, unless the record still needs it. It also expires by itself.
@@ -216,22 +284,29 @@ impl Polled {
         self.node.clock().wall_ms().cast_signed()
     }
 
-    /// Replaces `stored` by `record`. Returns false if the key has changed, or its new lease has ended.
-    async fn write(&self, plan: &Plan, record: &Record, stored: &Stored) -> Result<bool, Failure> {
-        let lease = self.lease_for(plan, record).await?;
-        let key = Bytes::from(plan.key());
-        let unchanged = Compare {
-            range: KeyRange::One(key.clone()),
-            result: CompareResult::Equal,
-            target: CompareTarget::Mod(stored.revision),
-        };
-        let value = Some(record.to_bytes().into());
-        let put = TxnOp::Put(Put { key, value, lease: Some(lease), prev_kv: false });
-        let txn = Txn { compares: vec![unchanged], success: vec![put], failure: Vec::new() };
-        let mut fences = vec![Fence { name: plan.name.clone().into(), token: record.token }];
+    /// Replaces `stored` by `record`. Returns false if the key has changed, its new lease has ended, or `condition` fails.
+    async fn write(
+        &self,
+        plan: &Plan,
+        record: &Record,
+        stored: &Stored,
+        condition: Option<Compare>,
+    ) -> Result<bool, Failure> {
+        let lease = Some(self.lease_for(plan, record).await?);
+        let (key, value) = (plan.key().into(), Some(record.to_bytes().into()));
+        let success = vec![TxnOp::Put(Put { key, value, lease, prev_kv: false })];
+        let compares = [stored.is_unchanged(plan)].into_iter().chain(condition).collect();
+        let mut fence = Some(record.token);
         if mutant::is("late-result-unfenced") {
-            fences.clear();
+            fence = None;
         }
+        self.transact(plan, fence, Txn { compares, success, failure: Vec::new() }).await
+    }
+
+    /// Applies `txn` under the lock with the token `fence`. Returns false if a comparison fails or a lease has ended.
+    async fn transact(&self, plan: &Plan, fence: Option<i64>, txn: Txn) -> Result<bool, Failure> {
+        let fences =
+            Vec::from_iter(fence.map(|token| Fence { name: plan.name.clone().into(), token }));
         let command = Command::Fenced(Fenced { fences, write: KvWrite::Txn(txn) });
         match Box::pin(self.node.propose_for(self.caller.clone(), command)).await {
             Ok(Applied { reply: Reply::Txn(reply), .. }) => Ok(reply.succeeded),
@@ -307,13 +382,26 @@ impl Hold {
                 None => session.new_start(plan, run.attempt, self.token),
             };
             let result = start.ended(failure.clone(), session.now_ms());
-            match session.write(plan, &result, &stored).await {
+            match session.write(plan, &result, &stored, None).await {
                 Ok(true) => return Ok(Recorded::Yes),
                 Ok(false) | Err(Failure::Rejected(Rejection::Session(_))) => {}
                 Err(failure) => return Err(failure),
             }
         }
         Err(Failure::Unknown)
+    }
+}
+
+/// Keeps an earlier attempt counted, whose own record is no longer in the history.
+fn compacted_failure(attempt: u32) -> Record {
+    Record {
+        state: State::Failed,
+        attempt,
+        owner: String::new(),
+        token: 0,
+        started_ms: 0,
+        ended_ms: None,
+        detail: Some("its details were compacted".to_owned()),
     }
 }
 

@@ -13,8 +13,8 @@ use super::handle::Handle;
 use super::problem::Problem;
 use crate::api::holdfast::locks::MAX_TEXT_BYTES;
 use holdfast_client::internal::once::{DEFAULT_ATTEMPTS, LOCK_VALUE, Plan};
-use holdfast_member::concurrency::polled::Wish;
-use holdfast_state::machine::Want;
+use holdfast_member::concurrency::polled::{Run, Wish};
+use holdfast_state::machine::{GiveUpCause, Want};
 use holdfast_state::types::text::shortened;
 
 pub const MAX_NAME_BYTES: usize = 2048;
@@ -35,11 +35,19 @@ pub enum Renewing {
     Many(Vec<Handle>),
 }
 
-/// How the work of `once` has ended.
-pub struct Ending {
-    /// `None` for a success.
-    pub failure: Option<String>,
-    pub keeps_lock: bool,
+/// What a release says about the work.
+pub enum Ending {
+    Unspecified,
+    /// The work of `run` has ended, with success if there is no `failure`.
+    Result {
+        run: Run,
+        failure: Option<String>,
+        keeps_lock: bool,
+    },
+    /// The work of this run will never begin.
+    Unused(Run),
+    /// The caller has stopped the work by its own clock.
+    Lost(GiveUpCause),
 }
 
 #[derive(Default)]
@@ -91,9 +99,8 @@ impl Fields {
         }
     }
 
-    /// There is an ending only if the handle has a run.
-    pub fn into_release(self) -> Result<(Handle, Option<Ending>), Problem> {
-        self.allow(&["handle", "result", "detail", "keep_lock"])?;
+    pub fn into_release(self) -> Result<(Handle, Ending), Problem> {
+        self.allow(&["handle", "result", "detail", "keep_lock", "unused", "lost"])?;
         let handle = self.handle()?;
         let read = |value: &Value| match value.as_str()? {
             "succeeded" => Some(false),
@@ -103,20 +110,40 @@ impl Fields {
         let has_failed = self.get("result", r#""succeeded" or "failed""#, read)?;
         let detail = self.get("detail", "text", |value| value.as_str().map(str::to_owned))?;
         let keeps_lock = self.flag("keep_lock")?;
-        match has_failed {
-            Some(_) if handle.run.is_none() => {
-                Err(Problem::bad_request("result needs a handle that was acquired with once"))
+        let read = |value: &Value| GiveUpCause::from_name(value.as_str()?);
+        let lost = self.get("lost", r#""unconfirmed" or "watchdog""#, read)?;
+        let is_unused = self.flag("unused")?;
+        let run_for = |field: &str| {
+            let text = format!("{field} needs a handle that was acquired with once");
+            handle.run.clone().ok_or_else(|| Problem::bad_request(text))
+        };
+        let ending = match (has_failed, is_unused, lost) {
+            (None, false, None) => Ending::Unspecified,
+            (Some(has_failed), false, None) => {
+                let failure = has_failed.then(|| detail.clone().unwrap_or_default());
+                Ending::Result { run: run_for("result")?, failure, keeps_lock }
             }
+            (None, true, None) => Ending::Unused(run_for("unused")?),
+            (None, false, Some(cause)) => Ending::Lost(cause),
+            _ => return Err(Problem::bad_request("give only one of result, unused and lost")),
+        };
+        match has_failed {
             None | Some(false) if detail.is_some() => {
                 Err(Problem::bad_request(r#"detail needs the result "failed""#))
             }
             None if keeps_lock => Err(Problem::bad_request("keep_lock needs a result")),
-            None => Ok((handle, None)),
-            Some(has_failed) => {
-                let failure = has_failed.then(|| detail.unwrap_or_default());
-                Ok((handle, Some(Ending { failure, keeps_lock })))
-            }
+            _ => Ok((handle, ending)),
         }
+    }
+
+    /// Removes the field that a cancellation has beside those of its acquisition.
+    pub fn take_unused(&mut self) -> Result<bool, Problem> {
+        let is_unused = self.flag("unused")?;
+        self.0.remove("unused");
+        if is_unused && !self.has("once") {
+            return Err(Problem::bad_request("unused needs once"));
+        }
+        Ok(is_unused)
     }
 
     fn handle(&self) -> Result<Handle, Problem> {

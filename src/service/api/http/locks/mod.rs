@@ -161,11 +161,8 @@ impl Locks {
     async fn acquire(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
         let login = login::authenticate(&self.node, &call.headers, call.client(), None).await?;
         let (wish, request_id) = fields.into_wish(call.connection.peer_address())?;
-        let job = wish.once.as_ref().map(|plan| plan.name.clone());
-        let refusal = |failure: Failure| match &job {
-            Some(name) => Problem::from(failure).for_job(name),
-            None => failure.into(),
-        };
+        let (name, is_once) = (wish.want.name.clone(), wish.once.is_some());
+        let refusal = |failure: Failure| Problem::from(failure).for_lock(&name, is_once);
         let access = login.caller.access()?;
         access.queue(Right::Read, &wish.want.name).map_err(|it| refusal(it.into()))?;
         let secret = match request_id {
@@ -203,12 +200,15 @@ impl Locks {
         }
     }
 
-    async fn cancel(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
+    async fn cancel(&self, mut fields: Fields, call: &Call) -> Result<Value, Problem> {
         let login = login::authenticate(&self.node, &call.headers, call.client(), None).await?;
+        let is_unused = fields.take_unused()?;
         let (wish, request_id) = fields.into_wish(String::new())?;
         let id = request_id.ok_or_else(|| Problem::bad_request("request_id is missing"))?;
         let secret = handle::secret_of(login.caller.user(), &id, &wish);
-        Polled::new(self.node.clone(), login, secret).cancel().await?;
+        let unused = wish.once.as_ref().filter(|_| is_unused);
+        let cancelled = Polled::new(self.node.clone(), login, secret).cancel(unused).await;
+        cancelled.map_err(|it| Problem::from(it).for_lock(&wish.want.name, wish.once.is_some()))?;
         Ok(json!({}))
     }
 
@@ -259,17 +259,23 @@ impl Locks {
         let lease = Some(handle.lease());
         let login = login::authenticate(&self.node, &call.headers, call.client(), lease).await?;
         let hold = self.hold(&handle, login);
-        let Some((Ending { failure, keeps_lock }, run)) = ending.zip(handle.run) else {
-            return hold.release().await?.then(|| json!({})).ok_or_else(Problem::lost);
-        };
-        let recorded = hold.finish(&run, failure, keeps_lock).await;
-        match recorded.map_err(|failure| Problem::from(failure).for_job(&run.plan.name))? {
-            Recorded::Yes => Ok(json!({})),
-            Recorded::Lost => Err(Problem::lost()),
-            Recorded::Otherwise => {
-                Err(Problem::bad_request("this attempt has already recorded another result"))
+        let has_lasted = match ending {
+            Ending::Unspecified => hold.release().await?,
+            Ending::Unused(run) => hold.release_unused(&run).await?,
+            Ending::Lost(cause) => hold.release_lost(cause).await?,
+            Ending::Result { run, failure, keeps_lock } => {
+                let recorded = hold.finish(&run, failure, keeps_lock).await;
+                match recorded.map_err(|it| Problem::from(it).for_job(&run.plan.name))? {
+                    Recorded::Yes => true,
+                    Recorded::Lost => false,
+                    Recorded::Otherwise => {
+                        let text = "this attempt has already recorded another result";
+                        return Err(Problem::bad_request(text));
+                    }
+                }
             }
-        }
+        };
+        has_lasted.then(|| json!({})).ok_or_else(Problem::lost)
     }
 
     fn hold(&self, handle: &Handle, login: Login) -> Hold {

@@ -12,6 +12,9 @@ use holdfast_member::node::Failure;
 use holdfast_replication::budget::Exhausted;
 use holdfast_rpc::pb::holdfastpb::Reason;
 
+/// A handle does not reveal the name of its lock.
+const HANDLE_RIGHTS: &str = "a handle works only for the user that has acquired it, and that user still needs readwrite on the lock's prefix";
+
 #[derive(Clone)]
 pub struct Problem {
     status: StatusCode,
@@ -29,6 +32,16 @@ impl Problem {
     pub fn with(mut self, field: &'static str, value: impl Into<Value>) -> Problem {
         self.details.push((field, value.into()));
         self
+    }
+
+    /// Makes a denial name the rights that the lock `name` needs, for a call without a handle.
+    pub fn for_lock(mut self, name: &[u8], is_once: bool) -> Problem {
+        let name = String::from_utf8_lossy(name);
+        if let Some(cause) = self.message.strip_suffix(HANDLE_RIGHTS) {
+            let prefix = format!("{name}/");
+            self.message = format!("{cause}the lock needs readwrite on the prefix {prefix:?}");
+        }
+        if is_once { self.for_job(&name) } else { self }
     }
 
     /// Makes a denial name the right that the records of the job `name` need.
@@ -69,7 +82,7 @@ impl Problem {
 
     /// A refusal that all members make until its cause is removed.
     fn lasting(error: &'static str, cause: &str) -> Problem {
-        let message = format!("{cause}; repeating the request does not help");
+        let message = format!("{cause}; all members refuse the request until that has changed");
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, error, message)
     }
 }
@@ -99,8 +112,7 @@ impl From<Status> for Problem {
             Reason::BadRequest => Problem::bad_request(text),
             Reason::Unauthenticated => Problem::unauthenticated(text),
             Reason::PermissionDenied => {
-                let needs = "the lock NAME needs readwrite on the prefix NAME/, and a handle works only for its user";
-                Problem::new(StatusCode::FORBIDDEN, "denied", format!("{text}: {needs}"))
+                Problem::new(StatusCode::FORBIDDEN, "denied", format!("{text}: {HANDLE_RIGHTS}"))
             }
             Reason::TooManyRequests => {
                 Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
