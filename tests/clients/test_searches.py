@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from drivers import Call, lock
+from drivers import LISTED_ORDER, Call, lock
 from inbox import eventually, patience
 from scene import SILENCE, UNTIL, Scene
 from scripted import NO_LEADER, SUPERSEDED, Stream
@@ -18,6 +18,7 @@ SLOW = 40
 # A pause is as long as the search has lasted, less a jitter of up to a quarter.
 LEAST_GROWTH = 0.7
 LONGEST_PAUSE = 20
+LONGEST_RETURN_PAUSE = 36
 
 
 def race(scene: Scene) -> tuple[Call, Any, list[Stream]]:
@@ -190,3 +191,69 @@ def test_slow_logins_continue_and_use_the_connections_of_the_census(scene: Scene
     assert set(server.login_peers[:2]) == set(server.askers[:2])
     server.answers_logins.set()
     scene.accept("open")
+
+
+def test_silent_attempts_do_not_end_the_search_of_a_holder(client: str) -> None:
+    ttl, addresses = 60, 3
+    with Scene(client, endpoints=addresses) as scene:
+        scene.connect(ttl=ttl, grace=1)
+        held, enter = scene.hold("a", token=5)
+        scene.interrupt()
+        # Each jump passes the hedging delay, which is a third of the remaining time.
+        for seconds in (19, 13, 9):
+            scene.jump(seconds)
+            stream = scene.server.accept_racer()
+        stream.grant(enter, token=5)
+        stream.attached()
+        scene.settle()
+        assert held.valid()
+
+
+def displace(scene: Scene) -> tuple[Call, Any, int]:
+    """A holder that has failed over, its Enter, and the endpoint that it prefers."""
+    scene.connect()
+    held, enter = scene.hold("a", token=5)
+    preferred = scene.stream.endpoint
+    stream = scene.interrupt()
+    stream.grant(enter, token=5)
+    stream.attached()
+    scene.settle()
+    assert stream.endpoint != preferred
+    return held, enter, preferred
+
+
+def test_a_displaced_client_returns_once_its_preferred_member_accepts(client: str) -> None:
+    with Scene(client, endpoints=3) as scene:
+        held, enter, preferred = displace(scene)
+        present, calls = scene.stream, scene.server.session_calls
+        earlier = len(calls.history())
+        scene.server.accepts_sessions.clear()
+        scene.ping(LONGEST_RETURN_PAUSE)
+        eventually("the return begins", lambda: calls.history()[earlier:] == [preferred])
+        scene.settle()
+        assert not present.has_ended.is_set()
+        scene.server.accepts_sessions.set()
+        stream = scene.accept("attach")
+        stream.grant(enter, token=5)
+        stream.attached()
+        eventually("the other stream is left", present.has_ended.is_set)
+        assert (stream.endpoint, held.valid()) == (preferred, True)
+
+
+def test_a_search_begins_at_the_preferred_member(client: str) -> None:
+    with Scene(client, endpoints=4) as scene:
+        _, _, preferred = displace(scene)
+        assert scene.interrupt().endpoint == preferred
+
+
+@pytest.mark.parametrize(("addresses", "variables"), [(3, LISTED_ORDER), (2, {})])
+def test_a_client_stays_with_the_listed_order_or_behind_proxies(
+    client: str, addresses: int, variables: dict[str, str]
+) -> None:
+    with Scene(client, endpoints=addresses) as scene:
+        scene.variables = variables
+        displace(scene)
+        earlier = scene.server.session_calls.history()
+        scene.ping(LONGEST_RETURN_PAUSE)
+        time.sleep(QUIET)
+        assert scene.server.session_calls.history() == earlier

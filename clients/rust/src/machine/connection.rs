@@ -29,6 +29,10 @@ pub(super) struct Connection {
     pub expecting_since: Option<Duration>,
     /// How long the latest Open, Attach or Ping has taken.
     pub last_answer_time: Duration,
+    /// Whether a fault may have given many clients the same time of renewal.
+    pub may_be_in_step: bool,
+    /// The next Ping is due so much earlier.
+    pub ping_jitter: Duration,
     epoch: u64,
     last_ping: u64,
     closing: Option<Closing>,
@@ -46,6 +50,8 @@ pub(super) struct Stream {
     pub is_late: bool,
     /// Until then, the client looks for a member that is not stopping.
     pub move_until: Duration,
+    /// The end of a running return to the preferred address.
+    pub return_until: Option<Duration>,
     /// When the open question was sent: Open, Attach, Ping or Close.
     asked_at: Option<Duration>,
     phase: Phase,
@@ -164,6 +170,7 @@ impl Machine {
             has_old_password: false,
             is_late: false,
             move_until: Duration::ZERO,
+            return_until: None,
             asked_at: Some(self.now),
             phase: Phase::Attaching { first_sent_at, reported: BTreeSet::new() },
         });
@@ -195,6 +202,7 @@ impl Machine {
         let (confirmed_at, mut reported) = (*first_sent_at, std::mem::take(reported));
         reported.extend(&attached.granted);
         (stream.phase, stream.asked_at) = (Phase::Attached { since: self.now }, None);
+        self.connection.may_be_in_step = self.status.lease.is_some();
         if self.status.lease.is_none() {
             self.connection.epoch = attached.epoch;
             self.connection.last_answer_time = self.now - confirmed_at;
@@ -204,6 +212,8 @@ impl Machine {
         self.status.lease = Some(Lease { id: attached.lease, ttl: self.ttl, confirmed_at });
         self.note_attached();
         self.reconcile(&reported);
+        self.draw_ping_jitter(confirmed_at);
+        self.postpone_return();
     }
 
     fn renewed(&mut self, ping_id: u64) {
@@ -220,8 +230,13 @@ impl Machine {
             lease.confirmed_at = self.now;
         }
         self.connection.last_answer_time = self.now - sent_at;
+        let Phase::Attached { since } = stream.phase else { return };
         if stream.is_late {
             self.note_attached();
+        }
+        self.draw_ping_jitter(sent_at);
+        if let Some(until) = self.consider_return(sent_at, self.now - since) {
+            self.connection.stream.as_mut().expect("it has answered").return_until = Some(until);
         }
     }
 
@@ -256,7 +271,7 @@ impl Machine {
             Phase::Attached { .. } => self.search.begin_anew(self.now),
         }
         let endpoint = stream.endpoint;
-        self.search.give_turn_to(endpoint + 1);
+        self.turn_from(endpoint);
         self.note_failure(endpoint, &Error::Unavailable(format!("no answer within {waited:.1?}")));
     }
 
@@ -285,7 +300,10 @@ impl Machine {
         if (is_late || self.search.is_moving()) && !stays && !is_refused {
             return;
         }
-        self.search.give_turn_to(if stays { endpoint } else { endpoint + 1 });
+        match stays {
+            true => self.search.give_turn_to(endpoint),
+            false => self.turn_from(endpoint),
+        }
         if was_stable && !is_late {
             self.search.begin_anew(self.now);
         }
@@ -360,6 +378,9 @@ impl Machine {
         {
             return self.finish(Err(self.status.unavailable()));
         }
+        if let Some(stream) = &mut self.connection.stream {
+            stream.return_until.take_if(|until| now >= *until);
+        }
         self.note_expectation();
         if let Some(asked_at) = self.asked_at()
             && now >= self.late_after(asked_at)
@@ -390,7 +411,8 @@ impl Machine {
         }
         let closing = self.connection.closing.as_ref().and_then(|closing| closing.give_up_at);
         let late_at = self.asked_at().map(|asked_at| self.late_after(asked_at));
-        [closing, late_at, self.ping_deadline()].into_iter().flatten().min()
+        let return_until = self.connection.stream.as_ref().and_then(|it| it.return_until);
+        [closing, late_at, return_until, self.ping_deadline()].into_iter().flatten().min()
     }
 
     fn ping_deadline(&self) -> Option<Duration> {

@@ -1,8 +1,8 @@
 //! The client's side of `Locks/Session`, as a pure state machine: events and the time go in, actions come out.
 //!
 //! [`Client`](crate::Client) runs it, and applications need not. This file has its vocabulary and its main step.
-//! `connection` keeps the session renewed, `search` finds its streams, `timing` has the times of both, and `requests`
-//! follows each request through its queue:
+//! `connection` keeps the session renewed, `search` finds its streams, `timing` has the times of both,
+//! `preference` keeps a fleet spread, and `requests` follows each request through its queue:
 //!
 //! ```text
 //!            Enter        Granted          a fresh renewal        loss
@@ -20,6 +20,7 @@
 
 mod connection;
 mod losses;
+mod preference;
 mod requests;
 mod search;
 #[cfg(test)]
@@ -34,6 +35,7 @@ use bytes::Bytes;
 
 use self::connection::Connection;
 pub(crate) use self::losses::{ReportLossesRequest, Unreported};
+use self::preference::Preference;
 use self::requests::Requests;
 use self::search::Search;
 pub(crate) use self::search::{FEWEST_MEMBERS, Need, Offer};
@@ -132,6 +134,8 @@ pub(crate) enum Order {
         attempt: u64,
         endpoint: usize,
         need: Need,
+        /// Whether it goes to the client's preferred address, which is one of the first endpoint.
+        is_for_preferred: bool,
     },
     /// Open the attempt's stream with this request.
     Begin {
@@ -267,6 +271,7 @@ pub struct Machine {
     status: Status,
     connection: Connection,
     search: Search,
+    preference: Preference,
     requests: Requests,
     pub(crate) unreported: Unreported,
     /// The time of the current step.
@@ -300,6 +305,7 @@ impl Machine {
             status: Status::default(),
             connection: Connection::default(),
             search: Search::default(),
+            preference: Preference::default(),
             requests: Requests::default(),
             unreported: Unreported::default(),
             now: Duration::ZERO,

@@ -24,7 +24,7 @@ pub(crate) const FEWEST_MEMBERS: usize = 3;
 /// So many attempts may run at proxies, which give some of them to a member that hangs.
 const MAX_PROXIED_ATTEMPTS: usize = 8;
 /// A client that finds no other member in this time stays with one that stops.
-const MOVE_TIME: Duration = Duration::from_secs(5);
+pub(super) const MOVE_TIME: Duration = Duration::from_secs(5);
 
 /// Why the session wants a new stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +37,15 @@ pub(crate) enum Need {
     Move,
     /// The stream's token cannot enter the requests that wait, or is from a former password.
     Login,
+    /// The stream works, but not at the preferred address.
+    Return,
+}
+
+impl Need {
+    /// Whether the present stream works, and is left only for a member that has accepted the call.
+    pub fn is_voluntary(self) -> bool {
+        matches!(self, Need::Move | Need::Return)
+    }
 }
 
 /// What an attempt offers once it is connected.
@@ -64,6 +73,8 @@ pub(super) struct Search {
     next_at: Option<Duration>,
     /// The index of the endpoint that has the next turn.
     turn: usize,
+    /// Whether the preferred address goes before that.
+    tries_preferred: bool,
     last_id: u64,
     /// From the oldest on.
     attempts: Vec<Attempt>,
@@ -71,12 +82,13 @@ pub(super) struct Search {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Attempt {
+pub(crate) struct Attempt {
     pub id: u64,
     pub endpoint: usize,
     pub only_keeps: bool,
     /// When it was dialled, or has sent its first request.
     pub since: Duration,
+    dialled_at: Duration,
     is_racing: bool,
 }
 
@@ -109,7 +121,7 @@ impl Search {
     }
 
     pub fn give_turn_to(&mut self, endpoint: usize) {
-        self.turn = endpoint;
+        (self.turn, self.tries_preferred) = (endpoint, false);
     }
 
     /// Whether an attempt to move runs, and another is due after it.
@@ -124,15 +136,6 @@ impl Search {
     fn take(&mut self, id: u64) -> Option<Attempt> {
         let index = self.attempts.iter().position(|attempt| attempt.id == id)?;
         Some(self.attempts.remove(index))
-    }
-
-    /// The next in turn among the `count` endpoints with the fewest running attempts.
-    fn next_endpoint(&mut self, count: usize) -> usize {
-        let running = |turn: &usize| self.attempts.iter().filter(|it| it.endpoint == *turn).count();
-        let turns = (0..count).map(|step| (self.turn + step) % count);
-        let chosen = turns.min_by_key(running).expect("a session has an endpoint");
-        self.turn = chosen + 1;
-        chosen
     }
 }
 
@@ -154,18 +157,41 @@ impl Machine {
         self.now - self.search.began_at
     }
 
-    fn need(&self) -> Option<Need> {
+    pub(super) fn need(&self) -> Option<Need> {
         let mends = Some(if self.status.lease.is_some() { Need::Attach } else { Need::Open });
         match &self.connection.stream {
             None => mends.filter(|_| self.connection.is_wanted),
             Some(stream) if stream.is_late => mends,
             Some(_) if !self.is_attached() => None,
             Some(stream) if self.now < stream.move_until => Some(Need::Move),
+            Some(stream) if stream.has_old_password => Some(Need::Login),
+            Some(stream) if stream.only_keeps && self.requests.has_unsent() => Some(Need::Login),
             Some(stream) => {
-                let is_blocked = stream.only_keeps && self.requests.has_unsent();
-                (is_blocked || stream.has_old_password).then_some(Need::Login)
+                stream.return_until.filter(|_| !self.is_closing()).map(|_| Need::Return)
             }
         }
+    }
+
+    /// The attempts that occupy their address. A stale one continues all the same, because its member may only be slow.
+    pub(crate) fn occupying(&self) -> impl Iterator<Item = &Attempt> {
+        let is_stale = |it: &Attempt| self.stale_at(it.dialled_at).is_some_and(|at| self.now >= at);
+        self.search.attempts.iter().filter(move |attempt| !is_stale(attempt))
+    }
+
+    /// Lets the search begin at another member than that of `endpoint`.
+    pub(super) fn turn_from(&mut self, endpoint: usize) {
+        self.search.turn = endpoint + 1;
+        self.search.tries_preferred = self.preference.begins_search();
+    }
+
+    /// The next in turn among the endpoints that the fewest attempts occupy.
+    fn next_endpoint(&mut self) -> usize {
+        let count = self.settings.endpoints.len();
+        let running = |turn: &usize| self.occupying().filter(|it| it.endpoint == *turn).count();
+        let turns = (0..count).map(|step| (self.search.turn + step) % count);
+        let chosen = turns.min_by_key(running).expect("a session has an endpoint");
+        self.search.turn = chosen + 1;
+        chosen
     }
 
     /// Starts or ends the search, and does what is due by now.
@@ -181,7 +207,7 @@ impl Machine {
         if before != need && (before, need) != (Some(Need::Move), Some(Need::Attach)) {
             self.drop_attempts(|_| true);
             self.search.begun = 0;
-            if matches!(need, Some(Need::Move | Need::Login)) {
+            if matches!(need, Some(Need::Move | Need::Login | Need::Return)) {
                 self.search.begin_anew(now);
             }
         }
@@ -205,28 +231,43 @@ impl Machine {
         }
         let addresses = self.addresses();
         let most = if addresses < FEWEST_MEMBERS { MAX_PROXIED_ATTEMPTS } else { addresses };
-        let has_tried_all = need == Need::Move && self.search.begun + 1 >= addresses;
-        if has_tried_all || self.search.attempts.len() >= most {
+        if need == Need::Move && self.search.begun + 1 >= addresses {
             return;
         }
+        if self.occupying().count() >= most {
+            let room_at = self.occupying().filter_map(|it| self.stale_at(it.dialled_at)).min();
+            self.search.next_at = room_at;
+            return;
+        }
+        let is_for_preferred = std::mem::take(&mut self.search.tries_preferred)
+            && need != Need::Login
+            || need == Need::Return;
         let endpoint = match (need, &self.connection.stream) {
             (Need::Login, Some(stream)) => stream.endpoint,
-            _ => self.search.next_endpoint(self.settings.endpoints.len()),
+            _ if is_for_preferred => {
+                // The first endpoint gets no second turn in a row.
+                self.search.turn = (self.search.turn % self.settings.endpoints.len()).max(1);
+                0
+            }
+            _ => self.next_endpoint(),
         };
         self.status.refusal = None;
         self.search.begun += 1;
         self.search.last_id += 1;
         let id = self.search.last_id;
+        let (since, dialled_at) = (self.now, self.now);
         let attempt =
-            Attempt { id, endpoint, only_keeps: false, since: self.now, is_racing: false };
+            Attempt { id, endpoint, only_keeps: false, since, dialled_at, is_racing: false };
         self.search.attempts.push(attempt);
-        // A login uses the present connection, where a second one would not be faster.
-        if need != Need::Login {
+        // A login uses the present connection, where a second one would not be faster. A return has one address.
+        if !matches!(need, Need::Login | Need::Return) {
             self.hedge();
         }
         match self.search.is_direct {
             true => self.connected(id, Offer { only_keeps: false, runs_alone: true }),
-            false => self.orders.push(Order::Dial { attempt: id, endpoint, need }),
+            false => {
+                self.orders.push(Order::Dial { attempt: id, endpoint, need, is_for_preferred })
+            }
         }
     }
 
@@ -292,13 +333,17 @@ impl Machine {
         let has_ended = error.reason() == Reason::SessionEnded;
         let is_refused = is_final(&error, &self.status);
         let stream = self.connection.stream.as_mut();
+        if self.search.need == Some(Need::Return) {
+            stream.expect("a return begins beside one").return_until = None;
+            return self.preference.note_refusal();
+        }
         // The refusal of an attempt never ends a stream that has holds.
         let keeps_stream = stream.is_some() && self.requests.has_holders();
         if let Some(stream) = stream {
             stream.has_old_password = false;
         }
         if (stays || has_ended) && self.search.need != Some(Need::Move) {
-            self.search.turn = attempt.endpoint;
+            self.search.give_turn_to(attempt.endpoint);
         }
         match self.search.need {
             Some(Need::Login) if is_refused || has_ended => self.refuse_unsent(&error),
@@ -333,7 +378,7 @@ impl Machine {
     /// give `ends_round`.
     pub(super) fn count_failure(&mut self, ends_round: bool) {
         self.search.failures += 1;
-        let round = self.addresses().saturating_sub(self.search.attempts.len());
+        let round = self.addresses().saturating_sub(self.occupying().count());
         let mut pause = Duration::ZERO;
         if ends_round || self.search.failures >= round {
             self.search.failures = 0;
@@ -343,11 +388,11 @@ impl Machine {
     }
 
     pub(super) fn asked_to_move(&mut self, id: u64) {
-        if let Some(stream) = self.connection.stream.as_mut().filter(|it| it.id == id) {
-            stream.move_until = self.now + MOVE_TIME;
-            if !self.search.is_running() {
-                self.search.turn = stream.endpoint + 1;
-            }
+        let Some(stream) = self.connection.stream.as_mut().filter(|it| it.id == id) else { return };
+        stream.move_until = self.now + MOVE_TIME;
+        let endpoint = stream.endpoint;
+        if matches!(self.search.need, None | Some(Need::Return)) {
+            self.turn_from(endpoint);
         }
     }
 }

@@ -56,9 +56,13 @@ impl fmt::Debug for Grace {
 
 /// `pause` less up to a quarter. The `seed` differs among clients that fail together.
 pub(crate) fn with_jitter(pause: Duration, seed: impl Hash) -> Duration {
+    pause - part_of(pause / 4, seed)
+}
+
+fn part_of(whole: Duration, seed: impl Hash) -> Duration {
     let mut hasher = DefaultHasher::new();
     seed.hash(&mut hasher);
-    pause - pause / 4 * (hasher.finish() % 1024) as u32 / 1024
+    whole * (hasher.finish() % 1024) as u32 / 1024
 }
 
 impl Machine {
@@ -66,18 +70,52 @@ impl Machine {
         self.ttl.min(MAX_CLOCK_TTL)
     }
 
-    /// The time until the work of the holders must stop. `None` if there is no such work.
-    fn remaining(&self) -> Option<Duration> {
+    /// A part of `whole` that differs among clients, and from one time to the next.
+    pub(super) fn random_part(&self, whole: Duration) -> Duration {
+        let lease = self.status.lease.map(|lease| lease.id);
+        part_of(whole, (whole, self.now, lease, &self.settings.owner))
+    }
+
+    /// When the work of the holders must stop. `None` if there is no such work.
+    pub(super) fn stop_at(&self) -> Option<Duration> {
         let lease = self.status.lease.filter(|_| self.requests.has_holders())?;
-        let stop_at = lease.until().saturating_sub((self.grace.for_ttl)(lease.ttl));
-        stop_at.checked_sub(self.now)
+        Some(lease.until().saturating_sub((self.grace.for_ttl)(lease.ttl)))
+    }
+
+    fn remaining(&self) -> Option<Duration> {
+        self.stop_at()?.checked_sub(self.now)
+    }
+
+    /// When an attempt that began at `dialled_at` has used two thirds of the time that the holds had left. Its
+    /// connection may be dead, so it then frees its address. `None` just before the holds end, when further attempts
+    /// would only add load.
+    pub(super) fn stale_at(&self, dialled_at: Duration) -> Option<Duration> {
+        let remaining = self.remaining().filter(|it| *it >= self.clock_ttl() / 40)?;
+        let stop_at = self.now + remaining;
+        Some(stop_at - (stop_at - dialled_at) / 3)
+    }
+
+    pub(super) fn renewal_interval(&self) -> Duration {
+        let waiting = self.settings.waiting_ping_interval.filter(|_| self.requests.has_waiters());
+        let options = self.settings.ping_interval.into_iter().chain(waiting);
+        options.fold(self.clock_ttl() / 4, Duration::min)
+    }
+
+    /// Follows each renewal, which was sent at `sent_at`. After an Attach or a stall, it moves one Ping to a random
+    /// earlier time, because clients that renew together would also notice a hung member together. It waits for a quick
+    /// answer, so a slow cluster gets no further Ping.
+    pub(super) fn draw_ping_jitter(&mut self, sent_at: Duration) {
+        let interval = self.renewal_interval();
+        let left = (sent_at + interval).saturating_sub(self.now);
+        let is_slow = left < interval / 2;
+        let is_due = std::mem::replace(&mut self.connection.may_be_in_step, is_slow) && !is_slow;
+        self.connection.ping_jitter = if is_due { self.random_part(left) } else { Duration::ZERO };
     }
 
     /// When the Ping after this confirmed renewal is due.
     pub(super) fn renewal_after(&self, confirmed_at: Duration) -> Duration {
-        let waiting = self.settings.waiting_ping_interval.filter(|_| self.requests.has_waiters());
-        let options = self.settings.ping_interval.into_iter().chain(waiting);
-        let usual = confirmed_at + options.fold(self.clock_ttl() / 4, Duration::min);
+        let usual =
+            confirmed_at + self.renewal_interval().saturating_sub(self.connection.ping_jitter);
         let Some(since) = self.connection.expecting_since else { return usual };
         let probe = (since + PROBE_TIME / 2).max(confirmed_at + PROBE_TIME);
         usual.min(probe)
@@ -114,7 +152,6 @@ impl Machine {
     /// The pause after a round of failures.
     pub(super) fn backoff(&self, lasted: Duration) -> Duration {
         let pause = lasted.max(MIN_DELAY).min(self.clock_ttl() / 3).min(self.hedging_delay(lasted));
-        let lease = self.status.lease.map(|lease| lease.id);
-        with_jitter(pause, (self.now, lease, &self.settings.owner))
+        pause - self.random_part(pause / 4)
     }
 }

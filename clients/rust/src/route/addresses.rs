@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use http::Uri;
@@ -25,6 +25,8 @@ pub struct Addresses {
     names: Arc<Mutex<BTreeMap<(String, u16), Name>>>,
     /// The latest attempt is last.
     tried: Mutex<VecDeque<SocketAddr>>,
+    /// That of the session's first stream.
+    first_reached: OnceLock<SocketAddr>,
 }
 
 #[derive(Default)]
@@ -65,6 +67,19 @@ impl Addresses {
         ipv4.max(known.len() - ipv4).max(1)
     }
 
+    pub fn note_reached(&self, address: SocketAddr) {
+        self.first_reached.get_or_init(|| address);
+    }
+
+    /// The first address of a name in this client's order, if possible in the family that it has reached. `None` if `url`
+    /// has an address instead of a name, or was never looked up.
+    pub fn preferred(&self, url: &Uri) -> Option<SocketAddr> {
+        let mut known = locked(&self.names).get(&host_and_port(url))?.known.clone();
+        self.arrange(&mut known);
+        let reached = self.first_reached.get();
+        known.into_iter().min_by_key(|it| reached.is_some_and(|own| own.is_ipv4() != it.is_ipv4()))
+    }
+
     /// Makes this address the last of its name.
     pub fn avoid(&self, address: SocketAddr) {
         let mut tried = locked(&self.tried);
@@ -101,5 +116,27 @@ impl Addresses {
         self.arrange(&mut addresses);
         addresses.sort_by_key(|address| tried.iter().position(|it| it == address));
         Ok(addresses)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_prefer_all_addresses_of_a_name_but_only_in_the_family_that_they_reach() {
+        let known = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1", "[::1]:1", "[::2]:1"];
+        let known: [SocketAddr; 5] = known.map(|it| it.parse().unwrap());
+        let url = Uri::from_static("http://members:1");
+        let preferred = (0..300).map(|_| {
+            let addresses = Addresses::new(false);
+            locked(&addresses.names).entry(host_and_port(&url)).or_default().known = known.into();
+            addresses.note_reached(known[0]);
+            let first = addresses.preferred(&url).unwrap();
+            addresses.avoid(first);
+            assert_eq!(addresses.preferred(&url), Some(first));
+            first
+        });
+        assert!(std::collections::BTreeSet::from_iter(preferred).iter().eq(&known[..3]));
     }
 }

@@ -46,10 +46,11 @@ const UNUSED_TIME: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {
     Calls,
-    /// At any address `except` this one. If it `only_attaches`, it sends no password and creates no lease.
+    /// At any address `except` this one, or only at the preferred one. If it `only_attaches`, it sends no password and creates no lease.
     Session {
         attempt: u64,
         except: Option<SocketAddr>,
+        is_for_preferred: bool,
         only_attaches: bool,
     },
 }
@@ -169,11 +170,12 @@ impl Session {
     ) -> Result<Arc<Connection>, Status> {
         let dialer = &self.route.dialer;
         let open = |address| Connection::open(dialer.clone(), url.clone(), address, assumed);
-        let Purpose::Session { attempt, except, .. } = purpose else {
+        let Purpose::Session { attempt, except, is_for_preferred, .. } = purpose else {
             return dialer.at_any(url, open).await.map(Arc::new);
         };
         let mut addresses = dialer.look_up(url).await?;
-        addresses.retain(|it| Some(*it) != except);
+        let only = dialer.addresses.preferred(url).filter(|_| is_for_preferred);
+        addresses.retain(|it| Some(*it) != except && only.is_none_or(|only| only == *it));
         // Otherwise all attempts at one name would gather at its member that hangs.
         let taken = self.addresses_of_attempts();
         if self.count_addresses() >= FEWEST_MEMBERS

@@ -31,7 +31,7 @@ pub(super) struct Attempt {
     pub id: u64,
     pub endpoint: usize,
     pub need: Need,
-    pub requests: Requests,
+    pub is_for_preferred: bool,
 }
 
 /// An attempt that has a connection.
@@ -73,9 +73,9 @@ pub(super) struct Kept {
 
 impl Session {
     /// Passes the attempt's progress and messages to the machine, until it fails or is aborted.
-    pub(super) async fn run_attempt(self: &Arc<Self>, attempt: Attempt) {
-        let Attempt { id, endpoint, need, requests } = attempt;
-        let mut line = match Box::pin(self.connect_line(id, endpoint, need)).await {
+    pub(super) async fn run_attempt(self: &Arc<Self>, attempt: Attempt, requests: Requests) {
+        let Attempt { id, need, .. } = attempt;
+        let mut line = match Box::pin(self.connect_line(attempt)).await {
             Ok(line) => line,
             Err(status) => return self.handle(Event::Failed(id, Error::from_status(&status))),
         };
@@ -92,12 +92,8 @@ impl Session {
         self.handle(event);
     }
 
-    async fn connect_line(
-        self: &Arc<Self>,
-        id: u64,
-        endpoint: usize,
-        need: Need,
-    ) -> Result<Line, Status> {
+    async fn connect_line(self: &Arc<Self>, attempt: Attempt) -> Result<Line, Status> {
+        let Attempt { id, endpoint, need, is_for_preferred } = attempt;
         let urls = self.urls();
         let url = &urls[endpoint % urls.len()];
         let (login, token, present, kept) = {
@@ -110,12 +106,16 @@ impl Session {
                 (_, Some(_)) => lines.token.clone().filter(|_| lines.refused_at.is_none()),
             };
             let fits = |it: &Kept| it.connection.url == *url && (it.is_verified || token.is_some());
-            let kept = lines.kept.take().filter(fits);
+            let kept = lines.kept.take().filter(|it| fits(it) && !is_for_preferred);
             (login, token, lines.present.clone().map(|(_, it)| it), kept)
         };
         let only_attaches = token.is_some();
-        let connect =
-            |except| self.connect(url, Purpose::Session { attempt: id, except, only_attaches });
+        let connect = |except| {
+            self.connect(
+                url,
+                Purpose::Session { attempt: id, except, is_for_preferred, only_attaches },
+            )
+        };
         let (connection, is_repeated) = match (need, present, kept) {
             (Need::Login, Some(present), _) if !present.is_spent() => (present, false),
             (Need::Move, Some(present), _) => {
@@ -151,7 +151,8 @@ impl Session {
             let lines = &self.core().lines;
             lines.token.clone().zip(lines.refused_at)
         };
-        let Some((own, refused_at)) = refused.filter(|_| matches!(need, Need::Attach | Need::Move))
+        let Some((own, refused_at)) =
+            refused.filter(|_| need == Need::Attach || need.is_voluntary())
         else {
             line.token = line.link.token().await?;
             return Ok(());
@@ -187,7 +188,7 @@ impl Session {
 
     async fn converse(&self, line: &mut Line, requests: Requests) -> Result<(), Status> {
         let metadata = self.metadata(&line.token);
-        let mut responses = if line.need == Need::Move {
+        let mut responses = if line.need.is_voluntary() {
             // A stream that works is left only for a member that has a leader and room for the session.
             let responses = line.link.connection.session(metadata, receive(requests)).await?;
             self.offer(line);
@@ -205,6 +206,9 @@ impl Session {
             // Hints, and the messages of a later release, are empty here.
             let Some(response) = message.response else { continue };
             let confirms = matches!(response, Response::Attached(_) | Response::Renewed(_));
+            if confirms {
+                core.machine.set_away(self.is_away(&line.link.connection));
+            }
             self.step(&mut core, Event::Received(line.id, response));
             let is_present = core.machine.stream_id() == Some(line.id);
             let is_attached = is_present && core.machine.status().endpoint.is_some();
@@ -266,12 +270,13 @@ impl Session {
         };
         // An expired login is no reason to leave a member that answers: the next one may be silent.
         let may_stay = is_expired || stray.is_some() || status.metadata().contains_key(ATTACH_HERE);
-        if may_stay && (line.was_attached || !line.is_repeated) {
+        let may_repeat = !line.is_repeated && line.need != Need::Return;
+        if may_stay && (line.was_attached || may_repeat) {
             let is_verified = stray.is_none() || !line.only_attaches;
             core.lines.kept = Some(Kept { connection: connection.clone(), is_verified });
             return Event::Moved(line.id, error);
         }
-        if error.reason() == Reason::NoLeader && line.need != Need::Move {
+        if error.reason() == Reason::NoLeader && (line.was_attached || !line.need.is_voluntary()) {
             self.keep_leaderless(connection);
         }
         Event::Failed(line.id, error)

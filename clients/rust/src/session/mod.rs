@@ -5,6 +5,7 @@
 
 mod line;
 mod losses;
+mod preference;
 mod rotation;
 
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use crate::calls::Calls;
 use crate::dial::Connector;
 use crate::error::Error;
 use crate::events::{Events, Reporter};
-use crate::fallback::Fallback;
+use crate::fallback::{Fallback, Requests};
 use crate::flight::locked;
 use crate::keys::Published;
 use crate::link::Link;
@@ -102,7 +103,7 @@ struct Core {
     /// The machine's attempts, among them the session's stream.
     running: BTreeMap<u64, Running>,
     /// Those that the task has yet to start.
-    unstarted: Vec<(Attempt, AbortRegistration)>,
+    unstarted: Vec<(Attempt, Requests, AbortRegistration)>,
     /// When the task wakes by itself.
     wake_at: Duration,
 }
@@ -225,11 +226,10 @@ impl Session {
         }
     }
 
-    /// The addresses at which attempts run. That of the session's stream is not among them.
+    /// The addresses that attempts occupy. That of the session's stream is not among them.
     pub fn addresses_of_attempts(&self) -> Vec<SocketAddr> {
         let core = self.core();
-        let attempts = core.running.iter().filter(|(id, _)| Some(**id) != core.machine.stream_id());
-        attempts.filter_map(|(_, running)| running.address).collect()
+        core.machine.occupying().filter_map(|it| core.running.get(&it.id)?.address).collect()
     }
 
     /// Whether a request has places, which keeps a closing session open.
@@ -338,11 +338,12 @@ impl Session {
 
     fn perform(&self, core: &mut Core, order: Order) {
         match order {
-            Order::Dial { attempt: id, endpoint, need } => {
+            Order::Dial { attempt: id, endpoint, need, is_for_preferred } => {
                 let (outgoing, requests) = mpsc::unbounded_channel();
                 let (abort, registration) = AbortHandle::new_pair();
                 core.running.insert(id, Running { outgoing, abort, address: None });
-                core.unstarted.push((Attempt { id, endpoint, need, requests }, registration));
+                let attempt = Attempt { id, endpoint, need, is_for_preferred };
+                core.unstarted.push((attempt, requests, registration));
             }
             Order::Begin { attempt, first, .. } => core.send(attempt, first),
             Order::Send(attempt, request) => core.send(attempt, request),
@@ -378,6 +379,7 @@ impl Session {
         // This polls them only when they were woken, and not for every look at the clock.
         let mut attempts = FuturesUnordered::new();
         let mut rotation = FuturesUnordered::from_iter([self.follow_password_file()]);
+        let mut lookups = FuturesUnordered::from_iter([self.follow_first_name()]);
         let mut reporting = FuturesUnordered::from_iter([self.report_losses()]);
         loop {
             let (unstarted, sleep) = {
@@ -399,8 +401,8 @@ impl Session {
                     core.machine.deadline().unwrap_or(Duration::MAX).min(now + MAX_SLEEP);
                 (std::mem::take(&mut core.unstarted), core.wake_at.saturating_sub(now))
             };
-            for (attempt, registration) in unstarted {
-                attempts.push(Abortable::new(self.run_attempt(attempt), registration));
+            for (attempt, requests, registration) in unstarted {
+                attempts.push(Abortable::new(self.run_attempt(attempt, requests), registration));
             }
             tokio::select! {
                 biased;
@@ -408,10 +410,11 @@ impl Session {
                 () = tokio::time::sleep(sleep) => {}
                 Some(_) = attempts.next() => {}
                 Some(()) = rotation.next() => {}
+                Some(()) = lookups.next() => {}
                 Some(()) = reporting.next() => {}
             }
         }
-        drop((attempts, rotation));
+        drop((attempts, rotation, lookups));
         self.finish_reports(reporting.next()).await;
     }
 }

@@ -1,6 +1,7 @@
 //! The machine in exact orders of events, and under random faults.
 
 mod orders;
+mod preference;
 mod random;
 mod scene;
 mod search;

@@ -179,16 +179,18 @@ fn dial_times(scene: &mut Scene, seconds: u64) -> Vec<u128> {
 }
 
 #[test]
-fn a_holder_hedges_by_its_remaining_time_with_one_attempt_for_each_address() {
+fn a_holder_hedges_by_its_remaining_time_and_searches_beyond_silent_attempts() {
     let mut scene = late_holder();
-    assert_eq!(dial_times(&mut scene, 60), [6_666, 11_111]);
+    let times = dial_times(&mut scene, 60);
+    assert_eq!(times[..3], [6_666, 11_111, 14_074]);
+    assert!(times.len() <= 7 && times.iter().all(|it| *it < 18_500), "{times:?}");
     // A minute is over.
     assert_eq!(scene.advance(), "drop 2");
     assert_eq!(scene.now.as_secs(), 85);
 }
 
 #[test]
-fn a_proxy_gets_eight_attempts() {
+fn a_proxy_gets_eight_attempts_beside_the_stale_ones() {
     let mut scene = manual(Scene::holding(Settings { endpoints: vec!["a".into()], ..settings() }));
     assert_eq!(scene.at(25.0).fail(Reason::NoLeader), "drop 1, connect 0");
     let times = dial_times(&mut scene, 60);
