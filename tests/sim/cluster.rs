@@ -9,6 +9,7 @@ mod liveness;
 mod memory;
 mod scenarios;
 mod split_vote;
+mod spread;
 mod storm;
 mod transfer;
 
@@ -212,6 +213,8 @@ pub enum Scenario {
     SplitVote,
     /// A fleet of sessions, whose connections cost time, under an outage without a quorum.
     Storm,
+    /// A fleet of sessions must spread again after crashes.
+    Spread,
     /// Some members have so little memory that they compact the history, under several faults of any kind.
     Memory,
     /// Waiters at all members, while any of them have low, full or hanging disks.
@@ -249,7 +252,7 @@ pub fn run(seed: u64, scenario: Scenario) -> Outcome {
     match scenario {
         Scenario::Liveness => liveness::vary(&mut setup, &mut rng),
         Scenario::Transfer => transfer::vary(&mut setup),
-        Scenario::Storm => setup.members = storm::MEMBERS,
+        Scenario::Storm | Scenario::Spread => setup.members = storm::MEMBERS,
         Scenario::Memory => memory::vary(&mut setup, &mut rng),
         Scenario::Disks => disks::vary(&mut setup, &mut rng),
         _ => {}
@@ -348,6 +351,7 @@ impl Run {
             Scenario::Transfer => self.run_transfer(sim)?,
             Scenario::SplitVote => self.run_split_vote(sim)?,
             Scenario::Storm => self.run_storm(sim, seed)?,
+            Scenario::Spread => self.run_spread(sim)?,
             Scenario::Memory => self.run_memory(sim)?,
             Scenario::Disks => self.run_disks(sim)?,
         }

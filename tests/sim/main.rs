@@ -16,6 +16,7 @@
 //! cargo test --test sim -- --transfer N    the same for a leader whose only follower receives the state
 //! cargo test --test sim -- --split N       the same for simultaneous candidates on very slow disks
 //! cargo test --test sim -- --storm N       the same for 200 sessions that reconnect during and after an outage
+//! cargo test --test sim -- --spread N      the same for sessions that return to their preferred members
 //! cargo test --test sim -- --memory N      the same for members whose history fills their memory
 //! cargo test --test sim -- --disks N       the same for waiters at members with low, full or hanging disks
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
@@ -124,6 +125,7 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     runs.extend(seeds.clone().step_by(10).map(Run::Transfer));
     runs.extend(seeds.clone().step_by(10).map(Run::Split));
     runs.extend(seeds.clone().step_by(10).map(Run::Storm));
+    runs.extend(seeds.clone().step_by(10).map(Run::Spread));
     let others = runs.len();
     let sessions = (seeds.start..).flat_map(|seed| [Run::Sessions(seed), Run::Polls(seed)]);
     runs.extend(every(EXPIRY_EVERY).map(Run::Expiry).chain(sessions).take(others));
@@ -159,6 +161,7 @@ enum Run {
     Transfer(u64),
     Split(u64),
     Storm(u64),
+    Spread(u64),
     Memory(u64),
     Disks(u64),
 }
@@ -179,6 +182,7 @@ impl Run {
             "--transfer" => Some(Run::Transfer as fn(u64) -> Run),
             "--split" => Some(Run::Split as fn(u64) -> Run),
             "--storm" => Some(Run::Storm as fn(u64) -> Run),
+            "--spread" => Some(Run::Spread as fn(u64) -> Run),
             "--memory" => Some(Run::Memory as fn(u64) -> Run),
             "--disks" => Some(Run::Disks as fn(u64) -> Run),
             _ => None,
@@ -200,6 +204,7 @@ impl Run {
         | Run::Transfer(seed)
         | Run::Split(seed)
         | Run::Storm(seed)
+        | Run::Spread(seed)
         | Run::Memory(seed)
         | Run::Disks(seed)) = self;
         seed
@@ -221,6 +226,7 @@ impl fmt::Display for Run {
             Run::Transfer(seed) => write!(f, "--transfer {seed}"),
             Run::Split(seed) => write!(f, "--split {seed}"),
             Run::Storm(seed) => write!(f, "--storm {seed}"),
+            Run::Spread(seed) => write!(f, "--spread {seed}"),
             Run::Memory(seed) => write!(f, "--memory {seed}"),
             Run::Disks(seed) => write!(f, "--disks {seed}"),
         }
@@ -260,6 +266,7 @@ fn run_one(run: Run, print_trace: bool) -> ExitCode {
         Run::Transfer(seed) => cluster::run(seed, Scenario::Transfer),
         Run::Split(seed) => cluster::run(seed, Scenario::SplitVote),
         Run::Storm(seed) => cluster::run(seed, Scenario::Storm),
+        Run::Spread(seed) => cluster::run(seed, Scenario::Spread),
         Run::Memory(seed) => cluster::run(seed, Scenario::Memory),
         Run::Disks(seed) => cluster::run(seed, Scenario::Disks),
         Run::Founders(seed) => founders::run(seed),

@@ -129,8 +129,11 @@ impl Record {
         violations.extend(polls::check(&holds, &history, &timeline).err());
         if self.last_revision.get().is_some_and(|last| last <= witnessed.revision()) {
             let parse = |value: &str| serde_json::from_str(value).ok();
-            violations
-                .extend(runs::check(&self.thin.borrow().runs, &history, &timeline, parse).err());
+            match runs::check(&self.thin.borrow().runs, &history, &timeline, parse) {
+                Ok(0) => {}
+                Ok(taken_back) => self.log_at(now, &format!("{taken_back} starts were taken back")),
+                Err(violation) => violations.push(violation),
+            }
         }
         violations.retain(|violation| rules.insert(violation.rule));
         if !violations.is_empty() {

@@ -145,9 +145,10 @@ impl Run {
             let work = move |client| workloads::job_callers(client, n / CALLERS_PER_JOB);
             self.spawn_client(sim, &format!("caller{n}"), work);
         }
+        let members = self.cluster.members();
+        self.spawn_client(sim, "library", move |client| workloads::library_caller(client, members));
         for round in 0..POLL_FAULTS {
             self.advance(sim, THIN_CALM)?;
-            let members = self.cluster.members();
             let follower = (self.find_leader(sim)? + self.rng.random_range(1..members)) % members;
             let injected = match round {
                 1 => TimedFault::against_proposals(&mut self.rng, follower),
@@ -159,6 +160,7 @@ impl Run {
         let counts = [
             thin.runs.works.iter().filter(|work| work.is_confirmed).count(),
             thin.runs.done.len() + thin.runs.exhausted.len(),
+            thin.runs.withdrawals.len(),
             thin.mixed_renewals,
             thin.fenced_writes,
             thin.lost_answers,

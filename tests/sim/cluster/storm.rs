@@ -37,7 +37,8 @@ impl Run {
         let record = self.cluster.record.clone();
         // The short deadlines of the other rules assume a few clients, which do not back off.
         record.faults.borrow_mut().push((sim.elapsed(), Duration::MAX));
-        let fleet = self.start_fleet(sim)?;
+        let fleet = Rc::<Fleet>::default();
+        self.start_fleet(sim, &fleet, [LONG_TTL, SHORT_TTL].repeat(LOCKS / 2))?;
         self.advance(sim, CALM)?;
 
         // With odd seeds the leader survives.
@@ -61,16 +62,18 @@ impl Run {
         self.wait(sim, "closing the sessions", RECOVERY_TIMEOUT, || fleet.is_closed.get())
     }
 
-    /// Returns when all sessions are attached and all locks are held.
-    fn start_fleet(&mut self, sim: &mut Sim<'_>) -> Result<Rc<Fleet>, String> {
-        let fleet = Rc::<Fleet>::default();
-        let ttls = [LONG_TTL, SHORT_TTL].repeat(LOCKS / 2);
-        let running = fleet.clone();
+    /// Starts a pair of sessions for each of `ttls`. Returns when all are attached and all locks are held.
+    pub(super) fn start_fleet(
+        &mut self,
+        sim: &mut Sim<'_>,
+        fleet: &Rc<Fleet>,
+        ttls: Vec<Duration>,
+    ) -> Result<(), String> {
+        let (locks, running) = (ttls.len(), fleet.clone());
         self.spawn_client(sim, "fleet", move |client| running.run(client.record, MEMBERS, ttls));
         self.wait(sim, "starting the fleet", STARTUP_TIMEOUT, || {
-            fleet.grants.get() == LOCKS && fleet.attached() == SESSIONS
-        })?;
-        Ok(fleet)
+            fleet.grants.get() == locks && fleet.attached() == 2 * locks
+        })
     }
 }
 

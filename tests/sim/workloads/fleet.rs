@@ -25,6 +25,8 @@ const START_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Default)]
 pub struct Fleet {
     pub handshakes: Handshakes,
+    /// Whether each client has an order of its own, and so a preferred member.
+    pub has_own_orders: Cell<bool>,
     /// Set when the outage has ended.
     pub is_healed: Cell<bool>,
     /// The grants so far.
@@ -44,6 +46,7 @@ impl Fleet {
             let handshakes = self.handshakes.clone();
             let connector = move |url| handshakes.clone().connect(number, url);
             let config = config(number, members).connector(connector).ttl(ttl);
+            let config = config.listed_order(!self.has_own_orders.get());
             let client = config.build().expect("the settings are valid");
             self.clients.borrow_mut().push(client.clone());
             let recorder = Shared(record.clone());
@@ -67,8 +70,13 @@ impl Fleet {
 
     /// The number of sessions that are attached to a member.
     pub fn attached(&self) -> usize {
+        self.endpoints().iter().flatten().count()
+    }
+
+    /// Where each session is attached.
+    pub fn endpoints(&self) -> Vec<Option<String>> {
         let clients = self.clients.borrow();
-        clients.iter().filter(|client| client.status().borrow().endpoint.is_some()).count()
+        clients.iter().map(|client| client.status().borrow().endpoint.clone()).collect()
     }
 }
 

@@ -62,7 +62,7 @@ pub(super) fn config(process: usize, members: usize) -> Config {
     let addresses = (process..process + members).map(|n| member::address(n % members));
     Config::default()
         .endpoints(addresses.map(|address| format!("http://{address}:{PASSWORD_PORT}")))
-        // A random order would not be in the seed.
+        // Each process begins at another member.
         .listed_order(true)
         .owner(format!("program{process}"))
         .connector(retransmission::connect)

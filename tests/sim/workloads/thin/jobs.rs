@@ -1,4 +1,4 @@
-//! Callers of `once`, whose work succeeds, fails or crashes. [`holdfast_rules::runs`] checks the records.
+//! Callers of `once`, whose work succeeds, fails, crashes or never begins. [`holdfast_rules::runs`] checks the records.
 
 use std::slice;
 use std::time::Duration;
@@ -9,7 +9,9 @@ use rand::Rng;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Held, PAUSE, RENEWAL_INTERVAL, THIN_PREFIX, acquire, call_until_answered, renew};
+use super::{
+    Held, PAUSE, RENEWAL_INTERVAL, THIN_PREFIX, acquire, call_until_answered, renew, withdraw,
+};
 use crate::client::{Client, now};
 use crate::workloads::poll::Answer;
 
@@ -33,8 +35,10 @@ pub async fn job_callers(mut client: Client, number: usize) {
     let mut id = 0;
     while !client.is_stopping() {
         let key = format!("{name}.once/{id}");
+        let owner = client.unique_value();
         let request = json!({
             "name": name,
+            "owner": owner,
             "ttl_seconds": TTL_SECONDS,
             "once": id.to_string(),
             "attempts": attempts,
@@ -45,6 +49,12 @@ pub async fn job_callers(mut client: Client, number: usize) {
         let answer = acquire(&mut client, request, polls).await;
         let Some(answer) = answer.filter(|_| !client.is_stopping()) else { continue };
         match answer.body["error"].as_str() {
+            None if client.rng.random_ratio(1, 4) => {
+                let held = Held::new(&name, &answer);
+                held.end(&client, true);
+                let request = json!({"handle": held.handle});
+                withdraw(&mut client, "release", request, owner, held.valid_until).await;
+            }
             None => work(&mut client, &name, key, &answer, retention.is_some()).await,
             Some("done") => record.thin.borrow_mut().runs.done.push(key),
             Some("exhausted") => record.thin.borrow_mut().runs.exhausted.push(key),

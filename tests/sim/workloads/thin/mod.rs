@@ -5,11 +5,12 @@
 
 mod candidates;
 mod jobs;
+mod library;
 
 use std::time::Duration;
 
 use holdfast_rules::polls::Hold;
-use holdfast_rules::runs::Runs;
+use holdfast_rules::runs::{Runs, Withdrawal};
 use rand::Rng;
 use serde_json::{Value, json};
 
@@ -18,6 +19,7 @@ use crate::client::{Client, now};
 
 pub use candidates::thin_candidates;
 pub use jobs::{JOBS, job_callers};
+pub use library::library_caller;
 
 /// The beginning of all their names and keys.
 pub const THIN_PREFIX: &str = "polled/thin/";
@@ -26,6 +28,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const WAIT_SECONDS: u64 = 1;
 const KEEP_SECONDS: u64 = 3;
 const PAUSE: Duration = Duration::from_millis(200);
+/// The part of a TTL on which a caller may rely.
+const TRUSTED: f64 = 0.95;
 
 /// What the thin clients of a run have done.
 #[derive(Debug, Default)]
@@ -108,15 +112,42 @@ async fn acquire(client: &mut Client, mut request: Value, polls: usize) -> Optio
     request["request_id"] = json!(format!("{:_<16}", client.unique_value()));
     request["wait_seconds"] = json!(WAIT_SECONDS);
     request["keep_place_seconds"] = json!(KEEP_SECONDS);
+    let mut renewed_at = now();
     for _ in 0..polls {
         match call(client, "acquire", &request).await {
             Some(answer) if answer.body["error"] != "busy" => return Some(answer),
-            _ if client.is_stopping() => break,
-            _ => client.pause(PAUSE).await,
+            Some(answer) => renewed_at = answer.sent,
+            None => {}
         }
+        if client.is_stopping() {
+            break;
+        }
+        client.pause(PAUSE).await;
     }
-    call_until_answered(client, "cancel", &request).await;
+    if request["once"].is_null() {
+        call_until_answered(client, "cancel", &request).await;
+    } else {
+        let ttl = Duration::from_secs(request["ttl_seconds"].as_u64().expect("it has a TTL"));
+        let owner = request["owner"].as_str().expect("it has an owner").to_owned();
+        withdraw(client, "cancel", request, owner, renewed_at + ttl.mul_f64(TRUSTED)).await;
+    }
     None
+}
+
+/// Gives up a call of `once` before its work. Its place lasts at least until `valid_until`.
+async fn withdraw(
+    client: &mut Client,
+    verb: &'static str,
+    mut request: Value,
+    owner: String,
+    valid_until: Duration,
+) {
+    request["unused"] = json!(true);
+    let at = now();
+    call_until_answered(client, verb, &request).await;
+    if now() < valid_until && !client.is_stopping() {
+        client.record.thin.borrow_mut().runs.withdrawals.push(Withdrawal { owner, at });
+    }
 }
 
 /// Renews `holds` in one request, together with the handles of holds that have certainly `ended`.

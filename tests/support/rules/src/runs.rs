@@ -5,6 +5,8 @@
 //! 3. A caller works only with a recorded start, which stays as long as it works.
 //! 4. A recorded result is the one that its caller has offered. A confirmed one is recorded, and stays for the retention.
 //! 5. `done` needs a success, and `exhausted` the last attempt.
+//! 6. Without a crash, a loss or an outage, the attempts used equal the work begun. So a start is taken back if its
+//!    caller has given up before the work, and only then.
 
 use std::time::Duration;
 
@@ -24,6 +26,16 @@ pub struct Runs {
     /// The keys of the records for which a caller has received `done`.
     pub done: Vec<String>,
     pub exhausted: Vec<String>,
+    pub withdrawals: Vec<Withdrawal>,
+}
+
+/// A call that has given up before its work, while no crash, loss or outage kept it from taking its start back.
+#[derive(Debug, Clone)]
+pub struct Withdrawal {
+    /// No other call has it.
+    pub owner: String,
+    /// A later start is that of a delayed copy of its request, which counts as a crash.
+    pub at: Duration,
 }
 
 /// The terms of all callers of one name.
@@ -47,10 +59,11 @@ pub struct Work {
     pub is_confirmed: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Record {
     pub state: State,
     pub attempt: u32,
+    pub owner: String,
     pub token: i64,
 }
 
@@ -71,14 +84,14 @@ struct Life<'a> {
     deleted: Option<i64>,
 }
 
-/// Returns the first violation. `parse` reads a record, and `history` must have all writes that `runs` has seen.
+/// Returns the first violation, or else the number of starts that were taken back. `parse` reads a record, and `history` must have all writes that `runs` has seen.
 pub fn check(
     runs: &Runs,
     history: &History,
     environment: &dyn Environment,
     parse: impl Fn(&str) -> Option<Record>,
-) -> Result<(), Violation> {
-    let mut lives = Vec::new();
+) -> Result<usize, Violation> {
+    let (mut lives, mut taken_back) = (Vec::new(), 0);
     for Generation { key, puts, deleted, .. } in &history.generations {
         let name = key.split_once(SEPARATOR).map(|(name, _)| name);
         let Some(job) = runs.jobs.iter().find(|job| Some(job.name.as_str()) == name) else {
@@ -87,22 +100,78 @@ pub fn check(
         let records = puts.iter().map(|put| Some((put.revision, parse(&put.value)?)));
         let records = records.collect::<Option<Vec<_>>>();
         let records = records.ok_or_else(|| broken(format!("{key} is unreadable: {puts:?}")))?;
-        lives.push(Life { job, key, records, deleted: *deleted });
+        let mut life = Life { job, key, records, deleted: *deleted };
+        taken_back += remove_unused_starts(&mut life, history, &runs.works);
+        if !life.records.is_empty() {
+            lives.push(life);
+        }
     }
     for life in &lives {
         check_fences(life, history)?;
-        check_sequence(life)?;
+        check_sequence(life, &runs.works)?;
+        check_withdrawals(life, &runs.withdrawals, environment)?;
         check_results(life, &runs.works)?;
         check_end(life, &runs.works, environment)?;
     }
-    check_answers(runs, &lives)
+    check_answers(runs, &lives).map(|()| taken_back)
+}
+
+/// The token of the holder of the lock at `revision`.
+fn holder_at(life: &Life, history: &History, revision: i64) -> Option<i64> {
+    let mut places = history.generations.iter().filter(|it| it.exists_at(revision));
+    places.find(|place| queue_of(place.key) == Some(&life.job.name)).map(|holder| holder.created)
+}
+
+/// Removes each start without work that its holder has undone, and the write that did so. Returns their number. The
+/// other rules then judge any further write.
+fn remove_unused_starts(life: &mut Life, history: &History, works: &[Work]) -> usize {
+    let is_unused = |life: &Life, start: &Record, undone_at: i64| {
+        start.state == State::Started
+            && work_of(life, start, works).is_none()
+            && holder_at(life, history, undone_at) == Some(start.token)
+    };
+    let mut count = 0;
+    for (revision, next) in std::mem::take(&mut life.records) {
+        // After a compaction, a member restores only the number of the attempt.
+        let restores = |earlier: &Record| {
+            next == *earlier || next.token == 0 && next.attempt == earlier.attempt
+        };
+        match &life.records[..] {
+            [.., (_, earlier), (_, start)]
+                if restores(earlier) && is_unused(life, start, revision) =>
+            {
+                life.records.pop();
+                count += 1;
+            }
+            _ => life.records.push((revision, next)),
+        }
+    }
+    if let ([(_, start)], Some(deleted)) = (&life.records[..], life.deleted)
+        && is_unused(life, start, deleted)
+    {
+        life.records.clear();
+        count += 1;
+    }
+    count
+}
+
+fn check_withdrawals(
+    life: &Life,
+    withdrawals: &[Withdrawal],
+    environment: &dyn Environment,
+) -> Result<(), Violation> {
+    for (revision, record) in &life.records {
+        let began = environment.committed_by(*revision);
+        if withdrawals.iter().any(|it| it.owner == record.owner && began <= it.at) {
+            return Err(broken(format!("{} counts {record:?}, whose work never began", life.key)));
+        }
+    }
+    Ok(())
 }
 
 fn check_fences(life: &Life, history: &History) -> Result<(), Violation> {
     for (revision, record) in &life.records {
-        let mut places = history.generations.iter().filter(|it| it.exists_at(*revision));
-        let holder = places.find(|place| queue_of(place.key) == Some(&life.job.name));
-        if holder.map(|holder| holder.created) != Some(record.token) {
+        if holder_at(life, history, *revision) != Some(record.token) {
             let details = format!("{} became {record:?} at {revision} without its lock", life.key);
             return Err(Rule::Fencing.violated(details));
         }
@@ -110,19 +179,23 @@ fn check_fences(life: &Life, history: &History) -> Result<(), Violation> {
     Ok(())
 }
 
-fn check_sequence(life: &Life) -> Result<(), Violation> {
-    let mut last = None::<Record>;
-    for &(revision, next) in &life.records {
+fn check_sequence(life: &Life, works: &[Work]) -> Result<(), Violation> {
+    let mut last = None::<&Record>;
+    for (revision, next) in &life.records {
         let follows = match (last, next.state) {
             // A holder writes its own record again if that has expired.
             (None, _) if life.job.retention.is_some() => true,
             (None, state) => state == State::Started && next.attempt == 1,
             (Some(last), State::Started) => {
+                // After a loss, a library takes over its own unused start.
+                let may_take_over =
+                    last.owner == next.owner && work_of(life, last, works).is_none();
                 last.state != State::Succeeded
                     && last.token < next.token
-                    && last.attempt + 1 == next.attempt
+                    && (last.attempt + 1 == next.attempt
+                        || may_take_over && last.attempt == next.attempt)
             }
-            (Some(last), _) => last == Record { state: State::Started, ..next },
+            (Some(last), _) => *last == Record { state: State::Started, ..next.clone() },
         };
         if !follows || next.attempt > life.job.attempts {
             return Err(broken(format!(
@@ -163,15 +236,15 @@ fn check_end(life: &Life, works: &[Work], environment: &dyn Environment) -> Resu
 }
 
 fn check_answers(runs: &Runs, lives: &[Life]) -> Result<(), Violation> {
-    let has = |key: &str, is_wanted: &dyn Fn(&Job, Record) -> bool| {
+    let has = |key: &str, is_wanted: &dyn Fn(&Job, &Record) -> bool| {
         let mut lives = lives.iter().filter(|life| life.key == key);
-        lives.any(|life| life.records.iter().any(|(_, record)| is_wanted(life.job, *record)))
+        lives.any(|life| life.records.iter().any(|(_, record)| is_wanted(life.job, record)))
     };
     for work in &runs.works {
         let result = work.offered.filter(|_| work.is_confirmed);
         for state in [State::Started].into_iter().chain(result) {
-            let wanted = Record { state, attempt: work.attempt, token: work.token };
-            if !has(&work.key, &|_, record| record == wanted) {
+            let wanted = (state, work.attempt, work.token);
+            if !has(&work.key, &|_, it| (it.state, it.attempt, it.token) == wanted) {
                 return Err(broken(format!("the record was never {state:?}: {work:?}")));
             }
         }

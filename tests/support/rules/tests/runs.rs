@@ -1,6 +1,6 @@
 //! The records of `once`.
 
-use holdfast_rules::runs::{self, Job, Record, Runs, State, Work};
+use holdfast_rules::runs::{self, Job, Record, Runs, State, Withdrawal, Work};
 use holdfast_rules::{History, Rule};
 
 use crate::scenario::{Scenario, at};
@@ -26,7 +26,7 @@ fn correct() -> (Scenario, Runs) {
         jobs: vec![Job { name: "a".to_owned(), attempts: 3, retention: None }],
         works: vec![work(2, 1, 7, State::Failed), work(3, 2, 14, State::Succeeded)],
         done: vec![KEY.to_owned()],
-        exhausted: Vec::new(),
+        ..Runs::default()
     };
     (scenario, runs)
 }
@@ -38,7 +38,8 @@ fn parse(value: &str) -> Option<Record> {
         "succeeded" => State::Succeeded,
         _ => State::Failed,
     };
-    Some(Record { state, attempt: words.next()?.parse().ok()?, token: words.next()?.parse().ok()? })
+    let (attempt, token) = (words.next()?.parse().ok()?, words.next()?);
+    Some(Record { state, attempt, owner: format!("call {token}"), token: token.parse().ok()? })
 }
 
 fn broken_rule(change: impl FnOnce(&mut Scenario, &mut Runs)) -> Option<Rule> {
@@ -95,4 +96,24 @@ fn a_record_ends_only_after_its_work_and_its_retention() {
         });
         assert_eq!(found, expected, "{revision}");
     }
+}
+
+#[test]
+fn a_start_is_taken_back_if_and_only_if_its_work_never_began() {
+    let rule = |has_worked: bool, is_taken_back: bool| {
+        broken_rule(|scenario, runs| {
+            scenario.changes.retain(|change| change.revision != 15);
+            runs.done.clear();
+            (runs.works[1].offered, runs.works[1].is_confirmed) = (None, false);
+            if !has_worked {
+                runs.works.pop();
+                runs.withdrawals.push(Withdrawal { owner: "call 3".to_owned(), at: at(14) });
+            }
+            if is_taken_back {
+                scenario.put(15, KEY, "failed 1 2", 0);
+            }
+        })
+    };
+    assert_eq!((rule(false, true), rule(true, false)), (None, None));
+    assert_eq!((rule(false, false), rule(true, true)), (Some(Rule::Once), Some(Rule::Fencing)));
 }
