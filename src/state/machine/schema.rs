@@ -1,7 +1,7 @@
 //! The engine's keys for each part of the state.
 //!
 //! ```text
-//! 'a' ...               the raft layer's: applied log id and membership. The machine never uses it
+//! 'a' ...               the applied log id and the membership, and the seal (storage/sealed.rs). Not the machine's
 //! 'c' member (8) kind   an alarm
 //! 'e' number (8)        a chunk of the places that have left their queues
 //! 'f' number (8)        a lock that was released by a client other than its holder

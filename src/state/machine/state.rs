@@ -84,9 +84,18 @@ impl Machine {
     ///
     /// # Errors
     ///
-    /// Pairs that cannot be read, that contradict each other or that a later release has added; and errors
-    /// of the engine.
+    /// Pairs that cannot be read, that contradict each other, that differ from the stored ones, or that a later release
+    /// has added; and errors of the engine.
     pub fn load(engine: &dyn Engine) -> Result<Machine, Fault> {
+        let loaded = Machine::load_unverified(engine);
+        // This goes first, because a contradiction is only a symptom of such damage.
+        if !matches!(loaded, Err(Fault::Storage(_) | Fault::LaterVersion(_))) {
+            engine.verify()?;
+        }
+        loaded
+    }
+
+    fn load_unverified(engine: &dyn Engine) -> Result<Machine, Fault> {
         let Some(meta) = engine.get(&schema::META_KEY)? else {
             check_no_unknown_tables(engine)?;
             return Machine::load_fresh(engine);

@@ -3,7 +3,11 @@
 //! ```text
 //! state/CURRENT      the name of the directory in use, e.g. "state-3", and its CRC-32
 //! state/state-3/     the engine's files
+//! state/state-0/     empty; while it exists, the state must match its seal (`sealed.rs`)
 //! ```
+//!
+//! Releases before 0.7.0 do not keep the seal up to date. They take `state-0` for an unfinished state, and remove it before
+//! they change anything. So after a rollback the state is sealed anew, instead of being refused.
 //!
 //! A state received from another member is written to a new directory and made durable there. Then `CURRENT` is
 //! replaced by a rename, and only then the old directory is removed. A crash at any point leaves either the old
@@ -19,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::migration::{self, SLED_ALPHA_124};
+use super::sealed::Sealed;
 use super::{Engine, Memory, Packed, Sled};
 use crate::mutant;
 use crate::types::Release;
@@ -26,6 +31,7 @@ use crate::vfs::{OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durab
 
 const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "state-";
+const SEALED: &str = "state-0";
 const FORMAT_PREFIX: &str = "engine-";
 const RELEASE_PREFIX: &str = "release-";
 
@@ -84,7 +90,8 @@ impl Engines for MemoryEngines {
     }
 }
 
-/// Opens the current state and stages the next one. Its engines pack the history into blocks ([`Packed`]).
+/// Opens the current state and stages the next one. Its engines pack the history into blocks ([`Packed`]), and
+/// keep a seal ([`Sealed`]).
 pub struct StateDir {
     /// The parent of all state directories.
     root: PathBuf,
@@ -178,7 +185,18 @@ impl StateDir {
         } else {
             self.migrate(&current)?
         };
-        Ok(Box::new(Packed::new(engine)))
+        if self.is_sealed()? {
+            return Ok(packed(Sealed::open(engine, &self.root)));
+        }
+        let mut engine = Sealed::adopt(engine, &self.root)?;
+        engine.flush()?;
+        self.vfs.create_dir_all(&self.root.join(SEALED))?;
+        self.vfs.sync_dir(&self.root)?;
+        Ok(packed(engine))
+    }
+
+    fn is_sealed(&self) -> io::Result<bool> {
+        self.vfs.exists(&self.root.join(SEALED))
     }
 
     /// Copies the state `old` into files of the current format, and makes the copy the current state.
@@ -212,7 +230,10 @@ impl StateDir {
             migration::copy(self.vfs.as_ref(), &path, engine.as_mut())?;
             engine
         };
-        Ok(Box::new(Packed::new(engine)))
+        match self.is_sealed()? {
+            true => Ok(packed(Sealed::open(engine, &self.root))),
+            false => Ok(Box::new(Packed::new(engine))),
+        }
     }
 
     /// Checks the state of a member that has started before and must therefore have one.
@@ -252,12 +273,12 @@ impl StateDir {
     /// Creates an empty engine in a new directory.
     pub fn stage(&self) -> io::Result<StagedState> {
         let mut staged = self.stage_unpacked()?;
-        let engine = staged.engine.take().map(Packed::new);
-        staged.engine = engine.map(|engine| Box::new(engine) as Box<dyn Engine>);
+        let engine = staged.engine.take().expect("it is new");
+        staged.engine = Some(packed(Sealed::adopt(engine, &self.root)?));
         Ok(staged)
     }
 
-    /// As [`StateDir::stage`], but without packing: the pairs are copied as another engine stores them.
+    /// As [`StateDir::stage`], but without packing and sealing: the pairs are copied as another engine stores them.
     fn stage_unpacked(&self) -> io::Result<StagedState> {
         let names = self.directories()?;
         let highest = names.iter().filter_map(|name| sequence_number(name)).max().unwrap_or(0);
@@ -338,7 +359,10 @@ impl StateDir {
 
     fn directories(&self) -> io::Result<Vec<String>> {
         let names = self.vfs.list(&self.root)?;
-        Ok(names.into_iter().filter(|name| sequence_number(name).is_some()).collect())
+        Ok(names
+            .into_iter()
+            .filter(|name| sequence_number(name).is_some() && name != SEALED)
+            .collect())
     }
 
     fn remove(&self, unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
@@ -366,6 +390,10 @@ impl StateDir {
         let text = format!("{}: damaged at offset 0: {what}; {REPLACE_MEMBER}", file.display());
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
+}
+
+fn packed(engine: Sealed) -> Box<dyn Engine> {
+    Box::new(Packed::new(Box::new(engine)))
 }
 
 fn sequence_number(name: &str) -> Option<u64> {

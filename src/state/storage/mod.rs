@@ -10,6 +10,7 @@
 //! | [`writer`], [`flat`] | passes batches to the engine on a thread of its own |
 //! | [`home`], [`migration`] | the directories of the state, and their replacement |
 //! | [`packed`], [`blocks`] | packs records into blocks, above any engine |
+//! | [`sealed`] | proves that a loaded state is the stored one, above any engine |
 //! | [`sled`], [`sled_files`], [`flushed`], [`repair`], [`memory`] | the engine on disk, the checks and repairs of its files, and one for tests |
 
 mod blocks;
@@ -20,6 +21,7 @@ mod memory;
 mod migration;
 mod packed;
 mod repair;
+mod sealed;
 mod sled;
 mod sled_files;
 mod writer;
@@ -134,6 +136,12 @@ pub trait Engine: Send {
     /// Empties the engine's cache if the process is short of memory. This may flush it.
     #[doc(hidden)]
     fn relieve_memory(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Ends a load. Fails with `InvalidData` if the engine can tell that it has returned other pairs than were stored.
+    #[doc(hidden)]
+    fn verify(&self) -> io::Result<()> {
         Ok(())
     }
 

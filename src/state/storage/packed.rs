@@ -384,6 +384,10 @@ impl Engine for Packed {
         self.engine.relieve_memory()
     }
 
+    fn verify(&self) -> io::Result<()> {
+        self.engine.verify()
+    }
+
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match classify_key(key)? {
             KeyKind::Record(revision) => self.get_record(revision),

@@ -16,17 +16,21 @@
 //!   so does a child process between fork and exec, such as the `sync` of another opening. So opening retries.
 //! - sled treats damage in its metadata log as the end of that log, and continues with an older mapping to
 //!   pages that were overwritten since. So the log is checked first, see [`flushed`].
+//! - It does the same after a failed read, also in its background work, and then deletes the log. The seal above this
+//!   engine detects the loss, see [`super::sealed`].
+//! - If its leaves do not fit together, a read loops forever. So a load reads on other threads, see [`reader`].
 //! - After a crash during an opening, the next one can delete the only snapshot of the metadata. So the interrupted
 //!   work is completed first, see [`repair`].
 //! - Without its own flusher, sled flushes whenever an iterator is dropped. So its flusher is enabled, with an
 //!   interval that never elapses.
 
+mod reader;
+
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::mem;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
@@ -57,10 +61,6 @@ const REOPEN_CACHE_MULTIPLE: u64 = 4;
 /// A scan reopens the database at most this often, because opening takes longer the larger the database is.
 const MAX_REOPENS_PER_SCAN: u64 = 16;
 
-/// A scan reads ahead by `READ_AHEAD_CHUNKS` chunks of `CHUNK_PAIRS` pairs, which is a few leaves.
-const CHUNK_PAIRS: usize = 32;
-const READ_AHEAD_CHUNKS: usize = 4;
-
 /// What the policy allows the engine now. That depends only on the memory of the process, so it needs no running member.
 fn memory_decision() -> Decision {
     let process_bytes = anonymous_memory_bytes().unwrap_or(0);
@@ -79,6 +79,8 @@ pub struct SledWithFanout<const LEAF_FANOUT: usize> {
     cached_since_open: Cell<u64>,
     /// Whether all batches are flushed.
     is_flushed: Cell<bool>,
+    /// A load has read all leaves by then.
+    was_written: bool,
     /// Set before each call into sled and cleared on success, so it stays set after an error or a panic. The
     /// handle is then neither used nor dropped.
     poisoned: Cell<bool>,
@@ -106,6 +108,7 @@ impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
             cache_bytes,
             cached_since_open: Cell::new(0),
             is_flushed: Cell::new(true),
+            was_written: false,
             poisoned: Cell::new(false),
             size_bytes: Cell::new(0),
         };
@@ -162,39 +165,6 @@ fn add_context(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), text)
 }
 
-/// Implements [`Engine::scan`] for the keys from `from` on. A second thread reads ahead and decompresses, which
-/// speeds up the start of a member.
-fn scan<const LEAF_FANOUT: usize>(
-    db: &Db<LEAF_FANOUT>,
-    prefix: &[u8],
-    from: &[u8],
-    visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-) -> io::Result<()> {
-    thread::scope(|scope| {
-        let (sender, receiver) = mpsc::sync_channel(READ_AHEAD_CHUNKS);
-        let db = db.clone();
-        let reader = scope.spawn(move || {
-            let mut chunk = Vec::new();
-            for pair in db.range::<&[u8], _>(from..) {
-                let (key, value) = pair?;
-                if !key.starts_with(prefix) {
-                    break;
-                }
-                chunk.push((key, value));
-                if chunk.len() == CHUNK_PAIRS && sender.send(mem::take(&mut chunk)).is_err() {
-                    return Ok(());
-                }
-            }
-            // The send fails if the visitor stopped early.
-            _ = sender.send(chunk);
-            Ok(())
-        });
-        // `receiver` is dropped here, which stops the reader if the visitor stopped early.
-        receiver.into_iter().flatten().all(|(key, value)| visit(&key, &value));
-        reader.join().unwrap_or_else(|panic| resume_unwind(panic))
-    })
-}
-
 /// How the previous handle has left a database.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Files {
@@ -249,6 +219,7 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
         self.record_cached(batch.len_bytes());
         self.is_flushed.set(false);
+        self.was_written = true;
         self.guarded(|db| {
             // `apply_batch` is the only function that does not check for an earlier error itself.
             db.check_error()?;
@@ -289,13 +260,16 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     }
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        self.guarded(|db| Ok(db.get(key)?.map(|value| value.to_vec())))
+        self.guarded(|db| match self.was_written {
+            true => Ok(db.get(key)?.map(|value| value.to_vec())),
+            false => reader::get(db, key),
+        })
     }
 
     fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
-        // A start scans all 256 kinds of keys, and most do not exist. Those need no thread and no list of files.
-        let first = self.guarded(|db| db.range::<&[u8], _>(prefix..).next().transpose())?;
-        if first.is_none_or(|(key, _)| !key.starts_with(prefix)) {
+        // A start scans all 256 kinds of keys, and most do not exist. Those need no list of files.
+        let first = self.guarded(|db| reader::first_key(db, prefix))?;
+        if first.is_none_or(|key| !key.starts_with(prefix)) {
             return Ok(());
         }
         let mut from = prefix.to_vec();
@@ -314,9 +288,10 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
                 }
                 continues && stopped_at.is_none()
             };
-            self.guarded(|db| scan(db, prefix, &from, &mut visit_counted))?;
+            self.guarded(|db| reader::scan(db, prefix, &from, &mut visit_counted))?;
             let Some(last) = stopped_at else { return Ok(()) };
             self.reopen()?;
+            return_unused_memory();
             // The smallest key after `last`.
             from = last;
             from.push(0);
@@ -349,6 +324,7 @@ mod tests {
 
     use super::super::Memory;
     use super::super::sled_files::{self, metadata};
+    use super::reader::{CHUNK_PAIRS, READ_AHEAD_CHUNKS};
     use super::*;
 
     type Pairs = Vec<(Vec<u8>, Vec<u8>)>;

@@ -247,6 +247,13 @@ async fn upgrade_and_downgrade(release: Release) {
         Pass { program: released, order: Order::LeaderLast, holds: true },
     ];
     replace_under_load(&mut cluster, release, &passes).await;
+    // The release has written without updating the checksum of the state, which must cause no refusal.
+    for member in 0..3 {
+        cluster.kill(member);
+        cluster.set_program(member, program());
+        cluster.restart(member).await;
+    }
+    check_agreement(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -116,12 +116,9 @@ impl Explorer<'_> {
         let image = crash.map(|it| it.disk.image(Survival::All)).unwrap_or_default();
         image.write_to(dir);
         let recovers = crash.map(|it| it.confirmed);
-        let task = Task { dir: dir.to_owned(), recovers, hashes: self.hashes.clone() };
-        // As in a member, sled must not find the program `sync`.
-        env.arg("PATH=/dev/null").arg(std::env::current_exe().expect("this program has a path"));
-        env.args([self.scenario.test, "--ignored", "--nocapture"]);
-        env.envs(std::env::vars_os().filter(|(name, _)| name == "HOLDFAST_MUTANT"));
-        env.env(TASK_VARIABLE, serde_json::to_string(&task).expect("the path is UTF-8"));
+        let task =
+            Task { dir: dir.to_owned(), recovers, hashes: self.hashes.clone(), misreads: false };
+        as_child(&mut env, self.scenario, &task);
         let child = env.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
         let pid = child.id();
         let output = child.wait_with_output().expect("it ends");
@@ -141,6 +138,15 @@ impl Explorer<'_> {
         self.recoveries += usize::from(crash.is_some());
         pid
     }
+}
+
+/// Makes the program `env` run `task`.
+pub(super) fn as_child(env: &mut Command, scenario: &Scenario, task: &Task) {
+    // As in a member, sled must not find the program `sync`.
+    env.arg("PATH=/dev/null").arg(std::env::current_exe().expect("this program has a path"));
+    env.args([scenario.test, "--ignored", "--nocapture"]);
+    env.envs(std::env::vars_os().filter(|(name, _)| name == "HOLDFAST_MUTANT"));
+    env.env(TASK_VARIABLE, serde_json::to_string(task).expect("the path is UTF-8"));
 }
 
 impl Recording {
@@ -201,6 +207,6 @@ fn shape(image: &Image) -> Vec<String> {
 }
 
 /// A directory in memory. Real syncs would only take time, because the model decides what is durable.
-fn scratch() -> TempDir {
+pub(super) fn scratch() -> TempDir {
     TempDir::with_prefix_in("holdfast-test-", "/dev/shm").expect("a directory in /dev/shm")
 }

@@ -27,11 +27,16 @@ pub const TASK_VARIABLE: &str = "HOLDFAST_TEST_RECOVERY";
 pub const CONFIRMATIONS_FILE: &str = "confirmations";
 /// The exit code of a completed task. A program that runs no test would exit with 0.
 pub const DONE: i32 = 42;
+/// With [`Task::misreads`], the codes of a start that has refused its files, and of one that lacks confirmed data.
+pub const REFUSED: i32 = 43;
+pub const WRONG: i32 = 44;
 
 /// More entries than any scenario and its recoveries write.
 const ENTRIES: u64 = 90;
 /// sled can loop forever on damaged files.
 const TIME_LIMIT_SECONDS: u32 = 300;
+/// It can do that in a running member too, whose disk then counts as stalled.
+const STALL_SECONDS: u32 = 45;
 
 static KILLS_AFTER_STEP: AtomicBool = AtomicBool::new(false);
 
@@ -43,6 +48,8 @@ pub struct Task {
     pub recovers: Option<Confirmed>,
     /// See [`Scenario::hashes`].
     pub hashes: Vec<u64>,
+    /// Whether reads go wrong during the scenario's steps.
+    pub misreads: bool,
 }
 
 impl Task {
@@ -51,8 +58,9 @@ impl Task {
     }
 
     pub fn run(&self, scenario: &Scenario) -> ! {
+        let may_stall = self.misreads && self.recovers.is_none();
         // SAFETY: sets a timer of this process, and touches no memory.
-        unsafe { libc::alarm(TIME_LIMIT_SECONDS) };
+        unsafe { libc::alarm(if may_stall { STALL_SECONDS } else { TIME_LIMIT_SECONDS }) };
         let confirmed = self.recovers.unwrap_or_default();
         let mut member =
             Member { scenario, task: self, open: None, confirmed, confirmations: None };
@@ -185,9 +193,16 @@ impl Member<'_> {
         self.open = None;
         let started =
             OpenMember::start_in(Arc::new(OsVfs), &self.task.dir.join("data"), engines).await;
-        let open = self.open.insert(started.map_err(io::Error::other)?);
+        let failure = |code: i32, error: String| {
+            if self.task.misreads {
+                eprintln!("{error}");
+                std::process::exit(code);
+            }
+            io::Error::other(error)
+        };
+        let open = self.open.insert(started.map_err(|it| failure(REFUSED, it.to_string()))?);
         let checked = open.check(self.confirmed, &self.task.hashes, |it| self.scenario.entry(it));
-        checked.await.map_err(io::Error::other)?;
+        checked.await.map_err(|it| failure(WRONG, it.to_string()))?;
         self.truncate_unapplied().await
     }
 

@@ -4,11 +4,14 @@
 //! records. From that recording, [`crashes`] builds the directories that a crash after each operation would have left.
 //! Another child opens such a directory, writes, and opens it again. Both times it must find all that was confirmed.
 //!
+//! [`misreads`] runs some of the scenarios with failing reads instead.
+//!
 //! With `CUT_POINTS=all` every directory is checked, and otherwise a sample. `SEED` chooses the writes after which a
 //! crash occurs, and the unsynced data that survive.
 
 mod crashes;
 mod member;
+mod misreads;
 
 use holdfast_harness::strace::Operation;
 use rand::SeedableRng;
@@ -65,9 +68,13 @@ enum Step {
 
 impl Scenario {
     fn run(&self) {
+        self.run_under(crashes::explore);
+    }
+
+    fn run_under(&self, explore: fn(&Scenario)) {
         match member::Task::of_this_process() {
             Some(task) => task.run(self),
-            None => crashes::explore(self),
+            None => explore(self),
         }
     }
 }
@@ -142,9 +149,7 @@ fn crashes_while_flushing_lose_nothing() {
 
 /// A thread of sled merges the metadata once their log has 64 KiB. That log has the lowest key of each flushed leaf, so
 /// long names of locks fill it in a few flushes.
-#[test]
-#[ignore = "needs strace"]
-fn crashes_while_merging_metadata_lose_nothing() {
+fn merging(test: &'static str) -> Scenario {
     let command = |index| match index {
         2 => Some(grant(7, 600)),
         3..=52 => {
@@ -155,14 +160,53 @@ fn crashes_while_merging_metadata_lose_nothing() {
         _ => None,
     };
     Scenario {
-        test: "crashes_while_merging_metadata_lose_nothing",
+        test,
         command,
         cache_bytes: Sled::DEFAULT_CACHE_BYTES,
         preparation: &[Start, Vote, Write(40), WriteEach(47), Purge],
         steps: &[WriteEach(52), AwaitMerge, Write(54), Purge],
         has_happened: |it| renames_to(it, "snapshot_") > 0 && openings(it) == 0,
     }
-    .run();
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn crashes_while_merging_metadata_lose_nothing() {
+    merging("crashes_while_merging_metadata_lose_nothing").run();
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn misreads_while_merging_metadata_yield_no_wrong_state() {
+    let scenario = merging("misreads_while_merging_metadata_yield_no_wrong_state");
+    // A merge that has failed would be awaited in vain.
+    Scenario { steps: &[WriteEach(56), Purge, Start], ..scenario }.run_under(misreads::explore);
+}
+
+/// Each reopening reads the metadata of several flushes, which have written different leaves.
+#[test]
+#[ignore = "needs strace"]
+fn misreads_while_reopening_yield_no_wrong_state() {
+    Scenario {
+        test: "misreads_while_reopening_yield_no_wrong_state",
+        command: |index| (2..=80).contains(&index).then(|| large_put(index)),
+        cache_bytes: 150_000,
+        preparation: &[Start, Vote],
+        steps: &[
+            Write(20),
+            Purge,
+            Write(40),
+            Purge,
+            Write(60),
+            Purge,
+            Write(80),
+            Purge,
+            Write(83),
+            Purge,
+        ],
+        has_happened: |_| true,
+    }
+    .run_under(misreads::explore);
 }
 
 /// The recovery discards the hidden step, and repeats the whole delete.

@@ -356,3 +356,34 @@ fn any_changed_byte_in_current_prevents_the_start() {
     }
     assert_eq!(value(home.open().expect("repaired").as_ref()), "kept");
 }
+
+/// Changes the state as a release without the seal does, or as damage does.
+fn change_unsealed(home: &StateDir, value: &str) {
+    let mut engine = home.engines.open(&home.root.join("state-1")).expect("open");
+    put(engine.as_mut(), value).expect("put");
+}
+
+#[test]
+fn a_changed_state_is_refused_and_kept_unless_an_earlier_release_has_run() {
+    let vfs = MemVfs::default();
+    let home = simulated(&vfs);
+    let verified =
+        || home.open().and_then(|engine| engine.verify().map(|()| value(engine.as_ref())));
+    put(home.open().expect("open").as_mut(), "upgraded").expect("put");
+    assert_eq!(verified().expect("it is intact"), "upgraded");
+
+    vfs.remove_dir_all(&home.root.join(SEALED)).expect("it exists");
+    change_unsealed(&home, "rolled back");
+    assert_eq!(verified().expect("it is sealed anew"), "rolled back");
+
+    change_unsealed(&home, "damaged");
+    for _ in 0..2 {
+        let refusal = verified().expect_err("it differs").to_string();
+        assert!(
+            refusal.contains("member replace") && refusal.contains("#damaged-state"),
+            "{refusal}"
+        );
+    }
+    vfs.remove_dir_all(&home.root.join(SEALED)).expect("it exists");
+    assert_eq!(verified().expect("an operator has accepted it"), "damaged");
+}

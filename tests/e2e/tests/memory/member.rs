@@ -156,6 +156,23 @@ impl Member {
         assert!(growth.peak_bytes < LIMIT_BYTES, "{what}: {growth}");
     }
 
+    /// Kills the member, and asserts that it loads what it has accepted within the same limit.
+    pub async fn check_restart(mut self) {
+        let revision = self.wire.revision().await.expect("a read");
+        self.cluster.kill(0);
+        self.cluster.spawn_with(0, &[("PROGRAM", program().as_os_str())]);
+        self.memory = MemoryMonitor::watch(self.cluster.pid(0));
+        let endpoint = self.cluster.endpoint(0);
+        let addresses = self.cluster.only(&[0]);
+        let is_up =
+            || async { addresses.metric(0, "etcd_server_has_leader").await.filter(|it| *it > 0.0) };
+        eventually(LONG_TIMEOUT, "the member starts again", is_up).await;
+        let wire = WireClient::connect(&endpoint).await;
+        let loaded = eventually(LONG_TIMEOUT, "a read", || async { wire.revision().await.ok() });
+        assert!(loaded.await >= revision);
+        self.check_peak("a restart");
+    }
+
     /// Reads `count` values, although other clients try to keep the budget.
     pub async fn serves_values(&self, count: i64) {
         let read = eventually(LONG_TIMEOUT, "a large read", || async {

@@ -1,4 +1,5 @@
-//! Whatever its clients do, a member with 512 MiB stays alive, serves locks, and raises no alarm.
+//! Whatever its clients do, a member with 512 MiB stays alive, serves locks, and raises no alarm. One that is
+//! filled starts again.
 //!
 //! Each test prints the member's peak. Those with very many calls or much data run only in `.ci/run slow`.
 
@@ -216,6 +217,7 @@ async fn reads_raise_no_alarm_on_a_nearly_full_member() {
     let _stalled = member.withstands("200 MB of data and unread ranges", ranges).await;
     member.serves_values(20).await;
     member.serves_locks_beside("after them", async {}).await;
+    member.check_restart().await;
 }
 
 #[tokio::test]
@@ -309,6 +311,7 @@ async fn large_writes_to_one_key() {
         }
     }));
     member.serves_locks_beside("2,000 puts of 1 MB by 50 writers", writers).await;
+    member.check_restart().await;
 }
 
 #[tokio::test]
@@ -383,6 +386,7 @@ async fn a_full_store_of_keys_ends_with_its_lease() {
     let has_room = || async { wire.put("k", "v").await.ok() };
     eventually(LONG_TIMEOUT, "the alarm clears itself", has_room).await;
     member.check_peak("the end of a lease with all keys");
+    member.check_restart().await;
 }
 
 #[tokio::test]
@@ -419,6 +423,27 @@ async fn large_writes_that_fill_the_store_raise_the_alarm_in_time() {
     within(LONG_TIMEOUT, "the alarm", join_all(writers)).await;
     member
         .check_peak(&format!("full after {} puts", member.wire.revision().await.expect("a read")));
+    member.check_restart().await;
+}
+
+#[tokio::test]
+#[ignore = "needs namespaces"]
+async fn a_member_that_one_writer_has_filled_starts_again() {
+    let member = Member::with_values(0).await;
+    // Unlike zeros, it is as large on the disk.
+    let value = Bytes::from_iter(std::iter::repeat_with(rand::random::<u8>).take(1_400_000));
+    for number in 0.. {
+        let mut value = value.to_vec();
+        value.iter_mut().step_by(8).for_each(|byte| *byte ^= number as u8);
+        match member.wire.put(format!("v{number:04}"), value).await {
+            Err(status) if status.message().ends_with("database space exceeded") => break,
+            Err(status) => assert!(status.message().contains("too many requests"), "{status}"),
+            Ok(_) => {}
+        }
+    }
+    member
+        .check_peak(&format!("full after {} puts", member.wire.revision().await.expect("a read")));
+    member.check_restart().await;
 }
 
 #[tokio::test]

@@ -1,0 +1,295 @@
+//! An engine that proves that the pairs which it returns are those that were stored.
+//!
+//! sled has swallowed errors, and then continued with some leaves missing or outdated. So each batch also stores the
+//! *seal*: the sum of the hashes of all other pairs. It is part of the atomic batch, like the applied index, so every
+//! former state has its own seal and passes.
+//!
+//! ```text
+//! "as"   format byte 1, the sum (8), then the hash of each pair that the batch removes as garbage (8 each)
+//! ```
+//!
+//! Garbage goes after the batch, so the sum excludes it, and a crash may leave any tail of it.
+//!
+//! A write asks the engine for the pair that it replaces. If that answer is wrong, so is the sum, and the next check fails.
+//! The check adds up what the scans of a load have returned, so it reads almost nothing a second time.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use foldhash::quality::RandomState;
+
+use super::{Batch, Change, Engine};
+use crate::mutant;
+use crate::vfs::REPLACE_MEMBER;
+
+/// Among the pairs of the raft layer, which no release copies or refuses.
+const SEAL_KEY: &[u8] = b"as";
+const FORMAT: u8 = 1;
+
+/// Wraps an [`Engine`], and hides its own pair.
+pub(super) struct Sealed {
+    engine: Box<dyn Engine>,
+    /// For messages.
+    dir: PathBuf,
+    /// The sum of all pairs that the engine should have. `None` until the check has passed.
+    sum: Cell<Option<u64>>,
+    /// By the first byte of their keys, the sums of the pairs that were scanned since the last write or check.
+    scanned: RefCell<HashMap<u8, u64>>,
+}
+
+#[derive(Debug, Default)]
+struct Seal {
+    sum: u64,
+    garbage: Vec<u64>,
+}
+
+impl Sealed {
+    /// For a state that has a seal. It is checked by [`Engine::verify`], and at the latest before the first write.
+    pub fn open(engine: Box<dyn Engine>, dir: &Path) -> Sealed {
+        Sealed { engine, dir: dir.to_owned(), sum: Cell::new(None), scanned: RefCell::default() }
+    }
+
+    /// Seals the pairs that `engine` has now, without a flush. Damage from before is never detected.
+    pub fn adopt(engine: Box<dyn Engine>, dir: &Path) -> io::Result<Sealed> {
+        let mut sealed = Sealed::open(engine, dir);
+        let mut sum = 0_u64;
+        sealed.scan(&[], &mut |key, value| {
+            sum = sum.wrapping_add(hash(key, value));
+            true
+        })?;
+        sealed.sum.set(Some(sum));
+        sealed.apply(Batch::default())?;
+        Ok(sealed)
+    }
+
+    /// The sum of all pairs, as the engine returns them.
+    fn found_sum(&self) -> io::Result<u64> {
+        for first in 0..=u8::MAX {
+            if !self.scanned.borrow().contains_key(&first) {
+                self.scan(&[first], &mut |_, _| true)?;
+            }
+        }
+        Ok(self.scanned.take().into_values().fold(0, u64::wrapping_add))
+    }
+
+    fn stored_hash(&self, key: &[u8]) -> io::Result<u64> {
+        Ok(self.engine.get(key)?.map_or(0, |value| hash(key, &value)))
+    }
+
+    /// The seal after `batch`, if the pairs add up to `sum` before it.
+    fn seal_after(&self, batch: &Batch, sum: u64) -> io::Result<Seal> {
+        let keys = batch.changes.len() + batch.garbage.len();
+        let mut written = HashMap::with_capacity_and_hasher(keys, RandomState::default());
+        let mut seal = Seal { sum, garbage: Vec::new() };
+        let mut replace = |key, new: u64| {
+            let old = written.insert(key, new).map_or_else(|| self.stored_hash(key), Ok)?;
+            seal.sum = seal.sum.wrapping_sub(old).wrapping_add(new);
+            Ok::<_, io::Error>(old)
+        };
+        for change in &batch.changes {
+            match change {
+                Change::Put { key, value } => replace(key, hash(key, value))?,
+                Change::Remove { key } => replace(key, 0)?,
+            };
+        }
+        let garbage = batch.garbage.iter().map(|key| replace(key, 0)).collect::<Result<_, _>>()?;
+        Ok(Seal { garbage, ..seal })
+    }
+
+    fn refusal(&self, what: &str) -> io::Error {
+        let text = format!(
+            "the state in {} is damaged: {what}; {REPLACE_MEMBER}; \
+             if all members refuse to start, see docs/recovery.md#damaged-state",
+            self.dir.display()
+        );
+        io::Error::new(io::ErrorKind::InvalidData, text)
+    }
+}
+
+impl Engine for Sealed {
+    fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
+        if self.sum.get().is_none() {
+            self.verify()?;
+        }
+        let seal = self.seal_after(batch, self.sum.get().expect("the check has passed"))?;
+        batch.put(SEAL_KEY, seal.encode());
+        self.scanned.get_mut().clear();
+        self.engine.write_batch(batch)?;
+        self.sum.set(Some(seal.sum));
+        Ok(())
+    }
+
+    fn verify(&self) -> io::Result<()> {
+        let found = self.found_sum()?;
+        if mutant::is("loaded-state-unchecked") {
+            self.sum.set(Some(found));
+            return Ok(());
+        }
+        let is_intact = match self.sum.get() {
+            Some(sum) => sum == found,
+            None => {
+                let stored = self.engine.get(SEAL_KEY)?;
+                let seal = stored.as_deref().and_then(Seal::decode);
+                seal.ok_or_else(|| self.refusal("its checksum is missing or unreadable"))?
+                    .admits(found)
+            }
+        };
+        if !is_intact {
+            return Err(self.refusal("it differs from what this member has stored"));
+        }
+        self.sum.set(Some(found));
+        Ok(())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.engine.flush()
+    }
+
+    fn lacks_memory_for(&self, bytes: usize) -> bool {
+        self.engine.lacks_memory_for(bytes)
+    }
+
+    fn relieve_memory(&mut self) -> io::Result<()> {
+        self.engine.relieve_memory()
+    }
+
+    fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        if key == SEAL_KEY { Ok(None) } else { self.engine.get(key) }
+    }
+
+    fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
+        let (mut sum, mut is_complete) = (0_u64, true);
+        self.engine.scan(prefix, &mut |key, value| {
+            if key != SEAL_KEY {
+                sum = sum.wrapping_add(hash(key, value));
+                is_complete = visit(key, value);
+            }
+            is_complete
+        })?;
+        if let ([first], true) = (prefix, is_complete) {
+            self.scanned.borrow_mut().insert(*first, sum);
+        }
+        Ok(())
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.engine.size_bytes()
+    }
+}
+
+impl Seal {
+    /// Whether pairs with the sum `found` are those that were sealed, beside a tail of the garbage.
+    fn admits(&self, found: u64) -> bool {
+        let with_tails = self.garbage.iter().rev().scan(self.sum, |sum, hash| {
+            *sum = sum.wrapping_add(*hash);
+            Some(*sum)
+        });
+        [self.sum].into_iter().chain(with_tails).any(|sum| sum == found)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let numbers = [&self.sum].into_iter().chain(&self.garbage);
+        [FORMAT].into_iter().chain(numbers.flat_map(|number| number.to_le_bytes())).collect()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Seal> {
+        let (numbers, []) = bytes.strip_prefix(&[FORMAT])?.as_chunks() else { return None };
+        let mut numbers = numbers.iter().map(|bytes| u64::from_le_bytes(*bytes));
+        Some(Seal { sum: numbers.next()?, garbage: numbers.collect() })
+    }
+}
+
+/// Part of the stored format. CRC-32 runs at the speed of memory, and the finalizer of SplitMix64 keeps the differences
+/// of several pairs from cancelling in a sum.
+fn hash(key: &[u8], value: &[u8]) -> u64 {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(key);
+    crc.update(value);
+    let lengths = (key.len() as u64) << 48 ^ (value.len() as u64) << 32;
+    let mut mixed = lengths ^ u64::from(crc.finalize());
+    mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ mixed >> 31
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Memory;
+    use super::*;
+
+    fn batch(change: impl FnOnce(&mut Batch)) -> Batch {
+        let mut batch = Batch::default();
+        change(&mut batch);
+        batch
+    }
+
+    /// The engine below a state with replaced and removed pairs, whose last batch had the garbage `g1` and `g2`.
+    fn written() -> Box<dyn Engine> {
+        let mut sealed = Sealed::adopt(Box::new(Memory::new()), Path::new("s")).unwrap();
+        let keys = ["a", "b", "c", "g1", "g2"];
+        sealed.apply(batch(|it| keys.iter().for_each(|key| it.put(*key, "old")))).unwrap();
+        let last = batch(|it| {
+            it.put("a", "first");
+            it.put("a", "new");
+            it.remove("b");
+            it.remove("absent");
+            it.put("g2", "new");
+            it.garbage.extend(["g1", "absent", "g2", "g1"].map(Vec::from));
+        });
+        sealed.apply(last).unwrap();
+        sealed.engine
+    }
+
+    fn passes_after(change: impl FnOnce(&mut Batch)) -> bool {
+        let mut engine = written();
+        engine.apply(batch(change)).unwrap();
+        let mut sealed = Sealed::open(engine, Path::new("s"));
+        sealed.scan(b"a", &mut |_, _| false).unwrap();
+        sealed.scan(b"c", &mut |_, _| true).unwrap();
+        let passes = sealed.verify().is_ok();
+        assert_eq!(sealed.apply(batch(|it| it.put("d", "v"))).is_ok(), passes);
+        assert_eq!(Sealed::open(sealed.engine, Path::new("s")).verify().is_ok(), passes);
+        passes
+    }
+
+    #[test]
+    fn a_missing_outdated_changed_or_revived_pair_is_refused() {
+        assert!(passes_after(|_| {}));
+        assert!(!passes_after(|it| it.remove("c")));
+        assert!(!passes_after(|it| it.put("a", "old")));
+        assert!(!passes_after(|it| it.put("c", "olf")));
+        assert!(!passes_after(|it| it.put("b", "old")));
+        assert!(!passes_after(|it| it.remove(SEAL_KEY)));
+    }
+
+    #[test]
+    fn a_crash_may_leave_only_a_tail_of_the_garbage() {
+        assert!(passes_after(|it| it.put("g2", "new")));
+        assert!(passes_after(|it| [("g1", "old"), ("g2", "new")]
+            .into_iter()
+            .for_each(|(k, v)| it.put(k, v))));
+        assert!(!passes_after(|it| it.put("g1", "old")));
+    }
+
+    #[test]
+    fn a_loss_in_a_running_member_outlasts_later_writes_of_that_key() {
+        let mut sealed = Sealed::open(written(), Path::new("s"));
+        sealed.verify().unwrap();
+        sealed.engine.apply(batch(|it| it.remove("c"))).unwrap();
+        sealed.apply(batch(|it| it.put("c", "again"))).unwrap();
+        assert!(sealed.verify().is_err());
+        assert!(Sealed::open(sealed.engine, Path::new("s")).verify().is_err());
+    }
+
+    #[test]
+    fn the_stored_form_stays() {
+        let mut sealed = Sealed::adopt(Box::new(Memory::new()), Path::new("s")).unwrap();
+        sealed.apply(batch(|it| it.put("key", "value"))).unwrap();
+        assert_eq!(
+            sealed.engine.get(SEAL_KEY).unwrap().unwrap(),
+            [1, 31, 105, 92, 174, 185, 82, 164, 22]
+        );
+    }
+}
