@@ -183,7 +183,7 @@ pub enum Rejection {
     #[error("token {token} does not hold the lock")]
     StaleFence { token: i64 },
     /// The alarm NOSPACE is raised, and the command would make the store larger.
-    #[error("the store is larger than its quota")]
+    #[error("the store is full: it has reached its quota, or the memory of a member")]
     NoSpace,
     #[error("there are {0} alarms")]
     TooManyAlarms(usize),

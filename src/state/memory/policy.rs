@@ -47,6 +47,9 @@ pub const SMALL_DELETION_BYTES: u64 = 4 << 20;
 /// A loaded snapshot needs at most this much memory, relative to the size of its data.
 const SNAPSHOT_MEMORY_PERCENT: u64 = 150;
 
+/// Data take up to this multiple of their size in the process.
+const MAX_MEMORY_PER_BYTE: u64 = 2;
+
 /// The maximum size of keys, history and leases if the process has `limit_bytes` of memory.
 pub fn data_memory_limit(limit_bytes: u64) -> u64 {
     limit_bytes - (limit_bytes / 10).max(MIN_RESERVE_BYTES.min(limit_bytes / 2))
@@ -132,6 +135,8 @@ pub struct Decision {
     pub room: Room,
     /// The memory of the process at which `room` ends.
     pub full_bytes: u64,
+    /// The needed size of the store at which that is expected. It approaches the present size as the room runs out.
+    pub expected_store_bytes: u64,
     pub compaction: Option<Compaction>,
     /// Whether the applier must remove compacted records before it takes further writes.
     pub frees_first: bool,
@@ -165,7 +170,8 @@ pub fn decide(sample: &Sample, capacity: Capacity) -> Decision {
     let nearly_full_bytes = percent(limit_bytes, NEARLY_FULL_PERCENT);
     let own_bytes = process_bytes.saturating_sub(sample.client_bytes);
     let removable_bytes = if sample.is_pinned { 0 } else { sample.garbage_bytes };
-    let room = if own_bytes > full_bytes + store.history_bytes() + removable_bytes {
+    let last_own_bytes = full_bytes + store.history_bytes() + removable_bytes;
+    let room = if own_bytes > last_own_bytes {
         Room::None
     } else if own_bytes > nearly_full_bytes {
         Room::Little
@@ -200,6 +206,8 @@ pub fn decide(sample: &Sample, capacity: Capacity) -> Decision {
     Decision {
         room,
         full_bytes,
+        expected_store_bytes: store.needed_bytes()
+            + growth_within(last_own_bytes, own_bytes, store),
         compaction: for_store.into_iter().chain(for_memory).min_by_key(|it| it.target_bytes),
         frees_first: own_bytes > nearly_full_bytes,
         client_bytes: client_bytes(store, sample.pooled_bytes, capacity),
@@ -215,6 +223,15 @@ pub fn decide(sample: &Sample, capacity: Capacity) -> Decision {
         // That takes time. Below half of the limit, even a copy of the whole state would fit.
         empties_cache: process_bytes > capacity.total_bytes / 2,
     }
+}
+
+/// How much the store can grow until the process takes `last_bytes`, if further data cost what the present ones do.
+fn growth_within(last_bytes: u64, own_bytes: u64, store: StoreSize) -> u64 {
+    let size_bytes = store.used_bytes.max(1);
+    let cost_bytes =
+        own_bytes.saturating_sub(BASE_BYTES).clamp(size_bytes, MAX_MEMORY_PER_BYTE * size_bytes);
+    let free_bytes = last_bytes.saturating_sub(own_bytes);
+    (u128::from(free_bytes) * u128::from(size_bytes) / u128::from(cost_bytes)) as u64
 }
 
 /// The process limit, lowered by up to a quarter for the engine's copies of large values.

@@ -68,6 +68,12 @@ impl Node {
         self.memory_guard.store_limit_bytes()
     }
 
+    /// The size at which the store is expected to be full. It is less than its limit if the memory ends first.
+    #[doc(hidden)]
+    pub fn expected_limit_bytes(&self) -> Option<u64> {
+        self.memory_guard.expected_limit_bytes()
+    }
+
     pub fn client_budget(&self) -> &Arc<Budget> {
         self.memory_guard.client_budget()
     }

@@ -163,6 +163,11 @@ impl MemoryGuard {
     pub fn store_limit_bytes(&self) -> Option<u64> {
         self.memory.store_limit_bytes()
     }
+
+    /// As [`MemoryGuard::store_limit_bytes`], or less if the memory of the process is expected to end first.
+    pub fn expected_limit_bytes(&self) -> Option<u64> {
+        self.memory.expected_limit_bytes()
+    }
 }
 
 fn limit_clients(budget: &Budget, decision: &Decision) {

@@ -27,7 +27,7 @@ use crate::node::{Limits, locked};
 use holdfast_replication::budget::Budget;
 use holdfast_state::machine::Machine;
 use holdfast_state::memory::policy::{BASE_BYTES, Capacity, Decision, Sample, decide};
-use holdfast_state::memory::store_size::StoreSize;
+use holdfast_state::memory::store_size::{NEARLY_FULL_PERCENT, StoreSize, percent};
 use holdfast_state::metrics::{anonymous_memory_bytes, return_unused_memory};
 
 /// The latest sample of this member, from which anyone can get a decision without waiting for the applier.
@@ -40,18 +40,34 @@ pub(in crate::node) struct Memory {
     is_simulated: bool,
     /// Without the memory of the process, which each decision measures.
     sample: Mutex<Sample>,
+    /// The latest [`Decision::expected_store_bytes`].
+    expected_store_bytes: Mutex<Option<u64>>,
 }
 
 impl Memory {
     pub fn new(limits: &Limits, compact_when_full: Option<bool>, is_simulated: bool) -> Memory {
         let store_bytes = [limits.quota_bytes, limits.memory_bytes].into_iter().flatten().min();
         let capacity = Capacity::new(limits.total_bytes, limits.process_bytes, store_bytes);
-        Memory { capacity, compact_when_full, is_simulated, sample: Mutex::default() }
+        Memory { capacity, compact_when_full, is_simulated, ..Memory::default() }
     }
 
     /// The size that the store may reach on this member.
     pub fn store_limit_bytes(&self) -> Option<u64> {
         self.capacity.store_bytes
+    }
+
+    /// The size at which the store is expected to be full, by that limit or by the memory of the process. Warnings use it.
+    pub fn expected_limit_bytes(&self) -> Option<u64> {
+        let limit_bytes = self.store_limit_bytes()?;
+        Some(locked(&self.expected_store_bytes).map_or(limit_bytes, |it| it.min(limit_bytes)))
+    }
+
+    /// Measures the process for [`Memory::expected_limit_bytes`]. Memory that is merely not returned yet causes no warning.
+    pub fn update_expected_limit(&self) {
+        let needed_bytes = locked(&self.sample).store.needed_bytes();
+        let warns =
+            |it: &Decision| needed_bytes >= percent(it.expected_store_bytes, NEARLY_FULL_PERCENT);
+        *locked(&self.expected_store_bytes) = Some(self.decide_unless(warns).expected_store_bytes);
     }
 
     pub fn store_size(&self, machine: &Machine) -> StoreSize {

@@ -146,7 +146,7 @@ impl MemoryGuard {
     }
 
     fn warn_if_nearly_full(&self, pressure: &mut Pressure) {
-        let Some(limit_bytes) = self.store_limit_bytes() else { return };
+        let Some(limit_bytes) = self.expected_limit_bytes() else { return };
         let size = self.compactor.store_size();
         let share = match pressure.has_warned {
             true => WARN_AGAIN_BELOW_PERCENT,
@@ -182,10 +182,11 @@ impl MemoryGuard {
             }
             let check = async {
                 let mut pressure = self.pressure.lock().await;
-                self.warn_if_nearly_full(&mut pressure);
                 let memory = &self.memory;
                 // Records may have been removed or pinned since the last entry.
                 memory.record(&self.replica.machine());
+                memory.update_expected_limit();
+                self.warn_if_nearly_full(&mut pressure);
                 locked(&memory.sample).is_leader = self.replica.role().leading.is_some();
                 let decision = memory.decide_unless(|it| it.compaction.is_some());
                 self.compactor.compact_as_decided(&decision).await?;

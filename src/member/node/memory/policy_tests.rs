@@ -175,6 +175,31 @@ fn even_the_newest_history_goes_if_that_ends_the_alarm() {
 
 /// Locks need a connection, and room in the store or in its reserve. Only a closed connection can end a lock.
 #[test]
+fn a_store_that_fills_gradually_is_nearly_full_well_before_it_is_refused() {
+    for (total_mib, tenths) in
+        [512, 1_024, 8_192].into_iter().flat_map(|it| [10, 15, 20, 30].map(|cost| (it, cost)))
+    {
+        let capacity = capacity(total_mib * MIB);
+        let decision = |size_bytes: u64| {
+            let process_bytes = BASE_BYTES + size_bytes * tenths / 10;
+            decide(
+                &Sample {
+                    process_bytes,
+                    store: store(size_bytes, size_bytes),
+                    ..Sample::default()
+                },
+                capacity,
+            )
+        };
+        let mut sizes = (1..).map(|mib| mib * MIB);
+        let warned_at = sizes.find(|it| *it >= percent(decision(*it).expected_store_bytes, 80));
+        let refused_at = sizes.find(|it| decision(*it).room == Room::None);
+        let share = 100 * warned_at.unwrap() / refused_at.unwrap();
+        assert!((78..=87).contains(&share), "{share} % of {total_mib} MiB at a cost of {tenths}");
+    }
+}
+
+#[test]
 fn locks_are_refused_last() {
     let mut closings = 0;
     for (sample, total_bytes) in random_members() {

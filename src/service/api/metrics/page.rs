@@ -167,8 +167,8 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     page.gauge("holdfast_store_live_bytes", "Bytes in use without any history.", size.live_bytes);
     let help = "Bytes in use that this member cannot free by itself.";
     page.gauge("holdfast_store_needed_bytes", help, size.needed_bytes());
-    if let Some(limit_bytes) = node.store_limit_bytes() {
-        let help = "The smaller of the quota and this member's memory for data.";
+    if let Some(limit_bytes) = node.expected_limit_bytes() {
+        let help = "The quota, or the size at which this member expects its memory to be full if that is less.";
         page.gauge("holdfast_store_limit_bytes", help, limit_bytes);
     }
     let help = "Whether this member compacts before history fills the store.";

@@ -66,7 +66,7 @@ impl MonitorService {
             });
         }
         let (size, limit_bytes) = (node.store_size(), node.store_limit_bytes());
-        let usage = verdict::usage(size.used_bytes, limit_bytes.unwrap_or(0));
+        let usage = verdict::usage(size.used_bytes, node.expected_limit_bytes().unwrap_or(0));
         let is_raised = |kind| node.alarms().iter().any(|alarm| alarm.kind == kind);
         if is_raised(AlarmKind::Corrupt) {
             Some("alarm CORRUPT is raised: the members have diverged".to_owned())

@@ -63,7 +63,7 @@ fn own_report(node: &Node) -> pb::MemberReport {
         applied_index: node.applied_index(),
         used_bytes: size.used_bytes,
         needed_bytes: size.needed_bytes(),
-        limit_bytes: node.store_limit_bytes().unwrap_or(0),
+        limit_bytes: node.expected_limit_bytes().unwrap_or(0),
         compacts_when_full: size.compacts,
         is_disk_low: node.disk().room < DiskSpace::Enough,
         alarms: alarms.collect(),
