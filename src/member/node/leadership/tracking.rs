@@ -67,8 +67,11 @@ impl Leadership {
                 let voted = now.vote.leader_id.voted_for;
                 let leader = now.current_leader.filter(|leader| *leader == voted).map(MemberId);
                 // Every proposal needs a leader, so none leaves this member before its checks at the start have passed.
-                let leader =
-                    leader.filter(|_| may_participate || mutant::is("unchecked-member-proposes"));
+                let mut follows = may_participate;
+                if mutant::is("unchecked-member-proposes") {
+                    follows = true;
+                }
+                let leader = leader.filter(|_| follows);
                 let term = now.vote.leader_id.term;
                 let silence = match leader {
                     None => None,
