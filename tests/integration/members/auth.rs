@@ -207,10 +207,9 @@ async fn every_service_authenticates_its_callers() {
     let remove = MemberRemoveRequest { id: 5 };
     assert_eq!(answers!(members.member_remove, tokens, remove), etcd(DENIED));
     assert_eq!(answers!(maintenance.status, tokens, StatusRequest {}), etcd("ok"));
-    // An ordinary user only gets the version.
+    // etcdctl 3.7 divides by this size.
     let status = maintenance.status(by(&u, StatusRequest {})).await.unwrap().into_inner();
-    let version = status.version.clone();
-    assert_eq!(status, StatusResponse { version, ..StatusResponse::default() });
+    assert!(status.db_size > 0 && status.leader != 0, "{status:?}");
     let alarm = |action| AlarmRequest { action, ..Default::default() };
     assert_eq!(answers!(maintenance.alarm, tokens, alarm(0)), etcd("ok"));
     assert_eq!(answers!(maintenance.alarm, tokens, alarm(1)), etcd(DENIED));

@@ -95,17 +95,12 @@ impl Maintenance for MaintenanceService {
         }
     }
 
-    /// A user without the role `root` receives only the version.
     async fn status(
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         let caller = callers::caller(&self.node, request.metadata()).await?;
         caller.check_user()?;
-        let version = ETCD_VERSION.to_owned();
-        if caller.check_admin().is_err() {
-            return Ok(Response::new(StatusResponse { version, ..StatusResponse::default() }));
-        }
         let member = self.node.status();
         let leaderless = member.leader.is_none();
         let no_leader = || Status::from(Refusal::NoLeader).message().to_owned();
@@ -115,7 +110,7 @@ impl Maintenance for MaintenanceService {
         let size = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         Ok(Response::new(StatusResponse {
             header: Some(header::current(&self.node)),
-            version,
+            version: ETCD_VERSION.to_owned(),
             db_size: size(member.db_size_bytes),
             leader: member.leader.map_or(0, |leader| leader.0),
             raft_index: member.raft_index,
