@@ -15,6 +15,8 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
+pub use stream::SeparateFrames;
+
 /// The initial size of a buffer. A larger message reserves its encoded length.
 const INITIAL_BUFFER_BYTES: usize = 512;
 

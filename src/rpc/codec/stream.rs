@@ -2,6 +2,8 @@
 //!
 //! tonic keeps one buffer for a stream, which never shrinks. So each watch would keep the memory of the largest
 //! response that it has ever sent.
+//!
+//! Messages that are ready together share a frame, unless the response has the extension [`SeparateFrames`].
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -32,6 +34,18 @@ type Messages<T> = BoxStream<'static, Result<T, Status>>;
 impl<T> Clone for Responses<T> {
     fn clone(&self) -> Responses<T> {
         Responses(self.0.clone())
+    }
+}
+
+/// An extension of a response, for clients that read only one message from each frame.
+pub struct SeparateFrames<T> {
+    /// Messages have a frame each until this is true for one. Those after it may share frames.
+    pub until: fn(&T) -> bool,
+}
+
+impl<T> Clone for SeparateFrames<T> {
+    fn clone(&self) -> SeparateFrames<T> {
+        SeparateFrames { until: self.until }
     }
 }
 
@@ -81,7 +95,9 @@ pub fn attach<T: Message + 'static>(
 ) -> http::Response<Body> {
     if let Some(Responses::<T>(responses)) = response.extensions_mut().remove() {
         let messages = responses.lock().unwrap_or_else(PoisonError::into_inner).take();
-        *response.body_mut() = Body::new(StreamBody { messages, status: None, max_bytes });
+        let separate = response.extensions_mut().remove();
+        *response.body_mut() =
+            Body::new(StreamBody { messages, separate, status: None, max_bytes });
     }
     response
 }
@@ -89,6 +105,8 @@ pub fn attach<T: Message + 'static>(
 struct StreamBody<T> {
     /// `None` after the last one.
     messages: Option<BoxStream<'static, Result<T, Status>>>,
+    /// `None` once messages may share a frame.
+    separate: Option<SeparateFrames<T>>,
     /// The status, between the last message and the trailers.
     status: Option<Status>,
     max_bytes: usize,
@@ -104,11 +122,13 @@ impl<T: Message> http_body::Body for StreamBody<T> {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let mut frame = Vec::new();
-        while frame.len() < YIELD_BYTES
+        let full_bytes = if this.separate.is_some() { 1 } else { YIELD_BYTES };
+        while frame.len() < full_bytes
             && let Some(messages) = &mut this.messages
             && let Poll::Ready(next) = messages.poll_next_unpin(context)
         {
             let appended = next.unwrap_or_else(|| Err(Status::ok(""))).and_then(|message| {
+                this.separate.take_if(|separate| (separate.until)(&message));
                 append_message(&message, this.max_bytes, &mut frame)
                     .map_err(|bytes| super::too_large(bytes, this.max_bytes))
             });
@@ -130,5 +150,36 @@ impl<T: Message> http_body::Body for StreamBody<T> {
 
     fn is_end_stream(&self) -> bool {
         self.messages.is_none() && self.status.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use http_body::Body as _;
+
+    use super::*;
+
+    /// The number of messages in each frame, if the messages 1 to 5 are ready at once.
+    async fn messages_per_frame(separate: Option<SeparateFrames<u32>>) -> Vec<usize> {
+        let messages = Some(futures::stream::iter((1..=5).map(Ok)).boxed());
+        let mut body = StreamBody { messages, separate, status: None, max_bytes: usize::MAX };
+        let mut counts = Vec::new();
+        while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+            // The prefix, a tag and a number.
+            counts.extend(frame.unwrap().data_ref().map(|data| data.len() / 7));
+        }
+        counts
+    }
+
+    #[tokio::test]
+    async fn messages_share_a_frame_only_after_the_separate_ones() {
+        assert_eq!(messages_per_frame(None).await, [5]);
+        assert_eq!(messages_per_frame(Some(SeparateFrames { until: |_| false })).await, [1; 5]);
+        assert_eq!(
+            messages_per_frame(Some(SeparateFrames { until: |it| *it == 2 })).await,
+            [1, 1, 3]
+        );
     }
 }

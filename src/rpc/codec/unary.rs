@@ -130,7 +130,8 @@ impl http_body::Body for UnaryBody {
         if std::mem::replace(&mut self.has_ended, true) {
             return Poll::Ready(None);
         }
-        let mut trailers = HeaderMap::with_capacity(1);
+        // With room for `grpc-message`, which the server adds.
+        let mut trailers = HeaderMap::with_capacity(2);
         trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }

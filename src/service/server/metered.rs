@@ -12,11 +12,12 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 
 use bytes::Bytes;
 use futures::task::AtomicWaker;
-use http::{HeaderMap, Request};
+use http::{HeaderMap, Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use tonic::Status;
 use tonic::codegen::StdError;
 
+use crate::api::grpc::trailers::match_etcd;
 use holdfast_replication::budget::{Account, Backlog, CallMemory, Charge, Exhausted, Unsent};
 use holdfast_replication::raft::notices::Attendance;
 
@@ -210,7 +211,7 @@ pub struct MeteredResponse<B> {
 }
 
 impl<B> MeteredResponse<B> {
-    pub fn new(body: B, memory: CallMemory, is_grpc: bool) -> MeteredResponse<B> {
+    fn new(body: B, memory: CallMemory, is_grpc: bool) -> MeteredResponse<B> {
         MeteredResponse {
             body: Some(body),
             memory,
@@ -218,6 +219,16 @@ impl<B> MeteredResponse<B> {
             is_grpc,
             _attendance: None,
         }
+    }
+
+    /// Wraps the body of `response`. Every response passes here, so this also gives its status etcd's form.
+    pub(crate) fn wrap(
+        mut response: Response<B>,
+        memory: CallMemory,
+        is_grpc: bool,
+    ) -> Response<MeteredResponse<B>> {
+        match_etcd(response.headers_mut());
+        response.map(|body| MeteredResponse::new(body, memory, is_grpc))
     }
 
     /// Keeps `attendance` until the response has ended.
@@ -234,6 +245,7 @@ impl<B> MeteredResponse<B> {
             return Err(status.into());
         }
         status.add_header(&mut trailers)?;
+        match_etcd(&mut trailers);
         Ok(Frame::trailers(trailers))
     }
 }
@@ -266,7 +278,12 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for MeteredRespo
             return Poll::Ready(None);
         };
         Poll::Ready(Some(match frame.map_err(Into::into)?.into_data() {
-            Err(trailers) => Ok(trailers),
+            Err(mut frame) => {
+                if let Some(trailers) = frame.trailers_mut() {
+                    match_etcd(trailers);
+                }
+                Ok(frame)
+            }
             Ok(data) => match this.memory.send(data) {
                 Ok((first, rest)) => {
                     this.unsent = rest;

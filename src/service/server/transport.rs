@@ -265,7 +265,7 @@ async fn serve_connection<S, T, B>(
         let has_ended = (account.is_some() && purpose == Purpose::Other).then(|| has_ended.clone());
         let is_grpc = request_head::is_grpc(request.headers());
         if let Some(refusal) = request_head::refusal(&request) {
-            let refusal = refusal.map(|body| MeteredResponse::new(body, memory, is_grpc));
+            let refusal = MeteredResponse::wrap(refusal, memory, is_grpc);
             return future::ok::<_, Infallible>(refusal).left_future();
         }
         request
@@ -283,9 +283,11 @@ async fn serve_connection<S, T, B>(
             // hyper would notice only after the next step, and thousands of calls may wait for theirs.
             if has_ended.as_ref().is_some_and(|it| it.load(Ordering::Relaxed)) {
                 let refusal = Status::cancelled("the connection has ended").into_http();
-                return Poll::Ready(Ok(
-                    refusal.map(|body| MeteredResponse::new(body, CallMemory::default(), is_grpc))
-                ));
+                return Poll::Ready(Ok(MeteredResponse::wrap(
+                    refusal,
+                    CallMemory::default(),
+                    is_grpc,
+                )));
             }
             // Poll the service first, so that its own deadline error takes precedence.
             let Ok(response) = ready!(match (response.poll_unpin(context), &mut deadline) {
@@ -295,7 +297,7 @@ async fn serve_connection<S, T, B>(
                 (polled, _) => polled,
             });
             let memory = std::mem::take(&mut memory);
-            let response = response.map(|body| MeteredResponse::new(body, memory, is_grpc));
+            let response = MeteredResponse::wrap(response, memory, is_grpc);
             Poll::Ready(Ok(response.map(|body| body.keeping(attendance.take()))))
         })
         .right_future()

@@ -6,3 +6,4 @@
 mod differential;
 mod gateway;
 mod scripts;
+mod wire;

@@ -13,6 +13,7 @@ use holdfast_member::concurrency::election::{self, ElectionState, Observer};
 use holdfast_member::concurrency::endings;
 use holdfast_member::concurrency::request::{self, Kind};
 use holdfast_member::node::{Caller, Failure, Node};
+use holdfast_rpc::codec::SeparateFrames;
 use holdfast_rpc::pb::v3electionpb::election_server::Election;
 use holdfast_rpc::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -165,7 +166,9 @@ impl Election for ElectionService {
         });
         let rights = StreamRights::new(self.node.clone(), &caller);
         let responses = rights.guard(range, as_unknown, responses);
-        Ok(Response::new(PollOnWake::new(responses).boxed()))
+        let mut response = Response::new(PollOnWake::new(responses).boxed());
+        response.extensions_mut().insert(SeparateFrames::<LeaderResponse> { until: |_| false });
+        Ok(response)
     }
 
     async fn resign(

@@ -30,6 +30,7 @@ use holdfast_replication::budget::{CallMemory, Charge, SMALL_BYTES};
 use holdfast_replication::watch::{
     CreateError, Delivery, Hub, WatchSpec, WatchStream, event_bytes,
 };
+use holdfast_rpc::codec::SeparateFrames;
 use holdfast_rpc::pb::etcdserverpb::watch_create_request::FilterType;
 use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast_rpc::pb::etcdserverpb::watch_server::Watch;
@@ -126,7 +127,11 @@ impl WatchService {
         let (metadata, extensions, requests) = request.into_parts();
         (self.wait_for_token)(&metadata).await;
         let responses = self.serve_packed(metadata, requests, call_memory(&extensions), rights);
-        Ok(Response::new(heartbeat.add_to(responses)))
+        let mut response = Response::new(heartbeat.add_to(responses));
+        // The first watch has the id 0. With more watches, one write can cause thousands of small responses.
+        let has_further_watch = |response: &WatchResponse| response.watch_id > 0;
+        response.extensions_mut().insert(SeparateFrames { until: has_further_watch });
+        Ok(response)
     }
 
     /// Serves one call over any transport. The responses continue after `requests` has ended, until the caller

@@ -11,6 +11,7 @@
 //! | [`large`], [`poll_on_wake`], [`stopping`] | large answers, and streams |
 //! | [`identity`], [`heartbeat`] | a client notices another cluster, and a silent member |
 //! | [`status`] | codes and texts of all errors |
+//! | [`trailers`] | a status has the same bytes as in etcd |
 //! | [`health`], [`reflection`] | gRPC's standard services |
 
 pub(crate) mod callers;
@@ -31,3 +32,4 @@ pub(crate) mod request_memory;
 pub(crate) mod revocation;
 pub mod status;
 pub(crate) mod stopping;
+pub(crate) mod trailers;
