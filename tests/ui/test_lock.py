@@ -65,6 +65,21 @@ def test_the_history_and_timeline_show_how_each_hold_ended(page: Page, cluster: 
     check_layout(page, "lock")
 
 
+def test_a_reported_loss_is_not_shown_as_an_expiry(page: Page, cluster: Cluster) -> None:
+    causes = ["unconfirmed", "watchdog"]
+    for cause in causes:
+        cluster.release("reported", cluster.hold("reported", cause))
+    history = cluster.call("holdfast.v1.Inspector/History", name=b64("reported"))
+    # Reports need gRPC, so this changes the rows as they do.
+    for place in history["places"]:
+        place.update(end="EXPIRED", reason=place["owner"], exit_code=74)
+    page.route("**/holdfast.v1.Inspector/History", lambda route: route.fulfill(json=history))
+    page.goto(cluster.page("locks/reported"))
+    endings = column(page, "History", "How it ended")
+    expect(endings).to_have_text(["Stopped by watchdog", "Renewal unconfirmed"])
+    check_layout(page, "reported")
+
+
 def test_force_needs_a_reason_and_a_confirmation(page: Page, cluster: Cluster) -> None:
     cluster.hold("stuck", "hung")
     cluster.wait("stuck", "patient")

@@ -89,3 +89,20 @@ def test_data_vanish_with_the_right_and_with_the_login(page: Page, cluster: Clus
     expect(rows(page, "Holder")).to_have_count(0)
     cluster.call("v3/auth/user/changepw", name="leaving", password="another")
     expect(page.get_by_text("Your login has ended")).to_be_visible()
+
+
+def test_a_revocation_is_a_loss_only_if_another_user_makes_it(page: Page, cluster: Cluster) -> None:
+    cluster.add_user("ops", PASSWORD, {"sync/": "READWRITE"})
+    cluster.call("v3/lease/revoke", ID=cluster.hold("sync", "orderly")["lease"])
+    lease = cluster.hold("sync", "victim")["lease"]
+    token = cluster.call("v3/auth/authenticate", name="ops", password=PASSWORD)["token"]
+    revoke = f"{cluster.endpoints[cluster.via]}/v3/lease/revoke"
+    assert page.request.post(revoke, data={"ID": lease}, headers={"Authorization": token}).ok
+
+    page.goto(cluster.page("locks/sync"))
+    log_in(page, "ops")
+    endings = column(page, "History", "How it ended")
+    expect(endings).to_contain_text(["Lease revoked (user ops from", "Lease revoked (user root"])
+    expect(endings.locator(".bad")).to_have_count(1)
+    expect(page.locator(".lane", has_text="victim").locator(".lost")).to_have_count(1)
+    expect(page.locator(".lane", has_text="orderly").locator(".lost")).to_have_count(0)

@@ -22,22 +22,31 @@ const ENDS = {
 };
 
 /**
+ * The losses that a holder has reported itself. They are the reason of the end EXPIRED.
+ * @type {Record<string, string | undefined>}
+ */
+const REPORTED = { unconfirmed: "Renewal unconfirmed", watchdog: "Stopped by watchdog" };
+
+/**
  * @param {PastPlace} place
  * @returns {{ text: string, tone: Tone }}
  */
 export function ending(place) {
-  if (place.exitCode) return { text: `Exit code ${place.exitCode}`, tone: "bad" };
   const [text, tone] = ENDS[place.end] ?? ["Ended", "neutral"];
+  const reported = place.end === "EXPIRED" ? REPORTED[place.ender.reason] : undefined;
+  if (wasLost(place)) return { text: reported ?? text, tone: "bad" };
+  if (place.exitCode) return { text: `Exit code ${place.exitCode}`, tone: "bad" };
   const gaveUp = !place.wasGranted && ["RELEASED", "REVOKED"].includes(place.end);
   return { text: gaveUp ? "Gave up" : text, tone };
 }
 
 /**
- * Whether the place ended against the client's will.
+ * Whether the place ended against the client's will. Many clients release by revoking their lease.
  * @param {PastPlace} place
  */
-export function wasLost(place) {
-  return ENDS[place.end]?.[1] === "bad";
+export function wasLost({ end, user, ender }) {
+  if (end === "REVOKED") return user !== "" && ender.user !== "" && user !== ender.user;
+  return ENDS[end]?.[1] === "bad";
 }
 
 /** @param {Lock} lock */

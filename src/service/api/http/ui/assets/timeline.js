@@ -85,7 +85,7 @@ export function timeline(route, lock, past, elapsedMs, scale) {
     {},
     h("span", {}, h("i.hold"), "Holding"),
     h("span", {}, h("i.wait"), "Waiting"),
-    h("span", {}, h("i.lost"), "Expired or forced"),
+    h("span", {}, h("i.lost"), "Lost"),
     h("span", {}, h("i.failed"), "Job failed"),
     missing > 0 && faint(`Not drawn: ${counted(missing, "place")}`),
   );

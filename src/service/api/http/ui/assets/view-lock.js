@@ -227,7 +227,7 @@ function howItEnded(place) {
   const known = [user && `user ${user}`, address && `from ${address}`].filter(Boolean).join(" ");
   return [
     badge(tone, text),
-    ...byWhom("", { by, reason }),
+    ...byWhom("", { by, reason: place.end === "EXPIRED" ? "" : reason }),
     known && faint(" (", words(known), ")"),
     place.asked && h("div.detail", {}, byWhom("Asked to release", place.asked)),
   ];
