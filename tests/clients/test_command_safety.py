@@ -1,6 +1,7 @@
 """The commands keep the libraries' rules for other clusters, repeated writes and renewals."""
 
 import fcntl
+import json
 import os
 import select
 import subprocess
@@ -259,3 +260,23 @@ def test_keep_alive_ends_when_its_output_is_closed(single: Cluster) -> None:
     assert (
         subprocess.call(command, env=env, stdout=writer, timeout=PATIENCE.get()) == EXIT_CLOSED_PIPE
     )
+
+
+def test_a_job_that_an_outage_has_stopped_is_recorded_as_lost(
+    single: Cluster, tmp_path: Path
+) -> None:
+    (proxy,) = single.proxies()
+    healed = tmp_path / "healed"
+    os.mkfifo(healed)
+    script = "trap 'echo stopping; read _ < \"$0\"; exit' TERM; echo working; sleep 600 & wait"
+    job = ("lock", "job", "--ttl=30s", "--grace=10s", "--", "sh", "-c", script, healed)
+    holder = single.spawn(PROGRAM, *job, ETCDCTL_ENDPOINTS=proxy.url)
+    await_output(holder, "working")
+    proxy.cut()
+    await_output(holder, "stopping")
+    # The lease has a third of its TTL left, so the command can still release its place.
+    proxy.heal()
+    healed.write_text("\n")
+    assert holder.wait(PATIENCE.get()) == EXIT_LOST
+    row = json.loads(single.holdfast("locks", "history", "job", "--json").stdout)
+    assert row["loss"] == "unconfirmed"

@@ -274,6 +274,7 @@ async fn hold(
         (wanted.text(), place.state.borrow().yields, EXIT_LOST);
     // An attempt that has lost its lock has no result.
     let started = started.filter(|_| !matches!(outcome, Outcome::Lost));
+    let is_lost = matches!(outcome, Outcome::Lost) && !has_yielded;
     let code = match outcome {
         // The job has not finished its work, whatever its own code says.
         Outcome::Exited(_) if has_yielded && !is_out_of_time => EXIT_LOST,
@@ -317,7 +318,7 @@ async fn hold(
     };
     let (End::Exit(code) | End::Retry(code)) = end;
     // The check prints its result itself.
-    let (released, _) = tokio::join!(place.release(), timeout(EXIT_DELAY, fence_check));
+    let (released, _) = tokio::join!(place.release(is_lost), timeout(EXIT_DELAY, fence_check));
     match released {
         ReleaseResult::Unknown(reason) => {
             notice::print(format_args!("{name} stays locked until its lease expires: {reason}"));

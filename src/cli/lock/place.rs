@@ -4,7 +4,7 @@ use std::mem::ManuallyDrop;
 use std::time::Duration;
 
 use holdfast_client::internal::once::LOCK_VALUE;
-use holdfast_client::internal::with_grace;
+use holdfast_client::internal::{give_up, with_grace};
 use holdfast_client::pb::holdfast;
 use holdfast_client::{Asked, Cause, Client, Closed, Error, Grant, Held, Loss, Request};
 use tokio::sync::watch;
@@ -153,10 +153,14 @@ impl HeldPlace {
         self.sender.send_modify(|state| state.yields = true);
     }
 
-    /// Releases the place and ends the session. Takes at most 6 s.
-    pub async fn release(self) -> ReleaseResult {
+    /// Releases the place and ends the session. Takes at most 7 s. `is_lost`: the job was stopped because of a loss.
+    pub async fn release(self, is_lost: bool) -> ReleaseResult {
         drop(self.keeper);
         let known = self.grant.check().err();
+        // The library's hold outlasts the job's deadline, so the cluster would record an ordinary release.
+        if is_lost {
+            give_up(&self.grant);
+        }
         let released =
             timeout(RELEASE_TIMEOUT, ManuallyDrop::into_inner(self.held).release()).await;
         match (known, released, self.client.close().await) {

@@ -20,6 +20,12 @@ pub use crate::password::Password;
 pub use crate::route::with_default_port;
 pub use crate::system::boot_time;
 
+/// Ends a hold whose job the command has stopped by its own clock, so that its release is reported as a loss. Does
+/// nothing if the hold has ended before.
+pub fn give_up(grant: &crate::Grant) {
+    grant.view.stop_for(crate::Cause::Unconfirmed);
+}
+
 /// Gives the library the grace of a command for each TTL. The command stops its job itself.
 pub fn with_grace(
     config: crate::Config,
