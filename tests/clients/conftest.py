@@ -9,7 +9,7 @@ from drivers import CLIENTS
 from scene import Scene
 
 # The names of the files whose tests read the manual.
-MANUAL = {"configuration", "cron", "http_examples", "jobs", "manual", "recipes", "runs"}
+MANUAL = {"configuration", "cron", "http_examples", "jobs", "manual", "on_call", "recipes", "runs"}
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
