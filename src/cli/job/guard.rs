@@ -13,6 +13,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, getpid, setpgid};
 use serde::{Deserialize, Serialize};
 
+use super::input::Rewind;
 use super::sentinel::Sentinel;
 use super::stop::{Action, Deadlines, Exit, Stop, StopPolicy};
 use super::system::{Events, System};
@@ -32,6 +33,7 @@ pub enum Order {
     Start {
         variables: Vec<(String, Option<String>)>,
         deadlines: Deadlines,
+        rewinds: Vec<Rewind>,
     },
     Renewed(Deadlines),
     Lost,
@@ -84,7 +86,7 @@ pub fn run(
     let mut wrapper = Wrapper { socket: BufReader::new(wrapper), line: Vec::new(), is_gone: false };
     while let Some(order) = wrapper.receive() {
         // Other orders were meant for the previous job.
-        let Order::Start { variables, deadlines } = order else { continue };
+        let Order::Start { variables, deadlines, rewinds } = order else { continue };
         wrapper.socket.get_ref().set_nonblocking(true)?;
         if BootTime::now() >= deadlines.stop_at {
             wrapper.send(&Report::Lost);
@@ -100,7 +102,8 @@ pub fn run(
             send(&socket, &Report::Started(getpid().as_raw_pid()));
             Ok(())
         };
-        match spawn::spawn(command, mask, prepare) {
+        let rewound = rewinds.iter().try_for_each(Rewind::perform);
+        match rewound.and_then(|()| spawn::spawn(command, mask, prepare)) {
             Ok(command) => {
                 let mut guard = Guard {
                     wrapper: &mut wrapper,

@@ -13,6 +13,7 @@
 //! command's process group (`portable.rs`). `system.rs` lists all that differs between the two.
 
 mod guard;
+mod input;
 #[cfg(target_os = "linux")]
 mod linux;
 #[cfg(any(not(target_os = "linux"), debug_assertions))]

@@ -16,6 +16,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::watch;
 
 use super::guard::{self, KILL_PAUSES, Order, Report};
+use super::input::{Input, Rewind, UsedUp};
 use super::system::{self, System};
 use super::terminal::Terminal;
 use super::{HoldState, Kind, Outcome, Signals, StopPolicy, processes, signals, wait_until};
@@ -33,6 +34,8 @@ pub struct Job {
     /// The process group of the command, if that has ended by itself.
     detached: Option<Pid>,
     is_guarded: bool,
+    /// As the first run has found it.
+    input: Option<Input>,
 }
 
 impl Job {
@@ -67,6 +70,7 @@ impl Job {
                     inherited,
                     detached: None,
                     is_guarded: true,
+                    input: None,
                 })
             }
         }
@@ -114,6 +118,8 @@ impl Job {
         if let Some(warning) = self.system.warning() {
             notice::print(warning);
         }
+        let rewinds = self.input.as_ref().map(Input::rewinds).unwrap_or_default();
+        self.input.get_or_insert_with(Input::mark);
         let (reports, orders) = socket.split();
         let mut progress = Progress {
             terminal: Terminal::new(),
@@ -125,7 +131,7 @@ impl Job {
         let reported = tokio::select! {
             biased;
             reported = progress.follow(reports, &state) => reported,
-            never = send_orders(orders, variables, policy, state.clone(), signals) => match never {},
+            never = send_orders(orders, variables, rewinds, policy, state.clone(), signals) => match never {},
             () = wait_until(state.clone(), |state| policy.deadlines(state.since, state.ttl).kill_at) => {
                 progress.report_loss(&state);
                 None
@@ -158,6 +164,11 @@ impl Job {
             self.kill_all(self.detached).await;
         }
         self.is_guarded
+    }
+
+    /// Fails if a further run could get less input than the first.
+    pub fn check_input(&self) -> Result<(), UsedUp> {
+        self.input.as_ref().map_or(Ok(()), Input::check)
     }
 
     /// Kills the guard and the job, whose `command` leads a process group, and waits until they are gone.
@@ -244,12 +255,13 @@ impl Progress {
 async fn send_orders(
     mut socket: WriteHalf<'_>,
     variables: Vec<(String, Option<String>)>,
+    rewinds: Vec<Rewind>,
     policy: StopPolicy,
     mut state: watch::Receiver<HoldState>,
     signals: &mut Signals,
 ) -> Infallible {
     let deadlines = |state: &HoldState| policy.deadlines(state.since, state.ttl);
-    let mut order = Order::Start { variables, deadlines: deadlines(&state.borrow()) };
+    let mut order = Order::Start { variables, deadlines: deadlines(&state.borrow()), rewinds };
     state.mark_changed();
     let (mut transfers, mut has_yielded) = (state.clone(), false);
     loop {

@@ -1,13 +1,11 @@
 //! `lock` and `elect`: run a command while holding a lock or leading an election.
 
 mod fence;
-mod input;
 mod once;
 mod options;
 mod place;
 mod variables;
 
-use std::cell::OnceCell;
 use std::io::{self, IsTerminal, Write};
 use std::pin::pin;
 use std::process::ExitCode;
@@ -26,7 +24,6 @@ use holdfast_rpc::pb::holdfastpb::NoteExitRequest;
 use holdfast_rpc::pb::holdfastpb::journal_client::JournalClient;
 use holdfast_service::client::ClientError;
 use holdfast_service::client::endpoints::{Endpoints, login_required};
-use input::Input;
 use once::Admission;
 pub use options::{ElectOptions, LockOptions};
 use options::{HoldOptions, Mode, Wanted};
@@ -104,8 +101,6 @@ struct Call<'a> {
     deadline: Option<Instant>,
     /// A shorter outage is not reported.
     report_after: Duration,
-    /// What the first attempt has found, if a retry is possible.
-    input: OnceCell<Input>,
 }
 
 /// How a turn has ended, with its exit code.
@@ -133,7 +128,7 @@ async fn take_turns(
         Mode::Once(_) if !io::stderr().is_terminal() => once::REPORT_OUTAGE_AFTER,
         _ => outage::REPORT_AFTER,
     };
-    let call = Call { wanted, options, wait, deadline, report_after, input: OnceCell::new() };
+    let call = Call { wanted, options, wait, deadline, report_after };
     let mut last_failure = None;
     loop {
         match wait_and_hold(&call, endpoints.clone(), job.as_mut(), signals).await {
@@ -155,7 +150,7 @@ async fn wait_and_hold(
     job: Option<&mut Job>,
     signals: &mut Signals,
 ) -> Result<End, u8> {
-    let Call { wanted, options, wait, deadline, report_after, .. } = *call;
+    let Call { wanted, options, wait, deadline, report_after } = *call;
     let owner = options.owner.clone().unwrap_or_else(default_owner);
     let client = place::client(&endpoints, &owner, options.ttl(&wanted.mode), options.policy());
     let client = client.map_err(|error| failed(error, 1))?;
@@ -251,9 +246,6 @@ async fn hold(
             let mut variables = variables::for_job(&place.grant, &wanted.mode);
             if let (Mode::Once(plan), Some(started)) = (&wanted.mode, &started) {
                 variables.extend(variables::for_attempt(&plan.id, started.attempt()));
-                if plan.retry_pause.is_some() {
-                    call.input.get_or_init(Input::mark);
-                }
             }
             let removed = login::VARIABLES.into_iter().filter(|_| !options.keep_login);
             variables.extend(removed.map(|name| (name.to_owned(), None)));

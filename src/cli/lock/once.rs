@@ -176,16 +176,14 @@ impl Ended<'_> {
             _ => return End::Exit(code),
         };
         let left = time_left(call.deadline);
-        let prepared = match call.input.get() {
-            _ if pause >= left => Err("the wait leaves no time for another".to_owned()),
-            Some(input) => {
-                input.rewind().map_err(|it| format!("this call makes no other, because {it}"))
+        let (end, next) = match job.check_input() {
+            _ if pause >= left => {
+                (End::Exit(code), "the wait leaves no time for another".to_owned())
             }
-            None => Ok(()),
-        };
-        let (end, next) = match prepared {
+            Err(used_up) => {
+                (End::Exit(code), format!("this call makes no other, because {used_up}"))
+            }
             Ok(()) => (End::Retry(code), format!("queueing again in {pause:?}")),
-            Err(reason) => (End::Exit(code), reason),
         };
         notice::print(format_args!("attempt {attempt} has failed with exit code {code}; {next}"));
         // The pause also keeps the other callers from using up the attempts at once.

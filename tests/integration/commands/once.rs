@@ -1,4 +1,6 @@
-//! What a caller of `--once` leaves behind, and advises, when it cannot run its job.
+//! What a caller of `--once` leaves behind and advises when it cannot run its job, and what a retry finds.
+
+use std::process::Stdio;
 
 use serde_json::Value;
 use tokio::process::Command;
@@ -31,4 +33,48 @@ async fn a_refused_caller_notes_its_exit_code_and_prints_a_cure_that_works() {
     cure_works(77).await;
     assert_eq!(code(&run(&at, &["put", "a b.once/-it's", "unreadable"]).await), Some(0));
     cure_works(1).await;
+}
+
+/// Runs `script` in a new folder, where `retry JOB` is a call that fails once and then succeeds. Returns its output.
+async fn with_retry(script: &str) -> String {
+    const RETRY: &str = r#"exec 2>&1; holdfast=$0
+        retry() { "$holdfast" lock job --once 1 --retry-pause 10ms -- sh -c "$1"'; [ $HOLDFAST_ONCE_ATTEMPT = 2 ]'; }"#;
+    let ((_cluster, at), folder) = (member().await, tempfile::tempdir().expect("a folder"));
+    let mut shell = Command::new("sh");
+    shell.arg("-c").arg(format!("{RETRY}\n{script}")).arg(program()).current_dir(folder.path());
+    let output = shell.env("ETCDCTL_ENDPOINTS", &at).stdin(Stdio::null()).output().await;
+    let text = String::from_utf8(output.expect("the shell runs").stdout).expect("it is text");
+    text.lines().filter(|line| !line.contains("queueing again")).collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test]
+async fn a_retry_gets_the_input_of_the_first_attempt_or_does_not_take_place() {
+    if is_etcd() {
+        return;
+    }
+    let lines = "printf '%s\\n' a b c d > list";
+    let rest_of_file = format!("{lines}; {{ read -r _; retry cat; }} < list");
+    assert_eq!(with_retry(&rest_of_file).await, "b c d b c d");
+    let shared_with_the_shell = format!(
+        r#"{lines}; {{ retry 'head -n $HOLDFAST_ONCE_ATTEMPT <&3'; echo shell; cat <&3; }} 3< list"#
+    );
+    assert_eq!(with_retry(&shared_with_the_shell).await, "a a b shell b c d");
+    let copy_of_the_output = "retry 'echo $HOLDFAST_ONCE_ATTEMPT' 1<> log 3>&1; cat log";
+    assert_eq!(with_retry(copy_of_the_output).await, "1 2");
+    for (script, named) in [
+        ("echo a | retry cat; echo $?", "the standard input"),
+        ("echo a | retry 'cat <&3' 3<&0 < /dev/null; echo $?", "/dev/fd/3"),
+    ] {
+        let output = with_retry(script).await;
+        assert!(output.contains(named) && output.ends_with(" 1"), "{output}");
+    }
+}
+
+#[tokio::test]
+async fn the_log_filter_of_a_failed_attempt_finishes_before_the_next() {
+    if is_etcd() {
+        return;
+    }
+    let job = "echo begins; [ $HOLDFAST_ONCE_ATTEMPT = 2 ] || { (sleep 0.2; echo logged) & }";
+    assert_eq!(with_retry(&format!("retry '{job}'")).await, "begins logged begins");
 }

@@ -2,14 +2,17 @@
 //!
 //! All attempts inherit the descriptors of this process, so what one has read is gone for the next. A job that finds its
 //! input used up usually does nothing, and succeeds. No input is ever read here.
+//!
+//! The wrapper notes and compares the positions. The guard rewinds, because the job inherits its descriptors.
 
 use std::fs::File;
-use std::io::{IsTerminal, Seek, SeekFrom};
-use std::os::fd::{BorrowedFd, RawFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::io::{self, IsTerminal, Seek, SeekFrom};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::ioctl_fionread;
+use serde::{Deserialize, Serialize};
 
 /// Devices that no reader can use up.
 const ENDLESS_DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom"];
@@ -34,6 +37,13 @@ enum Mark {
     Open,
 }
 
+/// A file whose position has moved since the first attempt began.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Rewind {
+    number: RawFd,
+    position: u64,
+}
+
 /// A descriptor that may have less input now.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum UsedUp {
@@ -56,31 +66,68 @@ impl Input {
         let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         let others = numbers.filter(|number| *number > libc::STDERR_FILENO);
         let sources = [libc::STDIN_FILENO].into_iter().chain(others).filter_map(|number| {
-            let file = duplicate_input(number)?;
+            let file = duplicate_input(number)
+                .filter(|it| number == libc::STDIN_FILENO || !is_output(it))?;
             Some(Source { number, mark: mark_of(&file)?, file })
         });
         Input(sources.collect())
     }
 
-    /// Restores that state. No process of the job may run.
-    pub fn rewind(&self) -> Result<(), UsedUp> {
-        match self.0.iter().find(|source| !source.rewind()).map(|source| source.number) {
+    /// Fails unless a further attempt can have all that input.
+    pub fn check(&self) -> Result<(), UsedUp> {
+        match self.0.iter().find(|source| !source.is_repeatable()).map(|source| source.number) {
             None => Ok(()),
             Some(libc::STDIN_FILENO) => Err(UsedUp::StandardInput),
             Some(number) => Err(UsedUp::Other(number)),
         }
     }
+
+    /// What the next attempt needs.
+    pub fn rewinds(&self) -> Vec<Rewind> {
+        let moved = self.0.iter().filter_map(|Source { number, file, mark }| {
+            let Mark::Position(position) = *mark else { return None };
+            let has_moved = (&mut &*file).stream_position().ok() != Some(position);
+            has_moved.then_some(Rewind { number: *number, position })
+        });
+        moved.collect()
+    }
 }
 
 impl Source {
-    /// Returns whether it has all its input again.
-    fn rewind(&self) -> bool {
+    fn is_repeatable(&self) -> bool {
         match self.mark {
-            Mark::Position(position) => (&self.file).seek(SeekFrom::Start(position)).is_ok(),
+            Mark::Position(_) => true,
             Mark::Closed { unread_bytes } => ioctl_fionread(&self.file) == Ok(unread_bytes),
             Mark::Open => false,
         }
     }
+}
+
+impl Rewind {
+    /// Where the system allows it, this opens the file again. The caller's shell may be reading on from the position that
+    /// it shares with the first attempt, and would otherwise repeat its lines.
+    pub fn perform(&self) -> io::Result<()> {
+        // SAFETY: the call takes only numbers.
+        let flags = unsafe { libc::fcntl(self.number, libc::F_GETFL) };
+        let mut options = File::options();
+        options
+            .read(true)
+            .write(flags & libc::O_ACCMODE == libc::O_RDWR)
+            .custom_flags(flags & libc::O_APPEND);
+        if let Ok(own) = options.open(format!("/dev/fd/{}", self.number)) {
+            // SAFETY: no value of this process owns the inherited descriptor. After a failure it stays as it is.
+            unsafe { libc::dup2(own.as_raw_fd(), self.number) };
+        }
+        let mut file = duplicate_input(self.number).ok_or_else(io::Error::last_os_error)?;
+        file.seek(SeekFrom::Start(self.position)).map(drop)
+    }
+}
+
+/// Whether it is also the standard output or error, as after `exec 3>&1`.
+fn is_output(file: &File) -> bool {
+    let identity = |it: BorrowedFd<'_>| rustix::fs::fstat(it).ok().map(|it| (it.st_dev, it.st_ino));
+    [identity(io::stdout().as_fd()), identity(io::stderr().as_fd())]
+        .contains(&identity(file.as_fd()))
 }
 
 /// `None` unless a job inherits this descriptor, and can read from it.
@@ -137,7 +184,7 @@ mod tests {
         let mut file = File::from(descriptor.into());
         let Some(mark) = mark_of(&file) else { return true };
         file.read_exact(&mut vec![0; read_bytes]).expect("it has them");
-        Source { number: 0, file, mark }.rewind()
+        Source { number: 0, file, mark }.is_repeatable()
     }
 
     #[test]
