@@ -334,7 +334,10 @@ impl Machine {
         let is_refused = is_final(&error, &self.status);
         let stream = self.connection.stream.as_mut();
         if self.search.need == Some(Need::Return) {
-            stream.expect("a return begins beside one").return_until = None;
+            // After a suspension, the stream can break in the step in which the attempt expires.
+            if let Some(stream) = stream {
+                stream.return_until = None;
+            }
             return self.preference.note_refusal();
         }
         // The refusal of an attempt never ends a stream that has holds.

@@ -117,3 +117,10 @@ fn displaced_clients_renew_at_different_times_and_then_keep_their_interval() {
     }
     assert!((1..16).all(|second| seconds.contains(&second)), "{seconds:?}");
 }
+
+#[test]
+fn a_return_that_a_suspension_has_interrupted_leads_to_a_search() {
+    let mut scene = returning();
+    (scene.now, scene.attempt) = (scene.now + Duration::from_secs(3_600), 2);
+    assert!(scene.fail(Reason::NoLeader).contains("connect"));
+}

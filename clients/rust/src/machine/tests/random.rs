@@ -217,8 +217,8 @@ impl World {
                 Order::Update(ticket, update) => self.update(ticket, update),
             }
         }
-        // One attempt for each address, and a late stream.
-        assert!(self.dialling.len() + self.open.len() <= 4);
+        // One attempt for each address, a late stream, and the stale attempts that the hedging delays leave time for.
+        assert!(self.dialling.len() + self.open.len() <= 3 + 1 + 6);
         self.check();
     }
 
