@@ -119,7 +119,11 @@ impl Record {
         }
         // The keys that Lock creates have no value. The writes of thin clients have their own rules.
         let history = History::new(&calls, &witnessed.changes).with_untracked(|change| {
-            !change.deleted && (change.value.is_empty() || change.key.starts_with(THIN_PREFIX))
+            let is_thin = change.key.starts_with(THIN_PREFIX);
+            match change.deleted {
+                true => is_thin && change.key.contains(".once/"),
+                false => is_thin || change.value.is_empty(),
+            }
         });
         let timeline = Timeline::new(self, now);
         let (mut violations, mut rules) =

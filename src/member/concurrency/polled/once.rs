@@ -56,6 +56,8 @@ pub enum Verdict {
     Unreadable(String),
     /// The caller's own place has recorded a result, and still holds the lock.
     Finished,
+    /// The caller has declared its place unused.
+    Withdrawn,
 }
 
 /// Whether the record has the result that a caller has offered.
@@ -140,6 +142,7 @@ impl Polled {
                     (own.attempt, None)
                 }
                 Some(_) => return Ok(Acquired::Settled(Verdict::Finished)),
+                None if self.is_unused(&grant) => return Ok(Acquired::Settled(Verdict::Withdrawn)),
                 None => {
                     let attempt = match next_attempt(plan, &stored) {
                         Ok(attempt) => attempt,
@@ -163,6 +166,10 @@ impl Polled {
             return Ok(Acquired::Started(grant, Box::new(Start { run, crashed })));
         }
         Err(Failure::Unknown)
+    }
+
+    fn is_unused(&self, grant: &Grant) -> bool {
+        self.node.view().get(&grant.place.key).is_some_and(|place| UNUSED_VALUE == place.value())
     }
 
     /// Writes the start of `run` again, if it has disappeared with its lease.

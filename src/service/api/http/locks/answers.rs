@@ -63,6 +63,11 @@ pub fn settled(verdict: Verdict) -> Problem {
         }
         Verdict::Exhausted(text) => Problem::new(StatusCode::CONFLICT, "exhausted", text),
         Verdict::Unreadable(text) => Problem::new(StatusCode::CONFLICT, "unreadable", text),
+        Verdict::Withdrawn => {
+            let text =
+                "this request was given up as unused: a further attempt needs a new request_id";
+            Problem::new(StatusCode::GONE, "lost", text)
+        }
         Verdict::Finished => {
             let text =
                 "this request has recorded its result: a further attempt needs a new request_id";
