@@ -3,7 +3,7 @@
 //! ```text
 //! state/CURRENT      the name of the directory in use, e.g. "state-3", and its CRC-32
 //! state/state-3/     the engine's files
-//! state/state-0/     empty; while it exists, the state must match its seal (`sealed.rs`)
+//! state/state-0/     while it exists, the state must match its seal (`sealed.rs`)
 //! ```
 //!
 //! Releases before 0.7.0 do not keep the seal up to date. They take `state-0` for an unfinished state, and remove it before
@@ -32,6 +32,9 @@ use crate::vfs::{OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durab
 const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "state-";
 const SEALED: &str = "state-0";
+/// Some tools that copy a directory would omit it if it were empty.
+const SEALED_NOTE: &[u8] =
+    b"While this folder exists, the member checks its state: see docs/recovery.md#damaged-state\n";
 const FORMAT_PREFIX: &str = "engine-";
 const RELEASE_PREFIX: &str = "release-";
 
@@ -191,6 +194,7 @@ impl StateDir {
         let mut engine = Sealed::adopt(engine, &self.root)?;
         engine.flush()?;
         self.vfs.create_dir_all(&self.root.join(SEALED))?;
+        replace_file(self.vfs.as_ref(), &self.root.join(SEALED).join("README"), SEALED_NOTE)?;
         self.vfs.sync_dir(&self.root)?;
         Ok(packed(engine))
     }

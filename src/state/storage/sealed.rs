@@ -59,6 +59,12 @@ impl Sealed {
             sum = sum.wrapping_add(hash(key, value));
             true
         })?;
+        let former = sealed.engine.get(SEAL_KEY)?;
+        if former.is_some_and(|seal| !Seal::decode(&seal).is_some_and(|seal| seal.admits(sum))) {
+            tracing::warn!(
+                "the state has changed without its checksum, as after a rollback, and is accepted unchecked"
+            );
+        }
         sealed.sum.set(Some(sum));
         sealed.apply(Batch::default())?;
         Ok(sealed)

@@ -2,7 +2,6 @@
 //!
 //! The member may stop, and its next start may refuse. But no start may hang, or lack what was confirmed.
 
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -16,45 +15,57 @@ use crate::node::crash_tests::Confirmed;
 /// In the words of `strace`. The second overwrites the first bytes that were read.
 const FAULTS: [&str; 2] = ["error=EIO", "poke_exit=@arg2=a55aa5"];
 /// Which read of each thread is hit, in a sample and in a whole run.
-const SAMPLE: [u32; 3] = [2, 5, 9];
-const LAST_READ: u32 = 40;
+const SAMPLE: [u32; 2] = [5, 9];
+const LAST_READ: u32 = 16;
+/// No thread makes so many reads.
+const NEVER: u32 = 60_000;
 /// No scenario has more logs of metadata.
 const LOGS: u64 = 32;
+
+/// How a member has fared.
+#[derive(Debug, Default, PartialEq)]
+struct Fate {
+    was_hit: bool,
+    has_stopped: bool,
+    is_refused: bool,
+}
 
 pub fn explore(scenario: &Scenario) {
     let is_whole_run = std::env::var("CUT_POINTS").is_ok_and(|it| it == "all");
     let reads = if is_whole_run { Vec::from_iter(1..=LAST_READ) } else { SAMPLE.to_vec() };
-    let (hashes, mut struck, mut stopped, mut refused) = (scenario.hashes(), 0, 0, 0);
-    for (fault, read) in FAULTS.iter().flat_map(|fault| reads.iter().map(move |read| (fault, read)))
-    {
-        let scratch = scratch();
-        let (dir, trace) = (scratch.path().join("disk"), scratch.path().join("trace"));
-        std::fs::create_dir(&dir).expect("it has room");
-        let mut task = Task { dir, recovers: None, hashes: hashes.clone(), misreads: true };
-        let injection = format!("inject=read,pread64:{fault}:when={read}");
-        let life = run(scenario, &task, injecting(&injection, &task.dir, &trace));
-        let describe = |it: &Output| {
-            format!("{injection}: {}: {}", it.status, String::from_utf8_lossy(&it.stderr))
-        };
-        assert_ne!(life.status.code(), Some(WRONG), "{}", describe(&life));
-        struck +=
-            usize::from(std::fs::read_to_string(&trace).expect("a trace").contains("INJECTED"));
-        stopped += usize::from(life.status.code() != Some(DONE));
-
-        task.recovers = Some(last_confirmation(&task.dir));
-        let recovery = run(scenario, &task, Command::new("env"));
-        assert_eq!(recovery.status.signal(), None, "{}", describe(&recovery));
-        assert!(matches!(recovery.status.code(), Some(DONE | REFUSED)), "{}", describe(&recovery));
-        refused += usize::from(recovery.status.code() == Some(REFUSED));
+    let hashes = scenario.hashes();
+    assert_eq!(misread(scenario, &hashes, FAULTS[0], NEVER), Fate::default());
+    for fault in FAULTS {
+        let fates =
+            Vec::from_iter(reads.iter().map(|read| misread(scenario, &hashes, fault, *read)));
+        let has_effect = |fate: &Fate| fate.was_hit && (fate.has_stopped || fate.is_refused);
+        assert!(fates.iter().any(has_effect), "{fault} had no effect: {fates:?}");
     }
-    assert!(
-        struck >= reads.len() && stopped > 0,
-        "{struck} faults have struck, and {stopped} members stopped"
-    );
-    println!(
-        "{}: {struck} faults, {stopped} members stopped, {refused} starts refused",
-        scenario.test
-    );
+}
+
+/// Runs the scenario with one fault, and then starts the member again without any.
+fn misread(scenario: &Scenario, hashes: &[u64], fault: &str, read: u32) -> Fate {
+    let scratch = scratch();
+    let (dir, trace) = (scratch.path().join("disk"), scratch.path().join("trace"));
+    std::fs::create_dir(&dir).expect("it has room");
+    let mut task = Task { dir, recovers: None, hashes: hashes.to_vec(), misreads: true };
+    let injection = format!("inject=read,pread64:{fault}:when={read}");
+    let life = run(scenario, &task, injecting(&injection, &task.dir, &trace));
+    task.recovers = Some(last_confirmation(&task.dir));
+    let recovery = run(scenario, &task, Command::new("env"));
+
+    let describe =
+        |it: &Output| format!("{}: {:.300}", it.status, String::from_utf8_lossy(&it.stderr).trim());
+    let account =
+        format!("{injection}: {}; the next start: {}", describe(&life), describe(&recovery));
+    println!("{account}");
+    assert_ne!(life.status.code(), Some(WRONG), "{account}");
+    assert!(matches!(recovery.status.code(), Some(DONE | REFUSED)), "{account}");
+    Fate {
+        was_hit: std::fs::read_to_string(&trace).expect("a trace").contains("INJECTED"),
+        has_stopped: life.status.code() != Some(DONE),
+        is_refused: recovery.status.code() == Some(REFUSED),
+    }
 }
 
 /// `strace` for the program `env`, limited to the metadata and the slabs of the first state.

@@ -176,7 +176,7 @@ fn crashes_while_merging_metadata_lose_nothing() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "slow: sled often loops until a time limit ends it"]
 fn misreads_while_merging_metadata_yield_no_wrong_state() {
     let scenario = merging("misreads_while_merging_metadata_yield_no_wrong_state");
     // A merge that has failed would be awaited in vain.

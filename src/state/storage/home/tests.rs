@@ -312,13 +312,12 @@ fn a_state_is_never_removed_because_current_is_missing() {
     let vfs = MemVfs::default();
     let home = simulated(&vfs);
     home.check_present().expect_err("there never was one");
-    drop(home.open().expect("a first start"));
+    vfs.create_dir_all(Path::new("/data/state/state-1")).expect("a first start that has crashed");
+    put(home.open().expect("a first start, again").as_mut(), "kept").expect("put");
     home.check_present().expect("it is there");
     let file = Path::new("/data/state/CURRENT");
     let bytes = vfs.read(file).expect("written");
 
-    vfs.remove_file(file).expect("before anything was written to the first state");
-    put(home.open().expect("a first start, again").as_mut(), "kept").expect("put");
     for missing in ["of the first state", "of a later one"] {
         vfs.remove_file(file).expect(missing);
         for refused in [home.open().map(drop), home.check_present()] {
