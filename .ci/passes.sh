@@ -9,6 +9,8 @@
 #   blocks   the code, and of the manual only its headings and its blocks of commands
 #   code     all but the manual. Its page on proxies counts as code, because tests take their settings from it.
 #   rust     the code without the clients in other languages and their tests
+#
+# A stage of the kind `outside` reads data from outside the repository, so its pass is never recorded.
 inputs_hash() {
     local -a omitted=()
     [ "$1" = manual ] || omitted+=(':!docs' ':!*.md')
@@ -45,6 +47,7 @@ pass_of() { echo "$CARGO_TARGET_DIR/passed/$1-$(inputs_hash "${inputs[$1]}")-$se
 
 # record_pass STAGE LOG
 record_pass() {
+    [ "${inputs[$1]}" != outside ] || return 0
     mkdir -p "$CARGO_TARGET_DIR/passed"
     sed -n '/^left out: /p' "$2" > "$(pass_of "$1")"
 }

@@ -126,6 +126,7 @@ stage_lint() {
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
     fi
+    ! has "the lints of the workflow" actionlint || actionlint .github/workflows/*.yml
     if has "the lints of Python, Go and the page" python micromamba; then
         .ci/clients lint
         .ci/ui lint
@@ -168,7 +169,7 @@ stage_integration() {
 
 stage change upgrade 2 rust "a rolling upgrade from the latest release under load, and back"
 stage_upgrade() {
-    needs nextest protoc etcd debug
+    needs nextest protoc etcd latest_release debug
     e2e 'test(/^upgrade::.*the_latest_release/)'
 }
 
@@ -198,6 +199,8 @@ stage_e2e() {
     needs nextest protoc etcd curl optimized
     e2e "not ($e2e_of_deployments or $e2e_of_manual or $e2e_under_load)" --test helpers --test program --bin faults
     nextest "$differential" --test semantics
+    # The stage `integration` has left these out if the releases were not built.
+    nextest 'test(/^(earlier::jobs_and_waiters|users::earlier_releases)/)' --test commands
     HOLDFAST_LOCK_CLUSTER=etcd nextest 'all()' --test commands
 }
 
@@ -295,7 +298,7 @@ stage_operations() {
 stage full mutants 3 rust "the simulation notices two deliberate defects"
 stage_mutants() { mutants limit-ignored lost-attach-owns-epoch; }
 
-stage full advisories 1 rust "no dependency has a known vulnerability"
+stage full advisories 1 outside "no dependency has a known vulnerability"
 stage_advisories() {
     needs advisories
     cargo deny --locked --workspace check advisories

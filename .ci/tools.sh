@@ -110,6 +110,7 @@ tool_sanitizers() { compgen -G "$(rustc --print target-libdir)/librustc-*_rt.tsa
 tool_llvm_tools() { [ -x "$(rustc --print target-libdir)/../bin/llvm-profdata" ] || rustup component add llvm-tools; }
 tool_nextest() { exists cargo-nextest || conda nextest cargo-nextest=0.9.132; }
 tool_shellcheck() { conda shell shellcheck=0.11 go-shfmt=3.13; }
+tool_actionlint() { conda actionlint actionlint=1.7; }
 tool_clang_format() { conda clang-format clang-format=18.1.8; }
 # Their JDK stays off the path, where it would replace the machine's.
 tool_java_linters() {
@@ -182,9 +183,14 @@ tool_etcd() {
     export ETCDCTL=${ETCDCTL:-${ETCD%/*}/etcdctl}
 }
 
-tool_releases() {
+# Each release takes minutes to build. So the stages of a change build only the latest, and use the others if they are there.
+tool_latest_release() { released --latest; }
+tool_releases() { if [ "${tiers[$stage]}" = change ]; then released --no-build; else released; fi; }
+
+# released [OPTION]
+released() {
     debian xz xz-utils || return 1
-    .ci/released "$tools/releases"
+    .ci/released "$@" "$tools/releases"
     case $? in
         0) export HOLDFAST_RELEASES=$tools/releases ;;
         3) return 1 ;;

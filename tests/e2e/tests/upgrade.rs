@@ -222,7 +222,7 @@ pub async fn replace_under_load(cluster: &mut Cluster, release: Release, passes:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn writes_and_locks_continue_from_the_latest_release_and_back() {
     upgrade_and_downgrade(latest_release()).await;
 }
@@ -492,7 +492,7 @@ async fn data_and_snapshots_of_either_version_open_in_the_other() {
 
 /// A new cluster that holds its version stays at 0, but a rollback finds the version of its release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn the_latest_release_opens_what_this_build_writes_at_its_cluster_version() {
     let mut cluster = released_cluster(latest_release(), 1).await;
     cluster.kill(0);
