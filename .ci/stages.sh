@@ -139,22 +139,27 @@ stage_lint() {
         javac --release 17 -Xlint:all -Xdoclint:all,-missing -Werror -d "$run/java" "${java[@]}"
     fi
     ! has "the check of dependencies" cargo_deny || cargo deny --locked --workspace check bans licenses sources
-    local -a clippy=(cargo clippy --locked)
-    ! has "the lints of tests/e2e and tests/faults" protoc || clippy+=(--workspace)
+    local -a clippy=(cargo clippy --locked --workspace)
+    has "the lints of tests/e2e and tests/faults" protoc || clippy+=(--exclude=holdfast-{e2e,faults})
     "${clippy[@]}" --all-targets -- -D warnings
     # These are the programs with `test = false`.
     "${clippy[@]}" --test '*' -- -D warnings
 }
 
-stage change test 8 code "cargo test, without the privileges of root"
+stage change test 8 code "cargo test and the unit tests that it omits, without the privileges of root"
 stage_test() {
     needs cc
-    cargo test --locked --no-run
+    local -a test=(cargo test --locked) omitted=(--package=holdfast-{service,client}) long
+    "${test[@]}" --no-run
+    "${test[@]}" --no-run "${omitted[@]}"
     if tool_root && has "dropping the privileges of root" user_namespaces; then
-        "${without_root[@]}" cargo test --locked
-    else
-        cargo test --locked
+        test=("${without_root[@]}" "${test[@]}")
     fi
+    "${test[@]}"
+    "${test[@]}" "${omitted[@]}"
+    mapfile -t long < <(ignored src | awk '$2 == "long" { print "::" $1 }')
+    must test "${#long[@]}" != 0
+    "${test[@]}" --package=holdfast{,-rpc,-state,-replication,-member,-service} --lib -- --ignored "${long[@]}"
 }
 
 stage change integration 6 rust "whole members and the commands on the real clock, beside etcd and the releases"
@@ -397,6 +402,7 @@ stage_fresh_seeds() {
     needs cc
     fresh_seed
     HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib
+    HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib --package holdfast-service
     HOLDFAST_SIM_FIRST=$seed HOLDFAST_SIM_SEEDS=$FRESH_SEEDS simulate
 }
 

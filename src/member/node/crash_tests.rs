@@ -311,6 +311,7 @@ async fn check(vfs: &MemVfs, confirmed: Confirmed, hashes: &[u64]) -> Result<(),
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn everything_confirmed_survives_a_power_cut_at_any_operation() {
     let hashes = reference();
     let whole = MemVfs::default();
@@ -405,6 +406,7 @@ async fn follow(vfs: &MemVfs, stale_term: u64, stale_end: u64) -> io::Result<()>
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_state_that_is_ahead_of_the_log_replaces_the_end_of_the_log() {
     let hashes = reference();
     // The state is applied and durable, but this member's log is behind: other members are the majority.

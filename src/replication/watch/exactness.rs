@@ -219,6 +219,7 @@ fn run_schedule(seed: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_watch_sees_its_part_of_the_history_exactly_once() {
     let seeds = match std::env::var("WATCH_SEED") {
         Ok(seed) => {
@@ -270,6 +271,7 @@ async fn follow(
 }
 
 #[test]
+#[ignore = "long"]
 fn watches_that_join_while_a_thread_writes_miss_nothing() {
     let mut fixture = Fixture::new();
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -576,6 +576,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn an_entry_with_too_many_numbers_is_detected_before_it_is_proposed() {
         let ranges = |count: usize| {
             let range = TxnOp::Range(Range::all(KeyRange::One(Bytes::from_static(b"k"))));

@@ -7,6 +7,7 @@ use super::*;
 
 /// Each entry writes the same number to all keys, so every consistent state has a single number.
 #[test]
+#[ignore = "long"]
 fn readers_see_whole_entries_while_history_is_written_compacted_and_scrubbed() {
     const KEYS: usize = 20;
     const ENTRIES: i64 = 3_000;

@@ -80,6 +80,7 @@ pub fn apply_to(pairs: &mut Pairs, outcome: &Outcome) {
 /// Pages and counts at current and earlier revisions equal those of a scan of all pairs: directly after a
 /// change, many changes later, after compaction, and after a restart.
 #[test]
+#[ignore = "long"]
 fn pages_and_counts_equal_those_of_a_scan_at_any_revision() {
     let mut random = Random::new(7_001);
     let mut member = Member::new();
@@ -360,6 +361,7 @@ fn the_corrections_of_a_count_take_steps() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_cost_of_a_transaction_is_measured_only_if_it_may_be_high() {
     let mut member = Member::new();
     let puts = (0..10_000).map(|number| TxnOp::Put(put(&format!("{number:05}"), "x")));

@@ -21,6 +21,7 @@ fn inject_disruption(random: &mut Random, member: &mut Member) {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_agree_after_restarts_images_and_scrubs() {
     for seed in 0..30 {
         let mut random = Random::new(seed);

@@ -78,6 +78,7 @@ fn places_are_stored_in_few_cells_before_and_after_a_restart_and_an_image() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_holders_are_the_longest_prefix_that_fits_on_every_replica() {
     let mut most_holders = 0;
     for seed in 0..20 {

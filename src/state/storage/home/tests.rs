@@ -269,6 +269,7 @@ fn load(vfs: &MemVfs, from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_power_cut_at_any_operation_of_a_migration_loses_nothing() {
     let directory = tempfile::tempdir().expect("tempdir");
     let root = directory.path().join("state");

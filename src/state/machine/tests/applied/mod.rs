@@ -201,13 +201,20 @@ fn record(path: &Path) {
 }
 
 #[test]
-fn recorded_entries_have_the_effect_they_had_in_each_release() {
+fn recorded_entries_have_the_effect_they_had_in_the_latest_release() {
     let own = directory().join(concat!(env!("CARGO_PKG_VERSION"), ".zst"));
     if std::env::var("HOLDFAST_GOLDEN").is_ok_and(|value| value == "record") && !own.exists() {
         record(&own);
     }
+    let latest = holdfast_harness::Release::all().pop().expect("there are releases");
+    check(latest.name, latest.cluster_version);
+}
+
+#[test]
+#[ignore = "long"]
+fn recorded_entries_have_the_effect_they_had_in_each_older_release() {
     std::thread::scope(|scope| {
-        for release in holdfast_harness::Release::all() {
+        for release in holdfast_harness::Release::all().into_iter().rev().skip(1) {
             scope.spawn(move || check(release.name, release.cluster_version));
         }
     });
