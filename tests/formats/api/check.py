@@ -1,4 +1,4 @@
-"""Checks that the libraries still offer all that each release offered.
+"""Checks that the libraries still offer all that each release offered, and the server its types.
 
     .ci/clients api                   compare
     .ci/clients api record VERSION    at a release: record the present API
@@ -24,6 +24,9 @@ ROOT = HERE.parents[2]
 RECORDED = HERE.parent / "golden/api"
 WITHOUT_LIBRARIES = {"0.1.0", "0.2.0"}
 WITHOUT_THIN_CLIENTS = WITHOUT_LIBRARIES | {"0.3.0", "0.4.0", "0.5.0"}
+# The releases that have no recording of these.
+UNRECORDED = dict.fromkeys(("java", "node", "server"), WITHOUT_THIN_CLIENTS)
+INNER_CRATES = [f"holdfast-{it}" for it in ("rpc", "state", "replication", "member", "service")]
 
 
 def go_api() -> list[str]:
@@ -36,12 +39,19 @@ def build_node() -> Path:
     return Path(os.environ["CARGO_TARGET_DIR"], "clients/node/package")
 
 
+def server_types() -> list[str]:
+    facts = rust_api.shapes(*rust_api.crates("holdfast", *INNER_CRATES))
+    # Each new entry of the log is a further variant of Command. Its earlier variants are checked.
+    return [it for it in facts if not it.startswith("machine::Command has only ")]
+
+
 LIBRARIES: dict[str, Callable[[], Iterable[str]]] = {
     "go": go_api,
     "java": lambda: java_api.facts(ROOT / "clients/java"),
     "node": lambda: node_api.facts(build_node()),
     "python": lambda: python_api.facts(ROOT / "clients/python/src"),
-    "rust": lambda: rust_api.Crate("holdfast-client").facts(),
+    "rust": lambda: rust_api.crates("holdfast-client")[0].facts(),
+    "server": server_types,
 }
 
 
@@ -51,8 +61,7 @@ def compare() -> bool:
     is_kept = True
     for language, facts in LIBRARIES.items():
         present = set(facts())
-        earlier = WITHOUT_THIN_CLIENTS if language in ("java", "node") else WITHOUT_LIBRARIES
-        for release in sorted(releases - earlier):
+        for release in sorted(releases - UNRECORDED.get(language, WITHOUT_LIBRARIES)):
             recorded = (RECORDED / release / f"{language}.txt").read_text().splitlines()
             lost = [fact for fact in recorded if fact not in present]
             print(f"{language}: {len(lost)} of the {len(recorded)} facts of {release} are lost")
@@ -77,9 +86,10 @@ def record_server_paths(release: str) -> None:
     text = test.read_text()
     known = rust_api.imported_paths(text)
     modules: dict[str, list[str]] = {}
-    paths = {path for path, _ in rust_api.Crate("holdfast").items()}
+    root, rpc = rust_api.crates("holdfast", "holdfast-rpc")
+    paths = {path for path, _ in root.items()}
     # The root re-exports the generated modules whole, so rustdoc omits their contents there.
-    for path, _ in rust_api.Crate("holdfast-rpc").items():
+    for path, _ in rpc.items():
         path = path.replace("holdfast_rpc", "holdfast", 1)
         if "::".join(path.split("::")[:3]) in paths:
             paths.add(path)

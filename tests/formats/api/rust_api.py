@@ -12,22 +12,36 @@ from typing import Any
 AUTOMATIC_TRAITS = {"Send", "Sync", "Unpin"}
 
 
+def crates(*packages: str) -> list["Crate"]:
+    """Documents these packages in one command, so that they share their dependencies."""
+    rustdoc = {"RUSTDOC": str(Path(__file__).with_name("rustdoc")), "RUSTDOCFLAGS": "-Awarnings"}
+    command = ["cargo", "doc", "--quiet", "--locked", "--no-deps", "--lib"]
+    command += [f"--package={package}" for package in packages]
+    subprocess.check_call(command, env=os.environ | rustdoc)
+    return [Crate(package) for package in packages]
+
+
+def shapes(root: "Crate", *inner: "Crate") -> Iterator[str]:
+    """The fields and variants of each type that `root` defines, or re-exports from `inner`."""
+    items = {path: (crate, item) for crate in inner for path, item in crate.items()}
+
+    def of(path: str, crate: Crate, item: Any) -> Iterator[str]:
+        if use := item["inner"].get("use"):
+            # An item, or a module with all that is below it.
+            source = use["source"]
+            for target in (it for it in items if f"{it}::".startswith(f"{source}::")):
+                yield from of(path + target.removeprefix(source), *items[target])
+        elif item["inner"].keys() & {"struct", "enum"}:
+            yield from crate.of_shape(path, item, may_grow=False)
+
+    for path, item in root.items():
+        yield from of(path.removeprefix(f"{root.name}::"), root, item)
+
+
 class Crate:
+    """A package that `crates` has documented."""
+
     def __init__(self, package: str) -> None:
-        rustdoc = {
-            "RUSTDOC": str(Path(__file__).with_name("rustdoc")),
-            "RUSTDOCFLAGS": "-Awarnings",
-        }
-        command = [
-            "cargo",
-            "doc",
-            "--quiet",
-            "--locked",
-            "--no-deps",
-            "--lib",
-            f"--package={package}",
-        ]
-        subprocess.check_call(command, env=os.environ | rustdoc)
         self.name = package.replace("-", "_")
         file = Path(os.environ["CARGO_TARGET_DIR"], "doc", f"{self.name}.json")
         document = json.loads(file.read_text())
@@ -55,32 +69,37 @@ class Crate:
 
     def of_item(self, path: str, item: Any) -> Iterator[str]:
         ((kind, inner),) = item["inner"].items()
-        # The messages of the protocol may gain fields, as all of protobuf's do.
-        is_exhaustive = "non_exhaustive" not in str(item["attrs"]) and not path.startswith("pb::")
         match kind:
             case "function":
                 prefix = "".join(
                     f"{it} " for it in ("async", "unsafe") if inner["header"][f"is_{it}"]
                 )
                 yield f"{path}: {prefix}fn{text(inner['generics'])}{text(inner['sig'])}"
-            case "struct_field":
-                yield f"{path}: {text(inner)}"
             case "constant" | "assoc_const" | "assoc_type" | "type_alias":
                 yield f"{path}: {kind} {text(inner['type'])}"
-            case "struct" | "enum" | "variant":
-                yield f"{path}: {kind}{text(inner.get('generics'))}"
-                if number := inner.get("discriminant"):
-                    yield f"{path} = {number['value']}"
-                ids, is_complete = parts(inner)
-                if is_exhaustive and is_complete:
-                    names = sorted(part["name"] for part in self.all(ids))
-                    yield f"{path} has only [{text(names)}]"
-                for part in self.all(ids):
-                    yield from self.of_item(f"{path}::{part['name']}", part)
+            case "struct" | "enum":
+                # The messages of the protocol may gain fields, as all of protobuf's do.
+                yield from self.of_shape(path, item, may_grow=path.startswith("pb::"))
                 for block in self.all(inner.get("impls", ())):
                     yield from self.of_impl(path, block["inner"]["impl"])
             case _:
                 raise TypeError(f"{path}: a {kind} cannot be listed")
+
+    def of_shape(self, path: str, item: Any, may_grow: bool) -> Iterator[str]:
+        """A type, variant or field, with its parts."""
+        ((kind, inner),) = item["inner"].items()
+        if kind == "struct_field":
+            yield f"{path}: {text(inner)}"
+            return
+        yield f"{path}: {kind}{text(inner.get('generics'))}"
+        if number := inner.get("discriminant"):
+            yield f"{path} = {number['value']}"
+        ids, is_complete = parts(inner)
+        if is_complete and not may_grow and "non_exhaustive" not in str(item["attrs"]):
+            names = sorted(part["name"] for part in self.all(ids))
+            yield f"{path} has only [{text(names)}]"
+        for part in self.all(ids):
+            yield from self.of_shape(f"{path}::{part['name']}", part, may_grow)
 
     def of_impl(self, path: str, impl: Any) -> Iterator[str]:
         trait = text(impl["trait"])
