@@ -232,12 +232,13 @@ stage_more_seeds() {
     HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
 }
 
-stage full faults 3 code "six pairs of a workload and a real fault"
+stage full faults 6 code "six pairs of a workload and a real fault, and the README's fault test"
 stage_faults() {
     needs root
     # The holders mostly wait, so each of their cells runs beside a busy one.
     local cells="holders:pause session:kill holders:kill lock:partition-leader holders:restart register:power-cut-all"
     faults faults matrix --seed "${SEED:-1}" --seconds 30 --at-once 2 --cells "${FAULT_CELLS:-$cells}"
+    [ -n "${FAULT_CELLS:-}" ] || SEED=${SEED:-1} tests/faults/run
 }
 
 stage full overload 1 rust "holders on members with a tenth of a core, beside three noisy neighbours"

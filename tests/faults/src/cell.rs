@@ -243,6 +243,12 @@ impl Workload {
 pub struct Setup {
     pub workload: Workload,
     pub fault: Fault,
+    /// The faults that `all` chooses from. If it is empty, they are all short ones.
+    #[serde(default)]
+    pub among: Vec<Fault>,
+    /// Whether `lock` and `election` have fewer clients and locks.
+    #[serde(default)]
+    pub light: bool,
     pub seconds: u64,
     pub members: usize,
     pub seed: u64,
@@ -275,10 +281,19 @@ impl Setup {
         match self.fault {
             Fault::None => 0,
             Fault::Snapshot => 1,
+            Fault::All if !self.among.is_empty() => self.among.len(),
             _ if self.seconds < LONG_SECONDS => 1,
             // One for each member.
             fault if fault.stops_members() && self.workload.keeps_locks() => self.members,
             _ => 2,
+        }
+    }
+
+    /// Whether each member needs its own disk.
+    pub fn needs_disks(&self) -> bool {
+        match self.among.is_empty() {
+            true => self.fault.needs_disks(),
+            false => self.among.iter().any(|fault| fault.needs_disks()),
         }
     }
 

@@ -1,6 +1,8 @@
 //! Runs a real cluster in network namespaces, injects the faults that occur in data centers, and
 //! checks the responses that clients received.
 //!
+//! `tests/faults/run` builds this program and makes one short run.
+//!
 //! ```text
 //! faults run --workload lock --fault partition-leader --seconds 45 --out DIR
 //! faults matrix --cells "lock:partition-leader register:kill@5" --seconds 45 --out DIR
@@ -21,6 +23,7 @@
 
 mod cell;
 mod disks;
+mod explanation;
 mod matrix;
 mod members;
 mod namespaces;
@@ -54,6 +57,9 @@ use verdict::{Judgement, VERDICT, Verdict};
 /// The exit code if a run cannot be set up.
 const COULD_NOT_RUN: u8 = 4;
 
+/// The file with the charts of a run.
+const REPORT: &str = "report.html";
+
 #[derive(Parser)]
 #[command(
     about = "Runs a cluster under real faults and checks the responses that clients received"
@@ -81,6 +87,8 @@ enum Command {
         #[arg(long)]
         out: PathBuf,
         #[command(flatten)]
+        single: SingleOptions,
+        #[command(flatten)]
         options: Options,
     },
     /// Runs several cells and prints the outcome of each.
@@ -96,6 +104,20 @@ enum Command {
     /// A process of a job in the `command` workload.
     #[command(hide = true)]
     Work { notes: PathBuf, millis: u64 },
+}
+
+/// The options of `run` that `matrix` and `soak` lack.
+#[derive(Args)]
+struct SingleOptions {
+    /// With `--fault all`: only these faults, and each at least once.
+    #[arg(long, value_delimiter = ',', hide_possible_values = true)]
+    among: Vec<Fault>,
+    /// Use a third of the clients and locks in `lock` and `election`, as a debug build needs.
+    #[arg(long)]
+    light: bool,
+    /// Print each fault and the rules that were checked, instead of the statistics.
+    #[arg(long)]
+    explain: bool,
 }
 
 #[derive(Args, Clone)]
@@ -139,9 +161,9 @@ fn main() -> ExitCode {
 
 fn execute(command: Command) -> Result<u8, String> {
     match command {
-        Command::Run { workload, fault, mixed, plain, out, options } => {
+        Command::Run { workload, fault, mixed, plain, out, single, options } => {
             let members = Some(options.members);
-            run_cell(Cell { workload, fault, members, mixed, plain }, &out, &options)
+            run_cell(Cell { workload, fault, members, mixed, plain }, single, &out, &options)
         }
         Command::Matrix(matrix) => matrix::run(&matrix),
         Command::Overload(options) => overload::run(&options),
@@ -163,12 +185,21 @@ fn execute(command: Command) -> Result<u8, String> {
     }
 }
 
-fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
+fn run_cell(
+    cell: Cell,
+    single: SingleOptions,
+    out: &Path,
+    options: &Options,
+) -> Result<u8, String> {
+    let SingleOptions { among, light, explain } = single;
     if !(3..=5).contains(&options.members) {
         return Err("three to five members".to_owned());
     }
     if options.rate.is_some() && cell.workload != Workload::Register {
         return Err("only register can be given a rate".to_owned());
+    }
+    if !among.iter().all(|it| cell.fault == Fault::All && nemesis::ALL_FAULTS.contains(it)) {
+        return Err(format!("--among needs --fault all, and takes {:?}", nemesis::ALL_FAULTS));
     }
     let binary = match &options.binary {
         Some(binary) => binary.canonicalize().map_err(|e| format!("{}: {e}", binary.display()))?,
@@ -180,6 +211,8 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     let mut setup = Setup {
         workload: cell.workload,
         fault: cell.fault,
+        among,
+        light,
         seconds: options.seconds,
         members: options.members,
         seed,
@@ -219,8 +252,14 @@ fn run_cell(cell: Cell, out: &Path, options: &Options) -> Result<u8, String> {
     let text = serde_json::to_string_pretty(&judgement).map_err(|e| e.to_string())?;
     std::fs::write(out.join(VERDICT), text).map_err(|e| e.to_string())?;
     write_report(&out, &judgement)?;
-    print(&judgement);
-    println!("    {}", out.display());
+    if explain {
+        let events: Vec<record::Event> = record::read(&out.join(NEMESIS))?;
+        println!("{}", explanation::text(cell.workload, &events));
+        print(&Judgement { facts: Vec::new(), ..judgement.clone() });
+    } else {
+        print(&judgement);
+    }
+    println!("    {}", out.join(REPORT).display());
     if judgement.verdict != Verdict::Violated {
         // The members' data is large, and useful only after a violation.
         remove_data(&out)?;
@@ -257,7 +296,7 @@ fn samples(dir: &Path) -> Result<Vec<Sample>, String> {
 fn write_report(dir: &Path, judgement: &Judgement) -> Result<(), String> {
     let lines: Vec<record::Line> = record::read(&dir.join(HISTORY))?;
     let events: Vec<record::Event> = record::read(&dir.join(NEMESIS))?;
-    let path = dir.join("report.html");
+    let path = dir.join(REPORT);
     std::fs::write(&path, report::page(judgement, &lines, &events, &samples(dir)?))
         .map_err(|e| format!("{}: {e}", path.display()))
 }

@@ -68,7 +68,7 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     }
     let mut members = Members::prepare(dir, setup, &net, &flags);
     let mut disks = Vec::new();
-    if setup.fault.needs_disks() {
+    if setup.needs_disks() {
         for member in 0..setup.members {
             let image = dir.join(format!("disk-{member}.img"));
             disks.push(Disk::create(&image, members.data(member), DISK_MIB)?);

@@ -589,7 +589,7 @@ impl Judge<'_> {
     }
 }
 
-fn seconds(at: Instant) -> String {
+pub fn seconds(at: Instant) -> String {
     format!("{:.1} s", holdfast_e2e::timestamp::micros(at) as f64 / 1e6)
 }
 

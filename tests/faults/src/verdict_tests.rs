@@ -27,6 +27,8 @@ fn event(millis: u64, kind: EventKind) -> Event {
 /// A run of `register` with one kill, 100 puts a second before it, and nothing wrong.
 fn good() -> (Vec<Line>, Vec<Event>) {
     let setup = Setup {
+        among: Vec::new(),
+        light: false,
         workload: Workload::Register,
         fault: Fault::Kill,
         seconds: 10,

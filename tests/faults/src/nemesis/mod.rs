@@ -64,7 +64,7 @@ const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(10);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The faults that `all` chooses from.
-const ALL_FAULTS: &[Fault] = &[
+pub const ALL_FAULTS: &[Fault] = &[
     Fault::Kill,
     Fault::Pause,
     Fault::Restart,
@@ -283,6 +283,7 @@ impl<'a> Nemesis<'a> {
         if self.remaining_faults.is_empty() {
             self.remaining_faults = ALL_FAULTS.to_vec();
             self.remaining_faults.retain(|fault| match fault {
+                _ if !self.setup.among.is_empty() => self.setup.among.contains(fault),
                 Fault::SlowDisk => crate::disks::can_throttle(),
                 Fault::SlowNet => crate::packet_delay::is_supported(),
                 Fault::Upgrade => self.setup.released.is_some(),

@@ -24,7 +24,9 @@ use crate::record::{Line, Span, millis};
 /// The numbers of lock clients and locks, chosen so that some clients always wait, but never for long.
 const HOLDERS: usize = 36;
 const NAMES: usize = 12;
-/// The same for `session`, with the number of processes, and of clients of each other kind.
+/// A light run divides both by this.
+const LIGHT_DIVISOR: usize = 3;
+/// The numbers for `session`, with the number of processes, and of clients of each other kind.
 const SESSION_NAMES: usize = 6;
 const SESSIONS: usize = 4;
 const BESIDE_SESSIONS: usize = 2;
@@ -62,6 +64,8 @@ impl RunningWorkload {
         dir: &Path,
     ) -> Result<RunningWorkload, String> {
         let seed = setup.seed;
+        let divisor = if setup.light { LIGHT_DIVISOR } else { 1 };
+        let (holders, names) = (HOLDERS / divisor, NAMES / divisor);
         let cluster = &match prefix(setup.workload).filter(|_| !setup.plain) {
             Some(prefix) => root.add_user("app", &[prefix]).await,
             None => root.clone(),
@@ -90,7 +94,7 @@ impl RunningWorkload {
             Workload::Lock => {
                 let methods = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
                 RunningWorkload::Lock(LockClients::without_witness(
-                    cluster, HOLDERS, NAMES, methods, seed,
+                    cluster, holders, names, methods, seed,
                 ))
             }
             Workload::Session => {
@@ -102,9 +106,9 @@ impl RunningWorkload {
                 RunningWorkload::Lock(clients)
             }
             Workload::Election => {
-                let observers = observers::Observers::start(cluster, NAMES);
+                let observers = observers::Observers::start(cluster, names);
                 let lock_clients =
-                    LockClients::without_witness(cluster, HOLDERS, NAMES, CANDIDATES, seed);
+                    LockClients::without_witness(cluster, holders, names, CANDIDATES, seed);
                 RunningWorkload::Election(lock_clients, observers)
             }
             Workload::Member => RunningWorkload::Member(member::Clients::start(cluster, seed)),
