@@ -122,7 +122,7 @@ stage_lint() {
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
         scripts+=(deploy/{package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
         scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})
-        scripts+=(tests/clients/programs/*.sh)
+        scripts+=(tests/clients/programs/*.sh deploy/{trial,trial-context} tests/e2e/packages/trial-from-source tests/faults/run)
         shellcheck --external-sources "${scripts[@]}"
         shfmt --indent 4 --case-indent --space-redirects --diff "${scripts[@]}"
     fi
@@ -339,10 +339,12 @@ stage_fuzz() {
 
 stage release shipped 60 rust "builds the program that deploy/package ships, for the following stages"
 stage_shipped() {
-    if ! grep -qF "FROM rust:$(rust_version)-" deploy/Dockerfile; then
-        echo "deploy/Dockerfile names another compiler than Rust $(rust_version), with which this run tests" >&2
+    local file
+    for file in deploy/Dockerfile{,.trial} .github/workflows/ci.yml; do
+        grep -qF " rust:$(rust_version)-" "$file" && continue
+        echo "$file names another compiler than Rust $(rust_version), with which this run tests" >&2
         return 1
-    fi
+    done
     needs optimized
     if grep -q HOLDFAST_TEST_GUARD "$HOLDFAST_BIN"; then
         echo "a variable can give this program the portable guard" >&2
@@ -358,8 +360,11 @@ stage_shipped_e2e() {
     HOLDFAST_DIFFERENTIAL_SEED=$seed nextest "$differential" --test semantics
 }
 
-stage release shipped-packages 60 blocks "the same as containers, with that program"
-stage_shipped_packages() { stage_containers; }
+stage release shipped-packages 60 blocks "the same as containers with that program, and the trial from source"
+stage_shipped_packages() {
+    stage_containers
+    tests/e2e/packages/trial-from-source
+}
 
 stage release kubelet 60 blocks "the chart under a real kubelet: an upgrade, a deleted leader and the manual's CronJob"
 stage_kubelet() {

@@ -3,8 +3,8 @@
 #
 #   docker-compose -p holdfast-trial -f deploy/docker-compose.yml up --detach
 #
-# The first start builds the image from source. docs/operate/compose.md says how long that takes, and continues from
-# here. Where no registry can be reached, build the image on the host first:
+# The first start builds the optimized image from source, which takes long. deploy/trial starts the same members sooner,
+# and docs/operate/compose.md continues from there. Where no registry can be reached, build the image on the host first:
 #
 #   deploy/build-static && docker build --tag holdfast target/static
 #
