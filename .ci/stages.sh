@@ -211,7 +211,7 @@ stage_e2e() {
 
 stage full manual 6 manual "the commands, examples and links of the manual"
 stage_manual() {
-    needs nextest protoc etcd postgres proxies node maven curl namespaces optimized
+    needs nextest protoc etcd postgres proxies node maven curl grpcurl namespaces optimized
     cargo test --locked --test tidy
     e2e "$e2e_of_manual"
     has "the commands against a release" releases || true

@@ -130,6 +130,7 @@ tool_curl() { debian curl curl && debian jq jq; }
 tool_strace() { debian strace strace && strace -qq -e trace=sync true; }
 tool_postgres() { debian '/usr/lib/postgresql/*/bin/initdb' postgresql; }
 tool_proxies() { PATH=$PATH:/usr/sbin && debian nginx nginx && debian haproxy haproxy && debian openssl openssl; }
+tool_grpcurl() { conda grpcurl grpcurl=1.9; }
 tool_node() { debian node nodejs; }
 tool_java() { debian javac default-jdk-headless; }
 tool_junit() { tool_java && debian /usr/share/java/junit-platform-console.jar junit5; }

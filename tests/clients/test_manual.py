@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import Cluster, urlopen
+from cluster import FLAGS, Cluster, urlopen
 from drivers import PROGRAM, ROOT, TARGET
 from inbox import eventually
 
@@ -197,7 +197,7 @@ def test_the_tutorial_names_a_port_that_is_in_use(single: Cluster, tmp_path: Pat
 
 
 def test_the_readme_and_then_the_tutorial(single: Cluster, tmp_path: Path) -> None:
-    server, lock, *_ = blocks("sh", ROOT / "README.md")
+    server, _, lock, *_ = blocks("sh", ROOT / "README.md")
     assert server == "cargo run\n"
     # The program under test stands in for the build. Its subshell stands for another terminal.
     script = "(target/debug/holdfast 2> readme.log &)\n"
@@ -217,6 +217,35 @@ def test_the_readme_and_then_the_tutorial(single: Cluster, tmp_path: Path) -> No
         "stale fencing token\nrefused\nalice has stopped": 1,
     }.items():
         assert len(re.findall(expected, output)) == times, output
+
+
+def test_grpc_in_the_readme_and_in_its_guide(single: Cluster, tmp_path: Path) -> None:
+    # These stand in for deploy/trial, which tests/e2e/packages runs.
+    ports = (2379, 22379, 32379)
+    founders = ",".join(f"m{port}=http://127.0.0.1:{port + 1}" for port in ports)
+    script = "export TMPDIR=$PWD\n"
+    for port in ports:
+        clients, peers = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{port + 1}"
+        script += f"(holdfast --name m{port} --initial-cluster {founders} {' '.join(FLAGS)}"
+        script += f" --listen-client-urls {clients} --advertise-client-urls {clients}"
+        script += f" --listen-peer-urls {peers} --initial-advertise-peer-urls {peers}"
+        script += f" 2> {port}.log &)\n"
+    for port in ports:
+        script += f"until holdfast health --endpoints 127.0.0.1:{port}; do sleep 1; done\n"
+    (readme,) = [it for it in blocks("sh", ROOT / "README.md") if "grpcurl" in it]
+    guide = ROOT / "docs/guide/grpc.md"
+    script += readme + "".join(blocks("sh", guide))
+    script += "call etcdserverpb.Maintenance/Status {} | jq -r 'select(.header.memberId != null)"
+    script += """ | "leads: \\(.leader == .header.memberId)"'"""
+    shutil.copytree(ROOT / "proto", tmp_path / "proto")
+    output = type_in(single, tmp_path, script)
+    for expected in (
+        *blocks("text", guide),
+        '"key": "am9icy83"',
+        "holding report/",
+        "leads: false",
+    ):
+        assert expected in output
 
 
 def test_a_killed_test_leaves_no_member(single: Cluster) -> None:

@@ -64,6 +64,8 @@ fn the_readme_leads_to_a_lock() {
     page.skip(first_steps, "cargo run");
     let single = site.start(&MACHINES[..1], "target/debug/holdfast");
     second.run("test -d default.holdfast");
+    // CI runs it as a step of its own.
+    page.skip(first_steps, "cargo test");
 
     let (lock, began) = (page.take(first_steps), Instant::now());
     second.type_in(&lock);
@@ -73,15 +75,14 @@ fn the_readme_leads_to_a_lock() {
         assert!(output.contains("holding deploy/"), "{output}");
     }
     assert!(began.elapsed() >= Duration::from_secs(10), "the two commands of 5 s overlapped");
-    // CI runs it as a step of its own.
-    page.skip(first_steps, "cargo test");
+    // `tests/clients/test_manual.py` runs it.
+    assert!(page.take("Call it over gRPC").starts_with("grpcurl "));
 
     drop(single);
     // `tests/e2e/packages` runs it.
-    page.skip(
-        "Three members in containers",
-        "docker-compose -p holdfast-trial -f deploy/docker-compose.yml up --detach",
-    );
+    page.skip("Three members in containers", "deploy/trial");
+    // The stage `faults` runs it.
+    page.skip("Run a Jepsen-style test", "tests/faults/run");
     page.assert_all_taken();
 }
 
