@@ -615,3 +615,14 @@ use holdfast::pb::holdfastpb::{
     RevokeLeasesRequest as _, RevokeLeasesResponse as _, RotatePasswordRequest as _,
     UserLeasesRequest as _, UserLeasesResponse as _, UserUsage as _,
 };
+
+// Since 0.6.0.
+
+use holdfast::pb::holdfast::v1::job::{Run as _, State as _};
+use holdfast::pb::holdfast::v1::jobs_client::JobsClient as _;
+use holdfast::pb::holdfast::v1::jobs_server::{Jobs as _, JobsServer as _, SERVICE_NAME as _};
+use holdfast::pb::holdfast::v1::{Job as _, ListJobsRequest as _, ListJobsResponse as _};
+use holdfast::pb::holdfastpb::job::{Run as _, State as _};
+use holdfast::pb::holdfastpb::jobs_client::JobsClient as _;
+use holdfast::pb::holdfastpb::jobs_server::{Jobs as _, JobsServer as _, SERVICE_NAME as _};
+use holdfast::pb::holdfastpb::{Job as _, ListJobsRequest as _, ListJobsResponse as _};
