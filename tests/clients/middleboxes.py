@@ -105,7 +105,7 @@ class Breaker(Proxy):
 
 
 class StartDelay(Proxy):
-    """Keeps the write of a start of `once` back until `passes_start` is set. It needs plain text."""
+    """Keeps the write of a start of `once` back until `passes_start` is set. Needs plain text."""
 
     def __init__(self, target: str) -> None:
         self._member = ("127.0.0.1", int(target.split(":")[2]))
