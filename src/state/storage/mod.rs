@@ -139,7 +139,7 @@ pub trait Engine: Send {
         Ok(())
     }
 
-    /// Ends a load. Fails with `InvalidData` if the engine can tell that it has returned other pairs than were stored.
+    /// Ends a load. Fails with `InvalidData` if the engine detects that it has returned other pairs than were stored.
     #[doc(hidden)]
     fn verify(&self) -> io::Result<()> {
         Ok(())

@@ -31,6 +31,7 @@ use std::io;
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::SyncSender;
 use std::thread;
 use std::time::Duration;
 
@@ -45,6 +46,10 @@ use crate::vfs::{OsVfs, REPLACE_MEMBER, remedy};
 /// these are blocks of records (`blocks.rs`). Changing the fanout changes the file format, see
 /// [`super::Engines`].
 pub type Sled = SledWithFanout<32>;
+
+/// A scan reads ahead in chunks, each of which ends at one of these limits.
+const CHUNK_PAIRS: usize = 32;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// A year: sled's own flusher must do nothing before shutdown.
 const FLUSHER_INTERVAL_MS: usize = 365 * 24 * 60 * 60 * 1000;
@@ -262,13 +267,13 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         self.guarded(|db| match self.was_written {
             true => Ok(db.get(key)?.map(|value| value.to_vec())),
-            false => reader::get(db, key),
+            false => supervised_get(db, key),
         })
     }
 
     fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
         // A start scans all 256 kinds of keys, and most do not exist. Those need no list of files.
-        let first = self.guarded(|db| reader::first_key(db, prefix))?;
+        let first = self.guarded(|db| first_key(db, prefix))?;
         if first.is_none_or(|key| !key.starts_with(prefix)) {
             return Ok(());
         }
@@ -288,7 +293,7 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
                 }
                 continues && stopped_at.is_none()
             };
-            self.guarded(|db| reader::scan(db, prefix, &from, &mut visit_counted))?;
+            self.guarded(|db| supervised_scan(db, prefix, &from, &mut visit_counted))?;
             let Some(last) = stopped_at else { return Ok(()) };
             self.reopen()?;
             return_unused_memory();
@@ -308,6 +313,58 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     }
 }
 
+fn supervised_get<const LEAF_FANOUT: usize>(
+    db: &Db<LEAF_FANOUT>,
+    key: &[u8],
+) -> io::Result<Option<Vec<u8>>> {
+    let (db, key) = (db.clone(), key.to_vec());
+    let read = move |_: SyncSender<()>| Ok(db.get(key)?.map(|value| value.to_vec()));
+    reader::supervise(read, |()| true)
+}
+
+/// The smallest key from `from` on.
+fn first_key<const LEAF_FANOUT: usize>(
+    db: &Db<LEAF_FANOUT>,
+    from: &[u8],
+) -> io::Result<Option<Vec<u8>>> {
+    let (db, from) = (db.clone(), from.to_vec());
+    let read = move |_: SyncSender<()>| {
+        Ok(db.range(from..).next().transpose()?.map(|(key, _)| key.to_vec()))
+    };
+    reader::supervise(read, |()| true)
+}
+
+/// Implements [`Engine::scan`] for the keys from `from` on.
+fn supervised_scan<const LEAF_FANOUT: usize>(
+    db: &Db<LEAF_FANOUT>,
+    prefix: &[u8],
+    from: &[u8],
+    visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+) -> io::Result<()> {
+    let (db, prefix, from) = (db.clone(), prefix.to_vec(), from.to_vec());
+    let read = move |chunks: SyncSender<Vec<_>>| {
+        let (mut chunk, mut chunk_bytes) = (Vec::new(), 0);
+        for pair in db.range(from..) {
+            let (key, value) = pair?;
+            if !key.starts_with(&prefix) {
+                break;
+            }
+            chunk_bytes += key.len() + value.len();
+            chunk.push((key, value));
+            if chunk.len() == CHUNK_PAIRS || chunk_bytes >= CHUNK_BYTES {
+                chunk_bytes = 0;
+                // This fails if the visitor has stopped early.
+                if chunks.send(mem::take(&mut chunk)).is_err() {
+                    return Ok(());
+                }
+            }
+        }
+        _ = chunks.send(chunk);
+        Ok(())
+    };
+    reader::supervise(read, |chunk| chunk.iter().all(|(key, value)| visit(key, value)))
+}
+
 impl<const LEAF_FANOUT: usize> Drop for SledWithFanout<LEAF_FANOUT> {
     fn drop(&mut self) {
         // Flush here, because a failure of sled's own flusher at shutdown aborts the process.
@@ -324,7 +381,7 @@ mod tests {
 
     use super::super::Memory;
     use super::super::sled_files::{self, metadata};
-    use super::reader::{CHUNK_PAIRS, READ_AHEAD_CHUNKS};
+    use super::reader::READ_AHEAD_CHUNKS;
     use super::*;
 
     type Pairs = Vec<(Vec<u8>, Vec<u8>)>;

@@ -60,7 +60,7 @@ impl Leadership {
                 biased;
                 () = until_true(&mut has_leader) => {}
                 () = async {
-                    // A member that is out of service cannot tell whether the others have a quorum.
+                    // A member that is out of service does not know whether the others have a quorum.
                     let is_lost = |is_leaderless: &bool| *is_leaderless && !self.replica.is_out_of_service();
                     _ = leaderless.wait_for(is_lost).await.map(drop);
                     self.report_lost_quorum().await;

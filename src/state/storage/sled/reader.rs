@@ -1,78 +1,27 @@
-//! Reads a database on another thread. That decompresses ahead of a scan, and can be left behind if sled never returns.
+//! Runs a read on another thread. That works ahead of a scan, and can be left behind if the engine never returns.
 
 use std::io;
-use std::mem;
 use std::panic::resume_unwind;
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::thread;
 use std::time::Duration;
 
-use ::sled::Db;
-
-/// A scan reads ahead by `READ_AHEAD_CHUNKS` chunks, each of which ends at one of these limits.
-pub(super) const CHUNK_PAIRS: usize = 32;
-const CHUNK_BYTES: usize = 1 << 20;
 pub(super) const READ_AHEAD_CHUNKS: usize = 4;
 
 /// How long one chunk may take. The seconds are counted one by one, so a pause of the whole process is no silence.
 const MAX_SILENT_SECONDS: u32 = 30;
 
-pub(super) fn get<const LEAF_FANOUT: usize>(
-    db: &Db<LEAF_FANOUT>,
-    key: &[u8],
-) -> io::Result<Option<Vec<u8>>> {
-    let (db, key) = (db.clone(), key.to_vec());
-    let read = move |_: SyncSender<()>| Ok(db.get(key)?.map(|value| value.to_vec()));
-    supervise(read, |()| true, MAX_SILENT_SECONDS)
-}
-
-/// The smallest key from `from` on.
-pub(super) fn first_key<const LEAF_FANOUT: usize>(
-    db: &Db<LEAF_FANOUT>,
-    from: &[u8],
-) -> io::Result<Option<Vec<u8>>> {
-    let (db, from) = (db.clone(), from.to_vec());
-    let read = move |_: SyncSender<()>| {
-        Ok(db.range(from..).next().transpose()?.map(|(key, _)| key.to_vec()))
-    };
-    supervise(read, |()| true, MAX_SILENT_SECONDS)
-}
-
-/// Implements [`Engine::scan`](super::Engine::scan) for the keys from `from` on.
-pub(super) fn scan<const LEAF_FANOUT: usize>(
-    db: &Db<LEAF_FANOUT>,
-    prefix: &[u8],
-    from: &[u8],
-    visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-) -> io::Result<()> {
-    let (db, prefix, from) = (db.clone(), prefix.to_vec(), from.to_vec());
-    let read = move |chunks: SyncSender<Vec<_>>| {
-        let (mut chunk, mut chunk_bytes) = (Vec::new(), 0);
-        for pair in db.range(from..) {
-            let (key, value) = pair?;
-            if !key.starts_with(&prefix) {
-                break;
-            }
-            chunk_bytes += key.len() + value.len();
-            chunk.push((key, value));
-            if chunk.len() == CHUNK_PAIRS || chunk_bytes >= CHUNK_BYTES {
-                chunk_bytes = 0;
-                // This fails if the visitor has stopped early.
-                if chunks.send(mem::take(&mut chunk)).is_err() {
-                    return Ok(());
-                }
-            }
-        }
-        _ = chunks.send(chunk);
-        Ok(())
-    };
-    supervise(read, |chunk| chunk.iter().all(|(key, value)| visit(key, value)), MAX_SILENT_SECONDS)
-}
-
 /// Runs `read` on a thread, and passes what it sends to `receive` until that returns false. If this returns `InvalidData`
 /// for a silence, the thread and its handle of the database stay until the process ends.
+pub(super) fn supervise<C: Send + 'static, T: Send + 'static>(
+    read: impl FnOnce(SyncSender<C>) -> io::Result<T> + Send + 'static,
+    receive: impl FnMut(C) -> bool,
+) -> io::Result<T> {
+    supervise_for(read, receive, MAX_SILENT_SECONDS)
+}
+
 #[allow(clippy::disallowed_methods, reason = "a simulation has another engine")]
-fn supervise<C: Send + 'static, T: Send + 'static>(
+fn supervise_for<C: Send + 'static, T: Send + 'static>(
     read: impl FnOnce(SyncSender<C>) -> io::Result<T> + Send + 'static,
     mut receive: impl FnMut(C) -> bool,
     max_silent_seconds: u32,
@@ -116,7 +65,7 @@ mod tests {
                 chunks.send(()).expect("it is awaited");
                 released.recv().map_err(io::Error::other)
             };
-            let error = supervise(read, |()| continues, 1).unwrap_err();
+            let error = supervise_for(read, |()| continues, 1).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         }
     }
