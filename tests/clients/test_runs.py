@@ -117,7 +117,7 @@ def test_a_running_attempt_differs_from_a_crashed_or_stopped_one(single: Cluster
     assert runs(single, "c")[0]["state"] == "failed"
 
 
-def test_reserves_are_neither_blocked_nor_candidates(single: Cluster) -> None:
+def test_standbys_are_neither_blocked_nor_candidates(single: Cluster) -> None:
     working(single, "--once 1")
     single.spawn(PROGRAM, "lock", "job", "--once=1", "--", "true")
     single.await_places("job", 2)
@@ -128,7 +128,7 @@ def test_reserves_are_neither_blocked_nor_candidates(single: Cluster) -> None:
     assert float(ages["wait"]) > float(ages["blocked"]) == 0
     assert "job" not in says(single, "elections")
     shown = says(single, "locks show job")
-    assert "reserves" in shown
+    assert "standbys" in shown
     assert "value" not in shown
 
 
