@@ -12,6 +12,9 @@ time is lifted while it starts, and while clients take lost locks again. The fau
 
   kill-ROLE, freeze-ROLE  The leader, or the follower with more sessions, is out for --seconds.
   restart                 The members restart in turn. The crowd is then watched for --seconds.
+  crashes                 The follower with more sessions is killed three times. The same follows.
+  settle                  Waits until all members have run for a minute. Then none may have more
+                          than 40 % of the sessions. Chance alone exceeds that in a small crowd.
   standstill              All members are frozen for 8 s. The crowd is then watched too.
   no-quorum               The same with two members down for 15 s. A client may open 8 connections.
   slow-answers            All that members send to clients is 6 s late, for --seconds.
@@ -70,6 +73,12 @@ CASES = {
     "no-quorum": ["--sessions 1200 --ttl 60 --faults no-quorum"],
     "outage": ["--sessions 7500 --faults outage"],
     "short-ttl": [f"--sessions 25 {ALL_KINDS} --ttl 10 --interval 5 --lone-waiters"],
+    "spread": [
+        "--sessions 1200 --faults restart settle crashes settle",
+        "--sessions 1800 --interval 0 --cores 0.05 --unlimited restart "
+        "--faults restart settle freeze-follower",
+    ],
+    "costs": ["--interval 0 --faults none freeze-follower settle freeze-leader"],
     "start": ["--together --seconds 30"],
     "idle": ["--faults none --interval 0"],
 }
@@ -92,6 +101,7 @@ def parse(arguments: Sequence[str]) -> list[argparse.Namespace]:
     option("--etcd", type=Path, help="measure this etcd instead, with its own client")
     option("--flag", action="append", default=[], help="for the members, as in --flag=--NAME=VALUE")
     option("--cores", type=float, default=0, help="of each member; a limit needs root")
+    option("--unlimited", nargs="+", choices=FAULTS, default=[], help="faults without that limit")
     option("--memory-gib", type=positive, help="of each member, as `ulimit -d`")
     option("--clients", nargs="+", choices=KINDS, default=["go"], help="the kinds of clients")
     option(
@@ -214,6 +224,9 @@ def faults(options: argparse.Namespace, proxy: str, sizes: list[int]) -> Iterato
             yield Line(tally=set_up, has_failed=has_failed)
             print_head("fault", *COLUMNS)
             for fault in [*options.faults, *repeated * (options.runs - 1)]:
+                if fault in options.unlimited:
+                    trial.limit.lift()
+                trial.limit.cores = 0 if fault in options.unlimited else options.cores
                 line = trial.run(fault, options.seconds or ttl, ttl)
                 line.cells.insert(0, fault)
                 has_failed |= line.has_failed

@@ -17,7 +17,8 @@ from usage import CpuLimit, Metrics, Sample, metrics, process_fields
 from waiters import LoneWaiters
 
 MEMBER_FAULTS = ("kill-leader", "kill-follower", "freeze-leader", "freeze-follower", "restart")
-FAULTS = ("none", *MEMBER_FAULTS, "standstill", "slow-answers", "no-quorum", "outage")
+OTHER_FAULTS = ("crashes", "settle", "standstill", "slow-answers", "no-quorum", "outage")
+FAULTS = ("none", *MEMBER_FAULTS, *OTHER_FAULTS)
 MEMBERS = range(3)
 USAGE_COLUMNS = (
     "members, % of a core",
@@ -37,6 +38,10 @@ COLUMNS = (
     *USAGE_COLUMNS,
     "evidence",
 )
+CRASHES = 3
+# So long after the last member has come back, none may have more than this part of the sessions.
+SPREAD_SECONDS = 60
+FULLEST_PART = 0.4
 STANDSTILL_SECONDS = 8
 ANSWER_SECONDS = 6
 NO_QUORUM_SECONDS = 15
@@ -82,6 +87,8 @@ class Trial:
     # Only the faults slow-answers and no-quorum need it.
     relay: Relay | None = None
     waiters: LoneWaiters | None = None
+    # When a member has last come back, by the monotonic clock.
+    whole_since: float = field(default_factory=time.monotonic)
 
     def start_together(self, size: int, seconds: float) -> Line:
         """The cells are the holders, their time, the failed attempts and USAGE_COLUMNS."""
@@ -133,6 +140,10 @@ class Trial:
                 return self._watch(seconds)
             case "restart":
                 return self._restart_all(seconds)
+            case "crashes":
+                return self._crash_followers(seconds)
+            case "settle":
+                return self._settle()
             case "standstill":
                 return self._stand_still(seconds)
             case "slow-answers":
@@ -167,6 +178,7 @@ class Trial:
             raise RuntimeError(f"member {member} still runs after the {action}")
         cluster.do("spawn" if action == "kill" else "resume", member=member)
         self.limit.impose()
+        self.whole_since = time.monotonic()
         return Course(first, last, evidence)
 
     def _end_member(self, request: str, member: int) -> None:
@@ -191,8 +203,42 @@ class Trial:
             cluster.do("spawn", member=member)
             self.limit.impose()
             self._await_health(member)
-        took = time.monotonic() - began
+        self.whole_since = time.monotonic()
+        took = self.whole_since - began
         return self._watch(seconds, f"{', '.join(ends)}; all restarted in {took:.0f} s")
+
+    def _crash_followers(self, seconds: float) -> Course:
+        displaced = []
+        for _ in range(CRASHES):
+            found = self._complete_metrics()
+            member = with_role(found, "follower")
+            displaced.append(f"{found[member].sessions:,}")
+            self.cluster.do("kill", member=member)
+            self._await_sessions([it for it in MEMBERS if it != member])
+            self.cluster.do("spawn", member=member)
+            self.limit.impose()
+            self._await_health(member)
+        self.whole_since = time.monotonic()
+        return self._watch(seconds, f"they displaced {', '.join(displaced)} sessions")
+
+    def _await_sessions(self, members: Sequence[int]) -> None:
+        def have_all() -> bool:
+            self.crowd.wait(SCRAPE_SECONDS)
+            self._relieve_losers()
+            found = metrics(self.cluster, members).values()
+            return sum(it.sessions for it in found) >= self.crowd.size
+
+        until("the other members have all sessions", have_all)
+
+    def _settle(self) -> Course:
+        course = self._watch(
+            max(SCRAPE_SECONDS, self.whole_since + SPREAD_SECONDS - time.monotonic())
+        )
+        part = max(it.sessions for it in self._complete_metrics().values()) / self.crowd.size
+        took = time.monotonic() - self.whole_since
+        course.evidence = f"after {took:.0f} s, the fullest member had {100 * part:.0f} %"
+        course.has_missed = part > FULLEST_PART
+        return course
 
     def _stand_still(self, seconds: float) -> Course:
         for member in MEMBERS:

@@ -39,7 +39,7 @@ class CpuLimit(ExitStack):
     def __init__(self, cluster: Cluster, cores: float) -> None:
         super().__init__()
         self._cluster = cluster
-        self._cores = cores
+        self.cores = cores
         self._groups: set[Path] = set()
         self._quota = Path("/sys/fs/cgroup/cpu/cpu.cfs_quota_us")
         if not self._quota.exists():
@@ -48,14 +48,14 @@ class CpuLimit(ExitStack):
 
     def impose(self) -> None:
         """Limits all members that run now."""
-        if not self._cores:
+        if not self.cores:
             return
         for pid in self._cluster.pids.values():
             group = self._quota.with_name(f"holdfast-bench-{pid}")
             if group not in self._groups:
                 group.mkdir()
                 self._groups.add(group)
-                (group / self._quota.name).write_text(str(round(self._cores * PERIOD_MICROS)))
+                (group / self._quota.name).write_text(str(round(self.cores * PERIOD_MICROS)))
                 (group / "cgroup.procs").write_text(str(pid))
 
     def lift(self) -> None:
