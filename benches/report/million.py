@@ -139,12 +139,17 @@ def secure_failovers(setup: Setup, sessions: int, ttl_seconds: int) -> Iterator[
         yield row(str(run), *cells, f"{errors:,}")
 
 
+def share_at(setup: Setup, cluster: Cluster, rate: int) -> float:
+    """The part of the processors that members and generator take at this rate."""
+    result = cluster.bench(f"{LOAD} --rate {rate} {setup.timing}")
+    return float(result["server_cores"] + result["generator_cores"]) / CORES
+
+
 def half_load(setup: Setup, cluster: Cluster) -> tuple[int, float]:
     """The rate at which members and generator take about half of the processors, and that share."""
     rate, factor, shares = FIRST_RATE, 4.0, {}
     for _ in range(SEARCH_STEPS):
-        result = cluster.bench(f"{LOAD} --rate {rate} {setup.timing}")
-        shares[rate] = (result["server_cores"] + result["generator_cores"]) / CORES
+        shares[rate] = share_at(setup, cluster, rate)
         rate, factor = round(rate * factor if shares[rate] < 0.5 else rate / factor), factor**0.5
     return min(shares.items(), key=lambda it: abs(it[1] - 0.5))
 
@@ -191,7 +196,12 @@ def outliers(setup: Setup, locks: int, backups: Path) -> Iterator[str]:
         at_leader = cluster.state["endpoints"][cluster.leader()]
         rate, share = half_load(setup, cluster)
         yield f"The largest member takes {cluster.memory_mib():,} MiB."
-        yield f"The fixed rate takes {share * 100:.0f} % of the processors."
+        with started(setup.holdfast, setup) as empty:
+            share_if_empty = share_at(setup, empty, rate)
+        yield (
+            f"The fixed rate takes {share * 100:.0f} % of the processors, "
+            f"and {share_if_empty * 100:.0f} % in an empty store."
+        )
         yield ""
         # This leaves history for the compaction.
         cluster.bench(f"{LOAD} --total {locks} --warmup 0 --timeout 120")
