@@ -13,6 +13,7 @@ Small differences between builds need many short rounds:
 This also prints a 95 % confidence interval of the median CPU ratio. It covers the noise between
 rounds, but not that between two starts of a cluster. To see that, compare a build with itself.
 
+`benches/report counts` shows still smaller ones, because it counts instructions instead of time.
 `benches/report fleet --help` describes the benchmarks of many client processes. These commands
 measure the rest:
 
@@ -164,4 +165,10 @@ def main() -> None:
 signal.signal(signal.SIGTERM, signal.default_int_handler)
 if sys.argv[1:2] == ["fleet"]:
     sys.exit(fleet.main(sys.argv[2:]))
-main()
+elif sys.argv[1:2] == ["counts"]:
+    # Only this needs the package h2.
+    import counts
+
+    counts.main(sys.argv[2:])
+else:
+    main()
