@@ -101,6 +101,8 @@ faults() {
     "$CARGO_TARGET_DIR/quick/faults" "${@:2}" --out "$CARGO_TARGET_DIR/$1"
 }
 
+company() { faults "$1" run --workload company --fault all "${@:2}"; }
+
 overload() {
     needs root cgroups protoc optimized
     cargo build "${asserting[@]}" --workspace --bin faults
@@ -118,7 +120,7 @@ stage_lint() {
     cargo fmt --all --check
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,test-run,*.sh,etcd,java,node,platforms,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
+        local -a scripts=(.ci/{run,test-run,*.sh,etcd,java,node,platforms,released-drivers,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
         scripts+=(deploy/{package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
         scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})
@@ -232,13 +234,15 @@ stage_more_seeds() {
     HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
 }
 
-stage full faults 6 code "six pairs of a workload and a real fault, and the README's fault test"
+stage full faults 10 code "six pairs of a workload and a real fault, a short seed of a whole deployment, and the README's fault test"
 stage_faults() {
     needs root
     # The holders mostly wait, so each of their cells runs beside a busy one.
     local cells="holders:pause session:kill holders:kill lock:partition-leader holders:restart register:power-cut-all"
     faults faults matrix --seed "${SEED:-1}" --seconds 30 --at-once 2 --cells "${FAULT_CELLS:-$cells}"
-    [ -n "${FAULT_CELLS:-}" ] || SEED=${SEED:-1} tests/faults/run
+    [ -z "${FAULT_CELLS:-}" ] || return 0
+    ! has "the whole deployment" memory_cgroups || company company --seed "${SEED:-3}" --seconds 150
+    SEED=${SEED:-1} tests/faults/run
 }
 
 stage full overload 1 rust "holders on members with a tenth of a core, beside three noisy neighbours"
@@ -423,5 +427,13 @@ stage_all_faults() {
 stage release all-neighbours 60 rust "the same as overload, with a neighbour for each method and route"
 stage_all_neighbours() { overload; }
 
-stage release soak 60 code "one cluster under all faults for ${SOAK_SECONDS:=1200} s, with level memory, files and disk"
-stage_soak() { faults soak soak --seconds "$SOAK_SECONDS"; }
+stage release soak 60 code "a whole deployment under all faults for ${SOAK_SECONDS:=1200} s, with level memory, files and disk"
+stage_soak() {
+    needs memory_cgroups releases
+    fresh_seed
+    company soak --seed "$seed" --seconds "$SOAK_SECONDS"
+    # The same rules must find the low follower, the spent attempts and the hidden losses of release 0.6.0.
+    .ci/released-drivers 0.6.0
+    HOLDFAST_CLIENTS_OF=0.6.0 faults faults-of-0.6.0 matrix --cells company:all --binary "$HOLDFAST_RELEASES/0.6.0" \
+        --seed 1 --seconds 600 --expect-violated "company:NeverNone/space company:TrueAccount/attempts company:TrueAccount/loss"
+}

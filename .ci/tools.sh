@@ -77,6 +77,9 @@ tool_root() { [ "$(id -u)" = 0 ]; }
 tool_cgroups() {
     [ -w /sys/fs/cgroup/cpu/cpu.cfs_quota_us ] || { [ -w /sys/fs/cgroup ] && grep -qsw cpu /sys/fs/cgroup/cgroup.subtree_control; }
 }
+tool_memory_cgroups() {
+    [ -w /sys/fs/cgroup/memory/tasks ] || { [ -w /sys/fs/cgroup ] && grep -qsw memory /sys/fs/cgroup/cgroup.subtree_control; }
+}
 tool_apt() { is_debian; }
 tool_micromamba() { exists micromamba; }
 tool_docker() { docker info > /dev/null 2>&1 && exists docker-compose; }

@@ -19,15 +19,21 @@ RUST_PROGRAMS = TARGET / "debug/examples"
 GO_PROGRAMS = TARGET / "clients/go-programs"
 PROGRAM = os.environ.get("HOLDFAST_BIN") or str(TARGET / "debug/holdfast")
 
-_PYTHON = [sys.executable, str(ROOT / "clients/python/tests/driver.py")]
-COMMANDS = {
-    "rust": [str(RUST_PROGRAMS / "driver")],
-    "threads": [*_PYTHON, "threads"],
-    "asyncio": [*_PYTHON, "asyncio"],
-    "go": [str(GO_PROGRAMS / "driver")],
-    "node": [str(TARGET / "clients/node-driver")],
-    "java": [str(TARGET / "clients/java-driver")],
-}
+
+def commands(root: Path, target: Path) -> dict[str, list[str]]:
+    """What starts each driver, for the source in `root` and its builds in `target`."""
+    python = [sys.executable, str(root / "clients/python/tests/driver.py")]
+    return {
+        "rust": [str(target / "debug/examples/driver")],
+        "threads": [*python, "threads"],
+        "asyncio": [*python, "asyncio"],
+        "go": [str(target / "clients/go-programs/driver")],
+        "node": [str(target / "clients/node-driver")],
+        "java": [str(target / "clients/java-driver")],
+    }
+
+
+COMMANDS = commands(ROOT, TARGET)
 _CHOSEN = os.environ.get("HOLDFAST_CLIENTS", ",".join(COMMANDS)).split(",")
 # These use the HTTP routes instead of a session. thin.py gives them their tests.
 THIN_CLIENTS = [it for it in _CHOSEN if it in ("node", "java")]
@@ -72,11 +78,15 @@ class Driver:
     """One client process. Its commands and output are printed, which pytest shows on failure."""
 
     def __init__(
-        self, client: str, variables: Mapping[str, str], command: Sequence[str] = ()
+        self,
+        client: str,
+        variables: Mapping[str, str],
+        command: Sequence[str] = (),
+        events: Inbox[Event] | None = None,
     ) -> None:
         self.client = client
         self.log = Call(self, "log")
-        self.events: Inbox[Event] = Inbox()
+        self.events: Inbox[Event] = events or Inbox()
         self.stderr: list[str] = []
         # Node and Java read the clock of the stamps only to 10 ms, so they add this to another one.
         suspended = {"HOLDFAST_DRIVER_SUSPENDED": f"{_SUSPENDED_SECONDS:.6f}"}

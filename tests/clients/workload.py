@@ -96,14 +96,24 @@ def run(tasks: Sequence[Callable[[], None]], kinds: int, names: int) -> None:
     finish()
 
 
-def repeat(tasks: Sequence[Callable[[], None]], before_stop: Callable[[], object] = bool) -> None:
-    """Repeats each task until the input has ended and `before_stop` has returned."""
+def repeat(
+    tasks: Sequence[Callable[[], None]],
+    before_stop: Callable[[], object] = bool,
+    obey: Callable[[str], str] = str,
+) -> None:
+    """Repeats each task until the input has ended and `before_stop` has returned.
+
+    `obey` answers each line of the input.
+    """
     with ThreadPoolExecutor(len(tasks)) as pool:
         ended = pool.map(_repeat, tasks)
         print("started", file=_reports, flush=True)
-        sys.stdin.read()
-        before_stop()
-        stop.set()
+        try:
+            for order in sys.stdin:
+                print(obey(order), file=_reports, flush=True)
+            before_stop()
+        finally:
+            stop.set()
         list(ended)
 
 

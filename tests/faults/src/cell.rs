@@ -49,6 +49,8 @@ pub enum Workload {
     Proxied,
     /// All libraries and `holdfast lock --once` on the same ids, with work that fails and workers that are killed.
     Once,
+    /// A whole deployment, whose teams also meet floods, a full store, shutdowns and an operator.
+    Company,
 }
 
 /// What happens to the members.
@@ -62,6 +64,8 @@ pub enum Fault {
     Pause,
     /// SIGTERM to one member after the other, as in a planned restart.
     Restart,
+    /// SIGTERM to all members, which then start together.
+    RestartAll,
     /// The leader is cut off from the others.
     PartitionLeader,
     /// One follower, or two of five members, is cut off from the others.
@@ -86,6 +90,8 @@ pub enum Fault {
     FollowerSurvives,
     /// The disk of the leader or a follower makes few writes a second.
     SlowDisk,
+    /// The disk of the leader or a follower has 200 MiB left.
+    LowDisk,
     /// The disk of the leader or a follower has no space left.
     FullDisk,
     /// Every operation of the leader's or a follower's disk fails.
@@ -182,6 +188,9 @@ impl Fault {
     pub const AGAINST_LEASES: [Fault; 5] =
         [Fault::Narrow, Fault::Distant, Fault::Lag, Fault::LeaderSurvives, Fault::FollowerSurvives];
 
+    /// The faults that only `company` meets by itself. They are part of neither `all` nor the rotation.
+    pub const OF_COMPANY: [Fault; 2] = [Fault::LowDisk, Fault::RestartAll];
+
     /// Whether this kills, freezes or restarts its targets.
     pub fn stops_members(self) -> bool {
         matches!(
@@ -195,6 +204,7 @@ impl Fault {
         matches!(
             self,
             Fault::SlowDisk
+                | Fault::LowDisk
                 | Fault::FullDisk
                 | Fault::IoError
                 | Fault::PowerCut
@@ -213,6 +223,9 @@ impl Workload {
     /// The release that `seed` chooses among those that can serve this workload.
     pub fn release(self, seed: u64) -> Release {
         let mut releases = Release::all();
+        if self == Workload::Company {
+            return releases.pop().expect("there are releases");
+        }
         releases.retain(|release| match self {
             Workload::Session | Workload::Libraries => release.has_sessions(),
             // The manual promises `once` from release 0.4.0 on.
@@ -230,7 +243,7 @@ impl Workload {
     pub fn least_acknowledged(self) -> usize {
         match self {
             Workload::Lease | Workload::Txn => 1_000,
-            Workload::Command => 15,
+            Workload::Command | Workload::Company => 15,
             Workload::Libraries | Workload::Holders | Workload::Proxied | Workload::Once => 5,
             Workload::Session => 150,
             _ => 1_500,
@@ -258,9 +271,6 @@ pub struct Setup {
     /// The maximum number of client calls per second.
     #[serde(default)]
     pub rate: Option<u32>,
-    /// For long runs: the number of revisions that members keep when they compact.
-    #[serde(default)]
-    pub retention: Option<u32>,
     pub binary: String,
     pub version: String,
     /// In a mixed-version cluster, the released binary that some members run instead of `binary`.
@@ -274,6 +284,11 @@ impl Setup {
     /// The release of a mixed-version cluster.
     pub fn release(&self) -> Option<Release> {
         self.released.as_ref().map(|_| self.workload.release(self.seed))
+    }
+
+    /// Whether members of a release run throughout. `company` upgrades them all before any other fault.
+    pub fn stays_mixed(&self) -> bool {
+        self.released.is_some() && self.workload != Workload::Company
     }
 
     /// The number of faults in a valid run, which lasts longer than `seconds` if they need that.
@@ -305,5 +320,26 @@ impl Setup {
         let members = (self.members != DEFAULT_MEMBERS).then_some(self.members);
         let mixed = self.released.is_some() && self.fault != Fault::Upgrade;
         Cell { workload: self.workload, fault: self.fault, members, mixed, plain: self.plain }
+    }
+
+    /// A short run of three members, for the tests of what depends on a setup.
+    #[cfg(test)]
+    pub fn example(workload: Workload, fault: Fault) -> Setup {
+        Setup {
+            workload,
+            fault,
+            among: Vec::new(),
+            light: false,
+            seconds: 10,
+            members: DEFAULT_MEMBERS,
+            seed: 7,
+            least_acknowledged: 250,
+            treat_serializable_as_linearizable: false,
+            rate: None,
+            binary: String::new(),
+            version: String::new(),
+            released: None,
+            plain: false,
+        }
     }
 }

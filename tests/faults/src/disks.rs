@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_e2e::disks;
 use holdfast_e2e::shell::run;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 /// How many times [`Disk::sync_time`] syncs.
 const SYNCS: u32 = 2;
@@ -128,7 +128,21 @@ impl Disk {
         }
     }
 
-    /// Frees the space that [`Disk::fill`] allocated.
+    /// Allocates all free space but `left_bytes`.
+    pub fn fill_except(&self, left_bytes: u64) -> Result<(), String> {
+        let path = self.mount.join(BALLAST);
+        let io = |e: std::io::Error| format!("{}: {e}", path.display());
+        let length = self.free_bytes()?.checked_sub(left_bytes).ok_or("it has less already")?;
+        let file = File::create(&path).map_err(io)?;
+        fallocate(&file, FallocateFlags::empty(), 0, length).map_err(|e| io(e.into()))
+    }
+
+    pub fn free_bytes(&self) -> Result<u64, String> {
+        let usage = statvfs(&self.mount).map_err(|e| format!("{}: {e}", self.mount.display()))?;
+        Ok(usage.f_bavail * usage.f_frsize)
+    }
+
+    /// Frees the space that [`Disk::fill`] or [`Disk::fill_except`] allocated.
     pub fn free(&self) -> Result<(), String> {
         fs::remove_file(self.mount.join(BALLAST)).map_err(|e| e.to_string())
     }

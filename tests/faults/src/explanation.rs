@@ -29,6 +29,9 @@ pub fn text(workload: Workload, events: &[Event]) -> String {
                 lines.push(format!("{:>10}  {name}: {description}", seconds(event.at)));
             }
             EventKind::Confirmed { by } => lines.push(format!("{:10}  confirmed: {by}", "")),
+            EventKind::Incident { description } => {
+                lines.push(format!("{:>10}  {description}", seconds(event.at)));
+            }
             _ => {}
         }
     }
@@ -58,6 +61,11 @@ fn rules(workload: Workload) -> Vec<&'static str> {
         Workload::Once => {
             &[&["The record of each job agrees with its attempts and their answers."]]
         }
+        Workload::Company => &[&[
+            "Work overlaps or repeats only after an event that the manual lists, and stale writes fail.",
+            "With a healthy majority, holders keep their locks, and waiters and jobs run in time.",
+            "Records, attempts and the history of losses agree with what the work did.",
+        ]],
     };
     groups.concat()
 }

@@ -9,7 +9,7 @@
 //! faults matrix --turn 17 --seconds 45 --least-operations 100000 --out DIR
 //! faults matrix --cells election:none --binary /usr/bin/etcd --expect-violated election:NoPhantom --out DIR
 //! faults overload --cores 0.1 pages sessions failover
-//! faults soak --seconds 7200 --out DIR
+//! faults run --workload company --fault all --seconds 600 --out DIR
 //! faults check DIR
 //! faults report DIR
 //! ```
@@ -19,13 +19,16 @@
 //!
 //! It needs root, `ip`, `nft`, `mkfs.ext4`, `setpriv`, `nsenter` and `unshare`; `slow-net` also `/dev/net/tun` and
 //! nftables with `fwd`, `slow-disk` the blkio controller of cgroup v1, and `clock-jump` libfaketime and a program that
-//! is linked dynamically (`HOLDFAST_DYNAMIC_BIN`). Where something is missing, the cell is invalid and says why.
+//! is linked dynamically (`HOLDFAST_DYNAMIC_BIN`). `company` needs the memory controller of cgroups.
+//! Where something is missing, the cell is invalid and says why.
 
 mod cell;
+mod company;
 mod disks;
 mod explanation;
 mod matrix;
 mod members;
+mod memory_limit;
 mod namespaces;
 mod nemesis;
 mod net;
@@ -36,7 +39,6 @@ mod report;
 mod resources;
 mod rotation;
 mod run;
-mod soak;
 mod verdict;
 mod witness;
 mod workloads;
@@ -51,7 +53,6 @@ use cell::{Cell, Fault, Setup, Workload};
 use matrix::Matrix;
 use record::{HISTORY, NEMESIS};
 use resources::{RESOURCES, Sample};
-use soak::Soak;
 use verdict::{Judgement, VERDICT, Verdict};
 
 /// The exit code if a run cannot be set up.
@@ -93,8 +94,6 @@ enum Command {
     },
     /// Runs several cells and prints the outcome of each.
     Matrix(Matrix),
-    /// One long cell under all faults, and the cells of the rotation beside it; a table of both.
-    Soak(Soak),
     /// Holders and a modest client beside each noisy neighbour, on members with little processor time.
     Overload(overload::Overload),
     /// Checks a record again.
@@ -106,7 +105,7 @@ enum Command {
     Work { notes: PathBuf, millis: u64 },
 }
 
-/// The options of `run` that `matrix` and `soak` lack.
+/// The options of `run` that `matrix` lacks.
 #[derive(Args)]
 struct SingleOptions {
     /// With `--fault all`: only these faults, and each at least once.
@@ -140,9 +139,6 @@ pub struct Options {
     /// The maximum number of calls per second; `register` only.
     #[arg(long)]
     rate: Option<u32>,
-    /// For long runs: the number of revisions that members keep when they compact.
-    #[arg(long)]
-    retention: Option<u32>,
     /// Check serializable reads as if they were linearizable, to show that the check finds stale
     /// reads.
     #[arg(long)]
@@ -167,7 +163,6 @@ fn execute(command: Command) -> Result<u8, String> {
         }
         Command::Matrix(matrix) => matrix::run(&matrix),
         Command::Overload(options) => overload::run(&options),
-        Command::Soak(soak) => soak::run(&soak),
         Command::Work { notes, millis } => {
             let worked = workloads::command::work(&notes, std::time::Duration::from_millis(millis));
             worked.map(|()| 0).map_err(|e| format!("{}: {e}", notes.display()))
@@ -198,8 +193,16 @@ fn run_cell(
     if options.rate.is_some() && cell.workload != Workload::Register {
         return Err("only register can be given a rate".to_owned());
     }
-    if !among.iter().all(|it| cell.fault == Fault::All && nemesis::ALL_FAULTS.contains(it)) {
-        return Err(format!("--among needs --fault all, and takes {:?}", nemesis::ALL_FAULTS));
+    let is_company = cell.workload == Workload::Company;
+    let drawn = if is_company { company::plan::FAULTS } else { nemesis::ALL_FAULTS };
+    if !among.iter().all(|it| cell.fault == Fault::All && drawn.contains(it)) {
+        return Err(format!("--among needs --fault all, and takes {drawn:?}"));
+    }
+    if is_company
+        && (cell.plain
+            || !drawn.iter().chain(&[Fault::None, Fault::All]).any(|it| *it == cell.fault))
+    {
+        return Err(format!("company needs logins, and takes all, none or one of {drawn:?}"));
     }
     let binary = match &options.binary {
         Some(binary) => binary.canonicalize().map_err(|e| format!("{}: {e}", binary.display()))?,
@@ -208,6 +211,11 @@ fn run_cell(
     namespaces::enter(&binary)?;
     timestamp::origin();
     let seed = options.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    let draws_upgrade = is_company && company::plan::draws_upgrade(seed);
+    let is_upgraded = draws_upgrade && rotation::is_supported(&Fault::Upgrade);
+    if draws_upgrade && !is_upgraded {
+        println!("left out: the upgrade of this seed, which needs the releases");
+    }
     let mut setup = Setup {
         workload: cell.workload,
         fault: cell.fault,
@@ -221,11 +229,9 @@ fn run_cell(
             .unwrap_or_else(|| cell.workload.least_acknowledged()),
         treat_serializable_as_linearizable: options.treat_serializable_as_linearizable,
         rate: options.rate,
-        retention: options.retention,
         version: run::version_of(&binary)?,
         binary: binary.to_string_lossy().into_owned(),
-        released: cell
-            .needs_release()
+        released: (cell.needs_release() || is_upgraded)
             .then(|| cell.workload.release(seed).program().to_string_lossy().into_owned()),
         plain: cell.plain,
     };

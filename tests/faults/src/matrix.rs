@@ -15,7 +15,7 @@ use crate::{Options, nemesis, rotation};
 const RETRY_FACTOR: u64 = 4;
 
 /// The exit code of an invalid run: too little load, or a fault that had no effect.
-pub const INVALID: u8 = 3;
+const INVALID: u8 = 3;
 
 #[derive(Args)]
 pub struct Matrix {
@@ -195,7 +195,7 @@ pub fn worst_exit_code(codes: &[Option<i32>]) -> u8 {
 /// # Errors
 ///
 /// If a child process cannot be started.
-pub fn start(cell: Cell, dir: &Path, options: &Options) -> Result<Child, String> {
+fn start(cell: Cell, dir: &Path, options: &Options) -> Result<Child, String> {
     let current_exe = std::env::current_exe().map_err(|e| e.to_string())?;
     let (workload, fault) = cell.names();
     let mut command = Command::new(current_exe);
@@ -215,9 +215,6 @@ pub fn start(cell: Cell, dir: &Path, options: &Options) -> Result<Child, String>
     }
     if let Some(rate) = options.rate {
         command.args(["--rate", &rate.to_string()]);
-    }
-    if let Some(revisions) = options.retention {
-        command.args(["--retention", &revisions.to_string()]);
     }
     if cell.mixed {
         command.arg("--mixed");

@@ -11,7 +11,8 @@ use holdfast_e2e::program::command;
 use holdfast_harness::{Exit, Init, Process, founder_flags};
 use rustix::process::Signal;
 
-use crate::cell::Setup;
+use crate::cell::{Setup, Workload};
+use crate::memory_limit::MemoryLimit;
 use crate::net::{Net, address};
 
 const CLIENT_PORT: u16 = 2379;
@@ -56,6 +57,8 @@ struct Member {
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
     process: Option<Process>,
+    /// After the process, which must be dropped first.
+    memory_limit: Option<MemoryLimit>,
 }
 
 impl Members {
@@ -67,7 +70,7 @@ impl Members {
         let places = (0..size).map(|m| format!("{}={}", name(m), address(m)));
         let init =
             (!setup.plain).then(|| Init::run(setup.binary.as_ref(), dir.join("data/init"), places));
-        if let Some(init) = &init {
+        if let Some(init) = init.as_ref().filter(|_| setup.workload != Workload::Company) {
             // The shortest default leaves holders the least time, and a fault must last for a TTL to test them.
             (0..size).for_each(|m| init.remove_default_ttl(&name(m)));
         }
@@ -93,6 +96,7 @@ impl Members {
                 arguments,
                 environment: Vec::new(),
                 process: None,
+                memory_limit: None,
             }
         });
         Members {
@@ -114,6 +118,15 @@ impl Members {
     /// Sets an environment variable, effective from the member's next start.
     pub fn set_env(&mut self, member: usize, variable: &str, value: &str) {
         self.members[member].environment.push((variable.to_owned(), value.to_owned()));
+    }
+
+    /// Limits the memory of each member, effective from its next start.
+    pub fn limit_memory(&mut self, bytes: u64) -> Result<(), String> {
+        for (number, member) in self.members.iter_mut().enumerate() {
+            let limit = MemoryLimit::create(&name(number), bytes);
+            member.memory_limit = Some(limit.map_err(|e| format!("cannot create a cgroup: {e}"))?);
+        }
+        Ok(())
     }
 
     /// Sets a flag, effective from the member's next start.
@@ -177,6 +190,7 @@ impl Members {
         let mut command = command(Path::new("nsenter"));
         command
             .arg(format!("--net={}", m.namespace))
+            .args(m.memory_limit.iter().flat_map(MemoryLimit::wrapper))
             .arg("env")
             .args(m.environment.iter().map(|(variable, value)| format!("{variable}={value}")))
             .arg(&self.programs[m.program])

@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup};
+use crate::company::entries::{self, Entry};
 use crate::witness::Witnessed;
 use crate::workloads::command::{Disturbance, Job};
 use crate::workloads::once::{Attempt, Caller};
@@ -53,6 +54,8 @@ pub enum Line {
     Tenure(Tenure),
     /// A call of the `once` workload.
     Once(Caller),
+    /// An entry of the `company` workload.
+    Company(Entry),
     /// No lock client of this kind has had a grant.
     NeverGranted { kind: String },
     /// A client received an unusable response, or timed out on a required one.
@@ -88,6 +91,10 @@ impl Line {
             Line::Job(Job { began, ended, .. })
             | Line::Once(Caller { attempt: Some(Attempt { began, ended, .. }), .. }) => {
                 Some(Span { member: None, began: *began, ended: *ended, outcome: Outcome::Done })
+            }
+            Line::Company(Entry::Call(entries::Call { work: Some(_), period, .. })) => {
+                let (began, ended) = (period.began, period.ended);
+                Some(Span { member: None, began, ended, outcome: Outcome::Done })
             }
             _ => None,
         }
@@ -170,6 +177,10 @@ pub enum EventKind {
     Damaged {
         files: Vec<String>,
         refused: bool,
+    },
+    /// Something has happened among the users of `company`. The description has the evidence.
+    Incident {
+        description: String,
     },
     /// A promise that the fault itself checks was not kept.
     Broken {

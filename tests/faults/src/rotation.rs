@@ -24,7 +24,7 @@ const PLAIN_EVERY: usize = 5;
 
 /// The cells of turn `number`. Any number is valid.
 pub fn turn(number: usize) -> Vec<Cell> {
-    let faults = Fault::value_variants().iter().copied().filter(is_supported);
+    let faults = faults().into_iter().filter(is_supported);
     let (long, faults): (Vec<Fault>, Vec<Fault>) =
         faults.partition(|fault| Fault::AGAINST_LEASES.contains(fault));
     (number * CELLS_PER_TURN..(number + 1) * CELLS_PER_TURN)
@@ -35,8 +35,8 @@ pub fn turn(number: usize) -> Vec<Cell> {
 
 /// The cells of as many turns as it takes to pair every workload with every fault, each once.
 pub fn all() -> Vec<Cell> {
-    let faults = Fault::value_variants().len() - Fault::AGAINST_LEASES.len();
-    let turns = (faults * Workload::value_variants().len()).div_ceil(CELLS_PER_TURN);
+    let faults = faults().len() - Fault::AGAINST_LEASES.len();
+    let turns = (faults * workloads().len()).div_ceil(CELLS_PER_TURN);
     let mut seen = HashSet::new();
     (0..turns).flat_map(turn).filter(|cell| seen.insert(cell.to_string())).collect()
 }
@@ -50,6 +50,15 @@ pub fn print_unsupported() {
     }
 }
 
+/// All but `company`, which draws its own faults.
+fn workloads() -> Vec<Workload> {
+    Workload::value_variants().iter().copied().filter(|it| *it != Workload::Company).collect()
+}
+
+fn faults() -> Vec<Fault> {
+    Fault::value_variants().iter().copied().filter(|it| !Fault::OF_COMPANY.contains(it)).collect()
+}
+
 fn long_cell(faults: &[Fault], turn: usize) -> Cell {
     let variants =
         [(Workload::Lease, false), (Workload::Lock, false), (Workload::Lease, has_released())];
@@ -58,7 +67,7 @@ fn long_cell(faults: &[Fault], turn: usize) -> Cell {
 }
 
 /// Whether this machine and the available binaries support `fault`.
-fn is_supported(fault: &Fault) -> bool {
+pub fn is_supported(fault: &Fault) -> bool {
     match fault {
         Fault::None => false,
         Fault::ClockJump => nemesis::clocks_can_jump(),
@@ -76,7 +85,7 @@ fn has_released() -> bool {
 }
 
 fn cell(faults: &[Fault], index: usize) -> Cell {
-    let workloads = Workload::value_variants();
+    let workloads = workloads();
     let cycle = index / (workloads.len() * faults.len());
     let (row, column) = (index / workloads.len() % faults.len(), index % workloads.len());
     // Within a row, each workload gets a different fault. The next row advances each by one.
@@ -98,19 +107,19 @@ mod tests {
     #[test]
     fn in_one_cycle_every_workload_is_under_every_fault_once() {
         for count in [14, 15, 16, 17, 18, 19] {
-            let faults = &Fault::value_variants()[..count];
-            let all = 0..count * Workload::value_variants().len();
+            let faults = &faults()[..count];
+            let all = 0..count * workloads().len();
             let pairs = all.map(|index| cell(faults, index));
             let pairs = pairs.map(|c| Cell { members: None, mixed: false, plain: false, ..c });
             let pairs: HashSet<String> = pairs.map(|cell| cell.to_string()).collect();
-            assert_eq!(pairs.len(), count * Workload::value_variants().len());
+            assert_eq!(pairs.len(), count * workloads().len());
         }
     }
 
     #[test]
     fn all_turns_together_have_locks_under_every_supported_fault() {
         let cells = all();
-        for fault in Fault::value_variants().iter().copied().filter(is_supported) {
+        for fault in faults().into_iter().filter(is_supported) {
             assert!(
                 cells.iter().any(|it| (it.workload, it.fault) == (Workload::Lock, fault)),
                 "{fault:?}"
@@ -146,8 +155,8 @@ mod tests {
     fn a_turn_has_all_workloads_and_both_sizes() {
         for number in 0..40 {
             let cells = turn(number);
-            for workload in Workload::value_variants() {
-                assert!(cells.iter().any(|c| c.workload == *workload), "{number}: {cells:?}");
+            for workload in workloads() {
+                assert!(cells.iter().any(|c| c.workload == workload), "{number}: {cells:?}");
             }
             for members in [None, Some(5)] {
                 assert!(cells.iter().any(|c| c.members == members), "{number}: {cells:?}");

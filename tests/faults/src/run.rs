@@ -11,6 +11,7 @@ use holdfast_rules::membership::MAX_LEARNERS;
 use tokio::time::Instant;
 
 use crate::cell::{Fault, Setup, Workload};
+use crate::company;
 use crate::disks::Disk;
 use crate::members::Members;
 use crate::nemesis::{self, Nemesis};
@@ -48,8 +49,9 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     let log = Arc::new(EventLog::create(dir)?);
     log.record(EventKind::Setup(setup.clone()));
     let net = Net::new(setup.members)?;
+    let is_company = setup.workload == Workload::Company;
     let mut flags = Vec::new();
-    if matches!(setup.fault, Fault::Snapshot | Fault::All) {
+    if matches!(setup.fault, Fault::Snapshot | Fault::All) && !is_company {
         flags.extend(["--snapshot-count", SNAPSHOT_COUNT]);
     }
     let learners = MAX_LEARNERS.to_string();
@@ -57,21 +59,16 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
         // The strict check requires five seconds of full connectivity, which is rare between faults.
         flags.extend(["--max-learners", &learners, "--strict-reconfig-check=false"]);
     }
-    let retention = setup.retention.map(|revisions| revisions.to_string());
-    if let Some(revisions) = &retention {
-        flags.extend([
-            "--auto-compaction-mode",
-            "revision",
-            "--auto-compaction-retention",
-            revisions,
-        ]);
-    }
     let mut members = Members::prepare(dir, setup, &net, &flags);
+    if is_company {
+        members.limit_memory(company::MEMORY_BYTES)?;
+    }
     let mut disks = Vec::new();
+    let disk_mib = if is_company { company::DISK_MIB } else { DISK_MIB };
     if setup.needs_disks() {
         for member in 0..setup.members {
             let image = dir.join(format!("disk-{member}.img"));
-            disks.push(Disk::create(&image, members.data(member), DISK_MIB)?);
+            disks.push(Disk::create(&image, members.data(member), disk_mib)?);
         }
     }
     if setup.fault == Fault::ClockJump {
@@ -80,8 +77,19 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     let started = start_cluster(setup, &mut members).await;
     started.map_err(|error| format!("{error}; see the logs in {}", dir.display()))?;
     let sampler = Sampler::start(dir, &members)?;
-    let history = run_workload(setup, dir, &mut members, &net, &disks, &log).await?;
+    let polling = tokio::spawn(poll_leaders(members.addresses().clone(), log.clone()));
+    let history = if is_company {
+        // Its floods and compactions are too much for a witness.
+        let mut nemesis = Nemesis::new(&mut members, &net, &disks, None, &log, setup);
+        company::run(setup, dir, &mut nemesis).await?
+    } else {
+        run_workload(setup, dir, &mut members, &net, &disks, &log).await?
+    };
+    polling.abort();
+    log.record(EventKind::Finished);
     drop(sampler);
+    // Before their disks, whose removal they would log as a fault.
+    drop(members);
     record::write(&dir.join(HISTORY), &history)
 }
 
@@ -99,7 +107,12 @@ async fn start_cluster(setup: &Setup, members: &mut Members) -> Result<(), Strin
             anonymous.enable_auth(password).await;
         }
         anonymous.wait_for_version(release.cluster_version).await;
-        for member in nemesis::mix_versions(members, setup.seed) {
+        let upgraded = if setup.stays_mixed() {
+            nemesis::mix_versions(members, setup.seed)
+        } else {
+            Vec::new()
+        };
+        for member in upgraded {
             wait_until_serving(members).await?;
             members.stop(member).await?;
             members.start(member)?;
@@ -124,10 +137,9 @@ async fn run_workload(
     members: &mut Members,
     net: &Net,
     disks: &[Disk],
-    log: &Arc<EventLog>,
+    log: &EventLog,
 ) -> Result<Vec<Line>, String> {
     let addresses = members.addresses().clone();
-    let polling = tokio::spawn(poll_leaders(addresses.clone(), log.clone()));
     // The `watch` workload runs its own witnesses, and compacts only what they have received.
     let witnesses = (setup.workload != Workload::Watch).then(|| Witnesses::start(&addresses));
     let running = RunningWorkload::start(&addresses, setup, dir).await?;
@@ -166,8 +178,6 @@ async fn run_workload(
             None => lines.push(Line::Failed { what: "the final write failed".to_owned() }),
         }
     }
-    polling.abort();
-    log.record(EventKind::Finished);
     Ok(lines)
 }
 

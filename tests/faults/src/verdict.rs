@@ -15,6 +15,8 @@ use holdfast_rules::{Call, History, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Setup, Workload};
+use crate::company::entries::Period;
+use crate::company::rules;
 use crate::record::{Event, EventKind, Line, calls, changes, comparable, faults, millis, seen};
 use crate::resources::{Sample, Usage, growth, usages};
 use crate::workloads::{command, lease, libraries, member, once, txn};
@@ -26,10 +28,10 @@ pub const VERDICT: &str = "verdict.json";
 /// for a machine that is busy with the run itself.
 const CATCH_UP_LIMIT_MS: u64 = 8000;
 
-/// Resource usage must not grow in a run that lasts at least this long and compacts its history.
+/// Resource usage must not grow in a run of `company` that lasts at least this long. No other workload compacts.
 const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
 
-/// A run with compaction has hundreds of faults; one in this many may fail to take effect.
+/// A run of `company` has many faults; one in this many may fail to take effect.
 const FAULTS_PER_TOLERATED_MISS: usize = 20;
 
 /// The minimum number of adds, updates and removals in a valid run of `check_membership`.
@@ -183,6 +185,10 @@ fn examples(violations: Vec<String>) -> Vec<String> {
 }
 
 impl Judge<'_> {
+    fn is_company(&self) -> bool {
+        self.setup.workload == Workload::Company
+    }
+
     /// Checks the load, and returns the rate before the first fault and the number of acknowledged calls. Refusals
     /// do not count, because a broken cluster can refuse at any rate.
     fn check_load(&mut self) -> (f64, usize) {
@@ -275,7 +281,7 @@ impl Judge<'_> {
             .iter()
             .filter(|event| matches!(event.kind, EventKind::Confirmed { .. }))
             .count();
-        if self.setup.retention.is_some() && missed.len() * FAULTS_PER_TOLERATED_MISS <= count {
+        if self.is_company() && missed.len() * FAULTS_PER_TOLERATED_MISS <= count {
             self.facts.extend(missed);
         } else {
             self.invalid.extend(missed);
@@ -328,7 +334,8 @@ impl Judge<'_> {
         }
         if checked > 0 {
             self.facts.push(format!("{refused} starts on damaged files refused"));
-            if refused == 0 {
+            // A single corruption, as in `company`, may hit unused bytes.
+            if refused == 0 && !self.is_company() {
                 self.invalid.push(
                     "no start was refused, though files that are checked were damaged".to_owned(),
                 );
@@ -344,7 +351,7 @@ impl Judge<'_> {
         let until = at(|kind| matches!(kind, EventKind::Finished)).map(|event| event.at);
         let (Some(from), Some(until)) = (from, until) else { return Vec::new() };
         let usages = usages(samples, from, until);
-        if self.setup.retention.is_some() && self.setup.seconds >= GROWTH_CHECK_SECONDS {
+        if self.is_company() && self.setup.seconds >= GROWTH_CHECK_SECONDS {
             match growth(&usages, self.setup.members) {
                 Ok(grown) => self.violations.extend(grown),
                 Err(reason) => self.invalid.push(reason),
@@ -399,11 +406,36 @@ impl Judge<'_> {
             Workload::Member => self.check_membership(&calls),
             Workload::Command | Workload::Libraries => self.check_jobs(command::TTL),
             Workload::Once => self.check_once(),
+            Workload::Company => self.check_company(),
             Workload::Holders | Workload::Proxied => {
                 self.check_jobs(DEFAULT_TTL);
                 self.check_tenures();
             }
         }
+    }
+
+    fn check_company(&mut self) {
+        let entries = self.lines.iter().filter_map(|line| match line {
+            Line::Company(entry) => Some(entry),
+            _ => None,
+        });
+        let outages = self.outages().into_iter().map(|(began, ended)| Period { began, ended });
+        let (summary, violations) =
+            rules::check(&Vec::from_iter(entries), &Vec::from_iter(outages));
+        self.violations.extend(violations);
+        self.invalid.extend(summary.shortcomings());
+        self.facts.push(format!("{summary:?}"));
+    }
+
+    /// The start and the end of each fault that leaves no healthy majority. Availability is checked during all others.
+    fn outages(&self) -> Vec<(Duration, Duration)> {
+        let has_majority = |from, until| {
+            let mut during = self.events.iter().filter(|event| (from..=until).contains(&event.at));
+            during.any(|event| matches!(event.kind, EventKind::Availability { .. }))
+        };
+        let outages =
+            faults(self.events).into_iter().filter(|(_, from, until)| !has_majority(*from, *until));
+        outages.map(|(_, from, until)| (since_origin(from), since_origin(until))).collect()
     }
 
     fn check_once(&mut self) {
@@ -451,18 +483,9 @@ impl Judge<'_> {
                 _ => {}
             }
         }
-        // Availability is checked during each fault that leaves a majority.
-        let has_majority = |from, until| {
-            let mut during = self.events.iter().filter(|event| (from..=until).contains(&event.at));
-            during.any(|event| matches!(event.kind, EventKind::Availability { .. }))
-        };
-        let outages =
-            faults(self.events).into_iter().filter(|(_, from, until)| !has_majority(*from, *until));
-        let outages: Vec<_> =
-            outages.map(|(_, from, until)| (since_origin(from), since_origin(until))).collect();
         let finished = self.events.iter().find(|event| matches!(event.kind, EventKind::Finished));
         let end = finished.map(|event| since_origin(event.at)).unwrap_or_default();
-        let (summary, violations) = command::check(jobs, &outages, end, ttl);
+        let (summary, violations) = command::check(jobs, &self.outages(), end, ttl);
         self.violations.extend(violations);
         self.facts.push(format!("{summary:?}, disturbed: {disturbances:?}"));
         if summary.names < command::NAMES && self.setup.workload == Workload::Command {

@@ -26,23 +26,7 @@ fn event(millis: u64, kind: EventKind) -> Event {
 
 /// A run of `register` with one kill, 100 puts a second before it, and nothing wrong.
 fn good() -> (Vec<Line>, Vec<Event>) {
-    let setup = Setup {
-        among: Vec::new(),
-        light: false,
-        workload: Workload::Register,
-        fault: Fault::Kill,
-        seconds: 10,
-        members: 3,
-        seed: 7,
-        least_acknowledged: 250,
-        treat_serializable_as_linearizable: false,
-        rate: None,
-        retention: None,
-        binary: String::new(),
-        version: String::new(),
-        released: None,
-        plain: false,
-    };
+    let setup = Setup::example(Workload::Register, Fault::Kill);
     let mut lines = Vec::new();
     for n in 0..500 {
         let (began, revision) = (n * 10, i64::try_from(n).expect("the number fits") + 2);
@@ -284,30 +268,31 @@ fn samples(descriptors: impl Fn(u64) -> u64) -> Vec<Sample> {
 }
 
 #[test]
-fn a_long_run_that_compacts_its_history_must_not_grow() {
+fn a_long_run_of_a_deployment_must_not_grow() {
     let (lines, mut events) = good();
     // A run of this length has more than one fault.
     events.insert(9, event(9000, EventKind::Confirmed { by: String::new() }));
     let last = events.len() - 1;
     events[last] = event(GROWTH_CHECK_SECONDS * 1000, EventKind::Finished);
     let (flat, growing) = (samples(|_| 40), samples(|n| 40 + 2 * n));
-    let mut setup = |seconds, retention| {
+    let mut setup = |seconds, workload| {
         let EventKind::Setup(setup) = &mut events[0].kind else { panic!("the first line") };
-        (setup.seconds, setup.retention) = (seconds, retention);
+        (setup.seconds, setup.workload) = (seconds, workload);
         events.clone()
     };
     let verdict = |events: &[Event], samples: &[Sample]| {
         judge(&lines, events, samples).expect("it is a record")
     };
-    let long = setup(GROWTH_CHECK_SECONDS, Some(10_000));
-    let passed = verdict(&long, &flat);
-    assert_eq!(passed.verdict, Verdict::Passed, "{passed:?}");
-    assert_eq!(passed.resources[2].descriptors.last_quarter, Some(40));
+    let long = setup(GROWTH_CHECK_SECONDS, Workload::Company);
+    let level = verdict(&long, &flat);
+    assert_eq!(level.violations, [""; 0]);
+    assert_eq!(level.resources[2].descriptors.last_quarter, Some(40));
     let violated = verdict(&long, &growing);
     assert_eq!(violated.verdict, Verdict::Violated);
     assert!(violated.violations.iter().all(|v| v.starts_with("growth: ")), "{violated:?}");
     // No samples; an uncompacted history may grow; a short run proves nothing.
-    assert_eq!(verdict(&long, &[]).verdict, Verdict::Invalid);
-    assert_eq!(verdict(&setup(GROWTH_CHECK_SECONDS, None), &growing).verdict, Verdict::Passed);
-    assert_eq!(verdict(&setup(600, Some(10_000)), &growing).verdict, Verdict::Passed);
+    assert_eq!(verdict(&long, &[]).invalid.len(), level.invalid.len() + 1);
+    let uncompacted = setup(GROWTH_CHECK_SECONDS, Workload::Register);
+    assert_eq!(verdict(&uncompacted, &growing).verdict, Verdict::Passed);
+    assert_eq!(verdict(&setup(600, Workload::Company), &growing).violations, [""; 0]);
 }

@@ -86,7 +86,7 @@ impl Nemesis<'_> {
             }
         };
         let targets = if active.down.is_empty() { vec![member] } else { active.down.clone() };
-        let healthy = if self.setup.released.is_some() { Vec::new() } else { healthy };
+        let healthy = if self.setup.stays_mixed() { Vec::new() } else { healthy };
         Ok(ActiveFault {
             least_duration: DURATION,
             ..ActiveFault::new(targets, description, healthy, Undo::Leases(active))
@@ -111,7 +111,7 @@ impl Nemesis<'_> {
             }
             Fault::Narrow => {
                 self.net.delay(&links, narrow)?;
-                if self.setup.released.is_none() {
+                if !self.setup.stays_mixed() {
                     let written =
                         write_large(self.members.client(member).await, LARGE_BYTES / 3).await;
                     self.report_broken_promise(written);
@@ -156,7 +156,7 @@ impl Nemesis<'_> {
         for member in &active.down {
             self.members.start(*member)?;
         }
-        if self.setup.released.is_none() {
+        if !self.setup.stays_mixed() {
             let alive = self.check_canary(&active).await;
             self.report_broken_promise(alive);
         }

@@ -9,7 +9,7 @@
 //!
 //! | fault | confirmed by |
 //! | --- | --- |
-//! | `kill`, `restart`, `leader-survives`, `follower-survives` | refused connections |
+//! | `kill`, `restart`, `restart-all`, `leader-survives`, `follower-survives` | refused connections |
 //! | `upgrade` | refused connections; afterwards the process is the other program |
 //! | `pause` | process state `T` |
 //! | partitions, `lossy` | packets that nftables has dropped |
@@ -17,6 +17,7 @@
 //! | `lag` | the follower has not applied the large write at the end |
 //! | `slow-net`, `distant` | a slow round trip between two members' namespaces |
 //! | `slow-disk` | a slow sync |
+//! | `low-disk` | the free space |
 //! | `full-disk` | ENOSPC for another writer |
 //! | `io-error` | the member has exited by itself |
 //! | `power-cut`, `power-cut-all` | refused connections; at least one cut in the run lost an unsynced write |
@@ -46,7 +47,7 @@ use rand::{Rng, SeedableRng};
 pub use clock::{clocks_can_jump, dynamic_program, prepare as prepare_clocks};
 pub use upgrade::mix_versions;
 
-use crate::cell::{Fault, Setup};
+use crate::cell::{Fault, Setup, Workload};
 use crate::disks::Disk;
 use crate::members::Members;
 use crate::net::Net;
@@ -185,6 +186,16 @@ impl<'a> Nemesis<'a> {
             Fault::All => self.next_of_all(),
             fault => fault,
         };
+        let duration = match fault {
+            // A holder would outlast a shorter fault without moving to another member.
+            Fault::Kill | Fault::Pause if self.setup.workload.keeps_locks() => DEFAULT_TTL,
+            _ => Duration::from_millis(self.random.random_range(FAULT_DURATION_MS)),
+        };
+        self.strike(fault, duration).await
+    }
+
+    /// As [`Nemesis::round`], with this fault for at least `duration`.
+    pub async fn strike(&mut self, fault: Fault, duration: Duration) -> bool {
         let all_members: Vec<usize> = (0..self.members.size()).collect();
         let Some(leader) = self.members.leader(&all_members, RECOVERY_TIMEOUT / 2).await else {
             let limit_ms = millis(RECOVERY_TIMEOUT / 2);
@@ -204,12 +215,7 @@ impl<'a> Nemesis<'a> {
         let ActiveFault { targets, description, healthy, required, least_duration, undo } =
             injected;
         self.log.record(EventKind::Injected { targets: targets.clone(), description });
-        let hold = match fault {
-            // A holder would outlast a shorter fault without moving to another member.
-            Fault::Kill | Fault::Pause if self.setup.workload.keeps_locks() => DEFAULT_TTL,
-            _ => Duration::from_millis(self.random.random_range(FAULT_DURATION_MS)),
-        };
-        let hold = tokio::time::sleep(hold.max(least_duration));
+        let hold = tokio::time::sleep(duration.max(least_duration));
         let availability = async {
             if required > 0 {
                 let serving = self.count_serving(&healthy, required).await;
@@ -256,11 +262,11 @@ impl<'a> Nemesis<'a> {
         all_serving && self.setup.fault != Fault::Snapshot
     }
 
-    /// Cleans up after a failed injection, and returns whether the run can continue. Only a long
-    /// run does; the failure makes any other run invalid.
+    /// Cleans up after a failed injection, and returns whether the run can continue. Only a run of
+    /// `company` does; the failure makes any other run invalid.
     async fn recover(&mut self) -> bool {
         let all_members = self.others(&[]);
-        if self.setup.retention.is_none() || self.net.heal().is_err() {
+        if self.setup.workload != Workload::Company || self.net.heal().is_err() {
             return false;
         }
         for member in &all_members {
@@ -302,6 +308,7 @@ impl<'a> Nemesis<'a> {
             Fault::Kill => Ok(self.kill(leader)),
             Fault::Pause => self.pause(leader),
             Fault::Restart => Ok(self.stop(leader).await),
+            Fault::RestartAll => Ok(self.stop_all().await),
             Fault::PartitionLeader
             | Fault::PartitionMinority
             | Fault::PartitionOneWay
@@ -314,6 +321,7 @@ impl<'a> Nemesis<'a> {
             | Fault::LeaderSurvives
             | Fault::FollowerSurvives => self.endanger_leases(fault, leader).await,
             Fault::SlowDisk => self.slow_disk(leader),
+            Fault::LowDisk => self.lower_disk(leader),
             Fault::FullDisk => self.fill_disk(leader),
             Fault::IoError => self.break_disk(leader),
             Fault::PowerCut | Fault::PowerCutAll => self.cut_power(fault, leader),
@@ -321,6 +329,9 @@ impl<'a> Nemesis<'a> {
             Fault::ClockJump => self.jump_clock(leader),
             Fault::Corruption => self.corrupt(leader).await,
             Fault::Snapshot => self.force_snapshot(leader).await,
+            Fault::Upgrade if self.setup.workload == Workload::Company => {
+                Ok(self.upgrade_next(leader).await)
+            }
             Fault::Upgrade => Ok(self.change_program(leader)),
         }
     }
@@ -349,6 +360,7 @@ impl<'a> Nemesis<'a> {
             Undo::RemoveDelay(from, to) => self.confirm_delayed(*from, *to),
             Undo::Leases(active) => self.confirm_endangered(active).await,
             Undo::Unthrottle(member) => self.confirm_slow(*member),
+            Undo::FreeSpace(member) if fault == Fault::LowDisk => self.confirm_low(*member),
             Undo::FreeSpace(member) => self.confirm_full(*member),
             Undo::SetClock(member) => self.confirm_clock_jump(*member),
             Undo::Repair(member) => self.confirm_broken(*member),

@@ -4,6 +4,7 @@ use rand::Rng;
 use rustix::process::Signal;
 
 use super::{ActiveFault, Nemesis, Undo};
+use crate::cell::Workload;
 
 impl Nemesis<'_> {
     /// Kills the leader, a follower, or all members at once.
@@ -35,9 +36,22 @@ impl Nemesis<'_> {
         )
     }
 
-    /// Never under `holders`, where that would excuse the losses in the next fault too.
+    pub(super) async fn stop_all(&mut self) -> ActiveFault {
+        let all = self.others(&[]);
+        for member in &all {
+            let stopped = self.members.stop(*member).await;
+            self.report_broken_promise(stopped);
+        }
+        ActiveFault::new(all.clone(), "SIGTERM to all".to_owned(), Vec::new(), Undo::Restart(all))
+    }
+
+    /// Never under `holders`, where that would excuse the losses in the next fault too. `company` plans its outages.
     fn strikes_several(&mut self) -> bool {
-        !self.setup.workload.keeps_locks() && self.rounds > 0 && self.random.random_range(0..4) == 0
+        let workload = self.setup.workload;
+        !workload.keeps_locks()
+            && workload != Workload::Company
+            && self.rounds > 0
+            && self.random.random_range(0..4) == 0
     }
 
     pub(super) fn confirm_killed(&mut self, targets: &[usize]) -> Result<String, String> {

@@ -1,7 +1,8 @@
-//! Storage faults: slow disks, full disks, corrupted files, and a follower so far behind that it
+//! Storage faults: slow, low and full disks, corrupted files, and a follower so far behind that it
 //! needs a snapshot.
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +19,10 @@ use crate::record::EventKind;
 const WRITES_PER_SECOND: u32 = 20;
 /// The minimum duration of a sync on a throttled disk; a normal sync takes a few milliseconds.
 const SLOW_SYNC: Duration = Duration::from_millis(40);
+
+/// A member's disk is low with this much free space, and full with less.
+const LOW_BYTES: Range<u64> = 128 << 20..256 << 20;
+const LEFT_BYTES: u64 = 200 << 20;
 
 /// How long a member with damaged files may take either to exit or to serve.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -47,6 +52,20 @@ impl Nemesis<'_> {
         let took = self.disks[member].sync_time()?;
         let text = format!("a sync takes {took:.1?}");
         if took >= SLOW_SYNC { Ok(text) } else { Err(text) }
+    }
+
+    pub(super) fn lower_disk(&mut self, leader: usize) -> Result<ActiveFault, String> {
+        let target = self.leader_or_follower(leader);
+        self.disks[target].fill_except(LEFT_BYTES)?;
+        let description = format!("little space for {target}, leader {leader}");
+        // Such a member continues to serve.
+        Ok(ActiveFault::new(vec![target], description, self.others(&[]), Undo::FreeSpace(target)))
+    }
+
+    pub(super) fn confirm_low(&self, member: usize) -> Result<String, String> {
+        let free_bytes = self.disks[member].free_bytes()?;
+        let text = format!("{} MiB are free", free_bytes >> 20);
+        if LOW_BYTES.contains(&free_bytes) { Ok(text) } else { Err(text) }
     }
 
     pub(super) fn fill_disk(&mut self, leader: usize) -> Result<ActiveFault, String> {

@@ -26,6 +26,15 @@ pub fn mix_versions(members: &mut Members, seed: u64) -> Vec<usize> {
 }
 
 impl Nemesis<'_> {
+    /// Stops the next member as an operator would. It is then started with the other program.
+    pub(super) async fn upgrade_next(&mut self, leader: usize) -> ActiveFault {
+        let mut stopped = self.stop(leader).await;
+        let target = stopped.targets[0];
+        self.members.change_program(target);
+        stopped.description += &format!(", for {}", self.members.program(target).display());
+        stopped
+    }
+
     /// Kills the leader or a follower, which is then started with the other program.
     pub(super) fn change_program(&mut self, leader: usize) -> ActiveFault {
         let target = self.leader_or_follower(leader);

@@ -4,10 +4,10 @@
 //! default settings. None of them may lose its lock.
 
 mod failover;
-mod flood;
-mod neighbour;
+pub mod flood;
+pub mod neighbour;
 mod quota;
-mod table;
+pub mod table;
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use self::quota::Quota;
 use crate::matrix::worst_exit_code;
 use crate::verdict::Verdict;
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+pub type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const MEMBERS: usize = 3;
 /// The limit for all of a case but its stress.

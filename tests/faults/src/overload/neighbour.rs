@@ -20,7 +20,7 @@ use super::{Findings, MEMBERS, Outcome, Overload, final_term, session, start_clu
 // The header of the file `neighbours` describes these data.
 const DATA_LEASE: i64 = 7;
 const EMPTY_LEASE: i64 = 8;
-const DATA_KEYS: usize = 10_000;
+pub const DATA_KEYS: usize = 10_000;
 const STOCKS: usize = 200;
 const STOCK_KEYS: usize = 1_000;
 const LOCKS_PER_MEMBER: usize = 334;
@@ -29,7 +29,7 @@ const LOCKS_PER_MEMBER: usize = 334;
 const PUTS_PER_TXN: usize = 100;
 const MODEST_INTERVAL: Duration = Duration::from_millis(100);
 
-pub async fn run(options: &Overload, neighbour: &Neighbour) -> Outcome<Findings> {
+pub(super) async fn run(options: &Overload, neighbour: &Neighbour) -> Outcome<Findings> {
     // With the shortest default, a short flood suffices to test the holders.
     let default_ttl = format!("--holdfast-default-session-ttl={}s", TTL.as_secs());
     let duration = options.duration(TTL);
@@ -115,14 +115,16 @@ impl Findings {
     }
 }
 
-/// Puts `keys` keys below `prefix`, on a new lease with this id.
-async fn fill(
+/// Puts `keys` keys below `prefix`, on a new lease with this id, or for 0 on none.
+pub async fn fill(
     client: &mut etcd_client::Client,
     prefix: &str,
     keys: usize,
     lease: i64,
 ) -> Outcome<()> {
-    client.lease_grant(3_600, Some(LeaseGrantOptions::new().with_id(lease))).await?;
+    if lease != 0 {
+        client.lease_grant(3_600, Some(LeaseGrantOptions::new().with_id(lease))).await?;
+    }
     let options = PutOptions::new().with_lease(lease);
     for part in 0..keys / PUTS_PER_TXN {
         let put =

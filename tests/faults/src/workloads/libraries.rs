@@ -3,13 +3,14 @@
 //! `workload.py` there describes what a script reports. Its jobs have the notes and the rules of [`super::command`].
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::{Arc, Mutex};
 
 use holdfast_e2e::addresses::Addresses;
 use holdfast_rules::tenures::Tenure;
-use tokio::task::block_in_place;
+use tokio::task::{block_in_place, spawn_blocking};
 
 use super::command::{monotonic_origin, read_jobs};
 use super::once::{Attempt, Caller};
@@ -21,22 +22,27 @@ pub const PREFIX: &str = "app/";
 
 pub struct Workers {
     script: Child,
-    reports: BufReader<ChildStdout>,
+    reports: Arc<Mutex<BufReader<ChildStdout>>>,
     notes: PathBuf,
 }
 
 impl Workers {
     /// Waits until the clients of `script` have started. Needs the drivers and the Python that `.ci/run faults` puts
     /// into the target directory.
-    pub fn start(script: &str, cluster: &Addresses, dir: &Path, seed: u64) -> io::Result<Workers> {
+    pub fn start(
+        script: &str,
+        cluster: &Addresses,
+        variables: &[(&'static str, String)],
+        dir: &Path,
+        seed: u64,
+    ) -> io::Result<Workers> {
         let (notes, log) = (dir.join("jobs.txt"), File::create(dir.join("workers.log"))?);
         let target = std::env::current_exe()?.with_file_name("..");
         let mut command = Command::new(target.join("clients/venv/bin/python"));
         command.arg(Path::new(SCRIPTS).join(script)).arg(cluster.endpoints().join(","));
         command.arg(&notes).arg(seed.to_string());
-        command.args(
-            cluster.address(0).variables().iter().map(|(name, value)| format!("{name}={value}")),
-        );
+        let access = cluster.address(0).variables();
+        command.args(access.iter().chain(variables).map(|(name, value)| format!("{name}={value}")));
         command.env("PYTHONPYCACHEPREFIX", target.join("clients/cache/python"));
         command.env_remove("PYTHONDONTWRITEBYTECODE").env("CARGO_TARGET_DIR", target);
         let mut script =
@@ -45,11 +51,26 @@ impl Workers {
         if block_in_place(|| reports.read_line(&mut String::new()))? == 0 {
             return Err(io::Error::other(format!("see workers.log: {}", script.wait()?)));
         }
-        Ok(Workers { script, reports, notes })
+        Ok(Workers { script, reports: Arc::new(Mutex::new(reports)), notes })
+    }
+
+    /// Sends a line to the script, and returns its answer.
+    pub async fn order(&mut self, order: &str) -> Result<String, String> {
+        let failure =
+            |reason: &dyn std::fmt::Debug| format!("see workers.log: {order}: {reason:?}");
+        let input = self.script.stdin.as_mut().expect("it is piped");
+        writeln!(input, "{order}").map_err(|error| failure(&error))?;
+        let reports = self.reports.clone();
+        let answer =
+            spawn_blocking(move || (&mut *reports.lock().expect("not poisoned")).lines().next());
+        match answer.await {
+            Ok(Some(Ok(answer))) => Ok(answer),
+            other => Err(failure(&other)),
+        }
     }
 
     pub async fn stop(self) -> Vec<Line> {
-        match tokio::task::spawn_blocking(|| self.finish()).await {
+        match spawn_blocking(|| self.finish()).await {
             Ok(Ok(lines)) => lines,
             failure => vec![Line::Failed { what: format!("see workers.log: {failure:?}") }],
         }
@@ -57,7 +78,7 @@ impl Workers {
 
     fn finish(mut self) -> io::Result<Vec<Line>> {
         drop(self.script.stdin.take());
-        let reports = io::read_to_string(self.reports)?;
+        let reports = io::read_to_string(&mut *self.reports.lock().expect("not poisoned"))?;
         let status = self.script.wait()?;
         if !status.success() {
             return Err(io::Error::other(status.to_string()));
@@ -71,6 +92,9 @@ impl Workers {
             {
                 *began -= origin;
                 *ended -= origin;
+            }
+            if let Line::Company(entry) = &mut line {
+                entry.count_from(origin);
             }
             lines.push(line);
         }

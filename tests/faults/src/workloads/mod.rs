@@ -75,7 +75,7 @@ impl RunningWorkload {
             member.token().await.map_err(|status| status.to_string())?;
         }
         let run_script = |name| {
-            let workers = libraries::Workers::start(name, cluster, dir, seed);
+            let workers = libraries::Workers::start(name, cluster, &[], dir, seed);
             workers
                 .map(RunningWorkload::Libraries)
                 .map_err(|it| format!("cannot start {name}: {it}"))
@@ -119,6 +119,7 @@ impl RunningWorkload {
             Workload::Command => {
                 RunningWorkload::Command(command::Clients::start(cluster, dir, seed)?)
             }
+            Workload::Company => unreachable!("`company::run` starts its own clients"),
         })
     }
 
@@ -154,8 +155,8 @@ fn prefix(workload: Workload) -> Option<&'static str> {
         Workload::Libraries | Workload::Holders | Workload::Proxied | Workload::Once => {
             Some(libraries::PREFIX)
         }
-        // Only root may compact the history, or change the members.
-        Workload::Watch | Workload::Member => None,
+        // Only root may compact the history, change the members, or add users.
+        Workload::Watch | Workload::Member | Workload::Company => None,
     }
 }
 
