@@ -422,6 +422,12 @@ stage_all_faults() {
     local -a share=(--turn "$seed" --turns 4)
     [ -z "${ALL_FAULTS:-}" ] || share=(--all)
     faults all-faults matrix "${share[@]}" --seed "$seed" --seconds 45 --at-once 2 --least-operations 100000
+    # A checker of others must accept one history, and reject it with planted defects.
+    faults history-for-porcupine run --workload lock --fault all --seed "$seed" --seconds 90
+    local -a porcupine=(--workspace --features holdfast-faults/porcupine --bin faults)
+    ! has "the lints of that checker's model" clippy || cargo clippy --locked "${porcupine[@]}" -- -D warnings
+    cargo build "${asserting[@]}" "${porcupine[@]}"
+    "$CARGO_TARGET_DIR/quick/faults" porcupine "$CARGO_TARGET_DIR/history-for-porcupine"
 }
 
 stage release all-neighbours 60 rust "the same as overload, with a neighbour for each method and route"

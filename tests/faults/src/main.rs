@@ -34,6 +34,8 @@ mod nemesis;
 mod net;
 mod overload;
 mod packet_delay;
+#[cfg(feature = "porcupine")]
+mod porcupine;
 mod record;
 mod report;
 mod resources;
@@ -98,6 +100,9 @@ enum Command {
     Overload(overload::Overload),
     /// Checks a record again.
     Check { dir: PathBuf },
+    /// Has the published checker porcupine-rs judge a record of the workload `lock`.
+    #[cfg(feature = "porcupine")]
+    Porcupine { dir: PathBuf },
     /// Regenerates the HTML report of a record.
     Report { dir: PathBuf },
     /// A process of a job in the `command` workload.
@@ -171,6 +176,11 @@ fn execute(command: Command) -> Result<u8, String> {
             let judgement = judge(&dir)?;
             print(&judgement);
             Ok(judgement.verdict.code())
+        }
+        #[cfg(feature = "porcupine")]
+        Command::Porcupine { dir } => {
+            let lines: Vec<record::Line> = record::read(&dir.join(HISTORY))?;
+            Ok(porcupine::judge(&record::calls(&lines)).code())
         }
         Command::Report { dir } => {
             let judgement = judge(&dir)?;
