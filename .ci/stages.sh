@@ -103,6 +103,12 @@ faults() {
 
 company() { faults "$1" run --workload company --fault all "${@:2}"; }
 
+# company_of_0_6_0 FAULT SECONDS RULE: with the members and clients of that release, this rule must be broken.
+company_of_0_6_0() {
+    HOLDFAST_CLIENTS_OF=0.6.0 faults "0.6.0-under-$1" matrix --cells "company:$1" --seconds "$2" --seed 1 \
+        --binary "$HOLDFAST_RELEASES/0.6.0" --expect-violated "company:$3"
+}
+
 overload() {
     needs root cgroups protoc optimized
     cargo build "${asserting[@]}" --workspace --bin faults
@@ -440,6 +446,7 @@ stage_soak() {
     company soak --seed "$seed" --seconds "$SOAK_SECONDS"
     # The same rules must find the low follower, the spent attempts and the hidden losses of release 0.6.0.
     .ci/released-drivers 0.6.0
-    HOLDFAST_CLIENTS_OF=0.6.0 faults faults-of-0.6.0 matrix --cells company:all --binary "$HOLDFAST_RELEASES/0.6.0" \
-        --seed 1 --seconds 600 --expect-violated "company:NeverNone/space company:TrueAccount/attempts company:TrueAccount/loss"
+    company_of_0_6_0 low-disk 45 NeverNone/space
+    company_of_0_6_0 slow-net 420 TrueAccount/attempts
+    company_of_0_6_0 follower-survives 45 TrueAccount/loss
 }

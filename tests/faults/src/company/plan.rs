@@ -158,10 +158,14 @@ impl Plan {
         self.faults.pop().expect("the deck is full")
     }
 
-    /// Takes the first incident of the deck that can accompany `fault`.
+    /// Takes the first incident of the deck that can accompany `fault`. If none can, a further deck is added.
     fn next_incident(&mut self, fault: Option<Fault>) -> Incident {
-        if self.incidents.is_empty() {
-            self.incidents = vec![
+        loop {
+            let is_fitting = |it: &Incident| fault.is_none_or(|fault| fits(*it, fault));
+            if let Some(index) = self.incidents.iter().position(is_fitting) {
+                return self.incidents.remove(index);
+            }
+            let mut deck = [
                 Incident::None,
                 self.flood(),
                 self.flood(),
@@ -172,10 +176,9 @@ impl Plan {
                 Incident::Kill(self.target(&["leader", "job"])),
                 Incident::Pause(self.target(&["leader", "job"])),
             ];
-            self.incidents.shuffle(&mut self.random);
+            deck.shuffle(&mut self.random);
+            self.incidents.extend(deck);
         }
-        let fitting = self.incidents.iter().position(|it| fault.is_none_or(|by| fits(*it, by)));
-        fitting.map_or(Incident::None, |index| self.incidents.remove(index))
     }
 
     fn flood(&mut self) -> Incident {
@@ -263,6 +266,12 @@ mod tests {
             let kinds = HashSet::<_>::from_iter(episodes.iter().map(|e| discriminant(&e.incident)));
             assert_eq!(kinds.len(), 7, "seed {seed}: {episodes:?}");
         }
+    }
+
+    #[test]
+    fn an_incident_that_fits_no_fault_does_not_hold_up_the_others() {
+        let episodes = Plan::new(&Setup::example(Workload::Company, Fault::SlowNet)).take(40);
+        assert_eq!(episodes.filter(|it| matches!(it.incident, Incident::Shutdown(_))).count(), 10);
     }
 
     #[test]

@@ -20,14 +20,10 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     evidence.writes.iter().for_each(|write| check_write(evidence, write, findings));
 }
 
+/// This includes the auditor's writes, which visit each member, whichever the callers have chosen.
 fn check_write(evidence: &Evidence, write: &Write, findings: &mut Findings) {
     let lacks_space = write.refusal.as_ref().is_some_and(|text| text.contains(NO_SPACE));
-    if !lacks_space || evidence.full_stores.iter().any(|it| it.overlaps(write.period)) {
-        return;
-    }
-    let calls = evidence.calls.get(&*write.name).into_iter().flatten();
-    let mut works = calls.filter_map(|call| call.work.as_ref());
-    if works.any(|work| work.token == write.token && work.period.overlaps(write.period)) {
+    if lacks_space && !evidence.full_stores.iter().any(|it| it.overlaps(write.period)) {
         findings.report("NeverNone/space", format!("a majority had room for {write:?}"));
     }
 }
