@@ -20,7 +20,7 @@ from pathlib import Path
 
 from cluster import DEFAULT_TIMEOUTS
 from drivers import COMMANDS
-from inbox import eventually, now
+from inbox import eventually, now, patience
 from machines import WAIT, Call, Command, Library, Machine, Request
 from workload import access, choices, endpoints, finish, repeat, report, span, stop
 
@@ -43,6 +43,8 @@ AIM_SECONDS = 10
 DRAIN_SECONDS = 120
 SHUTDOWN_SECONDS = 120
 RESTART_PAUSE = 1
+# All runtimes start at once, before the first fault.
+START_SECONDS = 180
 
 FAILING_SHARE = 0.15
 # For one id in so many, all work fails.
@@ -158,7 +160,8 @@ def await_readiness() -> str:
     def is_ready(post: Post) -> bool:
         return bool((machine := post.machine) and machine.works_on(post.own_lock))
 
-    eventually("each machine holds its lock", lambda: all(map(is_ready, posts)))
+    with patience(START_SECONDS):
+        eventually("each machine holds its lock", lambda: all(map(is_ready, posts)))
     return f"{len(posts)} machines work"
 
 
