@@ -83,10 +83,11 @@ pub async fn run(
     for team in TEAMS {
         teams.push((team, root.add_user(team, &[&format!("{team}/")]).await));
     }
+    // First, because the earliest machines can fill a history before the last one has started.
+    let auditor = Auditor::start(&root, &journal);
     let machines = start_machines(&root, &teams, dir, setup.seed)?;
     let mut incidents = Incidents::prepare(&root, machines, log, journal.clone()).await?;
     let etcd_clients = EtcdClients::start(&teams, setup.seed, &journal).await;
-    let auditor = Auditor::start(&root, &journal);
 
     log.record(EventKind::Baseline);
     let until = Instant::now() + Duration::from_secs(setup.seconds);
