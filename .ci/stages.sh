@@ -124,6 +124,9 @@ stage change lint 4 code "format, lints and types of all languages, and the lice
 stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
+    # benches/report builds this file without cargo.
+    rustfmt --edition 2024 --check benches/report/stepped_clock.rs
+    clippy-driver --edition 2024 --crate-type cdylib --emit metadata --out-dir "$run" -D warnings benches/report/stepped_clock.rs
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
         local -a scripts=(.ci/{run,test-run,*.sh,etcd,java,node,platforms,released-drivers,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
