@@ -1,7 +1,7 @@
 //! Lock calls that a client cancels and repeats before the outcome of the first one is known.
 
 use std::pin::pin;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
@@ -12,7 +12,7 @@ use super::locks::{Hold, open};
 use super::*;
 use holdfast_member::concurrency::request::{Kind, Request};
 use holdfast_member::concurrency::rules::Rules;
-use holdfast_member::concurrency::{QueueServices, call};
+use holdfast_member::concurrency::{QueueServices, call, polled};
 use holdfast_member::node::Caller;
 use holdfast_rpc::pb::etcdserverpb::LeaseGrantRequest;
 use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
@@ -22,6 +22,7 @@ use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_rpc::pb::holdfastpb::{AcquireRequest, AcquireResponse};
 use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
 use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_state::machine::{End, GiveUpCause, Want};
 use holdfast_state::types::LeaseId;
 
 /// A member that answered too early would answer within this time.
@@ -213,4 +214,57 @@ async fn a_grant_that_its_caller_does_not_receive_is_undone() {
     drop(entering);
     scene.calls(0).await;
     assert_eq!(scene.queue(), 0);
+}
+
+/// Takes the lock `name` as a caller over HTTP does.
+async fn polled_hold(node: &Arc<Node>, name: &str, secret: u128) -> polled::Hold {
+    let login = polled::Login { caller: Caller::default(), token: None };
+    let session = polled::Polled::new(node.clone(), login, secret);
+    let wish = polled::Wish {
+        want: Want { name: name.to_owned().into(), weight: 1, limit: 1, value: "".into() },
+        owner: String::new(),
+        client: String::new(),
+        ttl_seconds: 60,
+        wait: Duration::ZERO,
+        keep: Duration::ZERO,
+        is_candidate: false,
+        once: None,
+    };
+    let Ok(polled::Acquired::Granted(grant)) = session.clone().acquire(wish, ()).await else {
+        panic!("the lock was not granted");
+    };
+    polled::Hold { session, token: grant.token, run: None }
+}
+
+/// Drops `call` when it is woken after that many polls. Returns its result if it has ended before.
+async fn hang_up_after<T>(mut polls: u128, call: impl Future<Output = T>) -> Option<T> {
+    let mut call = pin!(call);
+    let ended = std::future::poll_fn(|context| {
+        let Some(left) = polls.checked_sub(1) else { return Poll::Ready(None) };
+        polls = left;
+        call.as_mut().poll(context).map(Some)
+    });
+    within("a step of the call", ended).await
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_loss_is_not_recorded_as_a_release_whenever_its_caller_hangs_up() {
+    let scene = Fixture::without_commits().await;
+    let node = scene.cluster[0].node();
+    let mut unanswered_losses = 0;
+    for polls in 1.. {
+        let name = format!("m{polls}");
+        let hold = polled_hold(node, &name, polls).await;
+        let answer = hang_up_after(polls, hold.release_lost(GiveUpCause::Watchdog)).await;
+        scene.calls(0).await;
+        let ends = Vec::from_iter(node.past_places(name.as_bytes()).iter().map(|it| it.end));
+        if let Some(answer) = answer {
+            assert_eq!((answer.unwrap(), ends), (true, vec![End::Expired]));
+            break;
+        }
+        assert!(!ends.contains(&End::Released), "after {polls} polls");
+        unanswered_losses += ends.len();
+    }
+    assert!(unanswered_losses > 0, "no caller has hung up after its release");
 }

@@ -475,21 +475,31 @@ impl Hold {
 
     /// As [`Hold::release`], and then records that the caller had given the hold up.
     pub async fn release_lost(&self, cause: GiveUpCause) -> Result<bool, Failure> {
-        let Hold { session, token, .. } = self;
-        session.node.read_barrier().await?;
-        let key = session.granted().map(|(_, place)| place.key);
-        let has_lasted = self.release_here().await?;
-        if let Some(name) = key.as_deref().and_then(queue_name).filter(|_| has_lasted) {
-            let hold = GivenUpHold { name: name.to_vec().into(), token: *token, cause };
-            let (node, caller) = (session.node.clone(), session.caller.clone());
-            // The caller may hang up, and a repetition of its call would no longer find the name.
-            session.node.spawn(async move {
-                if let Err(failure) = endings::report(&node, caller, vec![hold]).await {
-                    tracing::debug!(%failure, "a reported loss stays recorded as a release");
-                }
-            });
+        let node = &self.session.node;
+        node.read_barrier().await?;
+        let hold = Hold { session: self.session.clone(), token: self.token, run: self.run.clone() };
+        let (answer, released) = oneshot::channel();
+        // The caller may hang up, and a repetition of its call would no longer find the name.
+        node.spawn(hold.release_and_report(cause, answer));
+        released.await.unwrap_or(Err(Failure::Stopping))
+    }
+
+    async fn release_and_report(
+        self,
+        cause: GiveUpCause,
+        answer: oneshot::Sender<Result<bool, Failure>>,
+    ) {
+        let key = self.session.granted().map(|(_, place)| place.key);
+        let released = self.release_here().await;
+        let has_lasted = matches!(released, Ok(true));
+        // Fails if the caller has hung up.
+        let _ = answer.send(released);
+        let Some(name) = key.as_deref().and_then(queue_name).filter(|_| has_lasted) else { return };
+        let hold = GivenUpHold { name: name.to_vec().into(), token: self.token, cause };
+        let Polled { node, caller, .. } = self.session;
+        if let Err(failure) = endings::report(&node, caller, vec![hold]).await {
+            tracing::debug!(%failure, "a reported loss stays recorded as a release");
         }
-        Ok(has_lasted)
     }
 
     /// As [`Hold::release`], for a member that is up to date.
