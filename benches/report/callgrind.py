@@ -10,8 +10,12 @@ OPTIONS = ("--collect-systime=yes", "--compress-strings=no", "--compress-pos=no"
 # Rust's global allocator calls only these functions of mimalloc.
 ALLOCATION = re.compile(r"mi_(m|z|re)alloc_aligned")
 POLL = "tokio::runtime::task::raw::poll"
-# The waits of stepped_clock.rs, whose number depends on the real time.
-UNCOUNTED = "wait_one_slice"
+UNCOUNTED = (
+    # The waits of stepped_clock.rs, whose number depends on the real time.
+    "wait_one_slice",
+    # It comes every few seconds, and falls into the counted steps only by chance.
+    "holdfast_state::storage::writer::Worker::flush",
+)
 
 
 class Call(NamedTuple):
@@ -22,12 +26,12 @@ class Call(NamedTuple):
 
 
 def counts(profile: str) -> Counter[str]:
-    """A program without symbols has no allocations and polls."""
+    """A program without symbols has no allocations and polls, and its flushes are counted."""
     found: Counter[str] = Counter()
     names, totals = header(profile, "events"), header(profile, "totals")
     events = Counter(dict(zip(names, map(int, totals), strict=False)))
     for call in calls(profile):
-        if call.callee == UNCOUNTED:
+        if call.callee in UNCOUNTED:
             events.subtract(dict(zip(names, call.events, strict=False)))
         elif call.callee == POLL:
             found["polls"] += call.times

@@ -1,9 +1,9 @@
 """Counts the work of three members for a lock and its release, with TLS and logins.
 
 Counts show changes that are far smaller than the noise of a clock, even on a busy machine. They
-omit the kernel's instructions and the misses of caches, so confirm a sum of gains with paired
-rounds. It needs valgrind, the Python package h2, and a program that is linked dynamically. Without
-its symbols, allocations and polls are missing. The cases:
+omit the kernel's instructions, the misses of caches and the flushes of the stored state, so confirm
+a sum of gains with paired rounds. It needs valgrind, the Python package h2, and a program that is
+linked dynamically and has its symbols. The cases:
 
   sessions      256 sessions on all members, each with its own connection, at full speed
   lock-service  64 callers of etcd's Lock service, on one connection to the leader

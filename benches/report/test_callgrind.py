@@ -15,6 +15,9 @@ cob=/library.so
 cfn=wait_one_slice
 calls=7 0
 0 70 7 900
+cfn=holdfast_state::storage::writer::Worker::flush
+calls=1 0
+0 5000 20 100
 cfn=mi_malloc_aligned
 calls=5 0
 0 200
@@ -22,10 +25,10 @@ cfn=mi_free
 calls=5 0
 0 100
 
-totals: 1120 10 900
+totals: 6120 30 1000
 """
 
 
-def test_a_profile_counts_polls_and_allocations_and_omits_the_waits_of_the_stepped_clock() -> None:
+def test_a_profile_counts_polls_and_allocations_and_omits_waits_and_flushes() -> None:
     expected = {"instructions": 1050, "system calls": 3, "polls": 4, "allocations": 5}
     assert counts(PROFILE) == expected
