@@ -87,16 +87,20 @@ fn obstacles(evidence: &Evidence, calls: &[&Call], ttl: Duration) -> Vec<Period>
     let mut periods = evidence.outages.clone();
     // Leases stand still in an outage, so those that were given up last for a TTL after it.
     periods.extend(evidence.long_outages.iter().map(|outage| outage.extended(ttl)));
+    // A caller that ends in an outage cannot give its places back.
+    let left_behind = |call: &Call, end: Period| {
+        let during = evidence.outages.iter().filter(|outage| outage.overlaps(end));
+        Vec::from_iter(during.map(|outage| outage.extended(call.ttl())))
+    };
     for call in calls {
+        if call.kind == Kind::Command {
+            periods.extend(left_behind(call, Period::at(call.period.ended)));
+        }
         for hit in evidence.hits_on(call) {
             match hit.what {
                 Blow::Kill => periods.push(hit.period.extended(call.ttl())),
                 Blow::Pause => periods.push(hit.period),
-                // A caller that ends in an outage cannot give its places back.
-                Blow::Shutdown => {
-                    let during = evidence.outages.iter().filter(|it| it.overlaps(hit.period));
-                    periods.extend(during.map(|outage| outage.extended(call.ttl())));
-                }
+                Blow::Shutdown => periods.extend(left_behind(call, hit.period)),
                 Blow::Revoke => {}
             }
         }

@@ -215,6 +215,17 @@ fn a_waiter_runs_in_time_unless_it_has_a_reason_to_wait() {
 }
 
 #[test]
+fn only_a_caller_that_ends_in_an_outage_may_leave_its_lock_behind() {
+    let short_outage = |scene: &mut Scene| {
+        scene.delay_c(152);
+        scene.outages.push(period(119, 122));
+    };
+    assert_eq!(broken(short_outage, nothing), ["NeverNone/wait"]);
+    assert_eq!(broken(short_outage, |it| it.call("b").kind = Kind::Command), NONE);
+    assert_eq!(broken(short_outage, |it| it.call("a").kind = Kind::Command), ["NeverNone/wait"]);
+}
+
+#[test]
 fn the_work_of_much_later_callers_is_no_reason_to_wait() {
     let busy = |scene: &mut Scene| {
         scene.delay_c(200);
