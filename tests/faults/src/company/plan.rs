@@ -41,7 +41,7 @@ pub const FAULTS: &[Fault] = &[
     Fault::Corruption,
 ];
 
-/// The neighbours of `tests/faults/neighbours` that need neither root, nor a fixed lease or revision, nor much room.
+/// The neighbours of `tests/faults/neighbours` that need neither root, nor a given lock, lease or revision, nor much room.
 pub const FLOODS: &[&str] = &[
     "pages",
     "pages-crowd",
@@ -60,7 +60,6 @@ pub const FLOODS: &[&str] = &[
     "new-sessions",
     "pings",
     "release",
-    "survey",
     "json",
     "http-renew",
     "metrics",
