@@ -4,7 +4,7 @@
 //! the engine always holds a state that this member actually passed through. Building a snapshot only flushes
 //! the engine; the log up to that index can then be purged.
 //!
-//! While sessions are busy, a batch stays open, so that most of their places end before they are stored. If the member
+//! After a session has entered or left, a batch stays open, so that most places end before they are stored. If the member
 //! stops meanwhile, its next start applies those entries again. No timer is needed: while a lease exists,
 //! the leader appends an entry each second.
 //!
@@ -260,7 +260,6 @@ impl Applier {
         self.stays_open = matches!(
             commands[..],
             [
-                _,
                 ..,
                 CommandEntry {
                     command: Command::Session(SessionCommand {
