@@ -74,6 +74,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
+pub(crate) use auth::SessionLogin;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;

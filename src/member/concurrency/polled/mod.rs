@@ -393,7 +393,7 @@ impl Polled {
             return Ok(());
         }
         let credentials = Credentials { token: self.login_token.as_deref(), certified: None };
-        if let Some(action) = self.node.new_login(credentials, self.lease) {
+        if let Some(action) = self.node.new_login(credentials.into(), self.lease) {
             self.propose(epoch, action).await?;
         }
         Ok(())

@@ -3,7 +3,7 @@
 use super::Client;
 use super::messages::Begin;
 use crate::concurrency::polled;
-use crate::node::{Caller, Failure, Node};
+use crate::node::{Caller, Failure, Node, SessionLogin};
 use holdfast_state::machine::{
     AuthRejection, Command, Rejection, Reply, Right, SessionAction, SessionCommand,
     SessionRejection,
@@ -16,6 +16,7 @@ use holdfast_state::types::LeaseId;
 pub(super) struct Attachment<'a> {
     pub node: &'a Node,
     pub client: Client<'a>,
+    login: SessionLogin<'a>,
     pub lease: LeaseId,
     pub epoch: u64,
     /// The revision of users and roles at which the client last had the rights to all keys of the lease.
@@ -30,7 +31,14 @@ impl<'a> Attachment<'a> {
                 (lease, epoch)
             }
         };
-        Attachment { node, client, lease, epoch, checked_at: None }
+        Attachment {
+            node,
+            client,
+            login: client.credentials.into(),
+            lease,
+            epoch,
+            checked_at: None,
+        }
     }
 
     /// Makes this stream the session's. Returns the TTL for which the lease was renewed.
@@ -83,7 +91,7 @@ impl<'a> Attachment<'a> {
 
     /// Set unless the session remembers the token of this stream, or cannot.
     pub fn new_login(&self) -> Option<SessionAction> {
-        self.node.new_login(self.client.credentials, self.lease)
+        self.node.new_login(self.login, self.lease)
     }
 
     pub fn command(&self, action: SessionAction) -> Command {
@@ -95,13 +103,13 @@ impl<'a> Attachment<'a> {
         if mutant::is("enter-needs-fresh-token") && matches!(action, SessionAction::Enter(_)) {
             return self.node.caller_now(self.client.credentials);
         }
-        self.node.session_caller(self.client.credentials, self.lease)
+        self.node.session_caller_for(self.login, self.lease)
     }
 
     /// The caller, if it has the rights that LeaseKeepAlive needs.
     pub fn renewer(&mut self) -> Result<Caller, Failure> {
         let revision = self.node.auth_enabled().then(|| self.node.auth().revision());
-        let caller = self.node.session_caller(self.client.credentials, self.lease)?;
+        let caller = self.node.session_caller_for(self.login, self.lease)?;
         if mutant::is("renewed-without-rights") {
             return Ok(caller);
         }

@@ -45,6 +45,7 @@ use self::jwt::{Bearer, Jwt};
 pub use self::login::{LoginFailure, PasswordFailure};
 use self::pacing::Pacer;
 use self::passwords::Passwords;
+pub(crate) use self::sessions::SessionLogin;
 use self::tokens::{MAX_TOKENS, TokenHash, Tokens, hash_token};
 use super::{Failure, locked};
 use crate::node::proposals::propose::Proposer;

@@ -10,25 +10,41 @@ use holdfast_state::machine::{ACCOUNTS_SINCE, LASTING_SESSIONS_SINCE, Machine, S
 use holdfast_state::mutant;
 use holdfast_state::types::LeaseId;
 
+/// The credentials of a session's client, with the hash of its token. A stream needs that for each command.
+#[derive(Clone, Copy)]
+pub(crate) struct SessionLogin<'a> {
+    credentials: Credentials<'a>,
+    token_sha256: Option<TokenHash>,
+}
+
+impl<'a> From<Credentials<'a>> for SessionLogin<'a> {
+    fn from(credentials: Credentials<'a>) -> SessionLogin<'a> {
+        let parts = credentials.token.and_then(|token| token.rsplit_once('.'));
+        SessionLogin { credentials, token_sha256: parts.map(|(random, _)| hash_token(random)) }
+    }
+}
+
 impl Logins {
     /// As [`Logins::caller_now`], for a command or a renewal of the session on `lease`.
     pub fn session_caller(
         &self,
-        credentials: Credentials<'_>,
+        login: SessionLogin<'_>,
         lease: LeaseId,
     ) -> Result<Caller, Failure> {
-        let remembered = self.token_hash(credentials).map(|token| Proof::Remembered(lease, token));
+        let remembered = self.token_hash(login).map(|token| Proof::Remembered(lease, token));
         let caller = remembered.and_then(|proof| self.caller_with(Some(proof)).ok());
-        caller.map_or_else(|| self.caller_now(credentials), Ok)
+        caller.map_or_else(|| self.caller_now(login.credentials), Ok)
     }
 
-    /// What makes the session on `lease` remember the token in `credentials`, if it should and does not yet.
-    pub fn new_login(&self, credentials: Credentials<'_>, lease: LeaseId) -> Option<SessionAction> {
+    /// What makes the session on `lease` remember the token of `login`, if it should and does not yet.
+    pub fn new_login(&self, login: SessionLogin<'_>, lease: LeaseId) -> Option<SessionAction> {
         let token =
-            self.token_hash(credentials).filter(|_| self.replica.supports(LASTING_SESSIONS_SINCE));
+            self.token_hash(login).filter(|_| self.replica.supports(LASTING_SESSIONS_SINCE));
         let token_sha256 = token.filter(|token| self.remembered_user(lease, token).is_none())?;
         let auth_revision = match &self.state.settings.jwt {
-            Some(jwt) => jwt.password_revision(credentials.token?, self.replica.clock.wall_ms()),
+            Some(jwt) => {
+                jwt.password_revision(login.credentials.token?, self.replica.clock.wall_ms())
+            }
             None => locked(&self.state.tokens).auth_revision(&token_sha256),
         };
         Some(match auth_revision.filter(|_| self.replica.supports(ACCOUNTS_SINCE)) {
@@ -52,15 +68,15 @@ impl Logins {
     }
 
     /// `None` also for a signed token that has expired.
-    fn token_hash(&self, credentials: Credentials<'_>) -> Option<TokenHash> {
-        let token = credentials.token.filter(|_| self.auth_enabled())?;
+    fn token_hash(&self, login: SessionLogin<'_>) -> Option<TokenHash> {
+        let token = login.credentials.token.filter(|_| self.auth_enabled())?;
         if mutant::is("session-outlasts-exp") {
-            return Some(hash_token(token.rsplit_once('.')?.0));
+            return login.token_sha256;
         }
         if let Some(jwt) = &self.state.settings.jwt {
             jwt.bearer(token, self.replica.clock.wall_ms())?;
         }
-        Some(hash_token(token.rsplit_once('.')?.0))
+        login.token_sha256
     }
 
     /// `None` if the lease has no session.

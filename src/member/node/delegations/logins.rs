@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::node::{Applied, Caller, Credentials, Failure, LoginFailure, Node, PasswordFailure};
+use crate::node::{
+    Applied, Caller, Credentials, Failure, LoginFailure, Node, PasswordFailure, SessionLogin,
+};
 use holdfast_state::machine::{
     Auth, AuthChange, Command, PasswordHash, Principal, Right, SessionAction,
 };
@@ -118,15 +120,23 @@ impl Node {
         credentials: Credentials<'_>,
         lease: LeaseId,
     ) -> Result<Caller, Failure> {
-        self.logins.session_caller(credentials, lease)
+        self.session_caller_for(credentials.into(), lease)
+    }
+
+    pub(crate) fn session_caller_for(
+        &self,
+        login: SessionLogin<'_>,
+        lease: LeaseId,
+    ) -> Result<Caller, Failure> {
+        self.logins.session_caller(login, lease)
     }
 
     pub(crate) fn new_login(
         &self,
-        credentials: Credentials<'_>,
+        login: SessionLogin<'_>,
         lease: LeaseId,
     ) -> Option<SessionAction> {
-        self.logins.new_login(credentials, lease)
+        self.logins.new_login(login, lease)
     }
 
     #[doc(hidden)]
