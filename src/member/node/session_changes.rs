@@ -1,10 +1,11 @@
 //! Notifies the stream of each session of the requests that an entry has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 
-use tokio::sync::Notify;
+use futures::task::AtomicWaker;
 
 use super::{Node, locked};
 use holdfast_state::machine::{Effect, ExpiredLease, Machine};
@@ -23,8 +24,9 @@ struct Inbox {
     ids: Mutex<BTreeSet<u64>>,
     /// Those of them that were removed because the lease had run out.
     expired: Mutex<BTreeSet<u64>>,
-    filled: Notify,
-    session_changed: Notify,
+    has_session_changed: AtomicBool,
+    /// The task of the stream, which is the only one that waits here.
+    task: AtomicWaker,
 }
 
 /// The requests of one session that have changed. It stops collecting when dropped.
@@ -54,18 +56,23 @@ impl SessionChanges {
             let streams = streams.get_or_insert_with(|| locked(&self.streams));
             for (_, inbox) in streams.range((lease, 0)..=(lease, u64::MAX)) {
                 match id {
-                    0 => inbox.session_changed.notify_one(),
-                    id => inbox.add(id),
+                    0 => inbox.has_session_changed.store(true, Ordering::Release),
+                    id => _ = locked(&inbox.ids).insert(id),
                 }
+                inbox.task.wake();
             }
         }
     }
 }
 
 impl Inbox {
-    fn add(&self, id: u64) {
-        locked(&self.ids).insert(id);
-        self.filled.notify_one();
+    async fn until(&self, is_met: impl Fn() -> bool) {
+        let met = std::future::poll_fn(|context| {
+            // First, or a change right after the check would wake no task.
+            self.task.register(context.waker());
+            if is_met() { Poll::Ready(()) } else { Poll::Pending }
+        });
+        met.await;
     }
 }
 
@@ -90,17 +97,17 @@ impl ChangedRequests<'_> {
         locked(&self.inbox.expired).remove(&id)
     }
 
-    /// Returns when [`ChangedRequests::take`] may have something.
+    /// Returns when [`ChangedRequests::take`] has something.
     pub async fn any(&self) {
         if holdfast_state::mutant::is("session-renewed-overtakes-loss") {
             return std::future::pending().await;
         }
-        self.inbox.filled.notified().await;
+        self.inbox.until(|| !locked(&self.inbox.ids).is_empty()).await;
     }
 
     /// Returns when the session was attached or has ended since the last call.
     pub async fn session_changed(&self) {
-        self.inbox.session_changed.notified().await;
+        self.inbox.until(|| self.inbox.has_session_changed.swap(false, Ordering::Acquire)).await;
     }
 }
 
