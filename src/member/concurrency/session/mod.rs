@@ -223,6 +223,7 @@ impl<'a> SessionStream<'a> {
                         self.on_done(done)?;
                         next = self.in_flight.next().now_or_never().flatten();
                     }
+                    self.take_changes();
                 }
                 () = self.changes.any() => {
                     self.changed.extend(self.changes.take());
@@ -413,13 +414,6 @@ impl<'a> SessionStream<'a> {
                         Some(applied) => self.on_done(Done::Order(order, applied))?,
                     }
                 }
-                if mutant::is("session-renewed-overtakes-loss") {
-                    return Ok(());
-                }
-                // Otherwise each request would be read again for its own command.
-                self.changed.extend(
-                    self.changes.take().into_iter().filter(|id| self.reports.contains(*id)),
-                );
             }
             Done::Renewal { ping, ttl_seconds } => {
                 ttl_seconds?.ok_or(Rejection::from(SessionRejection::Ended))?;
@@ -443,6 +437,15 @@ impl<'a> SessionStream<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Takes the changes together with the answers. Otherwise each request would be read again for its own command.
+    fn take_changes(&mut self) {
+        if mutant::is("session-renewed-overtakes-loss") {
+            return;
+        }
+        let changed = self.changes.take().into_iter();
+        self.changed.extend(changed.filter(|id| self.reports.contains(*id)));
     }
 
     fn on_answer(
