@@ -1,5 +1,6 @@
 //! The Lock service.
 
+use http::{HeaderName, HeaderValue};
 use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -19,11 +20,11 @@ use crate::api::grpc::status::{self, Refusal, as_unknown};
 use crate::api::grpc::{callers, deadline};
 
 /// Response metadata: the lease of the key, its TTL in seconds, and the fencing token.
-const LEASE_ID: &str = "holdfast-lease-id";
-const LEASE_TTL: &str = "holdfast-lease-ttl";
-const FENCE: &str = "holdfast-fence";
+static LEASE_ID: HeaderName = HeaderName::from_static("holdfast-lease-id");
+static LEASE_TTL: HeaderName = HeaderName::from_static("holdfast-lease-ttl");
+static FENCE: HeaderName = HeaderName::from_static("holdfast-fence");
 /// Whether an Unlock has deleted a key.
-const RELEASED: &str = "holdfast-released";
+static RELEASED: HeaderName = HeaderName::from_static("holdfast-released");
 
 pub struct LockService {
     queues: QueueServices,
@@ -79,9 +80,7 @@ impl Lock for LockService {
         let header = Some(header::current(&self.queues.node));
         let mut response = Response::new(UnlockResponse { header });
         let text = if released { "true" } else { "false" };
-        response
-            .metadata_mut()
-            .insert(RELEASED, tonic::metadata::AsciiMetadataValue::from_static(text));
+        response.metadata_mut().as_mut().insert(&RELEASED, HeaderValue::from_static(text));
         Ok(response)
     }
 }
@@ -115,7 +114,8 @@ pub(super) fn lease0_lifetime<T>(rules: Rules, request: &Request<T>) -> Option<C
 
 /// Adds the data of the granted lock to the response metadata, as decimal integers.
 pub(super) fn add_grant_metadata(metadata: &mut MetadataMap, granted: &Granted) {
-    metadata.insert(LEASE_ID, granted.lease.0.into());
-    metadata.insert(LEASE_TTL, granted.lease_ttl_seconds.into());
-    metadata.insert(FENCE, granted.create_revision.into());
+    let headers = metadata.as_mut();
+    headers.insert(&LEASE_ID, granted.lease.0.into());
+    headers.insert(&LEASE_TTL, granted.lease_ttl_seconds.into());
+    headers.insert(&FENCE, granted.create_revision.into());
 }

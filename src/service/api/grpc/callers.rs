@@ -7,7 +7,7 @@
 //! A command is proposed on behalf of the caller, and its permissions are checked when it is applied
 //! (`machine/auth/`). The permissions of a read are checked here, with the tables at the time of the read.
 
-use http::{HeaderName, HeaderValue, Request};
+use http::{HeaderName, HeaderValue, Request, header};
 use tonic::metadata::MetadataMap;
 
 use super::connection::Connection;
@@ -15,6 +15,7 @@ use holdfast_member::node::{Caller, Credentials, Failure, Node};
 
 /// The user in the caller's certificate, set by the gate for the services. Clients cannot set this header.
 static CERTIFICATE_USER: HeaderName = HeaderName::from_static("holdfast-certified");
+static TOKEN: HeaderName = HeaderName::from_static("token");
 
 /// Sets the header of the user in the connection's certificate, and overwrites any value from the client.
 pub fn set_certificate_user<B>(request: &mut Request<B>) {
@@ -30,13 +31,14 @@ pub fn set_certificate_user<B>(request: &mut Request<B>) {
 }
 
 pub(crate) fn credentials(metadata: &MetadataMap) -> Credentials<'_> {
-    let certified = metadata.get(CERTIFICATE_USER.as_str());
+    let certified = metadata.as_ref().get(&CERTIFICATE_USER);
     let certified = certified.map(|user| std::str::from_utf8(user.as_bytes()).unwrap_or_default());
     Credentials { token: token(metadata), certified }
 }
 
 fn token(metadata: &MetadataMap) -> Option<&str> {
-    let value = metadata.get("token").or_else(|| metadata.get("authorization"))?;
+    let headers = metadata.as_ref();
+    let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?;
     // No valid token has such characters.
     let text = value.to_str().unwrap_or("?");
     Some(text.strip_prefix("Bearer ").unwrap_or(text))

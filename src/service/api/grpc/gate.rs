@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, Request, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -42,7 +42,7 @@ use holdfast_member::node::{Failure, Node};
 use holdfast_replication::budget::{CallKind, CallMemory, Exhausted};
 
 /// The metadata key with which a client requires a leader.
-const REQUIRES_LEADER: &str = "hasleader";
+static REQUIRES_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// The methods that a learner answers, as in etcd. For Range, `kv.rs` rejects linearizable ones.
 const OPEN_TO_LEARNERS: [&str; 4] = [
@@ -451,7 +451,7 @@ fn translate_error(
     path: Option<&PathAndQuery>,
 ) -> Response<Body> {
     // A status in the headers means that the call was rejected.
-    if !response.headers().contains_key("grpc-status") {
+    if !response.headers().contains_key(Status::GRPC_STATUS) {
         return response;
     }
     let Some(status) = Status::from_header_map(response.headers()) else { return response };
@@ -485,7 +485,7 @@ fn not_found() -> Response<Body> {
 
 /// Whether the client requires a leader.
 fn requires_leader(headers: &HeaderMap) -> bool {
-    headers.get(REQUIRES_LEADER).is_some_and(|value| value == "true")
+    headers.get(&REQUIRES_LEADER).is_some_and(|value| value == "true")
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub fn refusal<B, R: Default>(request: &Request<B>) -> Option<Response<R>> {
         (StatusCode::HTTP_VERSION_NOT_SUPPORTED, status::grpc_without_http2())
     } else if request.method() != Method::POST {
         (StatusCode::METHOD_NOT_ALLOWED, status::grpc_without_post())
-    } else if !headers.get_all("grpc-timeout").iter().all(is_timeout) {
+    } else if !headers.get_all(&calls::GRPC_TIMEOUT).iter().all(is_timeout) {
         (StatusCode::BAD_REQUEST, status::malformed_grpc_timeout())
     } else {
         return None;

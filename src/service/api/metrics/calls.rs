@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use tonic::{Code, Status};
 
 use super::client_versions::ClientVersions;
@@ -488,9 +488,11 @@ pub fn grpc_code(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|value| Code::from_bytes(value.as_bytes()))
 }
 
+pub(crate) static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
 /// The time that the client allows for a call with these `headers`.
 pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
-    timeout(headers.get("grpc-timeout")?.as_bytes())
+    timeout(headers.get(&GRPC_TIMEOUT)?.as_bytes())
 }
 
 /// Parses a timeout header: digits and a unit.

@@ -2,13 +2,13 @@
 
 use std::sync::OnceLock;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 
 use super::calls::RpcKind;
 use holdfast_state::metrics::{Counter, Kind, Page};
 
 /// The metadata in which etcd's clients report their version.
-const VERSION: &str = "client-api-version";
+static VERSION: HeaderName = HeaderName::from_static("client-api-version");
 
 /// The maximum number of versions with their own counter. Other versions and longer names count as `other`, because
 /// clients can send any text.
@@ -37,7 +37,7 @@ impl Requests {
 
 impl ClientVersions {
     pub fn count(&self, headers: &HeaderMap, rpc_kind: RpcKind) {
-        let name = match headers.get(VERSION) {
+        let name = match headers.get(&VERSION) {
             None => "unknown",
             Some(version) => version.to_str().unwrap_or(OTHER),
         };
@@ -78,7 +78,7 @@ mod tests {
 
     fn count(versions: &ClientVersions, version: &str, rpc_kind: RpcKind) {
         let mut headers = HeaderMap::new();
-        headers.insert(VERSION, version.parse().unwrap());
+        headers.insert(&VERSION, version.parse().unwrap());
         versions.count(&headers, rpc_kind);
     }
 
