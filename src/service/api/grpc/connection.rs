@@ -23,6 +23,8 @@ use holdfast_replication::budget::{Backlog, CallMemory};
 #[derive(Debug, Clone, Default)]
 pub struct Connection {
     pub peer: Option<SocketAddr>,
+    /// `peer` as text, which many calls store.
+    pub(crate) peer_text: Arc<str>,
     /// Closes when the connection does.
     pub lifetime: Option<watch::Receiver<()>>,
     /// The round-trip time of the connection.
@@ -49,7 +51,7 @@ impl Connection {
 
     /// The client's address as text. Empty if it is unknown.
     pub fn peer_address(&self) -> String {
-        self.peer.map(|peer| peer.to_string()).unwrap_or_default()
+        self.peer_text.as_ref().to_owned()
     }
 }
 
@@ -90,7 +92,9 @@ impl<S> Tracked<S> {
     /// Wraps a stream of any type from `peer`.
     pub fn from_peer(stream: S, peer: Option<SocketAddr>) -> Tracked<S> {
         let (alive, lifetime) = watch::channel(());
-        let connection = Connection { peer, lifetime: Some(lifetime), ..Connection::default() };
+        let peer_text = peer.map(|peer| peer.to_string().into()).unwrap_or_default();
+        let connection =
+            Connection { peer, peer_text, lifetime: Some(lifetime), ..Connection::default() };
         let backlog = Arc::default();
         Tracked { stream, connection, _alive: alive, _permit: None, eviction: None, backlog }
     }
