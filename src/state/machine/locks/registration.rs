@@ -132,7 +132,10 @@ impl Edit<'_> {
             return;
         };
         let Some(name) = queue_name(key) else { return };
-        let other = self.queues.at(name, create_revision).map(|(_, other)| other.clone());
+        // Only an earlier change of this entry can have created a place with the same revision.
+        let is_first_change = record.mod_revision().sub == 0;
+        let other = if is_first_change { None } else { self.queues.at(name, create_revision) };
+        let other = other.map(|(_, other)| other.clone());
         let is_alone = self.queues.add(self.writer.shared(key), create_revision);
         let shares_token = other.as_ref().is_some_and(|other| **other < *key);
         if let Some(later) = other.filter(|_| !shares_token) {
