@@ -416,7 +416,7 @@ impl Logins {
                 let state = &self.state;
                 let (now, ttl) = (self.replica.clock.monotonic(), state.settings.token_ttl);
                 let user = locked(&state.tokens).use_token(token, now, ttl);
-                user.ok_or(Failure::InvalidToken)?
+                user.ok_or(Failure::InvalidToken)?.as_ref().to_owned()
             }
             // As in etcd: no user has ever had revision 0, and any change invalidates earlier tokens.
             Proof::Signed(Bearer { auth_revision: 0, .. }) => {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use sha2::{Digest as _, Sha256};
 
 /// The most tokens on a member, which take about 20 MiB. Sessions do not depend on it, because each remembers its own.
@@ -36,7 +37,7 @@ type ByExpiry = BTreeSet<(Duration, TokenHash)>;
 /// Tokens, keyed by hash so that neither a memory dump nor lookup timing reveals them.
 #[derive(Debug, Default)]
 pub(super) struct Tokens {
-    by_hash: BTreeMap<TokenHash, Token>,
+    by_hash: HashMap<TokenHash, Token>,
     /// Only users that have tokens.
     by_user: BTreeMap<Arc<str>, ByExpiry>,
     users_by_count: BTreeSet<(usize, Arc<str>)>,
@@ -74,7 +75,12 @@ impl Tokens {
     }
 
     /// The user of a token. Extends the token's expiry to `now` plus `ttl`.
-    pub fn use_token(&mut self, hash: &TokenHash, now: Duration, ttl: Duration) -> Option<String> {
+    pub fn use_token(
+        &mut self,
+        hash: &TokenHash,
+        now: Duration,
+        ttl: Duration,
+    ) -> Option<Arc<str>> {
         let token = self.by_hash.get_mut(hash).filter(|token| token.expires_at > now)?;
         let user = token.user.clone();
         let expires_at = now + ttl;
@@ -85,7 +91,7 @@ impl Tokens {
                 tokens.insert((expires_at, *hash));
             });
         }
-        Some(user.to_string())
+        Some(user)
     }
 
     pub fn auth_revision(&self, hash: &TokenHash) -> Option<u64> {
