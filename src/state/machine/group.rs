@@ -85,23 +85,34 @@ impl CommandEntry {
     ///
     /// As [`CommandEntry::decode`].
     pub fn decode_all(index: u64, bytes: &[u8]) -> Result<Vec<CommandEntry>, Fault> {
-        let mut entries = Vec::with_capacity(CommandEntry::count(bytes));
-        let Some((&FORMAT, mut rest)) = bytes.split_first() else {
-            return decode_into(&mut entries, index, bytes).map(|()| entries);
+        let parts = match bytes.split_first() {
+            Some((&FORMAT, group)) => &split_group(index, group)?[..],
+            _ => &[bytes],
         };
-        while !rest.is_empty() {
-            let entry = rest.split_first_chunk::<LENGTH_BYTES>().and_then(|(length, tail)| {
-                tail.split_at_checked(u32::from_le_bytes(*length) as usize)
-            });
-            let (entry, tail) = entry.ok_or_else(|| Fault::Undecodable {
-                index,
-                reason: "a group ends within an entry".to_owned(),
-            })?;
-            decode_into(&mut entries, index, entry)?;
-            rest = tail;
+        let count = parts.iter().map(|part| CommandEntry::count(part)).sum();
+        let mut entries = Vec::with_capacity(count);
+        for part in parts {
+            decode_into(&mut entries, index, part)?;
         }
         Ok(entries)
     }
+}
+
+/// The encoded entries and series of a group, after its format.
+fn split_group(index: u64, mut rest: &[u8]) -> Result<Vec<&[u8]>, Fault> {
+    let mut parts = Vec::new();
+    while !rest.is_empty() {
+        let part = rest
+            .split_first_chunk::<LENGTH_BYTES>()
+            .and_then(|(length, tail)| tail.split_at_checked(u32::from_le_bytes(*length) as usize));
+        let (part, tail) = part.ok_or_else(|| Fault::Undecodable {
+            index,
+            reason: "a group ends within an entry".to_owned(),
+        })?;
+        parts.push(part);
+        rest = tail;
+    }
+    Ok(parts)
 }
 
 /// Adds the commands of an entry or a series.
