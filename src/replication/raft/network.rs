@@ -501,21 +501,23 @@ impl RaftNetworkV2<Raft> for Network {
                 next_check: Box::pin(tokio::time::sleep(DEADLINE_CHECK_INTERVAL)),
                 notices: Notices::new(),
             };
-            let responses = futures::stream::unfold(Some(session), |session| async move {
-                let mut session = session?;
-                match session.next().await {
-                    Ok(None) => {
-                        if !session.quiet {
-                            session.network.appends = Some(session.link);
+            // Boxed, because each response moves it.
+            let responses =
+                futures::stream::unfold(Some(Box::new(session)), |session| async move {
+                    let mut session = session?;
+                    match session.next().await {
+                        Ok(None) => {
+                            if !session.quiet {
+                                session.network.appends = Some(session.link);
+                            }
+                            None
                         }
-                        None
+                        // The peer closes the stream after a refusal.
+                        Ok(Some(refusal @ Err(_))) => Some((Ok(refusal), None)),
+                        Ok(Some(response)) => Some((Ok(response), Some(session))),
+                        Err(error) => Some((Err(error), None)),
                     }
-                    // The peer closes the stream after a refusal.
-                    Ok(Some(refusal @ Err(_))) => Some((Ok(refusal), None)),
-                    Ok(Some(response)) => Some((Ok(response), Some(session))),
-                    Err(error) => Some((Err(error), None)),
-                }
-            });
+                });
             Ok(responses.boxed())
         })
     }

@@ -219,7 +219,7 @@ struct AppendInput {
 }
 
 impl AppendInput {
-    fn fail(mut self, status: Status) {
+    fn fail(&mut self, status: Status) {
         tracing::debug!(%status, "append stream ended");
         self.error = Some(status);
     }
@@ -234,7 +234,6 @@ impl Drop for AppendInput {
 }
 
 /// The checks that each append must pass.
-#[derive(Clone)]
 struct AppendChecks {
     admission: AppendAdmission,
     incarnation: Arc<IncarnationCheck>,
@@ -326,21 +325,19 @@ impl raft_server::Raft for PeerService {
             slow_transfers: self.slow_transfers.clone(),
         };
         let input = AppendInput { frames: request.into_inner(), failover, error: None };
-        let requests = futures::stream::unfold(input, move |mut input| {
-            let (contact, pending_appends) = (contact.clone(), pending_appends.clone());
-            let (checks, early_sender) = (checks.clone(), early_sender.clone());
-            async move {
-                let next = next_append(&mut input.frames, &pending_appends, &checks, &early_sender);
-                match next.await {
-                    Ok(Some(request)) => {
-                        contact.record_message();
-                        Some((request, input))
-                    }
-                    Ok(None) => None,
-                    Err(status) => {
-                        input.fail(status);
-                        None
-                    }
+        // Boxed, because each request moves it.
+        let state = Box::new((input, contact, pending_appends, checks, early_sender));
+        let requests = futures::stream::unfold(state, |mut state| async move {
+            let (input, contact, pending_appends, checks, early_sender) = &mut *state;
+            match next_append(&mut input.frames, pending_appends, checks, early_sender).await {
+                Ok(Some(request)) => {
+                    contact.record_message();
+                    Some((request, state))
+                }
+                Ok(None) => None,
+                Err(status) => {
+                    input.fail(status);
+                    None
                 }
             }
         });
