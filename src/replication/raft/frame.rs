@@ -11,6 +11,8 @@ use holdfast_rpc::pb::peer::Frame;
 /// The largest message between members. A message contains at least one append batch or one snapshot chunk,
 /// and each of these has room for an entry with the largest request that a client may send.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
+/// Room for an append with one small entry. A buffer that began empty would grow five times for it.
+const USUAL_FRAME_BYTES: usize = 256;
 
 type Wire =
     Configuration<bincode::config::LittleEndian, bincode::config::Varint, Limit<MAX_FRAME_BYTES>>;
@@ -23,7 +25,8 @@ fn wire() -> Wire {
 ///
 /// INTERNAL when `message` is larger than [`MAX_FRAME_BYTES`].
 pub fn encode<T: Serialize>(message: &T) -> Result<Frame, Status> {
-    let body = bincode::serde::encode_to_vec(message, wire())
+    let mut body = Vec::with_capacity(USUAL_FRAME_BYTES);
+    bincode::serde::encode_into_std_write(message, &mut body, wire())
         .map_err(|error| Status::internal(format!("peer message: {error}")))?;
     let checksum = crc32fast::hash(&body);
     Ok(Frame { body: Bytes::from(body), checksum, ..Frame::default() })
