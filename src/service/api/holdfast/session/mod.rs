@@ -139,7 +139,7 @@ pub(super) async fn start(
             // First, or the leader would take the end of the stream for that of the client.
             () = &mut out_of_service => Err(status::out_of_service(Reason::NoLeader)),
             result = follow_leaders(&node, &uplink, role, client, memory, &downstream) => result,
-            () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
+            () = Stopping::new(stopping) => Err(LockRefusal::Stopping.into()),
         };
         // Fails if the client no longer reads.
         let _ = ended.send(result);
@@ -255,7 +255,8 @@ fn from_connection(
     min_ttl_seconds: Option<i64>,
     failed: mpsc::Sender<Status>,
 ) -> BoxStream<'static, Incoming> {
-    type State = Option<(Streaming<pb::SessionRequest>, mpsc::Sender<Status>)>;
+    // Boxed, because each message moves it.
+    type State = Option<(Box<Streaming<pb::SessionRequest>>, mpsc::Sender<Status>)>;
     let next = move |state: State| async move {
         let (mut requests, failed) = state?;
         Some(match requests.message().await {
@@ -278,7 +279,7 @@ fn from_connection(
             }
         })
     };
-    futures::stream::unfold(Some((requests, failed)), next).boxed()
+    futures::stream::unfold(Some((Box::new(requests), failed)), next).boxed()
 }
 
 /// Serves `leg` on the leader.
