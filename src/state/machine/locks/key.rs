@@ -42,14 +42,20 @@ pub fn names_request(key: &[u8], lease: LeaseId) -> bool {
 
 /// Builds the key `NAME/LEASE.ID`.
 pub(super) fn request_key(name: &[u8], lease: LeaseId, id: u64) -> Bytes {
+    place_key(name, lease, Some(id))
+}
+
+fn place_key(name: &[u8], lease: LeaseId, id: Option<u64>) -> Bytes {
     // Written backwards by hand, because `format!` shows in the profile of a lock.
     let (mut end, mut at) = ([0; 40], 40);
     let mut prepend = |byte| {
         at -= 1;
         end[at] = byte;
     };
-    digits::<10>(id).for_each(&mut prepend);
-    prepend(b'.');
+    if let Some(id) = id {
+        digits::<10>(id).for_each(&mut prepend);
+        prepend(b'.');
+    }
     digits::<16>(lease.0.unsigned_abs()).for_each(&mut prepend);
     [name, if lease.0 < 0 { b"/-" } else { b"/" }, &end[at..]].concat().into()
 }
@@ -68,12 +74,7 @@ pub(super) fn parse_v0(key: &[u8]) -> Option<(&[u8], LeaseId)> {
 
 /// Builds the queue key `NAME/LEASE`.
 pub fn queue_key(name: &[u8], lease: LeaseId) -> Bytes {
-    let hex = lease.to_hex();
-    let mut key = Vec::with_capacity(name.len() + 1 + hex.len());
-    key.extend_from_slice(name);
-    key.push(b'/');
-    key.extend_from_slice(hex.as_bytes());
-    key.into()
+    place_key(name, lease, None)
 }
 
 /// All direct and indirect children of `name`, which include the keys of the queue.
@@ -122,6 +123,7 @@ mod tests {
                 request_key(b"a", LeaseId(lease), id),
                 format!("a/{}.{id}", LeaseId(lease).to_hex())
             );
+            assert_eq!(queue_key(b"a", LeaseId(lease)), format!("a/{}", LeaseId(lease).to_hex()));
         }
     }
 }
