@@ -1,7 +1,8 @@
 """A server whose answers a test chooses, for exact orders of messages.
 
-By itself it answers only Open, Close, logins, Pings (while `renews` is set) and probes. A probe is
-a try of the name `probe`: its Busy proves that both sides have read all earlier messages.
+By itself it answers only Open, logins, probes, and while `renews` and `closes` are set, Ping and
+Close. A probe is a try of the name `probe`: its Busy proves that both sides have read all earlier
+messages.
 """
 
 import itertools
@@ -138,6 +139,7 @@ class Server:
         # Sessions that name another one are refused.
         self.cluster = "1-1"
         self.renews = True
+        self.closes = True
         # The passwords that log in. None accepts any.
         self.passwords: set[str] | None = None
         # While these are cleared, such calls get no answer.
@@ -323,7 +325,7 @@ class Server:
                 stream.renewed.add(request.ping.id)
                 stream.send("renewed", ping_id=request.ping.id)
             stream.requests.put(request)
-            if kind == "close":
+            if kind == "close" and self.closes:
                 stream.send("closed")
                 break
         stream.requests.close()

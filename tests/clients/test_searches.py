@@ -145,6 +145,20 @@ def test_a_close_waits_for_no_pause(scene: Scene) -> None:
         scene.accept("attach")
 
 
+def test_a_close_passes_a_silent_member(scene: Scene) -> None:
+    scene.connect(timeout=5)
+    scene.hold("a", token=5)
+    scene.server.renews = scene.server.closes = False
+    silent = scene.stream
+    closing = scene.driver.start("close")
+    other = scene.accept("attach")
+    assert other.endpoint != silent.endpoint
+    scene.server.closes = True
+    other.attached()
+    other.expect("close")
+    closing.succeeds()
+
+
 def test_an_attach_names_the_cluster_and_asks_no_question(scene: Scene) -> None:
     scene.connect(login=True)
     scene.hold("a", token=5)

@@ -322,6 +322,16 @@ def test_a_slow_answer_does_not_delay_closing() -> None:
     assert bench.until(steps.Overdue) == 2
 
 
+@pytest.mark.parametrize("timeout", [1, 5, 600])
+def test_a_close_passes_a_silent_member(timeout: float) -> None:
+    bench = Bench(ttl=60, timeout=timeout).hold()
+    bench.step(steps.Shutdown())
+    bench.step(steps.Release(1))
+    assert bench.until(steps.Begin) <= 2
+    bench.attached(after=2, on=bench.begun[-1])
+    assert pb.Close() in bench.sent()
+
+
 # Moves.
 
 

@@ -67,7 +67,9 @@ _REENTER_SECONDS = 0.5
 #: A thread that was kept from running renews earlier, by this multiple of that time.
 _HURRY = 4
 #: How long a closed client tries to revoke its lease.
-CLOSE_SECONDS = 2.0
+CLOSE_SECONDS = 5.0
+#: How much of that time one member may take, so that a silent one leaves time for another.
+_CLOSE_PATIENCE_SECONDS = 2.0
 
 
 class Phase(Enum):
@@ -255,7 +257,10 @@ class Machine:
         least = timing.slow_answer_limit(self.ttl, self._took, bool(self._holding))
         usual = since + max(timing.answer_limit(self.ttl), least)
         # A long TTL must not keep a caller at a silent member, nor a slow answer one that closes.
-        patience = max(self._settings.patience, 0 if self._closing else least)
+        if self._closing:
+            patience = min(self._settings.patience, _CLOSE_PATIENCE_SECONDS)
+        else:
+            patience = max(self._settings.patience, least)
         for_caller = max(since, self._expecting_since) + patience
         return min(usual, for_caller) + stream.starved
 
