@@ -249,7 +249,8 @@ async fn serve_here(node: &Node, leg: &Leg, downstream: &Downstream) -> Result<(
     tokio::join!(biased; serving, delivering).0
 }
 
-/// The messages of a client, and then `Gone`. Sends the error of a message that cannot be read to `failed`.
+/// The messages of a client, and then `Gone`. Sends the error of a message that cannot be read to `failed`, which closes when
+/// the client hangs up.
 fn from_connection(
     requests: Streaming<pb::SessionRequest>,
     min_ttl_seconds: Option<i64>,
@@ -261,6 +262,12 @@ fn from_connection(
         let (mut requests, failed) = state?;
         Some(match requests.message().await {
             Ok(Some(mut message)) => {
+                // A whole window of messages can precede `Gone`, and would take locks for a minute that no client holds.
+                if failed.is_closed() {
+                    message
+                        .request
+                        .take_if(|it| matches!(it, pb::session_request::Request::Enter(_)));
+                }
                 // The session pauses after a number of messages, but unknown ones never reach it. To use up the
                 // runtime's budget instead would leave this task none for its answers.
                 if message.request.is_none() {
@@ -327,4 +334,37 @@ fn with_end<T: Send + 'static>(
         std::future::ready(end.unwrap_or_else(|_| Err(LockRefusal::Stopping.into())).err().map(Err))
     };
     messages.map(Ok).chain(futures::stream::once(end).filter_map(error)).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::codec::{Codec, EncodeBody};
+
+    use super::*;
+    use holdfast_rpc::codec::LeanCodec;
+    use holdfast_rpc::pb::holdfastpb::session_request::{Enter, Leave, Request};
+
+    fn received(requests: &[Request]) -> Streaming<pb::SessionRequest> {
+        let mut codec = LeanCodec::<pb::SessionRequest, pb::SessionRequest>::default();
+        let message = |request| Ok(pb::SessionRequest { request: Some(request) });
+        let messages = futures::stream::iter(requests.to_vec()).map(message);
+        let body = EncodeBody::new_client(codec.encoder(), messages, None, None);
+        Streaming::new_request(codec.decoder(), body, None, None)
+    }
+
+    #[tokio::test]
+    async fn a_client_that_has_hung_up_still_releases_but_takes_no_further_lock() {
+        let enter = |id| Request::Enter(Enter { id, ..Enter::default() });
+        let leave = Request::Leave(Leave { id: 1 });
+        let (failed, failure) = mpsc::channel(1);
+        let incoming =
+            from_connection(received(&[enter(1), enter(2), leave.clone()]), None, failed);
+        let mut requests = incoming.filter_map(|incoming| match incoming {
+            Incoming::Message(message) => std::future::ready(message.request),
+            Incoming::Gone => std::future::ready(None),
+        });
+        assert_eq!(requests.next().await, Some(enter(1)));
+        drop(failure);
+        assert_eq!(requests.collect::<Vec<_>>().await, [leave]);
+    }
 }
