@@ -639,7 +639,7 @@ class Client(BaseClient[Lock], _Keys):
         """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
 
         It releases what this thread has from `acquire()`. Other holds stay until their work has
-        returned, for which this waits `grace` and two seconds. Then it raises `StillHeld`, and
+        returned, for which this waits `grace` and five seconds. Then it raises `StillHeld`, and
         the rest happens in the background. The end of the interpreter closes a client too.
         """
         engine, timeout = self._begin_close(threading.current_thread())

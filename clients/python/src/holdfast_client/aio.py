@@ -626,7 +626,7 @@ class Client(BaseClient[Lock], _Keys):
         """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
 
         It releases what this task has from `acquire()`. Other holds stay until their work has
-        returned, for which this waits `grace` and two seconds. Then it raises `StillHeld`, and
+        returned, for which this waits `grace` and five seconds. Then it raises `StillHeld`, and
         the rest happens in the background, as it does if this is cancelled.
         """
         engine, timeout = self._begin_close(_current_task())
