@@ -9,7 +9,7 @@ use std::time::Duration;
 use foldhash::HashMap;
 use sha2::{Digest as _, Sha256};
 
-/// The most tokens on a member, which take about 20 MiB. Sessions do not depend on it, because each remembers its own.
+/// The most tokens on a member, which take up to 30 MiB. Sessions do not depend on it, because each remembers its own.
 pub(super) const MAX_TOKENS: usize = 100_000;
 /// The expiry of a token is not updated more often than this.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
