@@ -113,7 +113,8 @@ impl Tables {
         let mut accounts = Pairs::default();
         if !users.is_empty() || !owned_leases.is_empty() {
             accounts.add(owned_leases, lease_pair);
-            users.push(self.meta_pair(self.meta.version));
+            // Release 0.5.0 reads these pairs, and would refuse the file for a later version.
+            users.push(self.meta_pair(ClusterVersion::WITH_ACCOUNTS));
             accounts.add(users, Pair::clone);
         }
         Ok(BackupTables { pairs, newer: [shared_places, accounts] })

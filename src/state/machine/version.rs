@@ -76,6 +76,11 @@ impl ClusterVersion {
     pub(super) const WITH_SESSIONS: ClusterVersion =
         ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } };
 
+    /// The first version that has users of leases, old passwords and the right to make backups. Later ones store them in the
+    /// same form.
+    pub(super) const WITH_ACCOUNTS: ClusterVersion =
+        ClusterVersion { number: 4, release: Release { major: 0, minor: 5, patch: 0 } };
+
     /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
     /// notes, users and those of leases, the reserve, the roles in tombstones and the history of locks.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {

@@ -128,6 +128,20 @@ fn a_backup_has_no_reserve_and_hides_the_users_of_leases_from_earlier_releases()
     assert_eq!(copy.machine.version().number, 4);
 }
 
+/// A release verifies the file that it saves, with all layers that it knows.
+#[test]
+fn no_layer_of_a_backup_names_a_later_version_than_that_of_its_first_reader() {
+    let mut member = teams(ClusterVersion::SUPPORTED.number);
+    member.by("red", open(3)).unwrap();
+    member.by("red", enter(3, 1, &[("n", WRITE)])).unwrap();
+    let mut image = member.machine.image();
+    image.convert_for_backup().unwrap();
+    let layers = [image.table_pairs()].into_iter().chain(image.newer());
+    let metas = layers.flat_map(|layer| layer.after(0)).filter(|(key, _)| *key == schema::META_KEY);
+    let versions = metas.map(|(_, value)| codec::decode_meta(&value).unwrap().version.number);
+    assert_eq!(versions.collect::<Vec<_>>(), [1, 2, 4]);
+}
+
 #[test]
 fn only_its_user_and_administrators_use_the_lease_of_a_session_without_a_place() {
     let attach = || put_on("k", "", BLUE);
