@@ -130,11 +130,16 @@ impl<'a> Evidence<'a> {
 
     /// The hits that have struck this very call.
     fn hits_on(&self, call: &'a Call) -> impl Iterator<Item = &'a Hit> {
+        self.hits_during(call, call.period)
+    }
+
+    /// The hits that have struck the lease of this call in `period`.
+    fn hits_during(&self, call: &'a Call, period: Period) -> impl Iterator<Item = &'a Hit> {
         self.hits.iter().copied().filter(move |hit| {
             let is_its_lease = hit.name.as_ref().is_none_or(|name| *name == call.name);
             hit.caller == call.caller
                 && (is_its_lease || call.kind.has_one_lease())
-                && aftermath(hit).overlaps(call.period)
+                && aftermath(hit).overlaps(period)
         })
     }
 

@@ -279,3 +279,24 @@ fn the_history_shows_each_loss_and_no_other() {
     assert_eq!(broken(nothing, |it| it.losses.push(2)), ["TrueAccount/release"]);
     assert_eq!(broken(nothing, |it| it.work("a").token = 0), ["TrueAccount/history"]);
 }
+
+#[test]
+fn a_loss_may_go_unreported_only_if_its_program_ends_in_the_outage() {
+    let command = |scene: &mut Scene| {
+        scene.end("a", Fate::Lost, "lost");
+        scene.call("a").kind = Kind::Command;
+        scene.outages.push(period(85, 112));
+    };
+    assert_eq!(broken(command, nothing), NONE);
+    assert_eq!(broken(command, |it| it.call("a").period = period(100, 113)), ["TrueAccount/loss"]);
+}
+
+#[test]
+fn a_release_that_is_still_on_its_way_can_be_overtaken_by_a_hit() {
+    let as_loss = |scene: &mut Scene| scene.losses.push(2);
+    let revoked =
+        |caller, at| broken(as_loss, |it| it.hit(Blow::Revoke, caller, None, period(at, at)));
+    assert_eq!(revoked("b", 121), NONE);
+    assert_eq!(revoked("b", 126), ["TrueAccount/release"]);
+    assert_eq!(revoked("c", 121), ["TrueAccount/release"]);
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Blow, Call, Evidence, Fate, Findings, Period, Work, works};
+use super::{Blow, Call, Evidence, Fate, Findings, Kind, LAST_STEP, Period, Work, works};
 use crate::company::entries::{Record, State};
 
 /// The callers' default.
@@ -115,17 +115,22 @@ fn has_lost(evidence: &Evidence, call: &Call, work: &Work) -> Option<bool> {
     match work.fate {
         Fate::Killed => Some(true),
         Fate::Lost => {
-            // A client reports such a loss after the outage, which it cannot do if its machine is stopped first.
+            // A client reports such a loss after the outage, which it cannot do if its program ends first.
             let outage =
                 evidence.long_outages.iter().find(|it| it.overlaps(Period::at(work.period.ended)));
             let is_unreported = outage.is_some_and(|outage| {
                 let mut hits = evidence.hits.iter().filter(|hit| hit.caller == call.caller);
                 hits.any(|hit| hit.what != Blow::Revoke && hit.period.overlaps(*outage))
+                    || call.kind == Kind::Command && outage.overlaps(Period::at(call.period.ended))
             });
             (!is_unreported).then_some(true)
         }
         Fate::Finished | Fate::Failed | Fate::Stopped => {
-            (!evidence.is_interrupted(call)).then_some(false)
+            // A library's call may return while its release is still on its way.
+            let until_left = call.period.extended(LAST_STEP);
+            let mut hits = evidence.hits_during(call, until_left);
+            let is_hit = hits.any(|hit| hit.what != Blow::Shutdown);
+            (!is_hit && !evidence.is_interrupted(call)).then_some(false)
         }
     }
 }
