@@ -15,7 +15,7 @@ use holdfast_rules::{Call, History, Outcome, Summary, Violation, WallClock};
 use serde::{Deserialize, Serialize};
 
 use crate::cell::{Setup, Workload};
-use crate::company::entries::Period;
+use crate::company::entries::{Entry, Period};
 use crate::company::rules;
 use crate::record::{Event, EventKind, Line, calls, changes, comparable, faults, millis, seen};
 use crate::resources::{Sample, Usage, growth, usages};
@@ -30,6 +30,8 @@ const CATCH_UP_LIMIT_MS: u64 = 8000;
 
 /// Resource usage must not grow in a run of `company` that lasts at least this long. No other workload compacts.
 const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
+/// The allocator keeps the memory of an emptied store for 30 s, and a restart in that time can begin them anew.
+const MEMORY_RETURN: Duration = Duration::from_secs(60);
 
 /// A run of `company` has many faults; one in this many may fail to take effect.
 const FAULTS_PER_TOLERATED_MISS: usize = 20;
@@ -350,14 +352,27 @@ impl Judge<'_> {
         let from = at(|kind| matches!(kind, EventKind::Baseline)).map(|event| event.at);
         let until = at(|kind| matches!(kind, EventKind::Finished)).map(|event| event.at);
         let (Some(from), Some(until)) = (from, until) else { return Vec::new() };
-        let usages = usages(samples, from, until);
         if self.is_company() && self.setup.seconds >= GROWTH_CHECK_SECONDS {
-            match growth(&usages, self.setup.members) {
+            let ordinary = self.outside_full_stores(samples);
+            match growth(&usages(&ordinary, from, until), self.setup.members) {
                 Ok(grown) => self.violations.extend(grown),
                 Err(reason) => self.invalid.push(reason),
             }
         }
-        usages
+        usages(samples, from, until)
+    }
+
+    /// A full store takes all memory on purpose, and the seed decides into which quarter of a run it falls.
+    fn outside_full_stores(&self, samples: &[Sample]) -> Vec<Sample> {
+        let full = Vec::from_iter(self.lines.iter().filter_map(|line| match line {
+            Line::Company(Entry::FullStore(period)) => Some(period.extended(MEMORY_RETURN)),
+            _ => None,
+        }));
+        let is_ordinary = |sample: &&Sample| {
+            let moment = Period::at(since_origin(sample.at));
+            !full.iter().any(|period| period.overlaps(moment))
+        };
+        samples.iter().filter(is_ordinary).copied().collect()
     }
 
     fn check_clients(&mut self) {

@@ -295,4 +295,14 @@ fn a_long_run_of_a_deployment_must_not_grow() {
     let uncompacted = setup(GROWTH_CHECK_SECONDS, Workload::Register);
     assert_eq!(verdict(&uncompacted, &growing).verdict, Verdict::Passed);
     assert_eq!(verdict(&setup(600, Workload::Company), &growing).violations, [""; 0]);
+    // Only the samples around a full store are left out.
+    let mut with_full_store = good().0;
+    let (began, ended) = (Duration::from_secs(1000), Duration::from_secs(1140));
+    with_full_store.push(Line::Company(Entry::FullStore(Period { began, ended })));
+    let grown = |lines: &[Line], from| {
+        let samples = samples(|n| if n >= from { 400 } else { 40 });
+        judge(lines, &long, &samples).expect("it is a record").violations.len()
+    };
+    assert_eq!(grown(&lines, 100), 3);
+    assert_eq!([grown(&with_full_store, 100), grown(&with_full_store, 90)], [0, 3]);
 }
