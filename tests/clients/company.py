@@ -42,6 +42,8 @@ AIM_SECONDS = 10
 # After the end of the input, a waiter can still have a dead caller of `--once` before it.
 DRAIN_SECONDS = 120
 SHUTDOWN_SECONDS = 120
+# How much later than the holder each other machine of a team is shut down.
+SHUTDOWN_SKEW = (0.0, 0.7)
 RESTART_PAUSE = 1
 # All runtimes start at once, before the first fault.
 START_SECONDS = 180
@@ -166,14 +168,21 @@ def await_readiness() -> str:
 
 
 def shut_down(name: str) -> str:
-    machines, began = aim(name), now()
-    calls = sum(machine.shut_down() for machine in machines)
-    for machine in machines:
+    """The holder stops first, so that its lock passes to waiters that are about to stop too."""
+    *waiters, holder = aim(name)
+    began, calls = now(), holder.shut_down()
+    stopped_at = {holder: began}
+    delays = sorted(choices.uniform(*SHUTDOWN_SKEW) for _ in waiters)
+    for machine, delay in zip(choices.sample(waiters, len(waiters)), delays, strict=True):
+        time.sleep(max(0, began + delay - now()))
+        stopped_at[machine] = now()
+        calls += machine.shut_down()
+    for machine, at in stopped_at.items():
         if not machine.await_calls(began + SHUTDOWN_SECONDS - now()):
             report("failed", {"what": f"calls of {machine.label} have outlasted its shutdown"})
             kill(machine)
-        report_hit("shutdown", machine, began)
-    return f"{calls} calls of {len(machines)} machines were stopped in {now() - began:.1f} s"
+        report_hit("shutdown", machine, at)
+    return f"{calls} calls of {len(stopped_at)} machines were stopped in {now() - began:.1f} s"
 
 
 def kill(machine: Machine) -> str:
