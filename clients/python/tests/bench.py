@@ -50,6 +50,7 @@ class Bench:
         began = self.now
         while not self.did(kind):
             assert self.now < began + 1000, f"no {kind}"
+            assert self.machine.phase is not m.Phase.FINISHED, f"it has finished without {kind}"
             self.step(after=self.machine.deadline() - self.now + 1e-9)
         return round(self.now - began, 3)
 
