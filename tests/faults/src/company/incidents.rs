@@ -132,10 +132,10 @@ impl<'a> Incidents<'a> {
     async fn start_flood(&self, name: &str, member: usize) -> Outcome<Flood> {
         let neighbour = self.neighbours.iter().find(|it| it.name == name).ok_or("it is unknown")?;
         let address = self.noisy.address(member);
-        // The call replaces a token that a restart has ended.
-        let log_in = async |_| Ok(self.noisy.client(member).await.get("noise", None).await?);
-        self.at_any_member(log_in).await?;
-        let token = address.token().await?.ok_or("the neighbour has no login")?;
+        let (user, password) = address.login().ok_or("the neighbour has no login")?;
+        // A flood never logs in again, and an earlier token may have expired at the leader, which checks sessions.
+        let log_in = async |_| Ok(address.for_user(user, password).token().await?);
+        let token = self.at_any_member(log_in).await?.ok_or("the neighbour has no token")?;
         let flood = Flood::start(neighbour, address, token)?;
         let deadline = Instant::now() + PATIENCE;
         while flood.tally().effects.load(Relaxed) == 0 {
