@@ -51,6 +51,7 @@ def end(code):
 signal.signal(signal.SIGTERM, lambda *_: (emit("cancelled"), end(0)))
 token, attempt = os.environ["HOLDFAST_TOKEN"], os.environ.get("HOLDFAST_ONCE_ATTEMPT", "null")
 emit("granted", f', "token": {token}, "attempt": {attempt}')
+signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 while not select.select([0], [], [], 0.2)[0]:
     emit("works")
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -348,7 +349,9 @@ class Command(Machine):
             "lead": ["elect", request.name, self.label],
             "once": ["lock", request.name, f"--once={request.id}"],
         }
-        job = [sys.executable, "-SIc", JOB, str(FAILURE_CODE if request.fails else 0)]
+        # A TERM while Python starts would end the job before it has recorded its beginning.
+        job = ["env", "--block-signal=TERM", sys.executable, "-SIc", JOB]
+        job.append(str(FAILURE_CODE if request.fails else 0))
         options = [f"--owner={self.label}", f"--wait={WAIT}s"]
         self._wrappers[call] = subprocess.Popen(
             [PROGRAM, *arguments[request.do], *options, "--", *job],
