@@ -30,7 +30,7 @@ const CATCH_UP_LIMIT_MS: u64 = 8000;
 
 /// Resource usage must not grow in a run of `company` that lasts at least this long. No other workload compacts.
 const GROWTH_CHECK_SECONDS: u64 = 20 * 60;
-/// The allocator keeps the memory of an emptied store for 30 s, and a restart in that time can begin them anew.
+/// The allocator keeps the memory of an emptied store for 30 s. This allows for one restart in that time.
 const MEMORY_RETURN: Duration = Duration::from_secs(60);
 
 /// A run of `company` has many faults; one in this many may fail to take effect.
@@ -353,8 +353,13 @@ impl Judge<'_> {
         let until = at(|kind| matches!(kind, EventKind::Finished)).map(|event| event.at);
         let (Some(from), Some(until)) = (from, until) else { return Vec::new() };
         if self.is_company() && self.setup.seconds >= GROWTH_CHECK_SECONDS {
-            let ordinary = self.outside_full_stores(samples);
-            match growth(&usages(&ordinary, from, until), self.setup.members) {
+            let ordinary = usages(&self.outside_full_stores(samples), from, until);
+            let mut judged = usages(samples, from, until);
+            for usage in &mut judged {
+                let memory = ordinary.get(usage.member).map(|it| it.memory_bytes);
+                usage.memory_bytes = memory.unwrap_or_default();
+            }
+            match growth(&judged, self.setup.members) {
                 Ok(grown) => self.violations.extend(grown),
                 Err(reason) => self.invalid.push(reason),
             }
