@@ -299,4 +299,9 @@ fn a_release_that_is_still_on_its_way_can_be_overtaken_by_a_hit() {
     assert_eq!(revoked("b", 121), NONE);
     assert_eq!(revoked("b", 126), ["TrueAccount/release"]);
     assert_eq!(revoked("c", 121), ["TrueAccount/release"]);
+    let command = |scene: &mut Scene| {
+        scene.call("b").kind = Kind::Command;
+        scene.hit(Blow::Revoke, "b", None, period(121, 121));
+    };
+    assert_eq!(broken(as_loss, command), ["TrueAccount/release"]);
 }

@@ -127,7 +127,10 @@ fn has_lost(evidence: &Evidence, call: &Call, work: &Work) -> Option<bool> {
         }
         Fate::Finished | Fate::Failed | Fate::Stopped => {
             // A library's call may return while its release is still on its way.
-            let until_left = call.period.extended(LAST_STEP);
+            let until_left = match call.kind {
+                Kind::Command | Kind::Etcd => call.period,
+                _ => call.period.extended(LAST_STEP),
+            };
             let mut hits = evidence.hits_during(call, until_left);
             let is_hit = hits.any(|hit| hit.what != Blow::Shutdown);
             (!is_hit && !evidence.is_interrupted(call)).then_some(false)
