@@ -79,10 +79,8 @@ fn a_restore_keeps_old_passwords_and_backup_rights_and_earlier_releases_see_neit
     }
     let file = scene.file(&in_etcd_format(&member.machine));
     let (_, machine) = scene.restored(&file, DEFAULT);
-    assert_eq!(
-        (machine.auth(), machine.version().number),
-        (member.machine.auth(), member.machine.version().number)
-    );
+    // A restored cluster begins at the first version that has the file's forms.
+    assert_eq!((machine.auth(), machine.version().number), (member.machine.auth(), 4));
 
     let mut copy = Member::new();
     copy.install_backup_of(&member);
