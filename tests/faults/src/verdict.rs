@@ -441,7 +441,7 @@ impl Judge<'_> {
         });
         let outages = self.outages().into_iter().map(|(began, ended)| Period { began, ended });
         let (summary, violations) =
-            rules::check(&Vec::from_iter(entries), &Vec::from_iter(outages));
+            rules::check(&Vec::from_iter(entries), &Vec::from_iter(outages), &self.repairs());
         self.violations.extend(violations);
         self.invalid.extend(summary.shortcomings());
         self.facts.push(format!("{summary:?}"));
@@ -456,6 +456,16 @@ impl Judge<'_> {
         let outages =
             faults(self.events).into_iter().filter(|(_, from, until)| !has_majority(*from, *until));
         outages.map(|(_, from, until)| (since_origin(from), since_origin(until))).collect()
+    }
+
+    /// The last part of each fault: from its undoing until all members served again.
+    fn repairs(&self) -> Vec<Period> {
+        let repair = |(_, from, until)| {
+            let mut during = self.events.iter().filter(|event| (from..=until).contains(&event.at));
+            let healed = during.find(|event| matches!(event.kind, EventKind::Healed { .. }))?;
+            Some(Period { began: since_origin(healed.at), ended: since_origin(until) })
+        };
+        faults(self.events).into_iter().filter_map(repair).collect()
     }
 
     fn check_once(&mut self) {

@@ -51,6 +51,8 @@ struct Evidence<'a> {
     outages: Vec<Period>,
     /// The outages that can cost a lock.
     long_outages: Vec<Period>,
+    /// From the end of each fault until all members serve. An outage ends at some moment of its repair.
+    repairs: Vec<Period>,
 }
 
 #[derive(Default)]
@@ -60,8 +62,8 @@ struct Findings {
 }
 
 /// Returns the violations. Each begins with its rule and a colon. `outages` are in the order of time.
-pub fn check(entries: &[&Entry], outages: &[Period]) -> (Summary, Vec<String>) {
-    let evidence = Evidence::new(entries, outages);
+pub fn check(entries: &[&Entry], outages: &[Period], repairs: &[Period]) -> (Summary, Vec<String>) {
+    let evidence = Evidence { repairs: repairs.to_vec(), ..Evidence::new(entries, outages) };
     let mut findings = Findings::default();
     findings.summary.count(&evidence);
     never_two::check(&evidence, &mut findings);

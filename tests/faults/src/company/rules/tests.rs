@@ -15,6 +15,9 @@ struct Scene {
     outages: Vec<Period>,
 }
 
+/// The last part of each outage.
+const REPAIR: Duration = Duration::from_secs(2);
+
 fn period(began: u64, ended: u64) -> Period {
     Period { began: Duration::from_secs(began), ended: Duration::from_secs(ended) }
 }
@@ -94,7 +97,9 @@ impl Scene {
         }
         let (name, id) = ("job".to_owned(), "1".to_owned());
         entries.push(Entry::Run(Run { name, id, record: self.record.clone() }));
-        check(&Vec::from_iter(&entries), &self.outages)
+        let repair = |outage: &Period| Period { began: outage.ended - REPAIR, ..*outage };
+        let repairs = Vec::from_iter(self.outages.iter().map(repair));
+        check(&Vec::from_iter(&entries), &self.outages, &repairs)
     }
 
     fn broken(&self) -> Vec<String> {
@@ -275,13 +280,17 @@ fn the_history_shows_each_loss_and_no_other() {
         scene.outages.push(period(85, 112));
     };
     assert_eq!(broken(hidden, nothing), ["TrueAccount/loss"]);
-    assert_eq!(broken(hidden, |it| it.hit(Blow::Shutdown, "a", None, period(111, 111))), NONE);
+    let hit = |what, at| broken(hidden, |it| it.hit(what, "a", None, period(at, at)));
+    assert_eq!(hit(Blow::Shutdown, 111), NONE);
+    assert_eq!(hit(Blow::Kill, 111), NONE);
+    assert_eq!(hit(Blow::Pause, 111), ["TrueAccount/loss"]);
+    assert_eq!(hit(Blow::Shutdown, 113), ["TrueAccount/loss"]);
     assert_eq!(broken(nothing, |it| it.losses.push(2)), ["TrueAccount/release"]);
     assert_eq!(broken(nothing, |it| it.work("a").token = 0), ["TrueAccount/history"]);
 }
 
 #[test]
-fn a_loss_may_go_unreported_only_if_its_program_ends_in_the_outage() {
+fn a_loss_may_go_unreported_only_if_its_program_ends_just_as_the_outage_does() {
     let command = |scene: &mut Scene| {
         scene.end("a", Fate::Lost, "lost");
         scene.call("a").kind = Kind::Command;
@@ -289,6 +298,7 @@ fn a_loss_may_go_unreported_only_if_its_program_ends_in_the_outage() {
     };
     assert_eq!(broken(command, nothing), NONE);
     assert_eq!(broken(command, |it| it.call("a").period = period(100, 113)), ["TrueAccount/loss"]);
+    assert_eq!(broken(command, |it| it.outages = vec![period(85, 113)]), ["TrueAccount/loss"]);
 }
 
 #[test]

@@ -114,17 +114,7 @@ fn check_answer(call: &Call, calls: &[&Call], record: Option<&Record>) -> Result
 fn has_lost(evidence: &Evidence, call: &Call, work: &Work) -> Option<bool> {
     match work.fate {
         Fate::Killed => Some(true),
-        Fate::Lost => {
-            // A client reports such a loss after the outage, which it cannot do if its program ends first.
-            let outage =
-                evidence.long_outages.iter().find(|it| it.overlaps(Period::at(work.period.ended)));
-            let is_unreported = outage.is_some_and(|outage| {
-                let mut hits = evidence.hits.iter().filter(|hit| hit.caller == call.caller);
-                hits.any(|hit| hit.what != Blow::Revoke && hit.period.overlaps(*outage))
-                    || call.kind == Kind::Command && outage.overlaps(Period::at(call.period.ended))
-            });
-            (!is_unreported).then_some(true)
-        }
+        Fate::Lost => (!may_miss_report(evidence, call, work)).then_some(true),
         Fate::Finished | Fate::Failed | Fate::Stopped => {
             // A library's call may return while its release is still on its way.
             let until_left = match call.kind {
@@ -136,4 +126,21 @@ fn has_lost(evidence: &Evidence, call: &Call, work: &Work) -> Option<bool> {
             (!is_hit && !evidence.is_interrupted(call)).then_some(false)
         }
     }
+}
+
+/// Whether the program has ended just as the outage did that cost its lock. Its release may then arrive without its
+/// report of the loss. If it ends earlier, neither arrives, and the lease expires.
+fn may_miss_report(evidence: &Evidence, call: &Call, work: &Work) -> bool {
+    let mut outages = evidence.long_outages.iter();
+    let Some(outage) = outages.find(|it| it.overlaps(Period::at(work.period.ended))) else {
+        return false;
+    };
+    let hits = evidence.hits.iter().filter(|hit| hit.caller == call.caller);
+    let stops = hits.filter(|hit| matches!(hit.what, Blow::Shutdown | Blow::Kill));
+    let mut exits = Vec::from_iter(stops.map(|hit| hit.period));
+    if call.kind == Kind::Command {
+        exits.push(Period::at(call.period.ended));
+    }
+    let mut repairs = evidence.repairs.iter().filter(|repair| repair.overlaps(*outage));
+    repairs.any(|repair| exits.iter().any(|exit| exit.overlaps(*repair)))
 }
