@@ -112,12 +112,14 @@ async fn acquire(client: &mut Client, mut request: Value, polls: usize) -> Optio
     request["request_id"] = json!(format!("{:_<16}", client.unique_value()));
     request["wait_seconds"] = json!(WAIT_SECONDS);
     request["keep_place_seconds"] = json!(KEEP_SECONDS);
-    let mut renewed_at = now();
+    let ttl = Duration::from_secs(request["ttl_seconds"].as_u64().expect("it has a TTL"));
+    let mut valid_until = now() + ttl.mul_f64(TRUSTED);
     for _ in 0..polls {
         match call(client, "acquire", &request).await {
             Some(answer) if answer.body["error"] != "busy" => return Some(answer),
-            Some(answer) => renewed_at = answer.sent,
-            None => {}
+            Some(answer) if now() < valid_until => valid_until = answer.sent + ttl.mul_f64(TRUSTED),
+            // A later answer may be for a new place. The earlier one may have expired with a start.
+            Some(_) | None => {}
         }
         if client.is_stopping() {
             break;
@@ -127,9 +129,8 @@ async fn acquire(client: &mut Client, mut request: Value, polls: usize) -> Optio
     if request["once"].is_null() {
         call_until_answered(client, "cancel", &request).await;
     } else {
-        let ttl = Duration::from_secs(request["ttl_seconds"].as_u64().expect("it has a TTL"));
         let owner = request["owner"].as_str().expect("it has an owner").to_owned();
-        withdraw(client, "cancel", request, owner, renewed_at + ttl.mul_f64(TRUSTED)).await;
+        withdraw(client, "cancel", request, owner, valid_until).await;
     }
     None
 }
