@@ -20,6 +20,7 @@
 //! cargo test --test sim -- --memory N      the same for members whose history fills their memory
 //! cargo test --test sim -- --disks N       the same for waiters at members with low, full or hanging disks
 //! cargo test --test sim -- --only-sessions runs the scenario of `--sessions` for each of the seeds below, and no other
+//! cargo test --test sim -- --only-holds    the same for `--holds`
 //! cargo test --test sim -- --only-polls    the same for `--polls`
 //! cargo test --test sim -- --only-thin     the same for `--thin`
 //! cargo test --test sim -- --only-liveness the same for `--liveness`
@@ -94,6 +95,8 @@ fn main() -> ExitCode {
     let has_flag = |flag: &str| arguments.iter().any(|argument| argument == flag);
     let runs = if has_flag("--only-sessions") {
         seeds.map(Run::Sessions).collect()
+    } else if has_flag("--only-holds") {
+        seeds.map(Run::Holds).collect()
     } else if has_flag("--only-polls") {
         seeds.map(Run::Polls).collect()
     } else if has_flag("--only-thin") {
