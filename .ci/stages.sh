@@ -399,8 +399,14 @@ stage release all-packages 60 manual "makes all files of the release from the te
 stage_all_packages() {
     needs docker python micromamba apt kubernetes maven emulator arm64 optimized
     # Debian's plugins stand in for Maven's public repository.
-    cp --recursive --dereference --symbolic-link /usr/share/maven-repo "$run/maven"
-    export MAVEN_OPTS="-Dmaven.repo.local=$run/maven -Dsurefire.version=2.22.3"
+    mkdir "$run/.m2"
+    cp --recursive --dereference --symbolic-link /usr/share/maven-repo "$run/.m2/repository"
+    # A profile replaces a property of pom.xml, which MAVEN_OPTS cannot.
+    echo '<settings><offline>true</offline><profiles><profile><id>debian</id>
+        <activation><activeByDefault>true</activeByDefault></activation>
+        <properties><surefire.version>2.22.3</surefire.version></properties>
+    </profile></profiles></settings>' > "$run/.m2/settings.xml"
+    export MAVEN_OPTS=-Duser.home=$run
     X86_64_PROGRAM=$HOLDFAST_BIN AARCH64_PROGRAM=$HOLDFAST_ARM64_BIN deploy/package-all
     # The next run cleans the checkout. The name keeps these files from being taken for those of another commit.
     local kept
