@@ -3,7 +3,7 @@
 //! They compare what the callers did with the records that the witnesses saw:
 //!
 //! - `OneAttempt`: the processes of two attempts of a name never overlap.
-//! - `Counted`: each attempt has a recorded start, and a number of its own within the limit.
+//! - `Counted`: each attempt has a recorded start that was not deleted, and a number of its own within the limit.
 //! - `NoRepeat`: neither an attempt nor a write follows a recorded success.
 //! - `Done`: a call ends with an error unless a success is recorded, and that is of work which has finished well.
 
@@ -109,6 +109,11 @@ pub fn check(callers: &[&Caller], changes: &[Change]) -> (Summary, Vec<String>) 
     }
     for change in changes {
         let Some((_, records)) = by_key.get_mut(&change.key) else { continue };
+        // A stopped caller takes an unused first start back. If work has run under it, `Counted` misses that start.
+        if change.deleted && records.iter().all(|it| it.state == "started" && it.attempt == 1) {
+            records.clear();
+            continue;
+        }
         match serde_json::from_str(&change.value) {
             Ok(record) => records.push(record),
             Err(error) => violations.push(format!("Counted: {change:?} is no record: {error}")),
@@ -175,10 +180,14 @@ mod tests {
         Caller { kind: "go".into(), name: "a".into(), id: "1".into(), attempt, error }
     }
 
-    fn change((state, number): &(&str, u32)) -> Change {
+    const DELETION: (&str, u32) = ("deleted", 0);
+
+    fn change(record @ (state, number): &(&str, u32)) -> Change {
+        let deleted = *record == DELETION;
         let value = format!(r#"{{"state":"{state}","attempt":{number},"token":{number}}}"#);
+        let value = if deleted { String::new() } else { value };
         let key = "a.once/1".to_owned();
-        Change { revision: 1, key, value, deleted: false, create_revision: 1, version: 1, lease: 0 }
+        Change { revision: 1, key, value, deleted, create_revision: 1, version: 1, lease: 0 }
     }
 
     /// The rules that a correct history breaks once it has this defect.
@@ -208,6 +217,17 @@ mod tests {
         assert_eq!(broken(|_, records| records.truncate(2)), ["Done"]);
         for fate in [Fate::Fails, Fate::Stopped] {
             assert_eq!(broken(|callers, _| callers[1] = caller(2, fate)), ["Done"]);
+        }
+    }
+
+    #[test]
+    fn only_an_unused_first_start_may_be_deleted() {
+        assert_eq!(
+            broken(|_, records| _ = records.splice(..0, [("started", 1), DELETION])),
+            [""; 0]
+        );
+        for position in 1..=3 {
+            assert_eq!(broken(|_, records| records.insert(position, DELETION)), ["Counted"]);
         }
     }
 }
