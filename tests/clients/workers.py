@@ -18,7 +18,18 @@ from cluster import ETCDCTL
 from drivers import CLIENTS, LISTED_ORDER, Driver, environment
 from http_locks import Pending
 from inbox import now, patience
-from workload import WORK_SECONDS, access, choices, endpoints, note, run, stop, work_under, works
+from workload import (
+    WORK_SECONDS,
+    access,
+    all_serve,
+    choices,
+    endpoints,
+    note,
+    run,
+    stop,
+    work_under,
+    works,
+)
 
 # Shorter than the defaults and than many faults, so that leases expire and works could overlap.
 TTL, GRACE = 4, 0.8
@@ -104,8 +115,8 @@ def main() -> None:
     for driver in drivers:
         driver.run("connect", ttl=TTL, grace=GRACE, owner=driver.client, timeout=5)
     tasks = [partial(task, driver) for task in (share, by_session) for driver in drivers]
-    tasks += [by_http, by_http, by_etcdctl]
-    run(tasks, kinds=len(CLIENTS) + 2, names=SHARDS + len(NAMES))
+    others = [by_http, by_http, by_etcdctl] if all_serve("/v1/locks/acquire") else [by_etcdctl]
+    run(tasks + others, kinds=len(CLIENTS) + len(set(others)), names=SHARDS + len(NAMES))
 
 
 main()

@@ -42,6 +42,11 @@ sys.stdout = sys.stderr
 
 def served_clients() -> list[str]:
     """All clients, but the thin ones only if no member is of a release that lacks their routes."""
+    return CLIENTS + THIN_CLIENTS if all_serve("/v1/locks/cancel") else CLIENTS
+
+
+def all_serve(route: str) -> bool:
+    """Whether every member has this route. Members of early releases lack some, or all."""
     trust = ssl.create_default_context(cafile=access.get("ETCDCTL_CACERT"))
     opener = build_opener(ProxyHandler({}), HTTPSHandler(context=trust))
     for endpoint in endpoints:
@@ -52,10 +57,10 @@ def served_clients() -> list[str]:
             if refusal.code != HTTPStatus.NOT_FOUND:
                 raise
             routes = {}
-        if "/v1/locks/cancel" not in routes:
-            print(f"left out: {THIN_CLIENTS}, because {endpoint} is too old")
-            return CLIENTS
-    return CLIENTS + THIN_CLIENTS
+        if route not in routes:
+            print(f"left out: the clients that need {route}, because {endpoint} is too old")
+            return False
+    return True
 
 
 def note(call: Call, name: str) -> None:
