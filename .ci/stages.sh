@@ -93,7 +93,7 @@ conformance() {
 }
 
 faults() {
-    needs root nftables disks faketime python micromamba apt java protoc etcd optimized
+    needs root nftables disks faketime proxies python micromamba apt java protoc etcd optimized
     build_drivers
     has "clusters with members of a release" releases || true
     rm -rf "${CARGO_TARGET_DIR:?}/$1"
