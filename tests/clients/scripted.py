@@ -1,8 +1,8 @@
 """A server whose answers a test chooses, for exact orders of messages.
 
-By itself it answers only Open, logins, probes, and while `renews` and `closes` are set, Ping and
-Close. A probe is a try of the name `probe`: its Busy proves that both sides have read all earlier
-messages.
+By itself it answers only Open, logins, probes, reads of locks, and while `renews` and `closes` are
+set, Ping and Close. A probe is a try of the name `probe`: its Busy proves that both sides have read
+all earlier messages.
 """
 
 import itertools
@@ -21,6 +21,7 @@ from inbox import Inbox, now
 from messages import etcd, holdfast
 
 PROBE = "probe"
+HOLDER = "the-holder"
 ENDPOINTS = 2
 MAX_CALLS = 16
 
@@ -146,6 +147,7 @@ class Server:
         self.accepts_sessions = threading.Event()
         self.answers_logins = threading.Event()
         self.names_cluster = threading.Event()
+        self.answers_lookups = threading.Event()
         self._answer_all()
         # So many of the first logins never get an answer.
         self.hanging_logins = 0
@@ -161,6 +163,9 @@ class Server:
         self.reports: Inbox[KeyCall] = Inbox()
         # If it is set, each report gets this answer at once.
         self.report_status: Status | None = None
+        # The name in each read of a lock. Unless this status is set, all have the same holder.
+        self.lookups: Inbox[bytes] = Inbox()
+        self.lookup_status: Status | None = None
         self.logins: list[Any] = []
         self.login_calls: list[grpc.ServicerContext] = []
         self.login_peers: list[str] = []
@@ -178,7 +183,7 @@ class Server:
         services = {
             "holdfast.v1.Locks": {
                 "Session": stream(partial(self._session, endpoint)),
-                "Get": unary(self._name_cluster),
+                "Get": unary(self._get),
             },
             "holdfast.v1.Losses": {"Report": unary(self._report)},
             "etcdserverpb.Auth": {"Authenticate": unary(self._authenticate)},
@@ -204,6 +209,7 @@ class Server:
         self.accepts_sessions.set()
         self.answers_logins.set()
         self.names_cluster.set()
+        self.answers_lookups.set()
 
     def stop(self) -> None:
         self._answer_all()
@@ -219,7 +225,18 @@ class Server:
     def accept_racer(self) -> Stream:
         return self.streams.take("the same Attach on another stream", lambda it: it.is_racer)
 
-    def _name_cluster(self, _: bytes, context: grpc.ServicerContext) -> None:
+    def _get(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+        name = holdfast("GetRequest").FromString(request).name
+        if not name:
+            self._name_cluster(context)
+        self.lookups.put(name)
+        self.answers_lookups.wait()
+        if self.lookup_status:
+            self.lookup_status.apply(context)
+        lock = {"name": name, "holder": {"owner": HOLDER, "token": 1}, "holding": 1}
+        return bytes(holdfast("GetResponse")(lock=lock).SerializeToString())
+
+    def _name_cluster(self, context: grpc.ServicerContext) -> None:
         self.askers.append(context.peer())
         if not self.names_cluster.is_set():
             self.unanswered_peers.add(context.peer())
