@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt, stream};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -258,22 +258,10 @@ fn is_connection_error(error: &io::Error) -> bool {
 ///
 /// If the limit is too low for a member.
 pub fn max_client_connections() -> Result<usize, TooFewFiles> {
-    if let Err(error) = raise_file_limit() {
+    if let Err(error) = holdfast_state::vfs::raise_file_limit() {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }
     clients_within(getrlimit(Resource::Nofile).current)
-}
-
-/// Lets this process open as many files as its hard limit allows.
-pub fn raise_file_limit() -> io::Result<()> {
-    /// `OPEN_MAX` of macOS, which may refuse more although its hard limit is infinite.
-    const MACOS_FILES: u64 = 10_240;
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let current = match maximum {
-        None if cfg!(target_os = "macos") => current.map(|files| files.max(MACOS_FILES)),
-        _ => maximum,
-    };
-    Ok(setrlimit(Resource::Nofile, Rlimit { current, maximum })?)
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -16,8 +16,10 @@
 //!
 //! All calls block, so they must not run on a thread of an async runtime, except in a simulation.
 
+mod limits;
 mod mem;
 pub mod private;
+mod read_only;
 mod unsynced;
 mod work;
 
@@ -33,7 +35,9 @@ use fs4::FileExt as _;
 
 use crate::mutant;
 
+pub use limits::raise_file_limit;
 pub use mem::{MemVfs, Operation, Survival};
+pub use read_only::ReadOnlyVfs;
 pub use unsynced::UnsyncedVfs;
 pub use work::DiskActivity;
 
@@ -50,7 +54,7 @@ pub const RESTORE_DIRECTORY: &str = "bring back the same directory that this mem
 pub fn remedy(kind: io::ErrorKind) -> &'static str {
     match kind {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "make room on the disk and start this member again"
+            "make room on the disk, which may lack bytes, inodes (`df -i`) or quota, and start this member again"
         }
         _ => "repair the disk and start this member again, or replace the member",
     }
@@ -88,7 +92,7 @@ pub trait Vfs: Debug + Send + Sync {
     /// `None` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 
-    /// The free space in the file system of `dir` for this process.
+    /// The free space in the file system of `dir` for this process. Zero if it lacks inodes.
     fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 
     /// How long the next log batch takes on a simulated disk, which needs no I/O threads. `None` for a real
@@ -263,7 +267,12 @@ impl Vfs for OsVfs {
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        fs4::available_space(dir)
+        limits::free_bytes(dir)
+    }
+
+    /// Needs no right to write.
+    fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        ReadOnlyVfs.read(path)
     }
 }
 
