@@ -5,10 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::process::word_after;
 
-/// The mount points of control groups in version 2 and version 1, and the name of the file with the memory
-/// limit.
-const GROUPS: [(&str, &str); 2] =
-    [("/sys/fs/cgroup", "memory.max"), ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")];
+/// The mount points of control groups in version 2 and version 1, and the files with their memory limits. Above
+/// `memory.high` the kernel throttles a process so much that a member no longer serves.
+const GROUPS: [(&str, &[&str]); 2] = [
+    ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+    ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
+];
 
 /// The smallest of the machine's memory, the limits of this process's control groups, such as those of a
 /// container, and its `ulimit -d`. `None` if the system reports none of them.
@@ -67,15 +69,17 @@ fn limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
         // ID:CONTROLLERS:PATH; version 2 names no controllers.
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
-        let (root, file) = GROUPS[usize::from(!controllers.is_empty())];
+        let (root, files) = GROUPS[usize::from(!controllers.is_empty())];
         let controls_memory =
             controllers.is_empty() || controllers.split(',').any(|it| it == "memory");
         // Each parent group has its own limit. In a container the path may refer to groups of the host that are
         // not visible. The container's own group is then the root.
         let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
         let ends: Vec<usize> = if controls_memory { ends.collect() } else { Vec::new() };
-        let limits =
-            ends.into_iter().filter_map(|end| read(&format!("{root}{}/{file}", &path[..end])));
+        let groups = ends.into_iter().map(|end| format!("{root}{}", &path[..end]));
+        let paths =
+            groups.flat_map(|group| files.iter().map(move |file| format!("{group}/{file}")));
+        let limits = paths.filter_map(|path| read(&path));
         // The content is not a number if the group has no limit.
         limits.filter_map(|text| text.trim().parse().ok()).collect::<Vec<u64>>()
     });
@@ -109,6 +113,9 @@ mod tests {
         let container = ("/sys/fs/cgroup/memory.max", "4096\n");
         assert_eq!(files(&[machine, own, pod, pods]), Some(1 << 20));
         assert_eq!(files(&[machine, own, container]), Some(4096));
+        let throttled = ("/sys/fs/cgroup/kubepods/pod7/memory.high", "65536\n");
+        assert_eq!(files(&[machine, own, pod, pods, throttled]), Some(65536));
+        assert_eq!(files(&[machine, own, container, throttled]), Some(4096));
         let own = ("/proc/self/cgroup", "5:cpu,memory:/docker/a\n4:pids:/docker/b\n");
         let first = ("/sys/fs/cgroup/memory/docker/a/memory.limit_in_bytes", "8192\n");
         let other = ("/sys/fs/cgroup/memory/docker/b/memory.limit_in_bytes", "1\n");
