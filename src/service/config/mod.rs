@@ -38,6 +38,7 @@ pub use duration::parse as go_duration;
 pub use error::ConfigError;
 pub use own_urls::RESOLUTION_WAIT;
 pub(crate) use own_urls::find_own_urls;
+pub(crate) use sources::ETCD_FOLDERS;
 pub use tls::Tls;
 pub use urls::{Address, ListenUrl, UrlError};
 

@@ -18,6 +18,11 @@ use super::{ConfigError, ServerArgs, file};
 
 /// Variables of the commands, which often share a member's environment.
 const OF_COMMANDS: [&str; 2] = ["HOLDFAST_ENDPOINT_ORDER", "HOLDFAST_PASSWORD_FILE"];
+/// Our image lists in this variable where the images of etcd keep their data. It has none of these folders, so one that
+/// exists was mounted. On a host they prove nothing, because etcd may be installed beside Holdfast.
+pub(crate) const ETCD_FOLDERS: &str = "HOLDFAST_ETCD_FOLDERS";
+/// Bitnami's image of etcd demands a password unless this variable is true.
+const ALLOW_NO_PASSWORD: &str = "ALLOW_NONE_AUTHENTICATION";
 /// How many letters of a misspelt name may be wrong. With three, `ETCDCTL_` would resemble `ETCD_`.
 const MAX_TYPOS: usize = 2;
 
@@ -114,6 +119,11 @@ fn ignored(
         let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
         warnings.extend(match known.get(&*name).map(String::as_str) {
             None if is_for_others(&name, &value) => None,
+            None if asks_for_password(&name, &value)
+                && !used.contains_key(flag::ROOT_PASSWORD_HASH) =>
+            {
+                Some(open_cluster(unrecognized(&name, known.keys())))
+            }
             None => unrecognized(&name, known.keys()),
             Some(flag) if is_used(flag, &value) => None,
             Some(flag) if flags.get(flag).is_some_and(|given| is_used(flag, given)) => {
@@ -126,11 +136,30 @@ fn ignored(
     warnings
 }
 
-/// Whether the variable is for the commands, or one that Kubernetes sets for a Service named etcd or holdfast.
+/// Whether the variable is for the commands or the image, or one that Kubernetes sets for a Service named etcd or holdfast.
 fn is_for_others(name: &str, value: &str) -> bool {
     let is_service = name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT");
     let is_port = name.contains("_PORT") && (name.contains("_TCP") || value.starts_with("tcp://"));
-    is_service || is_port || OF_COMMANDS.contains(&name)
+    is_service || is_port || OF_COMMANDS.contains(&name) || name == ETCD_FOLDERS
+}
+
+/// Whether the user of this variable, which has no flag, probably expects that the cluster demands a password.
+fn asks_for_password(name: &str, value: &str) -> bool {
+    if name == ALLOW_NO_PASSWORD {
+        return !["yes", "true", "1"].contains(&value.trim().to_ascii_lowercase().as_str());
+    }
+    let name = name.to_ascii_uppercase();
+    let is_password = |word| ["PASSWORD", "PASSWD", "PASS", "PWD"].contains(&word);
+    without_prefix(&name) != name && name.split('_').any(is_password)
+}
+
+/// Adds the consequence to the warning for such a variable. Only the stored state shows whether logins are on.
+fn open_cluster(warning: Option<String>) -> String {
+    let warning = warning.unwrap_or_else(|| format!("{ALLOW_NO_PASSWORD} is ignored"));
+    format!(
+        "{warning}; it sets no password, so the cluster is open to every client until authentication is on: \
+         run `holdfast user add root` and `holdfast auth enable`, or make the cluster with `holdfast init`"
+    )
 }
 
 /// The warning for a variable without a flag, if it has one of our prefixes or resembles a known one.

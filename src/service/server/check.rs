@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use super::{ServerError, drift, prepare};
+use super::{drift, etcd_data, prepare};
 use crate::config::Config;
 use crate::telemetry::LogOutput;
 use crate::tls::{ServerTls, Side};
@@ -19,10 +19,16 @@ pub struct Findings {
 /// Examines the member with `config`. This changes nothing, so it may be running.
 pub async fn examine(config: &Config) -> Findings {
     let drift = drift::find(config).await;
-    Findings {
+    let mut findings = Findings {
         faults: [faults(config), drift.faults].concat(),
         warnings: [open_directories(config), config.warnings.clone(), drift.warnings].concat(),
+    };
+    let is_new = matches!(DataDir::identity(&OsVfs, &config.data_dir), Ok(None));
+    match etcd_data::check(config, is_new) {
+        Ok(warnings) => findings.warnings.extend(warnings),
+        Err(refusal) => findings.faults.push(refusal.to_string()),
     }
+    findings
 }
 
 /// The TLS of the client port and of the peer port, unless the member generates its certificate.
@@ -67,12 +73,7 @@ fn faults(config: &Config) -> Vec<String> {
             ))
         }
         Ok(Some(_)) => _ = refuse_false_founder(&OsVfs, &config.data_dir).inspect_err(|it| add(it)),
-        Ok(None) => {
-            config.bootstrap_error.as_ref().inspect(|it| add(it));
-            if let Some((file, wanted)) = prepare::etcd_file(config) {
-                add(&ServerError::EtcdData { file, wanted });
-            }
-        }
+        Ok(None) => _ = config.bootstrap_error.as_ref().inspect(|it| add(it)),
     }
     for output in &config.log.outputs {
         if let LogOutput::File(file) = output

@@ -25,7 +25,7 @@ pub enum ServerError {
     EtcdData { file: PathBuf, wanted: PathBuf },
     #[error(
         "data dir {}: user {user} may not write there: make that user the owner (`chown {user}`), or run \
-         this as another user (`--user` for a container)", path.display()
+         this as another user (for a container, `--user 0` or `user: root`)", path.display()
     )]
     DataDirDenied { path: PathBuf, user: u32 },
     #[error(transparent)]

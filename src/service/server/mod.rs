@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`lifecycle`] | the order of start, serving and shutdown |
 //! | [`prepare`], [`discovery`], [`srv`], [`wal_dir`] | what some flags require before the start |
+//! | [`etcd_data`] | the refusal to start empty beside data of etcd |
 //! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
 //! | [`metered`] | what connections occupy of the client budget |
 //! | [`test_member`] | a member without files, for the tests of applications |
@@ -17,6 +18,7 @@ mod coalesce;
 mod discovery;
 mod drift;
 mod error;
+mod etcd_data;
 mod incoming;
 mod lifecycle;
 mod listeners;
@@ -40,7 +42,6 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Semaphore;
 
 pub use self::error::ServerError;
-pub use self::incoming::raise_file_limit;
 pub use self::lifecycle::{Ports, Server};
 pub use self::prepare::discover_members;
 pub use self::settings::settings;

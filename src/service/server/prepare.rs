@@ -1,6 +1,4 @@
 //! Preparations before a member opens its data directory.
-//!
-//! The most important one refuses a start that would begin an empty cluster where data of etcd exist.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,16 +8,13 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::getuid;
 
-use super::{ServerError, discovery, settings, srv, wal_dir};
+use super::{ServerError, discovery, etcd_data, settings, srv, wal_dir};
 use crate::config::{Config, Discovery, InitialClusterState, RESOLUTION_WAIT};
 use holdfast_member::backup::force_new_cluster as forced;
 use holdfast_member::backup::new_cluster::NewMember;
 use holdfast_member::node::{DataDir, Settings, StartError};
 use holdfast_replication::raft::log_store::{LogOptions, LogStore};
 use holdfast_state::vfs::OsVfs;
-
-/// Where a member of etcd has its keys, below its data directory.
-const ETCD_FILE: &str = "member/snap/db";
 
 /// A member with data resolves its URLs only to avoid a warning about changed flags, so it does not wait long.
 const RESTART_RESOLUTION_WAIT: Duration = Duration::from_secs(1);
@@ -29,7 +24,7 @@ const RESTART_RESOLUTION_WAIT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 ///
-/// If a new member has a data directory of etcd, if flags contradict each other, or if a preparation fails.
+/// If a new member would ignore data of etcd, if flags contradict each other, or if a preparation fails.
 pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
     check_access(&config.data_dir)?;
     for warning in super::check::open_directories(config) {
@@ -44,10 +39,10 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
             .match_own_urls(if is_founding { RESOLUTION_WAIT } else { RESTART_RESOLUTION_WAIT })
             .await;
     }
+    for warning in etcd_data::check(config, is_new)? {
+        tracing::warn!("{warning}");
+    }
     if is_new {
-        if let Some((file, wanted)) = etcd_file(config) {
-            return Err(ServerError::EtcdData { file, wanted });
-        }
         if let Some(bootstrap_error) = &config.bootstrap_error {
             return Err(ServerError::Flags(bootstrap_error.clone()));
         }
@@ -157,18 +152,4 @@ async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
         ),
     }
     Ok(())
-}
-
-/// The data file of the etcd member that these flags would start, and a directory for the imported data.
-pub(super) fn etcd_file(config: &Config) -> Option<(PathBuf, PathBuf)> {
-    let file = config.data_dir.join(ETCD_FILE);
-    if file.exists() {
-        let mut beside = config.data_dir.clone().into_os_string();
-        beside.push(".holdfast");
-        return Some((file, beside.into()));
-    }
-    // Without --data-dir each program uses its own default.
-    let is_default = config.data_dir == Path::new(&format!("{}.holdfast", config.name));
-    let file = Path::new(&format!("{}.etcd", config.name)).join(ETCD_FILE);
-    (is_default && file.exists()).then(|| (file, config.data_dir.clone()))
 }

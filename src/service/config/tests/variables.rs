@@ -89,3 +89,26 @@ fn a_member_that_ran_with_carriage_returns_keeps_its_data_and_ids() {
     let config = check_in(&[], &environment).unwrap();
     assert_eq!((config.data_dir.to_str(), &*config.initial_cluster_token), (Some(path), "t\r"));
 }
+
+#[test]
+fn a_variable_that_is_taken_for_a_password_warns_of_an_open_cluster() {
+    let names = "ETCD_ROOT_PASSWORD ETCD_ROOT_PASSWORD_FILE ETCD_PASS HOLDFAST_ROOT_PASSWORD \
+                 HOLDFAST_ROOT_PASSWORD_HSH ALLOW_NONE_AUTHENTICATION";
+    for name in names.split(' ') {
+        let warnings = check_in(&[], &[(name, "secret")]).unwrap().warnings;
+        let [warning] = &warnings[..] else { panic!("{name}: {warnings:?}") };
+        assert!(warning.contains(name) && warning.contains("the cluster is open"), "{warning}");
+        assert!(!warning.contains("secret"), "{warning}");
+    }
+    let harmless = [
+        ("ALLOW_NONE_AUTHENTICATION", "yes"),
+        ("ETCDCTL_PASSWORD", "secret"),
+        ("POSTGRES_PASSWORD", "secret"),
+        ("HOLDFAST_ETCD_FOLDERS", "/var/lib/etcd"),
+    ];
+    assert_eq!(check_in(&[], &harmless).unwrap().warnings, [""; 0]);
+
+    let hash = format!("--holdfast-root-password-hash={}", bcrypt::hash("root", 4).unwrap());
+    let secured = check_in(&[&hash], &[("ETCD_ROOT_PASSWORD", "secret")]).unwrap();
+    assert_eq!(secured.warnings, ["unrecognized environment variable ETCD_ROOT_PASSWORD"]);
+}
