@@ -92,6 +92,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::cli::tests::parse_without_variables;
 
     #[derive(Parser)]
     struct Line {
@@ -106,7 +107,7 @@ mod tests {
             (&["x", "--endpoints", ""], &[DEFAULT_ENDPOINT]),
             (&["x", "--endpoints", "a:1, b:2,"], &["a:1", "b:2"]),
         ] {
-            let line = Line::try_parse_from(arguments).expect("valid");
+            let line = parse_without_variables::<Line>(arguments).expect("valid");
             assert_eq!(line.options.endpoints(), expected, "{arguments:?}");
         }
     }

@@ -127,7 +127,9 @@ mod tests {
     fn login(user: &str, password: Option<&str>) -> Result<Option<Login>, ClientError> {
         let secret = |text: &str| Secret(text.to_owned());
         let (user, password) = (Some(secret(user)), password.map(secret));
-        LoginOptions { user, password, ..LoginOptions::default() }.login()
+        // The file in the caller's variables and the caller's terminal count as read, without a password.
+        let read = Arc::new(OnceLock::from(None));
+        LoginOptions { user, password, read, ..LoginOptions::default() }.login()
     }
 
     #[test]

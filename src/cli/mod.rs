@@ -152,3 +152,19 @@ fn run_single_threaded(command: impl Future<Output = ExitCode>) -> ExitCode {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    /// Parses `words` as if the caller of the tests had set no variable, such as `ETCDCTL_ENDPOINTS`.
+    pub fn parse_without_variables<Line: clap::Parser>(
+        words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+    ) -> Result<Line, clap::Error> {
+        Line::from_arg_matches(&without_variables(Line::command()).try_get_matches_from(words)?)
+    }
+
+    fn without_variables(command: clap::Command) -> clap::Command {
+        command.mut_args(|flag| flag.env(None)).mut_subcommands(without_variables)
+    }
+}

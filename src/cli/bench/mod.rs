@@ -247,7 +247,12 @@ enum BenchError {
 ///
 /// Succeeds if at least one operation has succeeded, even if others have failed.
 pub fn run(options: &Options) -> ExitCode {
-    let report = runtime(options).and_then(|runtime| runtime.block_on(measure(options)));
+    let report = runtime(options).and_then(|runtime| {
+        let report = runtime.block_on(measure(options));
+        // Dropping it would wait for name look-ups, which can hang.
+        runtime.shutdown_background();
+        report
+    });
     match report {
         Ok(report) => {
             if options.output.is_json() {
@@ -281,7 +286,7 @@ async fn measure(options: &Options) -> Result<Report, BenchError> {
         return Err(BenchError::NoRate);
     }
     // Each connection takes a file. If this fails, so does the connection that needs it.
-    let _ = holdfast_service::server::raise_file_limit();
+    let _ = holdfast_state::vfs::raise_file_limit();
     let meter = CpuMeter::new(&options.pids)?;
     let measurement = async {
         let channels = Channels::open(options).await?;
@@ -307,6 +312,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::cli::tests::parse_without_variables;
 
     #[derive(Parser)]
     struct CommandLine {
@@ -316,7 +322,7 @@ mod tests {
 
     fn parse(arguments: &[&str]) -> Result<Options, clap::Error> {
         let arguments = std::iter::once(&"bench").chain(arguments);
-        CommandLine::try_parse_from(arguments).map(|line| line.options)
+        parse_without_variables::<CommandLine>(arguments).map(|line| line.options)
     }
 
     #[test]

@@ -574,6 +574,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::cli::tests::parse_without_variables;
 
     #[derive(Parser)]
     struct Line {
@@ -583,7 +584,7 @@ mod tests {
 
     fn parse(arguments: &[&str]) -> Result<Options, clap::Error> {
         let arguments = std::iter::once(&"locks").chain(arguments);
-        Line::try_parse_from(arguments).map(|line| line.options)
+        parse_without_variables::<Line>(arguments).map(|line| line.options)
     }
 
     #[test]
