@@ -1,4 +1,4 @@
-//! `health`: checks whether a lock can be taken through each member, for container health checks and for people.
+//! `health`: checks whether each member serves reads and writes, for container health checks and for people.
 //!
 //! A linearizable read proves that a member is running, has a leader with a quorum, and has applied all entries that
 //! were committed when the read began. Then the member is asked whether anything prevents writes.
@@ -120,7 +120,7 @@ async fn check_health(member: &Endpoints, limit: Duration) -> Result<Duration, S
     let took = started_at.elapsed();
     match tokio::time::timeout_at(started_at + limit, write_problem(member)).await {
         Ok(None) => Ok(took),
-        Ok(Some(problem)) => Err(format!("no lock can be taken: {problem}")),
+        Ok(Some(problem)) => Err(problem),
         Err(_) => Err(format!("it answers reads, but confirmed no write within {limit:?}")),
     }
 }

@@ -65,7 +65,7 @@ async fn overflows(client: &mut Client, key: impl Fn(usize) -> String) -> bool {
 async fn health_fails_for_no_space(cluster: &Cluster) {
     let health = ask(cluster, &["health"]).await;
     assert_eq!(health.exit, Exit::Code(1), "{health:?}");
-    assert!(health.stdout.contains("no lock can be taken: alarm NOSPACE"), "{health:?}");
+    assert!(health.stdout.contains("is unhealthy: alarm NOSPACE"), "{health:?}");
 }
 
 /// Takes and releases locks through all members, until they have written `bytes` of history.

@@ -41,7 +41,7 @@ impl MonitorService {
         MonitorService { node, health_checks, overviews }
     }
 
-    /// Why no lock can be taken through this member.
+    /// Why this member refuses writes. A reserve may still serve locks.
     async fn problem(&self) -> Option<String> {
         let node = &self.node;
         if node.is_out_of_service() {
@@ -72,7 +72,7 @@ impl MonitorService {
             Some("alarm CORRUPT is raised: the members have diverged".to_owned())
         } else if is_raised(AlarmKind::NoSpace) {
             let reserve = match node.has_open_reserve() {
-                true => "; the exception is a small reserve for the locks of each user",
+                true => "; only a small reserve remains for the locks of each user",
                 false => "",
             };
             Some(format!("alarm NOSPACE is raised: the store has {usage}{reserve}; {SEE_USAGE}"))
