@@ -13,7 +13,7 @@ use holdfast::clock::SystemClock;
 use holdfast::config::{
     self, CommandLine, Config, ENVIRONMENT_HELP, InvokedAs, ServerArgs, one_line,
 };
-use holdfast::metrics::{return_expired_memory, use_huge_pages};
+use holdfast::metrics::{memory_limit_bytes, return_expired_memory, use_huge_pages};
 use holdfast::server::{self, ServerError};
 use holdfast::{cli, telemetry};
 use rustix::fs::Mode;
@@ -189,12 +189,22 @@ fn delay_libc_memory_purge() {
 }
 
 /// Returns unused memory regularly. The allocator itself does so only when it is called, which is rare in an
-/// idle member. No result depends on the timing of this thread.
+/// idle member. Also reports a lowered memory limit. No result depends on the timing of this thread.
 #[allow(clippy::disallowed_methods)]
-fn spawn_memory_purger() {
-    let collect = || loop {
+fn spawn_memory_thread() {
+    let mut lowest_bytes = memory_limit_bytes();
+    let collect = move || loop {
         std::thread::sleep(PURGE_INTERVAL);
         return_expired_memory();
+        let limit_bytes = memory_limit_bytes();
+        if limit_bytes.is_some() && limit_bytes < lowest_bytes {
+            lowest_bytes = limit_bytes;
+            tracing::warn!(
+                limit_bytes,
+                "the memory limit was lowered, but this member plans with the limit at its start, and may be \
+                 killed: restart it"
+            );
+        }
     };
     let started = std::thread::Builder::new().name("memory".to_owned()).spawn(collect);
     if let Err(error) = started {
@@ -211,7 +221,25 @@ fn hide_sync_program() {
     unsafe { std::env::set_var("PATH", "/dev/null") }
 }
 
+/// Makes a static program look up host names only in `/etc/hosts` and DNS, which are built into its C library.
+///
+/// It would otherwise load the plug-ins that `/etc/nsswitch.conf` names, and with them the host's C library. If that is
+/// another version than ours, the process crashes.
+fn avoid_name_service_plugins() {
+    #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+    {
+        use std::ffi::{c_char, c_int};
+        unsafe extern "C" {
+            fn __nss_configure_lookup(database: *const c_char, sources: *const c_char) -> c_int;
+        }
+        // SAFETY: both strings end with a zero, and no other thread exists that could look up a name.
+        let result = unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
+        assert_eq!(result, 0, "the C library has this database and these sources");
+    }
+}
+
 fn main() -> ExitCode {
+    avoid_name_service_plugins();
     delay_memory_purge();
     // A member enables huge pages later, once its data would fill several of them: `node/memory/huge_pages.rs`.
     use_huge_pages(false);
@@ -332,7 +360,7 @@ fn serve(config: Config) -> ExitCode {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    spawn_memory_purger();
+    spawn_memory_thread();
     let runtime = if config.worker_threads == 1 {
         tokio::runtime::Builder::new_current_thread().enable_all().build()
     } else {
@@ -345,7 +373,7 @@ fn serve(config: Config) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return exit_after_log(error),
     };
-    match runtime.block_on(server::run(config)) {
+    let code = match runtime.block_on(server::run(config)) {
         Ok(()) => {
             telemetry::drain();
             ExitCode::SUCCESS
@@ -363,7 +391,10 @@ fn serve(config: Config) -> ExitCode {
             tracing::error!("{error}");
             exit_after_log(error)
         }
-    }
+    };
+    // Dropping it would wait for name look-ups, which can hang.
+    runtime.shutdown_background();
+    code
 }
 
 /// Like [`exit_with_error`]. Prints nothing if the log is blocked, because that could keep the process from ending.

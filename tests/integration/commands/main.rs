@@ -9,6 +9,7 @@ mod demo;
 mod earlier;
 mod jobs;
 mod listings;
+mod machines;
 mod modes;
 mod once;
 mod outages;
