@@ -27,7 +27,7 @@ fn libraries(package: &str, edges: &str) -> BTreeSet<String> {
     let host = version.lines().find_map(|line| line.strip_prefix("host: ")).unwrap();
     let format = "--format={p} {f}";
     let tree = ["tree", "--frozen", "--prefix=none", format, "--target", host, "-e", edges];
-    let tree = cargo(&[&tree[..], &["--package", package]].concat());
+    let tree = cargo(&[&tree[..], &["--color=never", "--package", package]].concat());
     tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 

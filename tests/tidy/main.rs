@@ -6,13 +6,16 @@
 
 mod defects;
 mod dependencies;
+mod files;
 mod purity;
 mod released_paths;
 mod releases;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+use files::collect_files;
 
 /// The order within each crate, from the bottom up: a module names itself and what is in an earlier row. The compiler
 /// enforces the order of the crates.
@@ -257,18 +260,6 @@ fn check_sources(check: impl Fn(&Source, &mut Vec<String>)) -> Vec<String> {
         check(&Source::new(name, fs::read_to_string(&path).unwrap()), &mut found);
     }
     found.iter().map(|finding| format!("src/{finding}")).collect()
-}
-
-/// All files below `folder`, but for what cargo has built there.
-fn collect_files(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if !path.is_dir() {
-            found.push(path);
-        } else if !path.ends_with("target") {
-            collect_files(&path, found);
-        }
-    }
 }
 
 fn report(found: Vec<String>) {
