@@ -1,46 +1,54 @@
-"""A PostgreSQL server in a temporary folder, which listens only on a Unix socket there."""
+"""PostgreSQL and PgBouncer, each in a temporary folder with its Unix socket."""
 
-import os
-import shutil
 import signal
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from drivers import environment
 from inbox import eventually
+from servers import UNPRIVILEGED, private_folder, running
 
 VERSIONS = Path("/usr/lib/postgresql")
 
 
 @contextmanager
-def postgres() -> Iterator[dict[str, str]]:
-    """Yields the variables that lead to it."""
+def postgres(port: int | None = None) -> Iterator[dict[str, str]]:
+    """Yields the variables that lead to it. With `port`, it also takes passwords on loopback."""
     found = sorted(VERSIONS.glob("*/bin/initdb"))
     assert found, f"no PostgreSQL in {VERSIONS}: install Debian's postgresql"
     programs = found[-1].parent
-    # It refuses to run as root.
-    user = "nobody" if os.geteuid() == 0 else None
-    # The argument `user` of Popen would run the fork handlers of grpcio, which can crash.
-    as_user = ["setpriv", f"--reuid={user}"] if user else []
-    with tempfile.TemporaryDirectory() as folder:
-        if user:
-            shutil.chown(folder, user)
-        variables = {"PGHOST": folder, "PGUSER": "holder", "PGDATABASE": "postgres"}
+    with private_folder() as folder:
+        variables = {"PGHOST": str(folder), "PGUSER": "holder", "PGDATABASE": "postgres"}
+        variables |= {"PGPORT": str(port)} if port else {}
         env = environment(variables | {"LC_ALL": "C"})
-        initdb = ["--username=holder", "--auth=trust", "--encoding=UTF8", "--no-sync", "data"]
-        subprocess.run([*as_user, programs / "initdb", *initdb], cwd=folder, env=env, check=True)
-        options = ["-D", "data", "-k", folder, "-c", "listen_addresses=", "-c", "fsync=off"]
-        command = [*as_user, programs / "postgres", *options]
-        with subprocess.Popen(command, cwd=folder, env=env) as server:
-            try:
-                ready = [programs / "pg_isready", "--quiet"]
-                eventually("PostgreSQL answers", lambda: subprocess.call(ready, env=env) == 0)
-                yield variables
-            finally:
-                server.send_signal(signal.SIGINT)
+        initdb = [*UNPRIVILEGED, f"{programs}/initdb", "--username=holder", "--encoding=UTF8"]
+        initdb += ["--auth-local=trust", "--auth-host=scram-sha-256", "--no-sync", "data"]
+        subprocess.run(initdb, cwd=folder, env=env, check=True)
+        options = ["-D", "data", "-k", str(folder), "-c", "fsync=off", "-c", "max_connections=200"]
+        options += ["-c", f"listen_addresses={'127.0.0.1' if port else ''}"]
+        command = [*UNPRIVILEGED, f"{programs}/postgres", *options]
+        with running(command, folder, env, signal.SIGINT):
+            ready = [programs / "pg_isready", "--quiet"]
+            eventually("PostgreSQL answers", lambda: subprocess.call(ready, env=env) == 0)
+            yield variables
+
+
+@contextmanager
+def pgbouncer(server: dict[str, str], user: str) -> Iterator[dict[str, str]]:
+    """Pools the transactions of `user`. Yields the variables that lead to it."""
+    with private_folder() as folder:
+        (folder / "users").write_text(f'"{user}" ""\n')
+        (folder / "pgbouncer.ini").write_text(
+            f"[databases]\n* = host={server['PGHOST']}\n"
+            f"[pgbouncer]\nunix_socket_dir = {folder}\nlisten_port = 5432\n"
+            "pool_mode = transaction\ndefault_pool_size = 60\n"
+            "auth_type = trust\nauth_file = users\nlog_connections = 0\nlog_disconnections = 0\n"
+        )
+        with running([*UNPRIVILEGED, "/usr/sbin/pgbouncer", "pgbouncer.ini"], folder):
+            eventually("PgBouncer listens", (folder / ".s.PGSQL.5432").exists)
+            yield server | {"PGHOST": str(folder), "PGUSER": user}
 
 
 def query(variables: dict[str, str], sql: str) -> str:
