@@ -34,7 +34,8 @@ def test_its_examples_are_unchanged(release: str) -> None:
     """So test_examples.py runs them on today's libraries."""
     # These two are no recipes, but parts of this suite and of the benchmarks.
     tools = [f":!clients/rust/examples/{name}.rs" for name in ("driver", "fleet")]
-    paths = ["clients/*/examples/*", *tools]
+    # test_postgres_examples.py runs the released form of this one.
+    paths = ["clients/*/examples/*", ":!*/postgres_fence*", *tools]
     subprocess.run(
         ["git", "diff", "--exit-code", "--diff-filter=a", COMMITS[release], "--", *paths],
         cwd=ROOT,
