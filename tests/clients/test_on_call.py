@@ -20,6 +20,9 @@ from inbox import PATIENCE, eventually
 pytestmark = pytest.mark.xdist_group("on_call")
 
 PAGE = (ROOT / "docs/operate/on-call.md").read_text()
+# test_deadlocks.py stages this section.
+(DEADLOCK,) = re.findall(r"^## Is it a deadlock\?.*?(?=^## )", PAGE, re.S | re.M)
+BLOCKS = PAGE.replace(DEADLOCK, "").split("```")[1::2]
 BILLING, OPS = ({"ETCDCTL_USER": f"{user}:secret"} for user in ("billing", "ops"))
 SHORT_TTL = 10
 # Seconds after which a client stops its work, but still has its lease.
@@ -201,7 +204,7 @@ def rows_under(header: str) -> list[list[str]]:
     return [line.strip("| ").split(" | ") for line in body.splitlines()]
 
 
-@pytest.mark.parametrize("block", PAGE.split("```")[1::2], ids=lambda it: it.splitlines()[1])
+@pytest.mark.parametrize("block", BLOCKS, ids=lambda it: it.splitlines()[1])
 def test_a_command_prints_what_the_page_shows(night: Night, tmp_path: Path, block: str) -> None:
     command, shown = block.removeprefix("text\n$ ").split("\n", 1)
     for member, log in enumerate(night.state["logs"]):
