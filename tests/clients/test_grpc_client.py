@@ -230,6 +230,14 @@ def test_a_client_that_renews_elsewhere_holds_without_knowing_it(site: Site) -> 
     assert not second.lines.history()
 
 
+def test_unlock_takes_the_key_of_a_place_and_not_the_name(single: Cluster) -> None:
+    lease = single.post("/v3/lease/grant", {"TTL": ENDLESS})["ID"]
+    single.post("/v3/lock/lock", {"name": encoded("report"), "lease": lease})
+    for key, places in (("report", 1), (f"report/{int(lease):x}", 0)):
+        single.post("/v3/lock/unlock", {"key": encoded(key)})
+        assert len(single.places("report")) == places
+
+
 USES_THE_GO_CLIENT = """package main
 import ("context"; "fmt"; "os"; "google.golang.org/grpc"; "example.com/app/etcdpb")
 func must[T any](value T, err error) T { if err != nil { panic(err) }; return value }
