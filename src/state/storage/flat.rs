@@ -24,7 +24,7 @@ pub(super) enum Part<'a> {
     Deferred(&'a dyn DeferredPuts),
 }
 
-/// The changes of batches, and then their garbage.
+/// The changes of batches, in order.
 #[derive(Debug, Default)]
 pub struct FlatBatch {
     /// For each key: its [`Kind`], its length and that of its value, the key, and the value.
@@ -33,8 +33,6 @@ pub struct FlatBatch {
     deferred: Vec<(usize, Box<dyn DeferredPuts>)>,
     keys: usize,
     len_bytes: usize,
-    /// Whether a later batch could write a key of the garbage again, which never happens to records.
-    pub(super) has_reusable_garbage: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +41,6 @@ pub(super) enum Kind {
     /// See [`Batch::created`].
     Create,
     Remove,
-    Garbage,
 }
 
 /// The kind, the key and the value of a change.
@@ -70,8 +67,6 @@ impl FlatBatch {
             self.bytes.extend_from_slice(value);
             self.keys += 1;
             self.len_bytes += key.len() + value.len();
-            self.has_reusable_garbage |=
-                kind == Kind::Garbage && key.first() != Some(&super::RECORD_PREFIX);
         }
         batch.clear();
     }
@@ -105,7 +100,7 @@ impl FlatBatch {
             let mut part = |at: usize| {
                 rest.split_off(..u32::from_le_bytes(*head[at..].first_chunk()?) as usize)
             };
-            let kind = [Kind::Put, Kind::Create, Kind::Remove, Kind::Garbage][usize::from(head[0])];
+            let kind = [Kind::Put, Kind::Create, Kind::Remove][usize::from(head[0])];
             Some(Part::Item((kind, part(1)?, part(5)?)))
         })
     }
@@ -121,14 +116,13 @@ impl Batch {
             Change::Put { key, value } => (Kind::Put, &key[..], &value[..]),
             Change::Remove { key } => (Kind::Remove, &key[..], &[][..]),
         });
-        changes.chain(self.garbage.iter().map(|key| (Kind::Garbage, &key[..], &[][..])))
+        changes.chain(self.garbage.iter().map(|key| (Kind::Remove, &key[..], &[][..])))
     }
 
     pub(super) fn push(&mut self, (kind, key, value): Item<'_>) {
         match kind {
             Kind::Put | Kind::Create => self.put(key, value),
             Kind::Remove => self.remove(key),
-            Kind::Garbage => self.garbage.push(key.to_vec()),
         }
     }
 

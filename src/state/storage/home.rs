@@ -13,8 +13,8 @@
 //! replaced by a rename, and only then the old directory is removed. A crash at any point leaves either the old
 //! state or the new one.
 //!
-//! A state in the files of another engine format is migrated in the same way when it is opened. For all formats
-//! but the first, `CURRENT` also contains the format and the release that wrote the state, as in "state-4
+//! A state in the files of another engine format, or with mostly empty pages, is copied in the same way when it is opened.
+//! For all formats but the first, `CURRENT` also contains the format and the release that wrote the state, as in "state-4
 //! engine-2 release-0.3.0".
 
 use std::fs;
@@ -25,6 +25,7 @@ use std::sync::Arc;
 use super::migration::{self, SLED_ALPHA_124};
 use super::sealed::Sealed;
 use super::{Engine, Memory, Packed, Sled};
+use crate::metrics::return_unused_memory;
 use crate::mutant;
 use crate::types::Release;
 use crate::vfs::{OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durably, replace_file};
@@ -156,8 +157,8 @@ impl StateDir {
     }
 
     /// Opens the engine with the current state, which is empty on a first start. Removes states that were left
-    /// unfinished by a crash. Migrates a state in another engine's files first, which temporarily needs the
-    /// same disk space again.
+    /// unfinished by a crash. First copies a state that is in another engine's files or has mostly empty pages, which
+    /// temporarily needs the same disk space again.
     ///
     /// # Errors
     ///
@@ -183,10 +184,9 @@ impl StateDir {
         // The directory entries may not be durable yet, and the following steps rely on them.
         self.vfs.sync_dir(&self.root)?;
         self.remove(|name| name != current.name)?;
-        let engine = if current.format == self.engines.format() {
-            self.engines.open(&path)?
-        } else {
-            self.migrate(&current)?
+        let engine = match self.needs_migration(&current)? {
+            true => self.migrate(&current)?,
+            false => self.engines.open(&path)?,
         };
         if self.is_sealed()? {
             return Ok(packed(Sealed::open(engine, &self.root)));
@@ -203,16 +203,25 @@ impl StateDir {
         self.vfs.exists(&self.root.join(SEALED))
     }
 
-    /// Copies the state `old` into files of the current format, and makes the copy the current state.
+    fn needs_migration(&self, state: &Manifest) -> io::Result<bool> {
+        if state.format != self.engines.format() {
+            return Ok(true);
+        }
+        let dir = self.root.join(&state.name);
+        Ok(migration::reads(state.format) && migration::is_worth_copying(self.vfs.as_ref(), &dir)?)
+    }
+
+    /// Copies the state `old` into new files of the current format, and makes the copy the current state.
     fn migrate(&self, old: &Manifest) -> io::Result<Box<dyn Engine>> {
         let (dir, format) = (self.root.join(&old.name), self.engines.format());
         let path = dir.display();
-        tracing::info!(%path, from = old.format, to = format, "migrating the state to another storage format");
+        tracing::info!(%path, from = old.format, to = format, "copying the state into new files, without its empty pages");
         let mut staged = self.stage_unpacked()?;
         migration::copy(self.vfs.as_ref(), &dir, staged.engine())?;
         let engine = self.activate(staged)?;
         self.sweep()?;
-        tracing::info!(to = format, "migrated the state");
+        return_unused_memory();
+        tracing::info!(to = format, "copied the state");
         Ok(engine)
     }
 
@@ -440,7 +449,8 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
         if entry.file_type()?.is_dir() {
             copy_dir(&entry.path(), &copy)?;
         } else {
-            fs::copy(entry.path(), copy)?;
+            // `fs::copy` would keep the mode, and the engine could not open the copy of a write-protected file.
+            io::copy(&mut fs::File::open(entry.path())?, &mut fs::File::create_new(copy)?)?;
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Copies a state from the files of another engine format.
+//! Copies a state from its files into a new engine.
 //!
 //! Each format has a number, which `CURRENT` records (`home.rs`). A release that changes the format converts
 //! older files with this module. Where sled itself can no longer read them, the release adds a reader here.
@@ -6,20 +6,42 @@
 use std::io;
 use std::path::Path;
 
-use super::{Batch, Engine, sled_files};
+use super::sled_files::Reader;
+use super::{Batch, Engine};
 use crate::vfs::Vfs;
 
 /// sled 1.0.0-alpha.124 with 32 pairs in a leaf.
 pub const SLED_ALPHA_124: u32 = 1;
 
-/// Pairs are written in batches of about this size.
-const BATCH_BYTES: usize = 1 << 20;
-/// The number of batches between two flushes. Until a flush, an engine may keep the batches in memory.
-const BATCHES_PER_FLUSH: u32 = 64;
+/// Pairs are written and flushed in batches of about this size, which an engine may keep in memory several times.
+const BATCH_BYTES: usize = 8 << 20;
+/// What a pair takes in memory beside its bytes.
+const PAIR_OVERHEAD_BYTES: usize = 128;
 
 /// Whether [`copy`] can read files of `format`.
 pub fn reads(format: u32) -> bool {
     format == SLED_ALPHA_124
+}
+
+/// Whether a copy would free the state in `dir` of most of its leaves, and the disk has room for that.
+///
+/// Releases before 0.8.0 never removed a leaf whose pairs had ended. Each costs memory and time whenever sled is opened.
+pub fn is_worth_copying(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
+    let mut reader = Reader::open(vfs, dir)?;
+    if !reader.is_mostly_empty()? {
+        return Ok(false);
+    }
+    // The copy must not take the last space from the log.
+    let needed_bytes = 2 * reader.size_bytes();
+    let has_room = vfs.free_bytes(dir)? >= needed_bytes;
+    if !has_room {
+        tracing::warn!(
+            needed_bytes,
+            "the state has many empty pages, which slow each start and take memory, but the disk lacks the room \
+             to rewrite it; free that space and restart this member"
+        );
+    }
+    Ok(has_room)
 }
 
 /// Copies each pair of the state in `dir` into the empty engine `to` and flushes it. [`reads`] must accept the
@@ -29,19 +51,17 @@ pub fn reads(format: u32) -> bool {
 ///
 /// `InvalidData` if a pair is damaged or missing; errors of `to`. The content of `to` is then incomplete.
 pub fn copy(vfs: &dyn Vfs, dir: &Path, to: &mut dyn Engine) -> io::Result<()> {
-    let (mut batch, mut batch_bytes, mut batches) = (Batch::default(), 0, 0);
-    sled_files::read(vfs, dir, &mut |key, value| {
-        batch_bytes += key.len() + value.len();
+    let (mut batch, mut batch_bytes, mut written) = (Batch::default(), 0, Ok(()));
+    Reader::open(vfs, dir)?.scan(&[], &mut |key, value| {
         batch.put(key, value);
+        batch_bytes += key.len() + value.len() + PAIR_OVERHEAD_BYTES;
         if batch_bytes >= BATCH_BYTES {
-            to.write_batch(&mut batch)?;
-            (batch_bytes, batches) = (0, batches + 1);
-            if batches % BATCHES_PER_FLUSH == 0 {
-                to.flush()?;
-            }
+            batch_bytes = 0;
+            written = to.write_batch(&mut batch).and_then(|()| to.flush());
         }
-        Ok(())
+        written.is_ok()
     })?;
+    written?;
     to.write_batch(&mut batch)?;
     to.flush()
 }

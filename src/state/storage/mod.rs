@@ -11,7 +11,7 @@
 //! | [`home`], [`migration`] | the directories of the state, and their replacement |
 //! | [`packed`], [`blocks`] | packs records into blocks, above any engine |
 //! | [`sealed`] | proves that a loaded state is the stored one, above any engine |
-//! | [`sled`], [`sled_files`], [`flushed`], [`repair`], [`memory`] | the engine on disk, the checks and repairs of its files, and one for tests |
+//! | [`sled`], [`sled_files`], [`flushed`], [`repair`], [`memory`] | the engine on disk, the reader, checks and repairs of its files, and one for tests |
 
 mod blocks;
 mod flat;
@@ -34,6 +34,7 @@ pub use home::{Engines, MemoryEngines, NextSledEngines, StagedState, StateDir, e
 pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX};
 pub use sled::Sled;
+pub use sled_files::state_bytes_read;
 pub use writer::{FlushObserver, StateWriter, StorageFault, WriterOptions};
 
 /// Changes that become visible and durable together, or not at all.
@@ -41,9 +42,7 @@ pub use writer::{FlushObserver, StateWriter, StorageFault, WriterOptions};
 pub struct Batch {
     /// In order: a later change of a key replaces an earlier one.
     pub changes: Vec<Change>,
-    /// Keys that no reader needs any more, for example after a compaction. They are removed after the changes,
-    /// one by one in this order and not atomically, so a crash may leave any tail of them behind. The order
-    /// matters: a key's tombstone comes after the records that it hides.
+    /// Keys that no reader needs any more, for example after a compaction. They are removed after the changes.
     pub garbage: Vec<Vec<u8>>,
     /// The positions in `changes` of puts whose keys did not exist. If such a key is removed again, an engine
     /// need not store anything.
@@ -76,6 +75,12 @@ impl Batch {
 
     pub fn remove(&mut self, key: impl Into<Vec<u8>>) {
         self.changes.push(Change::Remove { key: key.into() });
+    }
+
+    /// Takes all changes in order, with the garbage as the last removals.
+    fn drain(&mut self) -> impl Iterator<Item = Change> {
+        self.created.clear();
+        self.changes.drain(..).chain(self.garbage.drain(..).map(|key| Change::Remove { key }))
     }
 
     /// The total size of keys and values, for bounding queues.

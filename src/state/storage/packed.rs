@@ -285,16 +285,14 @@ impl Directory {
         contents.records = remaining.records() as usize;
         contents.bytes = remaining.bytes().len();
         self.open.take_if(|open| open.first() == first);
-        // The list of removed records is deleted last. If a crash leaves it behind, it only names records
-        // that no longer exist.
         if remaining.records() > 0 {
             batch.put(block_key(first), remaining.bytes());
         } else {
             self.blocks.remove(&first);
             self.loaded.remove(&first);
-            batch.garbage.push(block_key(first).into());
+            batch.remove(block_key(first));
         }
-        batch.garbage.push(removed_key(first).into());
+        batch.remove(removed_key(first));
         Ok(())
     }
 }
@@ -330,8 +328,7 @@ impl Packed {
                     directory.append(revision, value, &mut blocks)?;
                     appended = true;
                 }
-                (KeyKind::Record(revision), Kind::Remove | Kind::Garbage) => removed.push(revision),
-                (KeyKind::Other, Kind::Garbage) => inner_batch.push(item),
+                (KeyKind::Record(revision), Kind::Remove) => removed.push(revision),
                 (KeyKind::Other, _) => others.add(item),
             }
         }

@@ -11,21 +11,21 @@ use super::sled_files::metadata::{self, Files};
 use crate::mutant;
 use crate::vfs::{OsVfs, Vfs};
 
-/// Makes the database in `dir` safe for sled to open. The directory need not exist.
+/// Makes the database in `dir` safe for sled to open. The directory need not exist. Call [`ensure_closed`] first.
 ///
 /// # Errors
 ///
-/// `WouldBlock` while another handle may change the files, and those of [`flushed::check`]. Nothing is changed then.
+/// Those of [`flushed::check`]. Nothing is changed then.
 pub fn check_and_repair(dir: &Path) -> io::Result<()> {
-    ensure_closed(dir)?;
     // The check comes first, because an empty log must not replace one that was lost.
     flushed::check(&OsVfs, dir)?;
     remove_unwritten_cookie(dir)?;
     finish_merge(&Files::list(&OsVfs, dir)?)
 }
 
-/// sled locks the directory of its metadata until its last thread has ended.
-fn ensure_closed(dir: &Path) -> io::Result<()> {
+/// Fails with `WouldBlock` while another handle may change the files. sled locks the directory of its metadata until its
+/// last thread has ended.
+pub fn ensure_closed(dir: &Path) -> io::Result<()> {
     let metadata = match File::open(dir.join(metadata::DIRECTORY)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened?,

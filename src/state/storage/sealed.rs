@@ -5,10 +5,8 @@
 //! former state has its own seal and passes.
 //!
 //! ```text
-//! "as"   format byte 1, the sum (8), then the hash of each pair that the batch removes as garbage (8 each)
+//! "as"   format byte 1, the sum (8); readers ignore further bytes, which release 0.7.0 has written
 //! ```
-//!
-//! Garbage goes after the batch, so the sum excludes it, and a crash may leave any tail of it.
 //!
 //! A write asks the engine for the pair that it replaces. If that answer is wrong, so is the sum, and the next check fails.
 //! The check adds up what the scans of a load have returned, so it reads almost nothing a second time.
@@ -20,7 +18,8 @@ use std::path::{Path, PathBuf};
 
 use foldhash::quality::RandomState;
 
-use super::{Batch, Change, Engine};
+use super::flat::Kind;
+use super::{Batch, Engine};
 use crate::mutant;
 use crate::vfs::REPLACE_MEMBER;
 
@@ -39,12 +38,6 @@ pub(super) struct Sealed {
     scanned: RefCell<HashMap<u8, u64>>,
 }
 
-#[derive(Debug, Default)]
-struct Seal {
-    sum: u64,
-    garbage: Vec<u64>,
-}
-
 impl Sealed {
     /// For a state that has a seal. It is checked by [`Engine::verify`], and at the latest before the first write.
     pub fn open(engine: Box<dyn Engine>, dir: &Path) -> Sealed {
@@ -60,7 +53,7 @@ impl Sealed {
             true
         })?;
         let former = sealed.engine.get(SEAL_KEY)?;
-        if former.is_some_and(|seal| !Seal::decode(&seal).is_some_and(|seal| seal.admits(sum))) {
+        if former.is_some_and(|seal| decode(&seal) != Some(sum)) {
             tracing::warn!(
                 "the state has changed without its checksum, as after a rollback, and is accepted unchecked"
             );
@@ -84,24 +77,16 @@ impl Sealed {
         Ok(self.engine.get(key)?.map_or(0, |value| hash(key, &value)))
     }
 
-    /// The seal after `batch`, if the pairs add up to `sum` before it.
-    fn seal_after(&self, batch: &Batch, sum: u64) -> io::Result<Seal> {
+    /// The sum after `batch`, if the pairs add up to `sum` before it.
+    fn sum_after(&self, batch: &Batch, mut sum: u64) -> io::Result<u64> {
         let keys = batch.changes.len() + batch.garbage.len();
         let mut written = HashMap::with_capacity_and_hasher(keys, RandomState::default());
-        let mut seal = Seal { sum, garbage: Vec::new() };
-        let mut replace = |key, new: u64| {
+        for (kind, key, value) in batch.items() {
+            let new = if kind == Kind::Remove { 0 } else { hash(key, value) };
             let old = written.insert(key, new).map_or_else(|| self.stored_hash(key), Ok)?;
-            seal.sum = seal.sum.wrapping_sub(old).wrapping_add(new);
-            Ok::<_, io::Error>(old)
-        };
-        for change in &batch.changes {
-            match change {
-                Change::Put { key, value } => replace(key, hash(key, value))?,
-                Change::Remove { key } => replace(key, 0)?,
-            };
+            sum = sum.wrapping_sub(old).wrapping_add(new);
         }
-        let garbage = batch.garbage.iter().map(|key| replace(key, 0)).collect::<Result<_, _>>()?;
-        Ok(Seal { garbage, ..seal })
+        Ok(sum)
     }
 
     fn refusal(&self, what: &str) -> io::Error {
@@ -119,11 +104,11 @@ impl Engine for Sealed {
         if self.sum.get().is_none() {
             self.verify()?;
         }
-        let seal = self.seal_after(batch, self.sum.get().expect("the check has passed"))?;
-        batch.put(SEAL_KEY, seal.encode());
+        let sum = self.sum_after(batch, self.sum.get().expect("the check has passed"))?;
+        batch.put(SEAL_KEY, [&[FORMAT], &sum.to_le_bytes()[..]].concat());
         self.scanned.get_mut().clear();
         self.engine.write_batch(batch)?;
-        self.sum.set(Some(seal.sum));
+        self.sum.set(Some(sum));
         Ok(())
     }
 
@@ -133,20 +118,15 @@ impl Engine for Sealed {
             self.sum.set(Some(found));
             return Ok(());
         }
-        let is_intact = match self.sum.get() {
-            Some(sum) => sum == found,
-            None => {
-                let stored = self.engine.get(SEAL_KEY)?;
-                let seal = stored.as_deref().and_then(Seal::decode);
-                seal.ok_or_else(|| self.refusal("its checksum is missing or unreadable"))?
-                    .admits(found)
-            }
+        let expected = match self.sum.get() {
+            Some(sum) => Some(sum),
+            None => self.engine.get(SEAL_KEY)?.as_deref().and_then(decode),
         };
-        if !is_intact {
+        if found != expected.ok_or_else(|| self.refusal("its checksum is missing or unreadable"))? {
             return Err(self.refusal("it differs from what this member has stored"));
         }
         self.sum.set(Some(found));
-        Ok(())
+        self.engine.verify()
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -185,26 +165,8 @@ impl Engine for Sealed {
     }
 }
 
-impl Seal {
-    /// Whether pairs with the sum `found` are those that were sealed, beside a tail of the garbage.
-    fn admits(&self, found: u64) -> bool {
-        let with_tails = self.garbage.iter().rev().scan(self.sum, |sum, hash| {
-            *sum = sum.wrapping_add(*hash);
-            Some(*sum)
-        });
-        [self.sum].into_iter().chain(with_tails).any(|sum| sum == found)
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        let numbers = [&self.sum].into_iter().chain(&self.garbage);
-        [FORMAT].into_iter().chain(numbers.flat_map(|number| number.to_le_bytes())).collect()
-    }
-
-    fn decode(bytes: &[u8]) -> Option<Seal> {
-        let (numbers, []) = bytes.strip_prefix(&[FORMAT])?.as_chunks() else { return None };
-        let mut numbers = numbers.iter().map(|bytes| u64::from_le_bytes(*bytes));
-        Some(Seal { sum: numbers.next()?, garbage: numbers.collect() })
-    }
+fn decode(seal: &[u8]) -> Option<u64> {
+    Some(u64::from_le_bytes(*seal.strip_prefix(&[FORMAT])?.first_chunk()?))
 }
 
 /// Part of the stored format. CRC-32 runs at the speed of memory, and the finalizer of SplitMix64 keeps the differences
@@ -267,16 +229,14 @@ mod tests {
         assert!(!passes_after(|it| it.put("a", "old")));
         assert!(!passes_after(|it| it.put("c", "olf")));
         assert!(!passes_after(|it| it.put("b", "old")));
+        assert!(!passes_after(|it| it.put("g2", "new")));
         assert!(!passes_after(|it| it.remove(SEAL_KEY)));
     }
 
     #[test]
-    fn a_crash_may_leave_only_a_tail_of_the_garbage() {
-        assert!(passes_after(|it| it.put("g2", "new")));
-        assert!(passes_after(|it| [("g1", "old"), ("g2", "new")]
-            .into_iter()
-            .for_each(|(k, v)| it.put(k, v))));
-        assert!(!passes_after(|it| it.put("g1", "old")));
+    fn the_longer_seal_of_release_0_7_0_passes() {
+        let seal = written().get(SEAL_KEY).unwrap().unwrap();
+        assert!(passes_after(|it| it.put(SEAL_KEY, [seal, vec![7; 16]].concat())));
     }
 
     #[test]

@@ -1,8 +1,7 @@
 //! Reads a database that sled 1.0.0-alpha.124 wrote, without sled.
 //!
-//! Cargo cannot link two versions of sled 1 into one program. So a release with another engine, or with another
-//! number of pairs in a leaf, reads older states with this module and writes them into its own engine (see
-//! [`super::StateDir`]).
+//! A member loads its state with this module, because sled loops forever on leaves that do not fit together. A release with
+//! another engine also reads older states with it, since Cargo cannot link two versions of sled 1 into one program.
 //!
 //! ```text
 //! metadata/snapshot_X   where each leaf was when log X ended        metadata.rs
@@ -12,64 +11,112 @@
 //! ```
 //!
 //! The leaves form a chain: each contains its lowest key and that of the next leaf. The first leaf starts with
-//! the empty key, and the last has no next key. Reading follows the chain, so a missing or outdated leaf causes
-//! an error and never a gap.
+//! the empty key, and the last has no next key. Each leaf that is read must fit into that chain, so a missing or
+//! outdated one causes an error and never a gap.
 
 mod fields;
 mod leaf;
 pub(super) mod metadata;
 
-use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
 
 use self::leaf::{Leaf, Location};
 use super::flushed;
 use crate::vfs::{REPLACE_MEMBER, Vfs};
 
-/// Calls `visit(key, value)` for each pair in `dir`, in key order, until it returns an error.
-///
-/// Visits the pairs of all batches up to some point at or after the last successful flush. Does not change the
-/// files. Keeps the locations of all leaves in memory, and one metadata file or one leaf at a time.
-///
-/// # Errors
-///
-/// `InvalidData` with the file name if anything is damaged or missing. Earlier pairs were visited by then.
-pub fn read(
-    vfs: &dyn Vfs,
-    dir: &Path,
-    visit: &mut dyn FnMut(Vec<u8>, Vec<u8>) -> io::Result<()>,
-) -> io::Result<()> {
-    flushed::check(vfs, dir)?;
-    follow(vfs, dir, metadata::locations(vfs, dir)?, visit)
+/// How many leaves [`Reader::is_mostly_empty`] examines.
+const SAMPLED_LEAVES: usize = 64;
+
+static LEAF_BYTES_READ: AtomicU64 = AtomicU64::new(0);
+
+/// How much this process has read from the files of states. A load that makes progress raises it.
+pub fn state_bytes_read() -> u64 {
+    LEAF_BYTES_READ.load(Ordering::Relaxed)
 }
 
-/// Reads the leaves at `locations`, which must form the whole chain.
-fn follow(
-    vfs: &dyn Vfs,
-    dir: &Path,
-    locations: BTreeMap<Vec<u8>, Location>,
-    visit: &mut dyn FnMut(Vec<u8>, Vec<u8>) -> io::Result<()>,
-) -> io::Result<()> {
-    if locations.is_empty() {
-        // Nothing was ever flushed.
-        return Ok(());
+/// The pairs of all batches up to some point at or after the last successful flush.
+///
+/// It changes no file, and no file may change while it is used. It keeps the locations of all leaves in memory, and one
+/// leaf. All calls fail with `InvalidData` and the file's name if anything is damaged or missing.
+pub struct Reader<'a> {
+    vfs: &'a dyn Vfs,
+    dir: PathBuf,
+    /// By their lowest keys, in ascending order. Empty if nothing was ever flushed.
+    leaves: Vec<(Bytes, Location)>,
+    /// The leaf that was read last, and its position. A load scans 256 prefixes, most of which end in the same leaf.
+    latest: Option<(usize, Leaf)>,
+}
+
+impl<'a> Reader<'a> {
+    pub fn open(vfs: &'a dyn Vfs, dir: &Path) -> io::Result<Reader<'a>> {
+        flushed::check(vfs, dir)?;
+        let leaves = metadata::locations(vfs, dir)?;
+        Ok(Reader { vfs, dir: dir.to_owned(), leaves, latest: None })
     }
-    let mut next = Some(Vec::new());
-    for (low_key, location) in locations {
-        let leaf = Leaf::read(vfs, dir, location)?;
-        if leaf.low_key != low_key || next != Some(low_key) {
-            let what = "this leaf does not follow the previous one";
-            return Err(damaged(&location.file(dir), location.offset(), what));
+
+    /// As [`super::Engine::scan`].
+    pub fn scan(
+        &mut self,
+        prefix: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> io::Result<()> {
+        let first = self.leaves.partition_point(|(low_key, _)| low_key <= prefix).saturating_sub(1);
+        for position in first..self.leaves.len() {
+            let leaf = self.leaf(position)?;
+            let mut matching = leaf.pairs.iter().filter(|(key, _)| key.starts_with(prefix));
+            let continues = matching.all(|(key, value)| visit(key, value));
+            if !continues || !leaf.next.as_ref().is_some_and(|next| next.starts_with(prefix)) {
+                break;
+            }
         }
-        for (key, value) in leaf.pairs {
-            visit(key, value)?;
-        }
-        next = leaf.next;
+        Ok(())
     }
-    match next {
-        None => Ok(()),
-        Some(_) => Err(damaged(&dir.join(metadata::DIRECTORY), 0, "the last leaf is missing")),
+
+    pub fn get(&mut self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let mut found = None;
+        self.scan(key, &mut |first, value| {
+            found = (first == key).then(|| value.to_vec());
+            false
+        })?;
+        Ok(found)
+    }
+
+    /// Whether there are many leaves, and most of them have no pair. It judges by an evenly spaced sample.
+    pub fn is_mostly_empty(&mut self) -> io::Result<bool> {
+        let step = self.leaves.len().div_ceil(SAMPLED_LEAVES).max(1);
+        let mut empty = 0;
+        for position in (0..self.leaves.len()).step_by(step) {
+            empty += usize::from(self.leaf(position)?.pairs.is_empty());
+        }
+        Ok(empty > SAMPLED_LEAVES / 2)
+    }
+
+    /// The size of all leaves on the disk.
+    pub fn size_bytes(&self) -> u64 {
+        self.leaves.iter().map(|(_, location)| location.slot_bytes).sum()
+    }
+
+    fn leaf(&mut self, position: usize) -> io::Result<&Leaf> {
+        let latest = self.latest.take().filter(|(at, _)| *at == position);
+        let leaf = latest.map_or_else(|| self.read_leaf(position), |(_, leaf)| Ok(leaf))?;
+        Ok(&self.latest.insert((position, leaf)).1)
+    }
+
+    fn read_leaf(&self, position: usize) -> io::Result<Leaf> {
+        let (low_key, location) = &self.leaves[position];
+        let leaf = Leaf::read(self.vfs, &self.dir, *location)?;
+        LEAF_BYTES_READ.fetch_add(location.slot_bytes, Ordering::Relaxed);
+        let next = self.leaves.get(position + 1).map(|(low_key, _)| low_key);
+        let begins_rightly = leaf.low_key == low_key && (position > 0 || low_key.is_empty());
+        if !begins_rightly || leaf.next.as_ref() != next {
+            let what = "this leaf does not fit between its neighbours";
+            return Err(damaged(&location.file(&self.dir), location.offset(), what));
+        }
+        Ok(leaf)
     }
 }
 
@@ -80,4 +127,4 @@ pub(super) fn damaged(file: &Path, offset: u64, what: &str) -> io::Error {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

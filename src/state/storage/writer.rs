@@ -587,11 +587,7 @@ impl MergedBatch {
         messages: &mpsc::Receiver<Message>,
         limit_bytes: usize,
     ) -> Option<Message> {
-        // Garbage is removed after the changes of its batch. A later batch may write such a key again, so it
-        // must not be merged into this one.
-        while self.weight < limit_bytes
-            && !self.parts.last().is_some_and(|it| it.has_reusable_garbage)
-        {
+        while self.weight < limit_bytes {
             match messages.try_recv() {
                 // A wrong order is left to `apply`, which reports it as a fault.
                 Ok(Message::Batch { index, batch, permit }) if index < self.index => {

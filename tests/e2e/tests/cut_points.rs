@@ -262,29 +262,33 @@ async fn an_interrupted_restore_is_never_served() {
     assert!(refused > 0, "no cut has interrupted the restore");
 }
 
-/// A sync of the whole file system would make the log wait for the data of other programs.
+/// A sync of the whole file system would make a start or the log wait for the data of other programs.
 #[tokio::test]
 #[ignore = "needs strace"]
-async fn a_running_member_syncs_only_its_own_files() {
+async fn a_member_syncs_only_its_own_files() {
     let mut cluster = Cluster::start(1).await;
     cluster.kill(0);
     let file = cluster.dir().join("recording");
     let mut traced = program::command(Path::new("strace"));
-    traced.args(["-D", "-f", "-e", "trace=sync,syncfs,open,openat", "-o"]);
+    traced.args(["-D", "-f", "-y", "-e", "trace=sync,syncfs,fdatasync,open,openat", "-o"]);
     traced.arg(&file).arg(program::program());
     cluster.spawn_by(traced, 0);
     cluster.wait_until_serving(0).await;
     let count = |text| std::fs::read_to_string(&file).expect("a recording").matches(text).count();
     // sled reads this file whenever it is opened.
     let openings = || count("durability_cookie");
-    let syncs = || count(" syncfs(") + count(" sync(");
-    let (first_openings, first_syncs) = (openings(), syncs());
-    assert!(first_syncs > 0, "a start must sync what a killed member has left");
+    let first_openings = openings();
+    let recording = std::fs::read_to_string(&file).expect("a recording");
+    let syncs_metadata = |line: &str| line.contains("fdatasync(") && line.contains("/metadata/");
+    assert!(
+        recording.lines().any(syncs_metadata),
+        "a start must sync what a killed member has left"
+    );
 
     let mut client = cluster.client(0).await;
     for _ in (0..500).take_while(|_| openings() == first_openings) {
         client.put("large", vec![0; 1 << 20], None).await.expect("a write");
     }
     assert!(openings() > first_openings, "the database was not opened again");
-    assert_eq!(syncs(), first_syncs);
+    assert_eq!(count(" syncfs(") + count(" sync("), 0);
 }

@@ -2,10 +2,12 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::TryStreamExt;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::data_dir::DataDir;
 use super::settings::{Platform, Settings};
@@ -17,7 +19,7 @@ use holdfast_replication::raft::applier::Applier;
 use holdfast_replication::raft::log_store::{LogOptions, LogStore, WriterMode};
 use holdfast_replication::raft::snapshot::RaftState;
 use holdfast_state::machine::Machine;
-use holdfast_state::storage::{StateDir, StateWriter, WriterOptions};
+use holdfast_state::storage::{StateDir, StateWriter, WriterOptions, state_bytes_read};
 
 /// The longest disk operation of the log, as a fraction of the election timeout.
 const BATCHES_PER_ELECTION_TIMEOUT: u32 = 5;
@@ -28,6 +30,22 @@ const WRITER_MEMORY_DIVISOR: u64 = 32;
 /// The cache of the log takes at most this fraction of it. A start fills that cache, and a small member needs the memory to
 /// replay a large delete.
 const LOG_CACHE_MEMORY_DIVISOR: u64 = 64;
+
+/// How often a start that still reads its files reports that.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A start has no time limit, because a slow disk cannot be told from one that hangs. The operator can see the difference.
+async fn report_progress() {
+    let (began, read_before) = (tokio::time::Instant::now(), state_bytes_read());
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        tracing::info!(
+            seconds = began.elapsed().as_secs(),
+            state_bytes_read = state_bytes_read() - read_before,
+            "still loading the data directory; if the bytes read stop growing, check the disk"
+        );
+    }
+}
 
 fn log_cache_bytes(total_bytes: Option<u64>) -> usize {
     let share_bytes = total_bytes.unwrap_or(u64::MAX) / LOG_CACHE_MEMORY_DIVISOR;
@@ -54,6 +72,8 @@ impl Stores {
         let home = StateDir::new(data_dir.state(), vfs.clone(), platform.engines.clone());
         let home = Arc::new(home);
         let simulated = home.is_simulated();
+        let _progress =
+            (!simulated).then(|| AbortOnDropHandle::new(tokio::spawn(report_progress())));
         let syncs = meters.log_sync.clone();
         let options = LogOptions {
             sync_observer: Some(Arc::new(move |took| syncs.observe(took))),
@@ -72,13 +92,9 @@ impl Stores {
         };
         let (opening, limit_bytes) = (home.clone(), settings.limits.total_bytes);
         let load = move || {
-            let mut engine = opening.open()?;
+            let engine = opening.open()?;
             prepare_for_load(engine.size_bytes(), limit_bytes);
             let loaded = Applier::load(engine.as_ref());
-            if loaded.is_ok() {
-                // The entries to replay may need the memory that the scan has left in the cache.
-                engine.relieve_memory()?;
-            }
             Ok((engine, loaded))
         };
         // Both take long. If a state exists, they can run in parallel. A simulation has only one thread, and

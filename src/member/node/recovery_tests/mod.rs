@@ -113,7 +113,8 @@ fn crashes_while_opening_lose_nothing() {
         cache_bytes: Sled::DEFAULT_CACHE_BYTES,
         preparation: &[],
         steps: &[Start, Vote, Write(5), Purge, Start, Start, Write(9), Conflict, Write(12), Kill],
-        has_happened: |it| openings(it) == 3,
+        // The first start opens it again, to read what it has sealed.
+        has_happened: |it| openings(it) == 4,
     }
     .run();
 }

@@ -1,8 +1,8 @@
 //! The numbers under which the engine stores the places of sessions.
 //!
 //! The key of such a place is new for each request, and anywhere in the order of keys. Stored under it, each place would
-//! make the engine load and rewrite another page, and leave empty pages behind. So it takes the *cell* that was freed
-//! last. The numbers differ between members, and an image has the places under their keys.
+//! make the engine load and rewrite another page. So it takes the *cell* that was freed last.
+//! The numbers differ between members, and an image has the places under their keys.
 //!
 //! Most places end before their batch is stored. So a cell is encoded only when the batch is finished.
 

@@ -69,7 +69,7 @@ pub(super) fn step_bytes(puts: &dyn DeferredPuts, engine: &dyn Engine) -> Option
 pub(super) fn discard(hidden: &[Revision], engine: &mut dyn Engine) -> io::Result<()> {
     let mut batch = Batch::default();
     for step in hidden.chunks((MIN_STEP_BYTES / BLOCK_BYTES).max(hidden.len() / MAX_STEPS)) {
-        batch.garbage.extend(step.iter().map(|first| block_key(*first).to_vec()));
+        step.iter().for_each(|first| batch.remove(block_key(*first)));
         engine.write_batch(&mut batch)?;
         engine.relieve_memory()?;
     }

@@ -131,7 +131,7 @@ fn records_share_blocks_and_removed_ones_free_their_space() {
     assert_eq!(stored(&mut packed), []);
 }
 
-/// An engine that accepts a limited number of batches, and of the last one only the changes.
+/// An engine that accepts a limited number of batches.
 struct Stops {
     memory: Memory,
     batches: usize,
@@ -147,9 +147,6 @@ impl Engine for Stops {
             return Err(io::Error::other("the power is gone"));
         }
         self.batches -= 1;
-        if self.batches == 0 {
-            batch.garbage.clear();
-        }
         self.memory.write_batch(batch)?;
         self.memory.flush()
     }
@@ -205,8 +202,8 @@ fn records_are_removed_in_order_wherever_a_crash_occurs() {
 fn large_blocks_are_removed_one_at_a_time_and_a_crash_between_them_restores_no_record() {
     let memory = Memory::new();
     let disk = memory.disk();
-    // One batch each for the records and for the lists of removed ones. The last one removes nothing.
-    let mut packed = Packed::new(Box::new(Stops { memory, batches: 5 }));
+    // One batch each for the records and for the lists of removed ones, and then one for each block.
+    let mut packed = Packed::new(Box::new(Stops { memory, batches: 4 }));
     let mut batch = Batch::default();
     (1..=6).for_each(|main| batch.put(key(main), vec![0; REWRITE_BYTES]));
     packed.apply(batch).unwrap();

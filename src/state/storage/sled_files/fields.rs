@@ -2,50 +2,42 @@
 //!
 //! Numbers have eight bytes, little-endian. A byte string follows its length.
 
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, Read};
 
+use bytes::{Buf, Bytes};
 use zstd::stream::read::Decoder;
 
-/// The size limit of a key or value. Proposals, which contain both, are much smaller.
-const MAX_BYTES: u64 = 128 << 20;
+/// Reads the fields of one record. Its byte strings share one buffer.
+pub struct Fields(Bytes);
 
-/// Reads the fields of one record. Decompresses only as much as is read.
-pub struct Fields<'a>(BufReader<Decoder<'static, BufReader<&'a [u8]>>>);
-
-impl<'a> Fields<'a> {
-    pub fn new(compressed: &'a [u8]) -> io::Result<Fields<'a>> {
-        Ok(Fields(BufReader::new(Decoder::new(compressed)?)))
+impl Fields {
+    pub fn new(compressed: &[u8]) -> io::Result<Fields> {
+        let mut record = Vec::with_capacity(2 * compressed.len());
+        Decoder::with_buffer(compressed)?.read_to_end(&mut record)?;
+        Ok(Fields(record.into()))
     }
 
     /// Whether every field was read.
-    pub fn is_at_end(&mut self) -> io::Result<bool> {
-        Ok(self.0.fill_buf()?.is_empty())
+    pub fn is_at_end(&self) -> bool {
+        self.0.is_empty()
     }
 
     pub fn number(&mut self) -> io::Result<u64> {
-        let mut bytes = [0; 8];
-        self.0.read_exact(&mut bytes)?;
-        Ok(u64::from_le_bytes(bytes))
+        Ok(self.0.try_get_u64_le()?)
     }
 
-    pub fn bytes(&mut self) -> io::Result<Vec<u8>> {
-        let length = self.number()?;
-        let mut bytes = Vec::new();
-        // Allocates memory only for bytes that exist, whatever the length field says.
-        self.0.by_ref().take(length.min(MAX_BYTES)).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 != length {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+    pub fn bytes(&mut self) -> io::Result<Bytes> {
+        match usize::try_from(self.number()?) {
+            Ok(length) if length <= self.0.len() => Ok(self.0.split_to(length)),
+            _ => Err(io::ErrorKind::UnexpectedEof.into()),
         }
-        Ok(bytes)
     }
 
     /// Reads a byte string that follows a flag for its presence.
-    pub fn optional_bytes(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let mut is_present = [0];
-        self.0.read_exact(&mut is_present)?;
-        match is_present {
-            [0] => Ok(None),
-            [1] => self.bytes().map(Some),
+    pub fn optional_bytes(&mut self) -> io::Result<Option<Bytes>> {
+        match self.0.try_get_u8()? {
+            0 => Ok(None),
+            1 => self.bytes().map(Some),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }

@@ -11,6 +11,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+
 use super::damaged;
 use super::fields::Fields;
 use crate::vfs::Vfs;
@@ -18,7 +20,7 @@ use crate::vfs::Vfs;
 /// The position of a leaf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
-    slot_bytes: u64,
+    pub slot_bytes: u64,
     slot: u64,
 }
 
@@ -55,11 +57,11 @@ pub fn slot_bytes(size: u8) -> Option<u64> {
 
 #[derive(Debug)]
 pub struct Leaf {
-    pub low_key: Vec<u8>,
+    pub low_key: Bytes,
     /// The lowest key of the next leaf.
-    pub next: Option<Vec<u8>>,
+    pub next: Option<Bytes>,
     /// In ascending order, from `low_key` to below `next`.
-    pub pairs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub pairs: Vec<(Bytes, Bytes)>,
 }
 
 impl Leaf {
@@ -94,7 +96,7 @@ impl Leaf {
         if fields.number()? != 0 {
             return Err(invalid("its keys are prefix-compressed, which Holdfast never writes"));
         }
-        let mut pairs: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
+        let mut pairs: Vec<(Bytes, Bytes)> = Vec::new();
         for _ in 0..fields.number()? {
             let (key, value) = (fields.bytes()?, fields.bytes()?);
             let follows = pairs.last().is_none_or(|(before, _)| *before < key);
@@ -105,7 +107,7 @@ impl Leaf {
         }
         let _memory_bytes = fields.number()?;
         let _changes = fields.number()?;
-        if !fields.is_at_end()? {
+        if !fields.is_at_end() {
             return Err(invalid("unexpected bytes after the last pair"));
         }
         Ok(Leaf { low_key, next, pairs })

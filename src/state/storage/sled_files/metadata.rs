@@ -11,9 +11,11 @@
 //!
 //! Numbers are little-endian. The content is compressed.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
 
 use super::damaged;
 use super::fields::Fields;
@@ -83,13 +85,13 @@ pub fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     })
 }
 
-/// Returns the location of each leaf by its lowest key.
+/// Returns the lowest key and the location of each leaf, in the order of those keys.
 ///
 /// # Errors
 ///
 /// `InvalidData` if a file is damaged or missing. An incomplete frame at the end of the last log is not damage:
 /// the process ended while writing it.
-pub fn locations(vfs: &dyn Vfs, database: &Path) -> io::Result<BTreeMap<Vec<u8>, Location>> {
+pub fn locations(vfs: &dyn Vfs, database: &Path) -> io::Result<Vec<(Bytes, Location)>> {
     let files = Files::list(vfs, database)?;
     let mut leaves = Leaves::default();
     if let Some(id) = files.snapshots.last() {
@@ -126,7 +128,7 @@ fn unreadable(path: &Path, offset: u64, error: &io::Error) -> io::Error {
 
 /// The lowest key and the location of each leaf, by its id.
 #[derive(Default)]
-pub struct Leaves(HashMap<u64, (Vec<u8>, Location)>);
+pub struct Leaves(HashMap<u64, (Bytes, Location)>);
 
 impl Leaves {
     /// Replays the frames in `bytes`, the content of the file `path`. Returns how many bytes at the end are not
@@ -144,7 +146,7 @@ impl Leaves {
     pub fn replay_frame(&mut self, content: &[u8]) -> io::Result<()> {
         let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
         let mut fields = Fields::new(content)?;
-        while !fields.is_at_end()? {
+        while !fields.is_at_end() {
             let (id, tree, raw_location) = (fields.number()?, fields.number()?, fields.number()?);
             let low_key = fields.bytes()?;
             if tree != TREE {
@@ -162,10 +164,10 @@ impl Leaves {
         Ok(())
     }
 
-    fn by_key(self, dir: &Path) -> io::Result<BTreeMap<Vec<u8>, Location>> {
-        let count = self.0.len();
-        let by_key: BTreeMap<_, _> = self.0.into_values().collect();
-        match by_key.len() == count {
+    fn by_key(self, dir: &Path) -> io::Result<Vec<(Bytes, Location)>> {
+        let mut by_key = Vec::from_iter(self.0.into_values());
+        by_key.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        match by_key.is_sorted_by(|a, b| a.0 < b.0) {
             true => Ok(by_key),
             false => Err(damaged(dir, 0, "two leaves begin with the same key")),
         }

@@ -1,4 +1,4 @@
-//! Tests that do not need sled (see `../sled.rs` for the others): large leaves, and content that sled never
+//! Tests that do not need sled (see `../sled/tests.rs` for the others): large leaves, and content that sled never
 //! writes.
 
 use rand::rngs::StdRng;
@@ -9,15 +9,16 @@ use super::metadata::split_frame;
 use super::*;
 use crate::fuzz::mutations_in;
 use crate::storage::{Batch, Engine, Sled};
-use crate::vfs::{MemVfs, OsVfs};
+use crate::vfs::{OsVfs, ReadOnlyVfs};
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn pairs(vfs: &dyn Vfs, dir: &Path) -> io::Result<Pairs> {
+/// Reads all pairs from the files without sled.
+pub fn pairs(dir: &Path) -> io::Result<Pairs> {
     let mut found = Vec::new();
-    read(vfs, dir, &mut |key, value| {
-        found.push((key, value));
-        Ok(())
+    Reader::open(&ReadOnlyVfs, dir)?.scan(b"", &mut |key, value| {
+        found.push((key.to_vec(), value.to_vec()));
+        true
     })?;
     Ok(found)
 }
@@ -43,7 +44,7 @@ fn database(lengths: &[usize]) -> (tempfile::TempDir, Pairs) {
 fn leaves_of_every_size_are_read() {
     for length in [0, 9, 150, 3_000, 70_000, 100_000, 140_000, 180_000, 400_000, 3_000_000] {
         let (directory, written) = database(&[length]);
-        let found = pairs(&OsVfs, directory.path()).expect("read");
+        let found = pairs(directory.path()).expect("read");
         assert!(found == written, "a value of {length} bytes");
     }
 }
@@ -53,7 +54,7 @@ fn leaves_of_every_size_are_read() {
 fn the_files_of_the_first_release_are_read() {
     let state =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/data/state-0.1.0/state-1");
-    let found = pairs(&OsVfs, &state).expect("read");
+    let found = pairs(&state).expect("read");
     let mut checksum = crc32fast::Hasher::new();
     found.iter().flat_map(|(key, value)| [key, value]).for_each(|bytes| checksum.update(bytes));
     assert_eq!((found.len(), checksum.finalize()), (49, 0x1137_5812));
@@ -70,27 +71,21 @@ fn each_sled_file_has_a_slot_size() {
 
 #[test]
 fn a_database_without_a_flush_is_empty() {
-    let vfs = MemVfs::default();
-    vfs.create_dir_all(Path::new("/new")).expect("made");
-    assert_eq!(pairs(&vfs, Path::new("/new")).expect("read"), []);
+    assert_eq!(pairs(tempfile::tempdir().expect("made").path()).expect("read"), []);
 }
 
 #[test]
 fn a_leaf_that_is_missing_is_noticed() {
-    let (directory, written) = database(&[50; 200]);
-    let locations = metadata::locations(&OsVfs, directory.path()).expect("read");
-    assert!(locations.len() > 5);
-    for missing in locations.keys() {
-        let mut left = locations.clone();
-        left.remove(missing);
-        let mut found = 0;
-        let mut count = |_, _| {
-            found += 1;
-            Ok(())
-        };
-        let error = follow(&OsVfs, directory.path(), left, &mut count).expect_err("refused");
-        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-        assert!(found < written.len());
+    let (directory, _) = database(&[50; 200]);
+    let open = || Reader::open(&OsVfs, directory.path()).expect("read");
+    assert!(open().leaves.len() > 5);
+    for missing in 0..open().leaves.len() {
+        let mut reader = open();
+        let (low_key, _) = reader.leaves.remove(missing);
+        let whole = reader.scan(b"", &mut |_, _| true);
+        for error in [whole.expect_err("refused"), reader.get(&low_key).expect_err("refused")] {
+            assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        }
     }
 }
 
@@ -103,7 +98,7 @@ fn malformed_content_is_refused_without_a_panic() {
     let log = OsVfs.read(&files.log(*files.logs.last().expect("a log"))).expect("read");
     let (frame, _) = split_frame(&log).expect("a flush");
     let locations = metadata::locations(&OsVfs, directory.path()).expect("read");
-    let location = locations[&b""[..]];
+    let (_, location) = locations[0];
     let slab = location.file(directory.path());
     let slot_bytes = slab.file_name().and_then(|name| name.to_str()?.parse().ok());
     let slots = OsVfs.read(&slab).expect("read");
