@@ -138,7 +138,11 @@ impl DataDir {
                 // as unfinished.
                 let unfinished = path.join(UNFINISHED_FILE);
                 if vfs.exists(&unfinished).map_err(failed)? {
-                    vfs.remove_file(&unfinished).map_err(failed)?;
+                    match vfs.remove_file(&unfinished) {
+                        // A reader leaves that to the next start.
+                        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {}
+                        result => result.map_err(failed)?,
+                    }
                 }
                 checked
             }

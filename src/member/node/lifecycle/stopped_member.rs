@@ -27,9 +27,9 @@ use crate::node::{Member, membership};
 use holdfast_replication::raft::applier::{Applier, replay};
 use holdfast_replication::raft::log_store::{LogOptions, LogStore, WriterMode};
 use holdfast_state::machine::{Fault, Machine};
-use holdfast_state::storage::{Sled, StateDir};
+use holdfast_state::storage::{Sled, StateDir, engines};
 use holdfast_state::types::ClusterId;
-use holdfast_state::vfs::{MemVfs, OsVfs, Vfs};
+use holdfast_state::vfs::{MemVfs, ReadOnlyVfs, Vfs};
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoppedMemberError {
@@ -69,9 +69,10 @@ impl StoppedMember {
     ///
     /// If a member is running on the directory, or acknowledged data in it is damaged or missing.
     pub async fn read(path: &Path, scratch: &Path) -> Result<StoppedMember, StoppedMemberError> {
-        let data_dir = DataDir::open_stopped(Arc::new(OsVfs), path)?;
+        let data_dir = DataDir::open_stopped(Arc::new(ReadOnlyVfs), path)?;
         let log = open_log(&data_dir.log()).map_err(StoppedMemberError::Log)?;
-        let home = StateDir::on_disk(data_dir.state(), Sled::DEFAULT_CACHE_BYTES);
+        let engines = engines(Sled::DEFAULT_CACHE_BYTES);
+        let home = StateDir::new(data_dir.state(), Arc::new(ReadOnlyVfs), engines);
         home.check_present().map_err(StoppedMemberError::State)?;
         let copied = |source| StoppedMemberError::Copy { path: data_dir.state(), source };
         let engine = home.open_copy(scratch).map_err(copied)?;
@@ -106,7 +107,7 @@ fn open_log(dir: &Path) -> io::Result<LogStore> {
     let (dir, copy) = (&std::path::absolute(dir)?, MemVfs::default());
     copy.create_dir_all(dir)?;
     // Other files are not part of the log.
-    for name in OsVfs.list(dir)?.iter().filter(|name| name.ends_with(".log")) {
+    for name in ReadOnlyVfs.list(dir)?.iter().filter(|name| name.ends_with(".log")) {
         let path = dir.join(name);
         copy.create(&path)?.write_at(0, &fs::read(&path)?)?;
     }
