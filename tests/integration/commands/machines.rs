@@ -78,7 +78,7 @@ async fn a_member_outlasts_a_lack_of_inodes() {
         "$holdfast" put key value
         mkdir data/others
         (cd data/others && touch $(seq $(($(stat --file-system --format %d .) - 30))))
-        until "$holdfast" health | grep disk; do sleep 0.1; done
+        until "$holdfast" health | grep 'lacks inodes'; do sleep 0.1; done
         rm -r data/others
         until "$holdfast" put key again; do kill -0 $member; sleep 0.1; done
     "#;

@@ -55,8 +55,10 @@ impl MonitorService {
         }
         if node.disk().room < DiskSpace::Enough && node.leader() == Some(node.identity().member_id)
         {
-            let free_bytes = node.disk().free_bytes;
-            return Some(format!("{}: {free_bytes} bytes are free", verdict::DISK_LOW));
+            return Some(match node.disk().free_bytes {
+                0 => format!("{}: it has no free bytes, or lacks inodes", verdict::DISK_LOW),
+                free_bytes => format!("{}: {free_bytes} bytes are free", verdict::DISK_LOW),
+            });
         }
         // A quorum that confirms reads may still be unable to store an entry.
         if let Err(failure) = node.propose(None, Command::Tick).await {
