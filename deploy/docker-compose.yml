@@ -1,7 +1,7 @@
 # Three members on one host, each with a volume of its own, reached by clients on the host at
 # 127.0.0.1:2379, :22379 and :32379.
 #
-#   docker-compose -p holdfast-trial -f deploy/docker-compose.yml up --detach
+#   docker compose -p holdfast-trial -f deploy/docker-compose.yml up --detach
 #
 # The first start builds the optimized image from source, which takes long. deploy/trial starts the same members sooner,
 # and docs/operate/compose.md continues from there. Where no registry can be reached, build the image on the host first:
@@ -19,8 +19,7 @@ x-member: &member
     dockerfile: ${HOLDFAST_DOCKERFILE:-deploy/Dockerfile}
   restart: unless-stopped
   read_only: true
-  # For snapshots that pass through a pipe.
-  tmpfs: ["/tmp:uid=65532"]
+  tmpfs: [/tmp, /var/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   # All data are in memory: three times the quota (2 GiB by default).
@@ -45,6 +44,8 @@ x-cluster: &cluster
   # Members without data wait for all founders, because a missing one may have the only copy of the data.
   HOLDFAST_WAIT_FOR_FOUNDERS: ${HOLDFAST_WAIT_FOR_FOUNDERS:-87600h}
   HOLDFAST_HOLD_VERSION: ${HOLDFAST_HOLD_VERSION:-}
+  # For snapshots that pass through a pipe. In images before 0.8.0, a tmpfs at /tmp is writable only for root.
+  TMPDIR: /var/tmp
 
 services:
   member1:

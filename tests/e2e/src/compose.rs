@@ -1,6 +1,6 @@
 //! The cluster of `deploy/docker-compose.yml`, as its users start it, and what can happen to it.
 //!
-//! Needs a Docker engine, `docker` and `docker-compose`, and a static binary as the program under
+//! Needs a Docker engine, `docker compose` or `docker-compose`, and a static binary as the program under
 //! test. No image is pulled: the image is made of that binary and nothing else.
 
 use std::path::{Path, PathBuf};
@@ -116,7 +116,7 @@ impl Compose {
     }
 
     fn compose_command(&self) -> Command {
-        let mut command = command(Path::new("docker-compose"));
+        let mut command = compose_program();
         command
             .arg("--file")
             .arg(repository().join("deploy/docker-compose.yml"))
@@ -159,16 +159,20 @@ fn context() -> TempDir {
     let directory = TempDir::with_prefix("holdfast-image-").expect("a temporary directory");
     let into = |name: &str| directory.path().join(name);
     std::fs::copy(program(), into("holdfast")).expect("the program can be copied");
-    let dockerfile = repository().join("deploy/Dockerfile.binary");
-    std::fs::copy(dockerfile, into("Dockerfile")).expect("the Dockerfile can be copied");
     std::fs::write(into("ca-certificates.crt"), "").expect("a file can be made");
-    for folder in ["data", "bin", "lib", "lib/holdfast"] {
-        std::fs::create_dir(into(folder)).expect("a directory can be made");
-    }
-    for name in ["bin/etcd", "bin/etcdctl"] {
-        std::os::unix::fs::symlink("holdfast", into(name)).expect("a link can be made");
-    }
+    run(command(&repository().join("deploy/image-context")).arg(directory.path()));
     directory
+}
+
+/// Docker's plugin, or else the separate program.
+fn compose_program() -> Command {
+    let plugin = || {
+        let mut docker = command(Path::new("docker"));
+        docker.arg("compose");
+        docker
+    };
+    let has_plugin = plugin().arg("version").output().is_ok_and(|output| output.status.success());
+    if has_plugin { plugin() } else { command(Path::new("docker-compose")) }
 }
 
 fn repository() -> PathBuf {

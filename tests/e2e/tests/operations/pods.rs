@@ -35,13 +35,10 @@ impl<'a> Pods<'a> {
         let id = format!("holdfast-test-{}-{}", std::process::id(), namespace.name);
         let pods = Pods { namespace, name, id, dir: TempDir::new().expect("a directory") };
         let image = pods.dir.path().join("image");
-        for folder in ["bin", "data", "lib/holdfast"] {
-            fs::create_dir_all(image.join(folder)).expect("made");
-        }
-        for file in ["holdfast", "bin/etcdctl", "ca-certificates.crt"] {
+        run(Command::new(repository("deploy/image-context")).arg(&image));
+        for file in ["holdfast", "ca-certificates.crt"] {
             fs::write(image.join(file), "").expect("written");
         }
-        fs::copy(repository("deploy/Dockerfile.binary"), image.join("Dockerfile")).expect("copied");
         run(docker(&["build", "--quiet", "--tag", &pods.id]).arg(image));
         run(&mut docker(&["network", "create", "--internal", &pods.id]));
         pods
