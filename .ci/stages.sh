@@ -129,9 +129,9 @@ stage_lint() {
     clippy-driver --edition 2024 --crate-type cdylib --emit metadata --out-dir "$run" -D warnings benches/report/stepped_clock.rs
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,test-run,*.sh,etcd,java,node,platforms,released-drivers,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
+        local -a scripts=(.ci/{run,test-run,*.sh,as-stranger,etcd,java,node,platforms,released-drivers,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
-        scripts+=(deploy/{package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
+        scripts+=(deploy/{image-context,package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
         scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})
         scripts+=(tests/clients/programs/*.sh deploy/{trial,trial-context} tests/e2e/packages/trial-from-source tests/faults/run)
         shellcheck --external-sources "${scripts[@]}"
@@ -157,16 +157,20 @@ stage_lint() {
     "${clippy[@]}" --test '*' -- -D warnings
 }
 
-stage change test 8 code "cargo test and the unit tests that it omits, without the privileges of root"
+stage change test 8 code "cargo test as on the machine of a new user, and the unit tests that it omits"
 stage_test() {
     needs cc
     local -a test=(cargo test --locked) omitted=(--package=holdfast-{service,client}) long
     "${test[@]}" --no-run
     "${test[@]}" --no-run "${omitted[@]}"
+    if has "the surroundings of a new user" namespaces terminal; then
+        .ci/as-stranger "${test[@]}"
+    else
+        "${test[@]}"
+    fi
     if tool_root && has "dropping the privileges of root" user_namespaces; then
         test=("${without_root[@]}" "${test[@]}")
     fi
-    "${test[@]}"
     "${test[@]}" "${omitted[@]}"
     mapfile -t long < <(ignored src | awk '$2 == "long" { print "::" $1 }')
     must test "${#long[@]}" != 0
@@ -194,7 +198,9 @@ stage_clients() {
     needs debug
     conformance unit
     .ci/node unit
+    .ci/node load
     ! has "the unit tests of Java" junit || .ci/java unit
+    ! has "the module for Java" java || .ci/java load
     .ci/clients -m quick
 }
 
@@ -220,9 +226,10 @@ stage_e2e() {
     HOLDFAST_LOCK_CLUSTER=etcd nextest 'all()' --test commands
 }
 
-stage full manual 6 manual "the commands, examples and links of the manual"
+stage full manual 9 manual "the commands, examples and links of the manual"
 stage_manual() {
-    needs nextest protoc etcd postgres proxies node maven curl grpcurl namespaces optimized
+    needs nextest protoc etcd postgres proxies node maven kotlin spring curl grpcurl namespaces optimized
+    needs pgbouncer mysql redis seaweedfs go_grpc
     cargo test --locked --test tidy
     e2e "$e2e_of_manual"
     has "the commands against a release" releases || true
@@ -231,7 +238,7 @@ stage_manual() {
 
 stage full more-clients 6 code "the libraries against real members, proxies and releases"
 stage_more_clients() {
-    needs postgres proxies node java curl namespaces optimized
+    needs postgres postgres_drivers proxies node java curl namespaces optimized
     has "the libraries of the releases" releases || true
     conformance -m alone --numprocesses 2
     .ci/clients -m 'not (quick or manual or alone)'
@@ -296,7 +303,7 @@ stage_page() {
     .ci/ui
 }
 
-stage full containers 15 blocks "docker-compose under faults, and the packages under systemd and Docker"
+stage full containers 15 blocks "Docker Compose under faults, and the packages under systemd and Docker"
 stage_containers() {
     needs root docker debootstrap nftables nextest protoc etcd optimized
     e2e 'test(/^compose::/)'
@@ -304,7 +311,11 @@ stage_containers() {
     tests/e2e/packages/refusals
     tests/e2e/packages/run
     tests/e2e/packages/runbooks
-    ! has "the runbooks for docker-compose" releases || tests/e2e/packages/compose
+    ! has "the runbooks for Compose" releases || tests/e2e/packages/compose
+    # The machine may have only the older program docker-compose.
+    if has "the applications under the current Compose" compose_plugin; then
+        DOCKER_CONFIG=$tools/compose tests/e2e/packages/compose trial application
+    fi
 }
 
 stage full operations 4 blocks "the Helm chart with a real API server, and the alerts under a real Prometheus"
@@ -323,10 +334,11 @@ stage_advisories() {
     cargo deny --locked --workspace check advisories
 }
 
-stage release crashes 10 rust "the real engine and log recover from a crash at every change of their files"
+stage release crashes 10 rust "the real engine and log recover from a crash at every change of their files, and an old member costs no more"
 stage_crashes() {
     needs cc strace
     CUT_POINTS=all cargo test --locked --package holdfast-member recovery_tests -- --ignored
+    AGE_ROUNDS=200 cargo test --locked --package holdfast-state an_old_member -- --ignored
 }
 
 stage release sanitizers 60 rust "the unsafe code of the state machine under ThreadSanitizer and AddressSanitizer"
@@ -335,9 +347,11 @@ stage_sanitizers() {
     tests/sanitize
 }
 
-stage release platforms 60 rust "type checks for macOS, Windows and Linux on arm64, with the oldest supported Rust"
+stage release platforms 60 manual "the oldest supported Rust checks the types for Linux, macOS and Windows"
 stage_platforms() {
     needs cc oldest_rust
+    must test "$(rust_version | cut -d . -f 1,2)" = "$(oldest_rust_version)"
+    must grep -qF "Rust $(oldest_rust_version) or newer" README.md
     .ci/platforms
 }
 

@@ -44,6 +44,8 @@ exists() { command -v "$1" > /dev/null; }
 
 rust_version() { rustc --version | cut -d ' ' -f 2; }
 
+oldest_rust_version() { sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml; }
+
 is_debian() { grep -qsx ID=debian /etc/os-release; }
 
 # apt_get ARGUMENT...: stages that run at the same time take turns.
@@ -82,9 +84,10 @@ tool_memory_cgroups() {
 }
 tool_apt() { is_debian; }
 tool_micromamba() { exists micromamba; }
-tool_docker() { docker info > /dev/null 2>&1 && exists docker-compose; }
+tool_docker() { docker info > /dev/null 2>&1 && { docker compose version > /dev/null 2>&1 || exists docker-compose; }; }
 tool_proc_children() { [ -e "/proc/$$/task/$$/children" ]; }
 tool_user_namespaces() { "${without_root[@]}" true 2> /dev/null; }
+tool_terminal() { debian script bsdutils; }
 tool_namespaces() { debian ip iproute2 && unshare --map-root-user --net --mount --pid --fork true 2> /dev/null; }
 tool_private_binfmt() { unshare --map-root-user --mount mount -t binfmt_misc binfmt /proc/sys/fs/binfmt_misc 2> /dev/null; }
 tool_python() {
@@ -101,8 +104,8 @@ tool_disks() {
 tool_cc() { debian cc build-essential; }
 tool_oldest_rust() {
     local rust
-    rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-    conda rust "rust=$rust" rust-std-{aarch64-apple-darwin,aarch64-unknown-linux-gnu,x86_64-pc-windows-msvc}="$rust"
+    rust=$(oldest_rust_version)
+    conda rust "rust=$rust" rust-std-{aarch64-apple-darwin,{aarch64,x86_64}-unknown-linux-gnu,x86_64-pc-windows-msvc}="$rust"
 }
 tool_rustfmt() { cargo fmt --version > /dev/null 2>&1 || must rustup component add rustfmt; }
 tool_clippy() { cargo clippy --version > /dev/null 2>&1 || must rustup component add clippy; }
@@ -120,6 +123,15 @@ tool_java_linters() {
     local PATH=$PATH
     conda java-linters openjdk=25 google-java-format=1.35.0 pmd=7.19.0
 }
+# The machine's JDK runs it.
+tool_kotlin() {
+    local PATH=$PATH
+    conda kotlin --no-deps kotlin=2.3.20
+}
+tool_spring() {
+    debian /usr/share/java/spring3-context.jar libspring-context-java &&
+        debian /usr/share/java/spring3-jdbc.jar libspring-jdbc-java && debian /usr/share/java/h2.jar libh2-java
+}
 tool_libfuzzer() { debian '/usr/lib/llvm-*/lib/clang/*/lib/linux/libclang_rt.fuzzer_no_main-*' libclang-rt-dev; }
 # The etcd-client crate compiles .proto files, which import those of protobuf itself.
 tool_protoc() {
@@ -132,6 +144,26 @@ tool_git() { exists git; }
 tool_curl() { debian curl curl && debian jq jq; }
 tool_strace() { debian strace strace && strace -qq -e trace=sync true; }
 tool_postgres() { debian '/usr/lib/postgresql/*/bin/initdb' postgresql; }
+tool_pgbouncer() { debian /usr/sbin/pgbouncer pgbouncer; }
+tool_redis() { debian redis-server redis-server; }
+tool_seaweedfs() { conda seaweedfs seaweedfs=4.18; }
+# MariaDB and MySQL. The latter stays off the path, where it would replace protoc and openssl.
+tool_mysql() {
+    local PATH=$PATH
+    debian /usr/sbin/mariadbd mariadb-server-core && debian mariadb mariadb-client-core && conda mysql mysql-server=9.6
+}
+# The plug-ins of protoc for Go, and the sources that their output imports.
+tool_go_grpc() {
+    debian protoc-gen-go protoc-gen-go && debian protoc-gen-go-grpc protoc-gen-go-grpc || return 1
+    # Debian would otherwise choose a runtime that is too old.
+    debian /usr/share/gocode/src/github.com/golang/protobuf/proto/wire.go golang-github-golang-protobuf-1-5-dev || return 1
+    debian /usr/share/gocode/src/google.golang.org/grpc golang-google-grpc-dev
+}
+# PostgreSQL's drivers for Java and Node. The latter is unpacked, because its package would replace the machine's Node.
+tool_postgres_drivers() {
+    debian /usr/share/java/postgresql.jar libpostgresql-jdbc-java && is_debian || return 1
+    [ -d "$tools/node-pg/usr/share/nodejs/xtend" ] || must .ci/unpack-debian "$tools/node-pg" trixie node-{pg,split2,xtend}/trixie
+}
 tool_proxies() { PATH=$PATH:/usr/sbin && debian nginx nginx && debian haproxy haproxy && debian openssl openssl; }
 tool_grpcurl() { conda grpcurl grpcurl=1.9; }
 tool_node() { debian node nodejs; }
@@ -147,6 +179,13 @@ tool_maven() {
 tool_nftables() { tool_root && debian ip iproute2 && debian nft nftables; }
 tool_faketime() { debian faketime faketime; }
 tool_debootstrap() { debian debootstrap debootstrap; }
+# With DOCKER_CONFIG=$tools/compose, `docker compose` is this plugin. A docker-compose of the machine stays on the path.
+tool_compose_plugin() {
+    local PATH=$PATH
+    conda compose docker-compose=5.5 || return 1
+    mkdir -p "$tools/compose/cli-plugins"
+    must ln --symbolic --force ../bin/docker-compose "$tools/compose/cli-plugins/"
+}
 tool_chromium() { debian chromium chromium fonts-dejavu-core; }
 tool_kubernetes() { conda kubernetes kubernetes-helm=4.2 kubernetes-server=1.34 kubernetes-client=1.34; }
 
