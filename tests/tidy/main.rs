@@ -60,7 +60,7 @@ const CONFINED: [Confined; 4] = [
     },
     Confined {
         words: &["sled::"],
-        places: &["state/storage/sled.rs", "state/storage/mod.rs"],
+        places: &["state/storage/sled.rs", "state/storage/sled/", "state/storage/mod.rs"],
         reason: "the engine is replaceable: use storage::Engine",
     },
     Confined {
