@@ -19,6 +19,8 @@ from inbox import eventually
 PAGES = [ROOT / "README.md", *ROOT.glob("clients/*/README.md"), *ROOT.glob("docs/guide/*.md")]
 # Such an example runs for ever, so its `work` ends the process.
 ENDLESS = re.compile(r"\.(lead|observe|shards|watch|view)\(", re.I)
+# test_deployments.py and test_frameworks.py run these.
+RUN_ELSEWHERE = re.compile(r"next_job|nextJob|django")
 TUTORIAL = ROOT / "docs/guide/tutorial.md"
 SOURCE = {"PYTHONPATH": str(ROOT / "clients/python/src")}
 
@@ -42,6 +44,8 @@ def run(cluster: Cluster, folder: Path, *command: str | Path, **variables: str) 
 
 def test_python(single: Cluster, tmp_path: Path) -> None:
     for code in blocks("python"):
+        if RUN_ELSEWHERE.search(code):
+            continue
         if ".once(" in code and re.search("celery|fastapi", code):
             # test_recipes.py runs these in their frameworks.
             continue
@@ -70,6 +74,8 @@ def go_module(folder: Path) -> None:
 def test_go(single: Cluster, tmp_path: Path) -> None:
     go_module(tmp_path)
     for code in blocks("go"):
+        if RUN_ELSEWHERE.search(code):
+            continue
         whole = f"""package main
             import ("context"; "errors"; "log"; "os"; "os/exec"; "holdfast.invalid/holdfast")
             import "time"
@@ -106,6 +112,8 @@ def rustc_flags(*further_crates: str) -> list[str]:
 def test_rust(single: Cluster, tmp_path: Path) -> None:
     modules = []
     for code in blocks("rust"):
+        if RUN_ELSEWHERE.search(code):
+            continue
         work = "{ std::process::exit(0) }" if ENDLESS.search(code) else "{}"
         if re.search(r"\|attempt\| work\(", code):
             work = "-> std::io::Result<()> { Ok(()) }"
