@@ -251,6 +251,10 @@ def block(command: Command) -> None:
         usleep(round(command["gil"] * 1e6))
 
 
+def drain(command: Command) -> dict[str, float]:
+    return {"drain": command["drain"]} if "drain" in command else {}
+
+
 def value_result(command: Command, answer: Any) -> Result:
     match command["do"]:
         case "get":
@@ -334,7 +338,7 @@ class Threads(Driver):
             case "fork":
                 return self.fork(command, self.child)
             case "close":
-                client.close()
+                client.close(**drain(command))
             case _:
                 return value_result(command, self.simple_call(command))
         return None
@@ -357,6 +361,8 @@ class Threads(Driver):
             if not call.is_released:
                 woken.wait()
             if guard.valid:
+                if "then" in call.command:
+                    self.client.lock(call.command["then"]).acquire().release()
                 return True
             call.emit("cancelled", **shard)
             if call.command.get("linger"):
@@ -432,7 +438,7 @@ class Asyncio(Driver):
                     self.fork, command, lambda *arguments: asyncio.run(self.child(*arguments))
                 )
             case "close":
-                await client.close()
+                await client.close(**drain(command))
             case _:
                 return value_result(command, await self.simple_call(command))
         return None
@@ -447,6 +453,8 @@ class Asyncio(Driver):
             try:
                 if not call.is_released:
                     await released.wait()
+                if "then" in call.command:
+                    (await self.client.lock(call.command["then"]).acquire()).release()
             except asyncio.CancelledError:
                 call.emit("cancelled", **shard)
                 while call.command.get("linger") and not released.is_set():

@@ -8,6 +8,7 @@ from bench import Bench
 from holdfast_client import _errors as errors
 from holdfast_client import _messages as pb
 from holdfast_client import _steps as steps
+from holdfast_client._preference import LookupPace
 from holdfast_client._search import Need
 
 DOUBLING = [12, 21, 42, 81, 162, 300, 300]
@@ -137,3 +138,9 @@ def test_one_ping_is_early_after_an_attach_or_a_stall() -> None:
         renew(bench, took)
         sent.append(bench.now - took - began)
     assert sent == pytest.approx([1.5, 4.5, 7.5, 10.5, 12, 15])
+
+
+def test_lookups_back_off_until_the_answer_changes() -> None:
+    pace = LookupPace()
+    seconds = [at for at in range(15, 901, 15) if pace.is_due("old" if at < 810 else "new")]
+    assert seconds == [15, 45, 105, 225, 465, 765, 810, 840, 900]

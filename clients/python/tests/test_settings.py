@@ -1,6 +1,7 @@
 """Arguments and variables. Nothing here opens a connection."""
 
 import pickle
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -75,6 +76,29 @@ def test_a_bad_setting_is_named(endpoints: Any, options: Any, hint: str) -> None
     with pytest.raises(holdfast.InvalidArgument, match=hint) as caught:
         resolve(endpoints, options, {})
     assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "secret",
+    ["app:hunter2", "-----BEGIN PRIVATE KEY-----\nhunter2", "eyJhbGciOiJub25lIn0.hunter2."],
+)
+def test_a_secret_in_another_option_is_not_shown(secret: str) -> None:
+    cases: list[tuple[str, Any]] = [
+        (secret, {}),
+        ("https://a:1/v3?token=hunter2", {}),
+        ("a:1", {"cacert": secret}),
+        ("a:1", {"cert": secret, "key": __file__}),
+        ("a:1", {"cert": __file__, "key": Path(secret * 100)}),
+        ("a:1", {"user": "app", "password_file": secret}),
+        ("a:1", {"user": "app", "password_file": secret * 100}),
+        ("a:1", {"user": secret.replace(":", "")}),
+        ("a:1", {"listed_order": secret}),
+    ]
+    for endpoints, options in cases:
+        with pytest.raises(holdfast.InvalidArgument) as caught:
+            resolve(endpoints, options, {})
+        assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+    assert "hunter2" not in repr(resolve("http://a:1", {"cacert": secret}, {}))
 
 
 @pytest.mark.parametrize(

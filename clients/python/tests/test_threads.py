@@ -1,16 +1,21 @@
 """What is particular to threads and processes: signals, exit, collection and fork."""
 
+import gc
 import os
 import pickle
 import signal
 import subprocess
 import sys
 import threading
+import time
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from contextvars import copy_context
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from conftest import PATIENCE, Member
@@ -248,3 +253,41 @@ def test_a_thread_that_cannot_start_fails_one_call(member: Member) -> None:
             threading.stack_size(0)
         hf.lock("a").acquire().release()
         assert repr(pickle.loads(pickle.dumps(hf))) == repr(hf)
+
+
+def test_no_closed_client_keeps_an_earlier_one_where_threads_inherit_contexts(
+    member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start = threading.Thread.start
+
+    def start_as_free_threaded_python(thread: Any) -> None:
+        thread.run = partial(copy_context().run, thread.run)
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_as_free_threaded_python)
+    engines = []
+    for _ in range(3):
+        with holdfast.connect(member.endpoint, timeout=PATIENCE) as client, client.lock("a"):
+            engines.append(weakref.ref(client._engine()))
+    deadline = time.monotonic() + PATIENCE
+    # The threads of a client end shortly after its close.
+    while engines[0]() and time.monotonic() < deadline:
+        gc.collect()
+        time.sleep(0.01)
+    assert engines[0]() is None
+
+
+def test_in_a_drain_a_guard_makes_its_thread_a_job_until_another_uses_it(
+    hf: holdfast.Client,
+) -> None:
+    with ThreadPoolExecutor() as pool:
+        outer = hf.lock("outer").acquire()
+        waiter = pool.submit(hf.lock("busy").acquire)
+        closing = pool.submit(hf.close, drain=PATIENCE)
+        assert isinstance(waiter.exception(), holdfast.Closed)
+        hf.lock("inner").acquire().release()
+        pool.submit(outer.check).result()
+        with pytest.raises(holdfast.Closed):
+            hf.lock("next").acquire()
+        outer.release()
+        closing.result()

@@ -121,6 +121,19 @@ async def with_cancellations(hf: aio.Client) -> None:
     warning = next(it for it in iter(log.get, None) if ".once/swallow" in it.message)
     assert (warning.levelname, warning.holdfast_event) == ("WARNING", "swallowed")
 
+    async def exceed_the_limit_of_a_clean_up(attempt: aio.Attempt) -> None:
+        if attempt.number == 1:
+            asyncio.current_task().cancel()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.wait_for(asyncio.Event().wait(), PAUSE)
+
+    done = await hf.once(NAME, "hidden", exceed_the_limit_of_a_clean_up, retry_pause=PAUSE)
+    warning = next(it for it in iter(log.get, None) if ".once/hidden" in it.message)
+    assert (done.attempt, warning.holdfast_event) == (2, "swallowed")
+    assert "tried again" in warning.message
+
     async def fail_in_clean_up(_: aio.Attempt) -> None:
         asyncio.current_task().cancel()
         try:

@@ -6,7 +6,7 @@ import multiprocessing.util
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Generic, TypeVar, Unpack
@@ -18,9 +18,10 @@ from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
 from ._keys import Fences, Keys
 from ._loop import Routine
 from ._machine import CLOSE_SECONDS, describe
-from ._settings import Options, resolve, to_bytes, to_name
+from ._settings import Options, resolve, seconds, to_bytes, to_name
 from ._steps import Role
 from ._waiting import block
+from ._waits import Wait
 
 T = TypeVar("T")
 
@@ -83,7 +84,7 @@ class BaseClient(KeyJobs, Generic[L]):
         """
         engine = self._engine()
         session, trouble = engine.session, engine.session.trouble
-        if engine.finished.is_done:
+        if engine.is_closing or engine.finished.is_done:
             trouble = "the client is closed"
         elif trouble:
             engine.post(session.keep)
@@ -134,7 +135,10 @@ class BaseClient(KeyJobs, Generic[L]):
         return self._lock_type(self, spec(wait, want(name, limit, weight)))
 
     def all(self, *locks: str | L, wait: float | None = None) -> L:
-        """Returns up to 16 locks as one, with one token. Such requests cannot deadlock.
+        """Returns up to 16 locks as one, with one token. Such requests cannot deadlock each other.
+
+        A request occupies its free names while it waits for the others. So it can deadlock with a
+        caller that nests locks of the same names, even in sorted order.
 
         Each is the name of an exclusive lock, or the result of `lock`, `read` or `semaphore`,
         whose own `wait` is ignored: `hf.all("account/1", hf.read("rates"), wait=30)`.
@@ -183,14 +187,17 @@ class BaseClient(KeyJobs, Generic[L]):
     def _connect(self) -> Job[int]:
         return Job(self._engine(), self._engine().session.attached)
 
-    def _begin_close(self, caller: object) -> tuple[Engine, float]:
-        """Returns the engine, and how long to wait for its end."""
-        engine = self._engine()
+    def _close(self, caller: object, drain: float) -> Iterator[Wait]:
+        """Yields what to wait for. Raises if work then keeps the session open."""
+        engine, drain = self._engine(), seconds("drain", drain)
         for ticket in _tickets(engine):
             if ticket.keeper is caller:
                 ticket.release()
-        engine.shut_down()
-        return engine, engine.grace() + CLOSE_SECONDS
+        engine.drain(drain)
+        yield Wait(engine.stopped.changes, engine.stopped.is_settled, drain)
+        limit = engine.grace() + CLOSE_SECONDS
+        yield Wait(engine.finished.changes, engine.finished.is_settled, limit)
+        _check_closed(engine)
 
 
 def candidacy(name: str, value: str | bytes) -> Spec:
@@ -211,9 +218,8 @@ def namer(template: str, function: Callable[..., object]) -> Callable[..., str]:
     return name
 
 
-def check_closed(engine: Engine) -> None:
-    """Raises if work keeps the session open."""
-    held = [it for it in _tickets(engine) if it.token and not it.has_left()]
+def _check_closed(engine: Engine) -> None:
+    held = [it for it in _tickets(engine) if it.token and it.has_work()]
     if held and not engine.finished.is_done:
         names = describe(held[0].spec.wants)
         raise StillHeld(f"the work under {names} has not returned, and keeps its lock until then")

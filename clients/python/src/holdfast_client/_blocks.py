@@ -24,6 +24,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 #: The instructions by which a `with` statement looks `__exit__` up.
 _WITH = {dis.opmap[name] for name in ("BEFORE_WITH", "LOAD_SPECIAL") if name in dis.opmap}
+#: A caller may keep thousands of guards, and each of its grants copies these.
+_MOST_ACQUIRED = 16
 
 
 class _Enclosing(NamedTuple):
@@ -33,6 +35,8 @@ class _Enclosing(NamedTuple):
 
 
 _enclosing: ContextVar[tuple[_Enclosing, ...]] = ContextVar("holdfast_blocks", default=())
+#: The latest holds from `acquire()`, which need no block.
+_acquired: ContextVar[tuple[Ticket, ...]] = ContextVar("holdfast_acquired", default=())
 #: The `with` statement that is about to call `__enter__`.
 _statement: ContextVar[Callable[[], Any] | None] = ContextVar("holdfast_with", default=None)
 
@@ -44,6 +48,23 @@ def _open() -> list[_Enclosing]:
 
 def note_entered(user: object, ticket: Ticket) -> None:
     _enclosing.set((*(it for it in _open() if it.ticket is not ticket), _Enclosing(user, ticket)))
+
+
+def note_acquired(ticket: Ticket) -> None:
+    kept = [it for it in _acquired.get() if not it.is_over()]
+    _acquired.set((*kept, ticket)[-_MOST_ACQUIRED:])
+
+
+def own_holds() -> Callable[[], list[Ticket]]:
+    """Returns what lists the remaining holds of this caller, later and on any thread."""
+    acquired, blocks = _acquired.get(), _enclosing.get()
+
+    def remaining() -> list[Ticket]:
+        # A guard loses its keeper to a block, or to another thread that uses it.
+        tickets = [it for it in acquired if it.keeper] + [it.ticket for it in blocks]
+        return [it for it in tickets if not it.is_over() and not it.error]
+
+    return remaining
 
 
 def innermost(engine: Engine) -> Ticket:

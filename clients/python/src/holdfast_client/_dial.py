@@ -64,16 +64,16 @@ class Dialer:
             return literal
         look_up = partial(native("socket", "getaddrinfo"), endpoint.host, endpoint.port)
         await self._refreshed(endpoint, partial(look_up, type=socket.SOCK_STREAM))
-        return sorted(self._found(endpoint), key=lambda address: self._failed_at.get(address, -inf))
+        return sorted(self.found(endpoint), key=lambda address: self._failed_at.get(address, -inf))
 
     def first_address(
         self, endpoint: Endpoint, family: socket.AddressFamily | None
     ) -> Address | None:
         """Returns the first that is known in this family, or else in the other."""
-        known = _literal(endpoint) or self._found(endpoint)
+        known = _literal(endpoint) or self.found(endpoint)
         return min(known, key=lambda address: address[0] != family, default=None)
 
-    def _found(self, endpoint: Endpoint) -> list[Address]:
+    def found(self, endpoint: Endpoint) -> list[Address]:
         """Returns the addresses from its latest lookup, in this client's order."""
         entries = self._known.get(endpoint, ())
         return self.in_order(dict.fromkeys((entry[0], entry[4]) for entry in entries))

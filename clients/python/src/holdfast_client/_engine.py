@@ -30,6 +30,7 @@ from ._errors import HoldfastError
 from ._events import Events
 from ._keys import Keys
 from ._login import Login
+from ._lookups import Lookups
 from ._loop import Loop, Routine, Task
 from ._passwords import Passwords
 from ._route import Route
@@ -42,6 +43,8 @@ T = TypeVar("T")
 #: Further calls wait for their turn.
 _MOST_CALLS = 32
 _SWEEP_SECONDS = 1.0
+#: How often a drain checks whether its time is over, or the last work has returned.
+_DRAIN_CHECK_SECONDS = 0.05
 #: Timers stand still while the machine is suspended, so the session's thread wakes this often.
 _SESSION_SLEEP_SECONDS = 0.25
 #: The other wakes rarely, because it then competes with a renewal for the GIL.
@@ -84,6 +87,13 @@ class Pending:
 
     def sweep(self) -> None:
         """Called regularly, to clean up what an interrupted thread has left."""
+
+    def meet_close(self) -> None:
+        """Ends a request or a hold unless it may continue during a drain."""
+
+    def is_running_job(self) -> bool:
+        """Whether a drain waits for this."""
+        return False
 
     def given_up(self) -> list[pb.LostHold]:
         """Returns the names of a hold that this client has ended by its own clock."""
@@ -129,14 +139,16 @@ class Engine:
         refuse_eventlet()
         self.settings = settings
         self.pid = os.getpid()
+        #: A close first drains, then has `stopped` all work, and at last has `finished`.
         self.is_closing = False
-        self.finished = Pending(self)
+        self.stopped, self.finished = Pending(self), Pending(self)
         self.pending: dict[int, Pending] = {}
         self.events, self.loop = Events(), Loop()
         route = Route(self.loop, settings, self.events, self._give_up)
         self.calls = Calls(route, Loop(), Login(settings, self.ttl))
         self.session = Session(self.calls, self.events, self._report)
         self.keys = Keys(self.calls, self.session, self.events)
+        self.lookups = Lookups(self.calls)
         self._running = native("_thread", "allocate_lock")()
         #: Whether the session's thread, or that of the calls, has ended. The other then ends too.
         self._is_ending = False
@@ -199,9 +211,18 @@ class Engine:
             login.passwords = Passwords(settings)
         self.post(partial(self.session.step, steps.Reconfigure(settings)))
 
+    def drain(self, seconds: float) -> None:
+        """Ends all but the running jobs, and shuts down after those or after `seconds`."""
+        if not seconds or not self._running.locked():
+            self.shut_down()
+            return
+        self.is_closing, deadline = True, _clock.now() + seconds
+        self.post(lambda: Task(self.loop, self._drain(deadline)))
+
     def shut_down(self) -> None:
-        """Begins to close. `finished` is resolved at the end."""
+        """Tells all work to stop, and begins to close. `finished` is resolved at the end."""
         self.is_closing = True
+        self.stopped.resolve(None)
         self.post(partial(self.session.step, steps.Shutdown()))
         self.post_call(self._end_streams)
         if self._running.acquire(blocking=False):
@@ -265,6 +286,16 @@ class Engine:
             for pending in self.pending.copy().values():
                 pending.sweep()
 
+    async def _drain(self, deadline: float) -> None:
+        for pending in self.pending.copy().values():
+            pending.meet_close()
+        while _clock.now() < deadline and self._has_running_job():
+            await self.loop.sleep(_DRAIN_CHECK_SECONDS)
+        self.shut_down()
+
+    def _has_running_job(self) -> bool:
+        return any(pending.is_running_job() for pending in self.pending.copy().values())
+
     def _give_up(self) -> None:
         self.session.step(steps.Replaced())
         self.post_call(partial(setattr, self.calls, "generation", self.calls.route.generation))
@@ -277,6 +308,8 @@ class Engine:
                 pending.resolve(action.error)
 
     def _begin(self, pending: Pending, event: steps.Event) -> None:
+        if self.is_closing:
+            pending.meet_close()
         if not pending.error:
             self.session.step(event)
 
@@ -308,6 +341,7 @@ class Engine:
         self._fail_all(errors.Closed("the client is closed"))
         self.calls.loop.close()
         self.events.close()
+        self.stopped.resolve(None)
         self.finished.resolve(None)
         engines.discard(self)
 

@@ -10,7 +10,8 @@ class HoldfastError(Exception):
 class Busy(HoldfastError):
     """The lock was not free, or not granted within `wait`. The request has left the queue.
 
-    After `wait=0`, `owner` and `token` describe the first holder, if there is one.
+    `owner` and `token` describe the first holder. They are None if there is none, or if the
+    client could not look it up before the end of the wait.
     """
 
     def __init__(self, message: str, owner: str | None = None, token: int | None = None) -> None:

@@ -1,5 +1,6 @@
 """Passes events to the logger `holdfast_client`, on a thread that nothing waits for."""
 
+import contextvars
 import logging
 import os
 import threading
@@ -35,7 +36,8 @@ class Events:
             thread = threading.Thread(None, self._run, "holdfast-log", (os.getpid(),), daemon=True)
             # The next call of the application tries again.
             with suppress(RuntimeError):
-                thread.start()
+                # A thread may inherit its context, whose blocks would keep earlier clients alive.
+                contextvars.Context().run(thread.start)
                 self._thread = thread
 
     def close(self) -> None:

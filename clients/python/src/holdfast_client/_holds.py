@@ -3,7 +3,7 @@
 import logging
 import threading
 from base64 import b64encode
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
@@ -32,7 +32,7 @@ _MOST_NAMES = 16
 #: A message that the member cannot read would end the stream that all holds share.
 _LARGEST_REQUEST_BYTES = 1 << 20
 #: Even a shorter wait lasts this long if the cluster has not said yet whether the lock is busy.
-_LEAST_ANSWER_SECONDS = 1.0
+LEAST_ANSWER_SECONDS = 1.0
 #: After these the places are kept until the work returns, so it can still save its state.
 _ORDERLY = (Cause.ASKED, Cause.MOVED, Cause.CLOSED)
 #: Only this client knows of these.
@@ -86,12 +86,15 @@ class Ticket(Pending):
     def __init__(self, engine: Engine, spec: Spec, changes: Changes | None = None) -> None:
         super().__init__(engine, changes)
         self.spec = spec
-        self.token = 0
+        #: Each is 0 until the cluster has queued the request, or has granted it.
+        self.queued_token = self.token = 0
         self.places: dict[str, Place] = {}
         self.asked: Ask | None = None
         self.is_released = False
-        #: Whether the work of `once` has succeeded, so that a later loss has nothing to abort.
-        self.has_succeeded = False
+        #: Lists the caller's other holds. The release clears it, so that tickets form no chain.
+        self.enclosing: Callable[[], list[Ticket]] = list
+        #: For `once`: whether its work is yet to begin, has returned, and has succeeded.
+        self.is_starting = self.has_returned = self.has_succeeded = False
         self.thread = threading.current_thread()
         #: The thread or task that has the guard outside a `with` block.
         self.keeper: object = None
@@ -105,15 +108,8 @@ class Ticket(Pending):
         self.lease = self.generation = 0
         self.ended_at = inf
         self._logs_all = log.isEnabledFor(logging.DEBUG)
-        self._was_queued = self._is_withdrawn = False
+        self._is_withdrawn = self._was_lost_at_work = False
         self._is_progress_posted = False
-
-    def waits(self) -> Iterator[tuple[Callable[[], bool], float]]:
-        """Yields what to wait for after `enter`, and for how long."""
-        yield self.is_answered, self.spec.wait or self.engine.settings.timeout
-        if 0 < self.spec.wait < _LEAST_ANSWER_SECONDS and not self.is_answered():
-            left = _LEAST_ANSWER_SECONDS - self.spec.wait
-            yield lambda: self._was_queued or self.is_answered(), left
 
     def enter(self) -> None:
         event = steps.Acquire(self.handle, self.spec.wants, self.spec.wait == 0, self.spec.role)
@@ -121,9 +117,9 @@ class Ticket(Pending):
 
     def notice(self, message: pb.Queued | pb.Granted | pb.Asked) -> None:
         match message:
-            case pb.Queued():
-                self._was_queued = True
-                if self.spec.wait >= _LEAST_ANSWER_SECONDS:
+            case pb.Queued(_, token):
+                self.queued_token = token
+                if self.spec.wait >= LEAST_ANSWER_SECONDS:
                     return
             case pb.Asked(_, by, reason):
                 self.asked = Ask(by, reason)
@@ -141,21 +137,28 @@ class Ticket(Pending):
     def is_answered(self) -> bool:
         return bool(self.token) or self.error is not None
 
-    def check_granted(self) -> None:
-        """Raises why the wait has failed, unless the hold is valid."""
-        if self.token or self.error:
-            self.check()
+    def is_queued_or_answered(self) -> bool:
+        return bool(self.queued_token) or self.is_answered()
+
+    def is_running_job(self) -> bool:
+        return bool(self.token) and self.spec.role is Role.LOCK and not self.has_left()
+
+    def meet_close(self) -> None:
+        if self.spec.role is Role.LOCK and is_inside_job(self.engine, self.enclosing()):
             return
-        names, trouble = machine.describe(self.spec.wants), self.engine.session.trouble
-        if trouble or not self._was_queued:
-            why = trouble or "the member has not answered"
-            raise errors.Unavailable(f"no answer for {names} in time: {why}")
-        raise errors.Busy(f"{names} was not granted within {self.spec.wait} s")
+        if not self.token:
+            self.resolve(errors.Closed("the client is closed"))
+            # The caller may be blocked, and must not get the lock meanwhile.
+            self.engine.session.step(steps.Release(self.handle))
+        elif self.spec.role is not Role.LOCK or self.is_starting:
+            self.end(Cause.CLOSED)
 
     def resolve(self, error: HoldfastError | None) -> None:
         if self.error is None and self.token and isinstance(error, errors.LockLost):
             self.error, self.ended_at = error, _clock.now()
-            if error.cause not in (*_ORDERLY, Cause.RELEASED, Cause.FORKED):
+            is_loss = error.cause not in (*_ORDERLY, Cause.RELEASED, Cause.FORKED)
+            if is_loss and not self.has_returned:
+                self._was_lost_at_work = True
                 self._emit(logging.ERROR, "lost", str(error))
         super().resolve(error)
 
@@ -198,6 +201,10 @@ class Ticket(Pending):
         """Whether all its work has returned, and the engine was told to leave."""
         return self._is_withdrawn
 
+    def has_work(self) -> bool:
+        """Whether code of the application may still run under it."""
+        return not self.has_left() and (not self.has_returned or bool(self.pins))
+
     def is_over(self) -> bool:
         return self.is_released or (self.statement is not None and self.statement() is None)
 
@@ -205,7 +212,7 @@ class Ticket(Pending):
         """Completes a release that a thread has delayed, or a signal has interrupted."""
         if self._is_withdrawn or not self.is_over():
             return
-        self.is_released = True
+        self.is_released, self.enclosing = True, list
         if self.error is None:
             self.end(Cause.RELEASED)
         if not self.pins and not (self.aborts and self.was_cut_short()):
@@ -216,6 +223,9 @@ class Ticket(Pending):
                 self._emit(logging.DEBUG, "released")
 
     def given_up(self) -> list[pb.LostHold]:
+        # A loss can come between the last check of the work and the note that it has returned.
+        if self.has_succeeded or not self._was_lost_at_work:
+            return []
         if not isinstance(self.error, errors.LockLost) or self.error.cause not in _REPORTED:
             return []
         cause = _REPORTED[self.error.cause]
@@ -455,6 +465,11 @@ class Guard(KeyJobs):
 
     def _has_ask_or_ended(self) -> bool:
         return self.asked is not None or not self.valid
+
+
+def is_inside_job(engine: Engine, enclosing: Iterable[Ticket]) -> bool:
+    """Whether a caller with these holds is a job that a drain of `engine` lets continue."""
+    return any(it.engine is engine and it.is_running_job() for it in enclosing)
 
 
 def spec(wait: float | None, *wants: pb.Want) -> Spec:

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from . import _codec
+from . import _codec, _lookups
 from . import _messages as pb
 from ._engine import Engine, Job
 from ._settings import to_text
@@ -48,9 +48,8 @@ async def queue(engine: Engine, name: bytes) -> Queue:
     def contenders(places: Iterable[pb.Place]) -> tuple[Contender, ...]:
         return tuple(Contender(it.owner, it.token, it.value, it.weight, it.limit) for it in places)
 
-    answer = await engine.calls.unary("/holdfast.v1.Locks/Get", pb.GetRequest(name), pb.GetResponse)
-    lock = answer.lock or pb.Lock()
-    holders = lock.holders or filter(None, [lock.holder])
+    lock = await _lookups.read_lock(engine.calls, name)
+    holders = _lookups.holders(lock)
     return Queue(contenders(holders), contenders(lock.waiters), lock.holding, lock.waiting)
 
 

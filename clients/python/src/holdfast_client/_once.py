@@ -15,17 +15,18 @@ import traceback
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from . import _blocks, _clock
 from . import _errors as errors
 from ._engine import Engine, Job
-from ._holds import Guard, Ticket, spec, want
+from ._holds import Guard, Ticket, is_inside_job, spec, want
 from ._ledger import MOST_ATTEMPTS, Ledger, Terms, find_success, record_key
 from ._loop import Routine
 from ._recorder import CHECK_SECONDS, PAUSE_SECONDS, Recorder, Refusals
 from ._settings import seconds, to_text, whole
 from ._waiting import Changes
+from ._waits import Wait, await_grant
 
 T = TypeVar("T")
 A = TypeVar("A", bound="BaseAttempt")
@@ -65,12 +66,6 @@ class BaseAttempt(Guard):
     number: int
 
 
-class Wait(NamedTuple):
-    changes: Changes
-    is_ready: Callable[[], bool]
-    timeout: float = math.inf
-
-
 class _RecorderJob(Job[None]):
     # Only its single calls count against the limit of the engine.
     is_endless = True
@@ -97,6 +92,7 @@ class Call(Generic[A]):
         self._engine = engine
         self._guard = guard
         self._id = id
+        self._enclosing = _blocks.own_holds()
         limit = MOST_ATTEMPTS if attempts is None else attempts
         self._terms = Terms(
             key=record_key(name, id),
@@ -183,13 +179,14 @@ class Call(Generic[A]):
         if error is not None and self._unused:
             raise error
         ticket, failure = self.attempt._ticket, None
-        ticket.has_succeeded = error is None
+        # This reads the clock, so a loss during the work is noted before its end.
+        has_ended = error is not None and ticket.has_ended()
+        ticket.has_returned, ticket.has_succeeded = True, error is None
         self._stop_starting()
         if error is not None:
             failure = "".join(traceback.format_exception_only(error)).strip()
             # The exit of a child that the work has forked does not end the attempt.
             self._failure = error if self._engine.is_inherited() else _made_loud(error)
-            has_ended = ticket.has_ended()
             self.was_stopped = was_cancelled or has_ended or not isinstance(error, Exception)
             if has_ended and getattr(ticket.error, "cause", None) is not errors.Cause.CLOSED:
                 # An attempt that has lost its lock has no result.
@@ -204,11 +201,18 @@ class Call(Generic[A]):
         return self._conclude(record)
 
     def report_swallowed_cancellation(self) -> None:
+        """After `finish`, warns if a cancellation will not end the call as a failure."""
+        if self._failure is None:
+            what = "has returned after a cancellation, and counts as a success"
+        elif self._will_pause and not self._engine.is_closing:
+            what = "has raised an error of its own after a cancellation, and is tried again"
+        else:
+            return
         key = to_text(self._terms.key)
         text = (
-            f"the work for {key!r} has returned after a cancellation, and counts as a success: "
-            "work that gives up must raise (older versions of anyio, aiohttp and TaskGroup also "
-            "cause this warning, which is then harmless)"
+            f"the work for {key!r} {what}: work that gives up must raise the CancelledError, and a "
+            "service stops with close() (older versions of anyio, aiohttp and TaskGroup also cause "
+            "this warning, which is then harmless)"
         )
         self._engine.events.emit(logging.WARNING, "swallowed", text, key=key)
 
@@ -263,7 +267,7 @@ class Call(Generic[A]):
         """
         engine = self._engine
         end = _clock.now() + max(self._wait_left() or math.inf, _LEAST_READ_SECONDS)
-        while not engine.is_closing and (left := end - _clock.now()) > 0:
+        while not self._is_refused() and (left := end - _clock.now()) > 0:
             job = Job(engine, lambda: engine.keys.get(self._terms.key, tuple))
             self._replace_starting(job)
             yield Wait(job.changes, job.is_settled, left)
@@ -300,18 +304,22 @@ class Call(Generic[A]):
             pause = min(pause, self._wait_left() - PAUSE_SECONDS)
             yield Wait(engine.finished.changes, engine.finished.is_settled, pause)
 
+    def _is_refused(self) -> bool:
+        """During a drain, only the call of a running job may begin its work."""
+        engine = self._engine
+        is_inside = is_inside_job(engine, self._enclosing())
+        return engine.stopped.is_done or (engine.is_closing and not is_inside)
+
     def _wait_left(self) -> float:
         return min(max(round(self._deadline - _clock.now(), 3), _LAST_MOMENT_SECONDS), self._wait)
 
     def _acquire(self, wait: float) -> Iterator[Wait]:
         ticket = Ticket(self._engine, replace(self._request, wait=wait))
-        ticket.statement = self._statement
+        ticket.statement, ticket.enclosing = self._statement, self._enclosing
+        ticket.is_starting = True
         self.attempt = self._guard(ticket)
         self._ticket = ticket
-        ticket.enter()
-        for is_ready, timeout in ticket.waits():
-            yield Wait(ticket.changes, is_ready, timeout)
-        ticket.check_granted()
+        yield from await_grant(ticket, is_standby=True)
 
     def _start(self) -> Iterator[Wait]:
         ticket = self.attempt._ticket
@@ -331,7 +339,9 @@ class Call(Generic[A]):
         while not ticket.has_ended() and ticket.seconds_left() < self._terms.ttl_seconds / 4:
             ticket.progress()
             yield Wait(ticket.changes, ticket.has_ended, PAUSE_SECONDS)
-        if self._engine.is_closing:
+        # In this order, a drain either lets the work run or is seen here.
+        ticket.is_starting = False
+        if self._is_refused():
             # The session's thread may not have ended the hold yet.
             raise errors.Closed("the client is closed")
         ticket.check()

@@ -1,9 +1,11 @@
 """A password file, and its format."""
 
+import os
 import re
 from pathlib import Path
 from typing import NamedTuple
 
+from . import _secrets
 from ._errors import InvalidArgument
 
 #: Only so much of a file is read, because a wrong path may lead to a huge one.
@@ -19,13 +21,16 @@ class PasswordFile(NamedTuple):
     is_lasting: bool
 
 
-def load(path: Path) -> tuple[str, PasswordFile]:
+def load(given: str | os.PathLike[str]) -> tuple[str, PasswordFile]:
     """Reads the password for the first time, or raises `InvalidArgument`."""
+    path = Path(given).absolute()
     try:
         is_lasting = path.is_file() and not any(map(path.is_relative_to, _DESCRIPTORS))
         return read(path), PasswordFile(path, is_lasting)
     except (OSError, ValueError) as error:
-        raise InvalidArgument(f"the password file {str(path)!r}: {error}") from None
+        text = f"the password file {_secrets.shown_path(given)}: {_secrets.reason(error)}"
+    # Raised here, it has no context that repeats the path.
+    raise InvalidArgument(text)
 
 
 def read(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""When a session returns to its client's preferred address, as pure rules.
+"""When a session returns to its client's preferred address, and looks it up, as pure rules.
 
     attached elsewhere -> a random pause -> a quick renewal -> one attempt -> accepted -> Attach
 
@@ -19,6 +19,10 @@ _JITTER_SECONDS = 30
 _SETTLED_SECONDS = 60
 #: Holds must outlast a return by this time, in which the client can still attach elsewhere.
 _MARGIN_SECONDS = 2
+#: A name may lack a member while that restarts, and have a new address for it afterwards.
+LOOKUP_SECONDS = 15
+#: An idle fleet must not keep the name servers busy, so the interval doubles up to this.
+_LONGEST_LOOKUP_SECONDS = 300
 
 
 class Preference:
@@ -67,3 +71,21 @@ class Preference:
 
     def _postpone(self, now: float) -> None:
         self._backoff_from = now + _JITTER_SECONDS * self._chance()
+
+
+class LookupPace:
+    """When to look the name of the preferred address up again."""
+
+    def __init__(self) -> None:
+        self._known: object = None
+        self._interval, self._waited = LOOKUP_SECONDS, 0
+
+    def is_due(self, known: object) -> bool:
+        """Call it every `LOOKUP_SECONDS` with the latest answer, also that for a connection."""
+        if known != self._known:
+            self._known, self._interval = known, LOOKUP_SECONDS
+        self._waited += LOOKUP_SECONDS
+        if self._waited < self._interval:
+            return False
+        self._interval, self._waited = min(2 * self._interval, _LONGEST_LOOKUP_SECONDS), 0
+        return True

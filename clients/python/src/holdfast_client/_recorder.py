@@ -110,13 +110,16 @@ class Recorder:
         self._is_abandoned = True
         if self._ledger.start is None:
             return
-        # A closing client must not wait in vain for this.
-        limit = min(_TAKE_BACK_SECONDS, self._engine.grace() + CLOSE_SECONDS / 2)
+        limit = min(_TAKE_BACK_SECONDS, self._time_in_close())
         try:
             await self._engine.calls.loop.within(limit, self._undo(settling), self._trouble)
         except HoldfastError as error:
             what = "an attempt without work may stay counted in the record"
             self._log(logging.WARNING, "unrecorded", what, error)
+
+    def _time_in_close(self) -> float:
+        """Less than a close waits, so that the warning is logged before the process ends."""
+        return self._engine.grace() + CLOSE_SECONDS / 2
 
     async def _undo(self, settling: Job[Any]) -> None:
         loop = self._engine.calls.loop
@@ -168,15 +171,15 @@ class Recorder:
             raise
 
     async def _offer(self, limit: float) -> None:
-        """Tries for `limit` seconds, but only as long as a closing client waits for its work."""
+        """Tries for `limit` seconds, but gives up before a closing client does."""
         engine, deadline = self._engine, _clock.now() + limit
         refusals = Refusals(engine.events, self._key, deadline)
         task = Task(engine.calls.loop, self._settle(HoldfastError, refusals))
         try:
             while not await engine.calls.loop.until(task.ended, task.is_done, CHECK_SECONDS):
                 self._ticket.progress()
-                if engine.is_closing:
-                    deadline = min(deadline, _clock.now() + engine.grace() + CLOSE_SECONDS)
+                if engine.stopped.is_done:
+                    deadline = min(deadline, _clock.now() + self._time_in_close())
                 if _clock.now() >= deadline:
                     raise self._trouble
             task.result()

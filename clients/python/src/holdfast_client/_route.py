@@ -20,6 +20,7 @@ from ._events import Events
 from ._home import has_majority, is_same
 from ._http2 import Connection
 from ._loop import Loop, Task
+from ._preference import LOOKUP_SECONDS, LookupPace
 from ._settings import Endpoint, Settings
 from ._waiting import Changes
 
@@ -38,8 +39,6 @@ _INQUIRY_ROUNDS = 16
 _ROUND_PAUSE_SECONDS = 0.5
 #: An inquiry connects to every address, so not every retry of a call may start one.
 _PAUSE_AFTER_FAILURE_SECONDS = 1.5
-#: A name may lack a member while that restarts, and have a new address for it afterwards.
-_LOOKUP_SECONDS = 15.0
 
 
 class Route:
@@ -79,12 +78,12 @@ class Route:
 
     async def follow_name(self) -> None:
         """Looks the first endpoint up regularly, once that has had several addresses."""
-        had_several = False
+        had_several, pace = False, LookupPace()
         while not self.settings.listed_order:
-            await self.loop.sleep(_LOOKUP_SECONDS)
+            await self.loop.sleep(LOOKUP_SECONDS)
             first = self.endpoints()[0]
             had_several = had_several or self.dialer.count_addresses(first) > 1
-            if had_several:
+            if had_several and pace.is_due(set(self.dialer.found(first))):
                 # An attempt that needs the name reports its failure.
                 with suppress(HoldfastError):
                     await self.dialer.addresses(first)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple, TypedDict
 from urllib.parse import urlsplit
 
+from . import _secrets
 from ._errors import InvalidArgument
 from ._password_file import PasswordFile, load
 
@@ -74,6 +75,13 @@ class Endpoint(NamedTuple):
 
 
 @dataclass(frozen=True)
+class PemFile:
+    path: Path = field(repr=False)
+    #: What an error may say of it.
+    shown: str
+
+
+@dataclass(frozen=True)
 class Settings:
     endpoints: tuple[Endpoint, ...]
     #: The TTL to ask for. Times follow the granted one, which `Engine.ttl` returns.
@@ -82,11 +90,12 @@ class Settings:
     timeout: float
     watchdog: float
     owner: str | None
-    user: str | None
+    #: No message shows it either, because it may be the password.
+    user: str | None = field(repr=False)
     password: str = field(repr=False)
-    cacert: Path | None
-    cert: Path | None
-    key: Path | None
+    cacert: PemFile | None
+    cert: PemFile | None
+    key: PemFile | None
     #: Whether endpoints without a scheme use TLS, and whether certificates are verified.
     prefers_tls: bool = False
     verifies: bool = True
@@ -121,22 +130,23 @@ class Settings:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         # OpenSSL refuses names such as `*.service`, so the dialer compares the names.
         context.check_hostname = False
-        try:
-            if not self.verifies:
-                context.verify_mode = ssl.CERT_NONE
-            elif self.cacert:
-                context.load_verify_locations(self.cacert)
-            else:
-                context.load_default_certs()
-        except OSError as error:
-            text = f"cacert {self.cacert} is not a readable PEM file: {error}"
-            raise InvalidArgument(text) from None
-        try:
-            if self.cert:
-                context.load_cert_chain(self.cert, self.key, password="")
-        except OSError as error:
-            text = f"cert {self.cert} and key {self.key} are not a readable, unencrypted PEM pair"
-            raise InvalidArgument(f"{text}: {error}") from None
+        if not self.verifies:
+            context.verify_mode = ssl.CERT_NONE
+        elif not self.cacert:
+            context.load_default_certs()
+        else:
+            try:
+                context.load_verify_locations(self.cacert.path)
+            except OSError as error:
+                text = f"cacert {self.cacert.shown} is not a readable PEM file"
+                raise InvalidArgument(f"{text}: {_secrets.reason(error)}") from None
+        if self.cert and self.key:
+            try:
+                context.load_cert_chain(self.cert.path, self.key.path, password="")
+            except OSError as error:
+                pair = f"cert {self.cert.shown} and key {self.key.shown}"
+                text = f"{pair} are not a readable, unencrypted PEM pair"
+                raise InvalidArgument(f"{text}: {_secrets.reason(error)}") from None
         return context
 
 
@@ -150,9 +160,9 @@ def resolve(
     def variable(name: str) -> str:
         return environ.get(f"ETCDCTL_{name.upper()}", "")
 
-    def path(name: str, given: str | os.PathLike[str] | None) -> Path | None:
+    def path(name: str, given: str | os.PathLike[str] | None) -> PemFile | None:
         chosen = variable(name) if given is None else given
-        return Path(chosen).absolute() if chosen else None
+        return PemFile(Path(chosen).absolute(), _secrets.shown_path(chosen)) if chosen else None
 
     def duration(name: str, given: float | None, default: float) -> float:
         if given is not None and seconds(name, given) == 0:
@@ -216,12 +226,12 @@ def _login(options: Options, environ: Mapping[str, str]) -> tuple[str, str, Pass
             "password_file or HOLDFAST_PASSWORD_FILE is set beside a password: set only one"
         )
     if file:
-        return user, *load(Path(file).absolute())
+        return user, *load(file)
     if not password:
         user, _, password = user.partition(":")
     if not password:
         raise InvalidArgument(
-            f"user {user!r} needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
+            "the user needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
         )
     return user, password, None
 
@@ -230,10 +240,10 @@ def _is_listed(given: bool | None, environ: Mapping[str, str]) -> bool:
     if isinstance(given, bool):
         return given
     if given is not None:
-        raise InvalidArgument(f"listed_order must be True or False, not {given!r}")
+        raise InvalidArgument("listed_order must be True or False")
     order = environ.get("HOLDFAST_ENDPOINT_ORDER") or "random"
     if order not in ("listed", "random"):
-        raise InvalidArgument(f"HOLDFAST_ENDPOINT_ORDER is {order!r}: write listed or random")
+        raise InvalidArgument("HOLDFAST_ENDPOINT_ORDER has another value: write listed or random")
     return order == "listed"
 
 
@@ -280,6 +290,8 @@ def to_text(name: bytes) -> str:
 def to_endpoint(text: str, tls: bool) -> Endpoint:
     if "@" in text:
         raise InvalidArgument("an endpoint must not contain a login: give user and password")
+    if _secrets.has_known_secret(text):
+        raise InvalidArgument("an endpoint is a key or a token: give HOST:PORT")
     try:
         url = urlsplit(text if "://" in text else f"{'https' if tls else 'http'}://{text}")
         if url.scheme in ("http", "https") and url.hostname and url.path in ("", "/"):
@@ -287,4 +299,5 @@ def to_endpoint(text: str, tls: bool) -> Endpoint:
             return Endpoint(address, url.scheme == "https")
     except ValueError:
         pass
-    raise InvalidArgument(f"endpoint {text!r} must be HOST:PORT, or that after http:// or https://")
+    shown = _secrets.shown_url(text)
+    raise InvalidArgument(f"endpoint {shown} must be HOST:PORT, or that after http:// or https://")

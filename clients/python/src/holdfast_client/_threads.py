@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
 from . import _blocks, _jobs, _once
 from . import _machine as machine
-from ._base import BaseClient, BaseLock, candidacy, check_closed, namer
+from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
 from ._engine import Job, Pending
 from ._errors import Busy, Cancelled, Closed, LockLost, StillHeld
@@ -25,6 +25,7 @@ from ._keys import Values
 from ._settings import Options, seconds, to_bytes, to_name, whole
 from ._view import LOAD_SECONDS, BaseView, Snapshot
 from ._waiting import block
+from ._waits import await_grant
 from ._watch import Follower, Update
 
 P = ParamSpec("P")
@@ -218,16 +219,15 @@ class _Cancellable:
         statement: Callable[[], object] | None = None,
     ) -> H:
         ticket = Ticket(client._engine(), request)
-        ticket.statement = statement
+        ticket.statement, ticket.enclosing = statement, _blocks.own_holds()
         _blocks.refuse_deadlock(ticket.thread, ticket.engine, request)
         try:
             self._track(ticket)
             ticket.raise_error()
-            ticket.enter()
-            for is_ready, timeout in ticket.waits():
-                block(ticket.changes, is_ready, timeout)
-            ticket.check_granted()
+            for step in await_grant(ticket):
+                block(*step)
             ticket.keeper = ticket.thread
+            _blocks.note_acquired(ticket)
             return kind(ticket, client)
         except BaseException:
             ticket.release()
@@ -635,16 +635,20 @@ class Client(BaseClient[Lock], _Keys):
         """
         return Shards(self, group, whole("count", count, MOST_SHARDS), member)
 
-    def close(self) -> None:
+    def close(self, *, drain: float = 0) -> None:
         """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
+
+        With `drain`, work that runs under a lock or `once` first has so many seconds to finish,
+        and can still take locks. Waits, terms, shards and groups end at once, and other requests
+        raise `Closed`. A further `close()` ends the drain. Call it from a thread without such
+        work, which could not continue meanwhile. A signal handler must start one.
 
         It releases what this thread has from `acquire()`. Other holds stay until their work has
         returned, for which this waits `grace` and five seconds. Then it raises `StillHeld`, and
         the rest happens in the background. The end of the interpreter closes a client too.
         """
-        engine, timeout = self._begin_close(threading.current_thread())
-        block(engine.finished.changes, engine.finished.is_settled, timeout)
-        check_closed(engine)
+        for step in self._close(threading.current_thread(), drain):
+            block(*step)
 
 
 def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]) -> Client:

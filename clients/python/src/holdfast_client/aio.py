@@ -30,7 +30,7 @@ from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack, cast
 
 from . import _blocks, _jobs, _loop, _once
-from ._base import BaseClient, BaseLock, candidacy, check_closed, namer
+from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
 from ._cancellation import has_replaced_cancellation, was_cancelled_only_for
 from ._engine import Job, Pending
@@ -42,6 +42,7 @@ from ._keys import Values
 from ._settings import Options, seconds, to_bytes, to_name, whole
 from ._view import LOAD_SECONDS, BaseView, Snapshot
 from ._waiting import Changes
+from ._waits import await_grant
 from ._watch import Follower, Update
 
 __all__ = ["Attempt", "Client", "Connecting", "Group", "Held", "Lock", "Shard", "View", "connect"]
@@ -481,7 +482,8 @@ class Client(BaseClient[Lock], _Keys):
         """Like `holdfast_client.Client.once`, for an async function.
 
         The work runs in the caller's task. A loss or a close cancels it, and it is then no success,
-        even if it returns. Work that swallows any other cancellation and returns has succeeded.
+        even if it returns. Work that swallows any other cancellation and returns has succeeded. If
+        it raises an error of its own instead, a call with `retry_pause` may try again.
 
         A cancellation after the work has ended is raised when the result is recorded. A second one
         is raised at once, and the client continues to record in the background.
@@ -522,8 +524,8 @@ class Client(BaseClient[Lock], _Keys):
                     raise
             else:
                 recording = call.finish(None)
-                if task.cancelling() > cancelling:
-                    call.report_swallowed_cancellation()
+            if task.cancelling() > cancelling:
+                call.report_swallowed_cancellation()
             try:
                 await _wait(*recording)
             except asyncio.CancelledError:
@@ -622,16 +624,19 @@ class Client(BaseClient[Lock], _Keys):
                 ticket.release()
         raise failure
 
-    async def close(self) -> None:
+    async def close(self, *, drain: float = 0) -> None:
         """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
+
+        With `drain`, work that runs under a lock or `once` first has so many seconds to finish,
+        and can still take locks. Waits, terms, shards and groups end at once, and other requests
+        raise `Closed`. A further `close()` ends the drain. Call it outside such work.
 
         It releases what this task has from `acquire()`. Other holds stay until their work has
         returned, for which this waits `grace` and five seconds. Then it raises `StillHeld`, and
         the rest happens in the background, as it does if this is cancelled.
         """
-        engine, timeout = self._begin_close(_current_task())
-        await _wait(engine.finished.changes, engine.finished.is_settled, timeout)
-        check_closed(engine)
+        for step in self._close(_current_task(), drain):
+            await _wait(*step)
 
 
 class Connecting:
@@ -662,13 +667,13 @@ def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Opti
 
 async def _acquire(client: Client, request: Spec) -> Held:
     ticket = Ticket(client._engine(), request)
+    ticket.enclosing = _blocks.own_holds()
     _blocks.refuse_deadlock(asyncio.current_task(), ticket.engine, request)
     try:
-        ticket.enter()
-        for is_ready, timeout in ticket.waits():
-            await _wait(ticket.changes, is_ready, timeout)
-        ticket.check_granted()
+        for step in await_grant(ticket):
+            await _wait(*step)
         ticket.keeper = asyncio.current_task()
+        _blocks.note_acquired(ticket)
         return Held(ticket, client)
     except BaseException:
         ticket.release()
