@@ -1,15 +1,10 @@
 package holdfast
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"sync"
-	"time"
 	"unicode/utf8"
 
-	"holdfast.invalid/holdfast/internal/protocol"
 	"holdfast.invalid/holdfast/internal/redirect"
 	"holdfast.invalid/holdfast/internal/rpc"
 )
@@ -21,9 +16,10 @@ type Client struct {
 	session   *session
 	close     func() error
 	published *publications
-	// closing ends with the call of Close.
-	closing    context.Context
-	endStreams context.CancelFunc
+	lookups   lookups
+	// closing ends when a close begins, and stopping when its drain is over.
+	closing, stopping           context.Context
+	beginClosing, beginStopping context.CancelFunc
 }
 
 // Connect opens a session. ctx limits only this call.
@@ -61,7 +57,8 @@ func NewClient(config Config) (*Client, error) {
 	}
 	c.config, c.cluster, c.session = config, s.cluster, s
 	c.published = newPublications(c)
-	c.closing, c.endStreams = context.WithCancel(context.Background())
+	c.stopping, c.beginStopping = context.WithCancel(context.Background())
+	c.closing, c.beginClosing = context.WithCancel(c.stopping)
 	c.close = sync.OnceValue(c.shutDown)
 	return c, nil
 }
@@ -92,66 +89,13 @@ func (c *Client) SetLogin(user, password string) error {
 	return nil
 }
 
-// Close ends all waits and the contexts of all holds with [ErrClosed]. When all work has returned and every [Held]
-// is released, it revokes the lease. Call it before the process exits, so that no lock stays taken for a TTL.
-//
-// It waits for at most [Config.Grace] plus [Config.Timeout]. If work still runs then, it returns [ErrStillHeld],
-// and the client keeps that lock until the work returns. Further calls return the same result.
-func (c *Client) Close() error {
-	return c.close()
-}
-
-func (c *Client) shutDown() error {
-	s := c.session
-	defer s.events.flush()
-	c.endStreams()
-	s.mu.Lock()
-	s.closed = true
-	for _, held := range s.holds {
-		if held.granted {
-			held.end(ErrClosed)
-		} else {
-			s.abandon(held, ErrClosed)
-		}
-	}
-	s.step(protocol.Close{})
-	s.mu.Unlock()
-
-	ended := make(chan error, 1)
-	go func() {
-		ctx := context.Background()
-		err := cmp.Or(
-			s.await(ctx, anyHandle, forever, func() bool { return len(s.holds) == 0 }),
-			s.await(ctx, anyHandle, c.config.Timeout, func() bool { return s.halted }),
-		)
-		s.halt()
-		redirect.Forget(c)
-		ended <- cmp.Or(s.stopErr, err)
-	}()
-	var err error
-	select {
-	case err = <-ended:
-	case <-time.After(s.grace() + c.config.Timeout):
-		err = cmp.Or(s.outage(), ErrUnavailable)
-	}
-	if err == nil {
-		return nil
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, held := range s.holds {
-		return fmt.Errorf("%w: %q stays taken until its work returns", ErrStillHeld, held.name())
-	}
-	return errors.Join(errors.New("holdfast: the lease was not revoked, and expires by itself"), err)
-}
-
 // follow runs once again and again, until ctx ends, the client is closed, or an error does not pass.
 func (c *Client) follow(ctx context.Context, once func(ctx context.Context, generation int) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(c.closing, cancel)()
+	defer context.AfterFunc(c.stopping, cancel)()
 	err := c.cluster.Repeat(ctx, func(generation int) error { return once(ctx, generation) })
-	if err == context.Canceled && c.closing.Err() != nil {
+	if err == context.Canceled && c.stopping.Err() != nil {
 		return ErrClosed
 	}
 	return fromCall(err)

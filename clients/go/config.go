@@ -8,12 +8,15 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
 
 	"holdfast.invalid/holdfast/internal/password"
+	"holdfast.invalid/holdfast/internal/rpc"
+	"holdfast.invalid/holdfast/internal/secret"
 )
 
 const (
@@ -89,19 +92,37 @@ func FromEnv() Config {
 	if config.Password == "" {
 		config.User, config.Password, _ = strings.Cut(config.User, ":")
 	}
-	config.DialTimeout = variable("ETCDCTL_DIAL_TIMEOUT", 0, time.ParseDuration, &config.err)
-	config.Timeout = variable("ETCDCTL_COMMAND_TIMEOUT", 0, time.ParseDuration, &config.err)
+	config.DialTimeout = variable("ETCDCTL_DIAL_TIMEOUT", 0, parseDuration, &config.err)
+	config.Timeout = variable("ETCDCTL_COMMAND_TIMEOUT", 0, parseDuration, &config.err)
 	config.ListedOrder = variable("HOLDFAST_ENDPOINT_ORDER", false, parseOrder, &config.err)
-	skipVerify := variable("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", false, strconv.ParseBool, &config.err)
-	if plain := variable("ETCDCTL_INSECURE_TRANSPORT", true, strconv.ParseBool, &config.err); skipVerify || !plain {
+	skipVerify := variable("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", false, parseBool, &config.err)
+	if plain := variable("ETCDCTL_INSECURE_TRANSPORT", true, parseBool, &config.err); skipVerify || !plain {
 		config.TLS = &tls.Config{InsecureSkipVerify: skipVerify}
 	}
 	return config
 }
 
+// The errors of these three leave the text out, because a variable may have been given a secret.
+
+func parseDuration(text string) (time.Duration, error) {
+	duration, err := time.ParseDuration(text)
+	if err != nil {
+		return 0, errors.New("write a duration such as 5s")
+	}
+	return duration, nil
+}
+
+func parseBool(text string) (bool, error) {
+	value, err := strconv.ParseBool(text)
+	if err != nil {
+		return false, errors.New("write true or false")
+	}
+	return value, nil
+}
+
 func parseOrder(text string) (isListed bool, err error) {
 	if text != "listed" && text != "random" {
-		return false, fmt.Errorf("write listed or random, not %q", text)
+		return false, errors.New("write listed or random")
 	}
 	return text == "listed", nil
 }
@@ -118,11 +139,22 @@ func variable[T any](name string, unset T, parse func(string) (T, error), failur
 	return value
 }
 
-// Format prints the Config without its password, for every verb.
+// Format prints the Config for every verb, without its login, and without what may be a secret in another field.
 func (c Config) Format(state fmt.State, verb rune) {
 	type fields Config
-	if c.Password != "" {
-		c.Password = "(hidden)"
+	const hidden = "(hidden)"
+	for _, login := range []*string{&c.User, &c.Password} {
+		if *login != "" {
+			*login = hidden
+		}
+	}
+	for _, file := range []*string{&c.CACert, &c.Cert, &c.Key, &c.PasswordFile} {
+		if *file != "" && !secret.IsPath(*file) {
+			*file = hidden
+		}
+	}
+	if slices.ContainsFunc(c.Endpoints, rpc.IsMalformed) {
+		c.Endpoints = []string{hidden}
 	}
 	fmt.Fprintf(state, fmt.FormatString(state, verb), fields(c))
 }

@@ -32,5 +32,6 @@
 // # No re-entry
 //
 // Work that asks for a lock that it holds waits for itself. So can a second read lock, if a writer is queued between
-// the two. Pass the [Held] on instead. To take several locks without deadlocks, use [Client.All].
+// the two. Pass the [Held] on instead. Requests of [Client.All] cannot deadlock each other, but one can deadlock with
+// nested locks of the same names. A wait logs the warning "waiting" after 30 s, with the holder and the outer locks.
 package holdfast

@@ -37,7 +37,7 @@ var (
 	ErrUnsupported = errors.New("holdfast: this needs a cluster of Holdfast 0.3 or later")
 	// ErrRefused is any other refusal by the cluster, for example because it has no space left.
 	ErrRefused = errors.New("holdfast: the cluster has refused the request")
-	// ErrClosed means that [Client.Close] was called.
+	// ErrClosed means that [Client.Close] or [Client.CloseAfter] was called.
 	ErrClosed = errors.New("holdfast: the client is closed")
 )
 
@@ -47,14 +47,15 @@ var errAlarm = fmt.Errorf("%w", ErrRefused)
 // A BusyError is an [ErrBusy] with details.
 type BusyError struct {
 	Name string
-	// Owner and Token describe the first holder. Only a try reports them.
+	// Owner and Token describe the first holder. Token is 0 if there is none, or if the client could not look it up
+	// before the end of the wait.
 	Owner string
 	Token int64
 }
 
 func (e *BusyError) Error() string {
-	if e.Owner == "" {
-		return fmt.Sprintf("holdfast: %q is busy", e.Name)
+	if e.Owner == "" && e.Token == 0 {
+		return fmt.Sprintf("holdfast: %q is busy: the holder is unknown", e.Name)
 	}
 	return fmt.Sprintf("holdfast: %q is busy: held by %q with token %d", e.Name, e.Owner, e.Token)
 }

@@ -26,6 +26,8 @@ type Held struct {
 
 	lock   Lock
 	handle protocol.Handle
+	// outer is the hold from whose context the caller's derives, or nil.
+	outer  *Held
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	// settled is closed when the wait has ended.
@@ -41,6 +43,8 @@ type Held struct {
 
 	// The session's mutex guards the rest.
 	granted, released, yielded bool
+	// For a Once: whether its work is yet to begin, and whether it has returned.
+	isStarting, hasReturned bool
 	// err is why the wait has failed or the hold has ended, other than by its release.
 	err error
 	// cause is that of ctx, from the moment at which its end is decided.
@@ -72,8 +76,17 @@ type Ask struct {
 
 func newHeld(parent context.Context, lock Lock) *Held {
 	h := &Held{lock: lock, settled: make(chan struct{}), asks: make(chan Ask, 1)}
+	h.outer, h.isStarting = heldBy(parent), lock.role == onceLock
 	h.ctx, h.cancel = context.WithCancelCause(parent)
 	return h
+}
+
+type heldKey struct{}
+
+// heldBy returns the innermost hold from whose context ctx derives, or nil.
+func heldBy(ctx context.Context) *Held {
+	held, _ := ctx.Value(heldKey{}).(*Held)
+	return held
 }
 
 // Context returns the context of the work. It ends when the lock is lost or released, with the result of [Held.Err]
@@ -85,6 +98,13 @@ func (h *Held) Context() context.Context {
 type heldContext struct {
 	context.Context
 	held *Held
+}
+
+func (c heldContext) Value(key any) any {
+	if key == (heldKey{}) {
+		return c.held
+	}
+	return c.Context.Value(key)
 }
 
 func (c heldContext) Err() error {
@@ -102,10 +122,7 @@ func (h *Held) Err() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.step(protocol.Tick{})
-	if h.err == nil && h.released {
-		return ErrReleased
-	}
-	return h.err
+	return h.state()
 }
 
 // Valid reports whether [Held.Err] is nil.
@@ -234,7 +251,38 @@ func (h *Held) name() string {
 	return h.lock.wants[0].Name
 }
 
+// beginWork makes the hold of a Once a job that a drain lets finish. It returns [Held.Err].
+func (h *Held) beginWork() error {
+	s := h.lock.client.session
+	s.mu.Lock()
+	h.isStarting = false
+	s.mu.Unlock()
+	return h.Err()
+}
+
+// endWork returns why the hold has ended before the work of its Once, if it has. A later end is no loss.
+func (h *Held) endWork() error {
+	defer h.cancelNow()
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.step(protocol.Tick{})
+	h.hasReturned = true
+	return h.state()
+}
+
 // The session calls the following methods with its mutex.
+
+func (h *Held) state() error {
+	if h.err == nil && h.released {
+		return ErrReleased
+	}
+	return h.err
+}
+
+func (h *Held) isRunningJob() bool {
+	return h.granted && !h.released && h.lock.role != loop
+}
 
 func (h *Held) grant(granted wire.Granted) {
 	for _, want := range h.lock.wants {

@@ -18,9 +18,17 @@ const (
 	maxRequestBytes = 1 << 20
 	// overloadPause is how long a loop waits after a member has refused it for overload or an alarm.
 	overloadPause = 250 * time.Millisecond
-	// Even a shorter wait lasts for minAnswer if the cluster has not said yet whether the lock is busy.
-	minAnswer = time.Second
-	forever   = time.Duration(math.MaxInt64)
+	forever       = time.Duration(math.MaxInt64)
+)
+
+// A role decides whether a long wait is logged, and whether a drain lets the work finish.
+type role int
+
+const (
+	plainLock role = iota
+	onceLock
+	// A loop is a candidacy, a shard or a membership.
+	loop
 )
 
 // Work runs under a lock. It must return soon after ctx ends.
@@ -32,6 +40,7 @@ type Lock struct {
 	client *Client
 	wants  []wire.Want
 	wait   time.Duration
+	role   role
 	// yields is set for candidates, which step back when they are asked to.
 	yields bool
 	// unwatched is set for holds without work of the application.
@@ -40,7 +49,7 @@ type Lock struct {
 }
 
 // Lock describes an exclusive lock. It shares its queue with the read locks and semaphores of that name, and with
-// etcd's Lock service and recipes.
+// etcd's Lock service and clientv3's concurrency package. It does not exclude the RWMutex of clientv3's recipes.
 func (c *Client) Lock(name string) Lock {
 	return c.describe(wire.Want{Name: name, Weight: 1, Limit: 1})
 }
@@ -61,6 +70,9 @@ func (c *Client) Semaphore(name string, limit int) Lock {
 
 // All describes up to 16 locks with distinct names, which are granted together and with one token. Such requests
 // cannot deadlock each other. The loss of one name cancels the work. The shortest wait of the locks applies.
+//
+// A request occupies its free names while it waits for the others. So it can deadlock with a caller that nests locks of
+// the same names, even in sorted order.
 func (c *Client) All(locks ...Lock) Lock {
 	all := c.describe()
 	for _, l := range locks {
@@ -86,7 +98,7 @@ func (l Lock) Weight(weight int) Lock {
 
 // Wait returns a lock that waits for at most limit, and then fails with [ErrBusy], or with [ErrUnavailable] during
 // an outage. Unlike a deadline of the context, this does not limit the work. Without Wait, a lock waits for as long as
-// its context lasts, also through outages. A limit of 0 or less is [Lock.Try].
+// its context lasts, also through outages, and logs a warning after 30 s. A limit of 0 or less is [Lock.Try].
 func (l Lock) Wait(limit time.Duration) Lock {
 	l.wait = max(limit, 0)
 	return l
@@ -122,8 +134,9 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 		return nil, err
 	}
 	s, held := l.client.session, newHeld(parent, l)
+	waiter := waiter{held: held, beganAt: time.Now()}
 	s.mu.Lock()
-	if s.closed {
+	if s.refuses(l, held.outer) {
 		held.fail(ErrClosed)
 	} else {
 		s.lastHandle++
@@ -139,17 +152,7 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 	}
 	s.mu.Unlock()
 
-	var timeout <-chan time.Time
-	if l.wait != forever {
-		timeout = time.After(cmp.Or(l.wait, l.client.config.Timeout))
-	}
-	var why error
-	select {
-	case <-held.settled:
-	case <-timeout:
-		why = l.timedOut(ctx, held)
-	case <-ctx.Done():
-	}
+	why := waiter.wait(ctx)
 	cancelled := ctx.Err()
 
 	s.mu.Lock()
@@ -164,14 +167,6 @@ func (l Lock) acquire(ctx, parent context.Context) (*Held, error) {
 		return nil, why
 	}
 	return held, nil
-}
-
-// timedOut returns the error of a wait whose time is over. A lock is busy only if the cluster has said so.
-func (l Lock) timedOut(ctx context.Context, held *Held) error {
-	s := l.client.session
-	answered := func() bool { return s.machine.Queued(held.handle) || held.granted || held.err != nil }
-	err := s.await(ctx, held.handle, minAnswer-cmp.Or(l.wait, minAnswer), answered)
-	return cmp.Or[error](s.outage(), err, &BusyError{Name: held.name()})
 }
 
 func (l Lock) check() error {
@@ -198,6 +193,7 @@ func (l Lock) check() error {
 
 // repeat is Do, but starts again whenever the wait or the work was interrupted by the cluster.
 func (l Lock) repeat(ctx context.Context, work Work) error {
+	l.role = loop
 	for {
 		held, err := l.acquire(ctx, ctx)
 		switch {

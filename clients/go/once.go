@@ -71,8 +71,10 @@ func (c *Client) Once(name, id string) Once {
 	if err != nil {
 		err = invalid("%w", err)
 	}
+	lock := c.describe(wire.Want{Name: name, Weight: 1, Limit: 1, Value: onceValue})
+	lock.role = onceLock
 	return Once{
-		lock:  c.describe(wire.Want{Name: name, Weight: 1, Limit: 1, Value: onceValue}),
+		lock:  lock,
 		id:    id,
 		terms: ledger.Terms{Key: key, Owner: c.config.Owner, Attempts: defaultAttempts},
 		err:   err,
@@ -196,7 +198,7 @@ func (o onceCall) admit(ctx context.Context) (*recorder, Done, error) {
 func (o onceCall) findSuccess(ctx context.Context) (uint32, error) {
 	ctx, cancel := context.WithTimeout(ctx, max(cmp.Or(o.waitLeft(), forever), minAnswer))
 	defer cancel()
-	for o.lock.client.closing.Err() == nil {
+	for !o.isRefused(ctx) {
 		value, _, err := o.lock.client.Get(ctx, o.terms.Key)
 		switch {
 		case err == nil:
@@ -208,6 +210,14 @@ func (o onceCall) findSuccess(ctx context.Context) (uint32, error) {
 		}
 	}
 	return 0, ErrClosed
+}
+
+// isRefused reports whether a close keeps this call from beginning its work.
+func (o onceCall) isRefused(ctx context.Context) bool {
+	s, outer := o.lock.client.session, heldBy(ctx)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.refuses(o.lock, outer)
 }
 
 // run makes an attempt, pauses if another may follow, and releases the lock. It reports whether to queue again.
@@ -222,7 +232,10 @@ func (o onceCall) run(ctx context.Context, r *recorder, work func(context.Contex
 	if err == nil || !r.isRecorded || o.retryPause == 0 || number >= o.terms.Attempts {
 		return false, err
 	}
-	r.idle(ctx, min(deadlineIn(o.retryPause), o.deadline), 0)
+	pausing, endPause := context.WithCancel(ctx)
+	defer endPause()
+	defer context.AfterFunc(o.lock.client.closing, endPause)()
+	r.idle(pausing, min(deadlineIn(o.retryPause), o.deadline), forever)
 	isStopped := ctx.Err() != nil || o.lock.client.closing.Err() != nil
 	return !isStopped && libraryTime() < o.deadline, withEnd(err, ctx.Err())
 }
@@ -253,7 +266,7 @@ func (o onceCall) begin(ctx context.Context) (*recorder, error) {
 		case <-time.After(min(refused.nextPause(), o.waitLeft()-overloadPause)):
 		case <-ctx.Done():
 			return nil, ctx.Err()
-		case <-o.lock.client.closing.Done():
+		case <-o.lock.client.stopping.Done():
 			return nil, ErrClosed
 		}
 	}

@@ -75,7 +75,7 @@ func (c *Client) Publish(ctx context.Context, key, value string) error {
 		if err != nil {
 			return err
 		}
-		p.sweeper.Do(func() { go p.keepPresent(c.closing, lease) })
+		p.sweeper.Do(func() { go p.keepPresent(c.stopping, lease) })
 		before := p.byKey[key]
 		// A write in doubt counts as applied, so no sweep brings an older value back.
 		own := &publication{value: value, lease: lease}

@@ -50,7 +50,7 @@ func (r *recorder) start(ctx context.Context, patientUntil time.Duration) error 
 		r.held.Progress()
 		err = pauseFor(ctx, overloadPause)
 	}
-	ended := cmp.Or(ctx.Err(), r.held.Err())
+	ended := cmp.Or(ctx.Err(), r.held.beginWork())
 	if ended != nil && !errors.Is(ended, ErrLost) && r.ledger.Start != "" {
 		if err := r.takeBack(lasting); err != nil {
 			err = cmp.Or(context.Cause(lasting), err)
@@ -65,9 +65,8 @@ func (r *recorder) outlastStop() (context.Context, context.CancelFunc) {
 	lasting, cancel := context.WithCancelCause(context.WithoutCancel(r.held.ctx))
 	unregister := context.AfterFunc(r.held.ctx, func() {
 		defer cancel(ErrUnavailable)
-		if c := r.held.lock.client; !errors.Is(r.held.Err(), ErrLost) {
-			// A closing client must not wait in vain for this.
-			r.idle(lasting, deadlineIn(maxTakeBack), c.session.grace()+c.config.Timeout/2)
+		if !errors.Is(r.held.Err(), ErrLost) {
+			r.idle(lasting, deadlineIn(maxTakeBack), r.held.lock.client.timeInClose())
 		}
 	})
 	return lasting, func() {
@@ -107,7 +106,7 @@ func (r *recorder) attempt(ctx context.Context, wait time.Duration, work func() 
 	stopRenewing := r.startRenewing(ctx)
 	err = errPanicked
 	defer func() {
-		ended := r.held.Err()
+		ended := r.held.endWork()
 		err = withEnd(err, ended)
 		r.held.hasSucceeded.Store(err == nil)
 		stopRenewing()
@@ -137,8 +136,7 @@ func (r *recorder) finish(ctx context.Context, wait time.Duration, failure error
 	defer giveUp()
 	go func() {
 		defer giveUp()
-		c := r.held.lock.client
-		r.idle(ctx, deadline, c.session.grace()+c.config.Timeout)
+		r.idle(ctx, deadline, r.held.lock.client.timeInClose())
 	}()
 	if err := r.settle(ctx, ctx, deadline); errors.Is(err, context.Canceled) {
 		return cmp.Or(r.trouble, ErrUnavailable)
@@ -161,12 +159,12 @@ func (r *recorder) revoke(ctx context.Context, lease int64) {
 	}
 }
 
-// idle satisfies the watchdog until ctx ends, the deadline has come, or the client has been closing for afterClose.
+// idle satisfies the watchdog until ctx ends, the deadline has come, or the client has been stopping for afterClose.
 // It may run beside the other methods.
 func (r *recorder) idle(ctx context.Context, deadline, afterClose time.Duration) {
 	for libraryTime() < deadline && pauseFor(ctx, checkInterval) == nil {
 		r.held.Progress()
-		if r.held.lock.client.closing.Err() != nil {
+		if r.held.lock.client.stopping.Err() != nil {
 			deadline = min(deadline, deadlineIn(afterClose))
 		}
 	}

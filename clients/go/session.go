@@ -47,7 +47,7 @@ type session struct {
 	failureCount int
 	alarm        alarm
 	tickAt       time.Duration
-	// closed refuses new acquisitions, and halted all steps.
+	// closed refuses new acquisitions outside running jobs, and halted all steps.
 	closed, halted bool
 	// stopErr is why the machine has stopped without revoking the lease.
 	stopErr error
@@ -237,8 +237,8 @@ func (s *session) perform(action protocol.Action) {
 		delete(s.holds, action.Handle)
 	case protocol.Lose:
 		held := s.holds[action.Handle]
-		// Work that was ended before, as by a close or a transfer, has not lost its lock.
-		if action.Lost.Cause == wire.CauseUnconfirmed && held.cause == nil {
+		// Work that was ended before, as by a close or a transfer, or that has returned, has not lost its lock.
+		if action.Lost.Cause == wire.CauseUnconfirmed && held.cause == nil && !held.hasReturned {
 			s.noteGivenUp(held, action.Lost)
 		}
 		held.end(fromLost(held.name(), action.Lost))
@@ -246,7 +246,9 @@ func (s *session) perform(action protocol.Action) {
 			held.writesUntil = held.writesUntil.Add(s.machine.Grace())
 			held.isUnconfirmed = true
 		}
-		s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), "token", held.Token, "reason", action.Lost.Reason)
+		if !held.hasReturned {
+			s.events.report(slog.LevelError, "lost", "a lock is lost", "lock", held.name(), "token", held.Token, "reason", action.Lost.Reason)
+		}
 	case protocol.Ask:
 		s.holds[action.Handle].ask(Ask{By: action.Asked.By, Reason: action.Asked.Reason})
 	case protocol.Downgraded:

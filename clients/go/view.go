@@ -65,7 +65,7 @@ func (c *Client) View(ctx context.Context, prefix string) (*View, error) {
 		ctx = limited
 	}
 	v := &View{ended: make(chan struct{})}
-	v.open, v.close = context.WithCancel(c.closing)
+	v.open, v.close = context.WithCancel(c.stopping)
 	f := &follower{client: c, prefix: prefix, news: make(chan news)}
 	failed := make(chan error, 1)
 	go func() { failed <- v.follow(f) }()

@@ -29,9 +29,10 @@ type command struct {
 	onceFields
 	Do, ID, Hold                    string
 	Name, Member, Owner, Key, Value string
+	Then                            string
 	TTL, Grace, Watchdog, Seconds   float64
 	Wait                            *float64
-	Timeout                         float64
+	Timeout, Drain                  float64
 	Expected                        string
 	Expect, Changes                 map[string]*string
 	Linger, Quiet, Abort, Blocks    bool
@@ -216,7 +217,7 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 	case "block":
 		time.Sleep(seconds(c.Seconds))
 	case "close":
-		err = hf.Close()
+		err = hf.CloseAfter(seconds(c.Drain))
 	default:
 		err = fmt.Errorf("unknown command %q", c.Do)
 	}
@@ -307,6 +308,7 @@ func lock(hf *holdfast.Client, c command) holdfast.Lock {
 func (d *driver) work(ctx context.Context, c *call, shard any, h *holdfast.Held) (err error) {
 	d.mu.Lock()
 	c.held = h
+	hf := d.client
 	d.mu.Unlock()
 	if c.Abort {
 		h.OnLost(func(error) { d.print(c, "aborted", event{}); select {} })
@@ -331,6 +333,9 @@ func (d *driver) work(ctx context.Context, c *call, shard any, h *holdfast.Held)
 				return err
 			}
 		case <-c.release:
+			if c.Then != "" && err == nil {
+				return hf.Lock(c.Then).Do(ctx, func(context.Context, *holdfast.Held) error { return nil })
+			}
 			return err
 		}
 	}

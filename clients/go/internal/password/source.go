@@ -11,6 +11,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"holdfast.invalid/holdfast/internal/secret"
 )
 
 const (
@@ -58,7 +60,7 @@ func FromFile(path string) (*Source, error) {
 		line, err = read(path)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("the password file %q: %w", path, err)
+		return nil, fmt.Errorf("the password file %s: %w", secret.ShownPath(path), secret.Scrub(err))
 	}
 	return &Source{isFromFile: true, path: lasting, newest: line, working: line}, nil
 }

@@ -26,9 +26,9 @@ type request struct {
 	// id is 0 while the request cannot have a place in the session.
 	id uint64
 	// granted is the server's latest grant for id. A waiter has one while the lease is in doubt.
-	granted    *wire.Granted
-	progressAt time.Duration
-	queued     bool
+	granted     *wire.Granted
+	progressAt  time.Duration
+	queuedToken int64
 	// relaxing has the names whose downgrade is not confirmed yet.
 	relaxing []string
 }
@@ -39,9 +39,12 @@ func (m *Machine) inOrder() []*request {
 	return slices.SortedFunc(maps.Values(m.requests), byAge)
 }
 
-// Queued reports whether the cluster has said that an acquisition must wait.
-func (m *Machine) Queued(handle Handle) bool {
-	return m.requests[handle] != nil && m.requests[handle].queued
+// QueuedToken returns the token of an acquisition, if the cluster has said that it must wait, and otherwise 0.
+func (m *Machine) QueuedToken(handle Handle) int64 {
+	if r := m.requests[handle]; r != nil {
+		return r.queuedToken
+	}
+	return 0
 }
 
 // Placed reports whether an acquisition may still have places.
@@ -228,7 +231,7 @@ func (m *Machine) receive(response wire.Response) {
 		}
 	case wire.Queued:
 		if r := m.find(response.ID); r != nil {
-			r.queued = true
+			r.queuedToken = response.Token
 			m.touch(r.Handle)
 		}
 	case wire.Left:

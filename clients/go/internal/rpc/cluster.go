@@ -79,8 +79,11 @@ type Cluster struct {
 	strays map[string]string
 }
 
-// New checks the endpoints and the TLS files. It does not connect.
+// New checks the runtime's settings, the endpoints and the TLS files. It does not connect.
 func New(options Options) (*Cluster, error) {
+	if err := checkHTTP2(); err != nil {
+		return nil, err
+	}
 	c := &Cluster{options: options, resolved: map[string][]netip.AddrPort{}, strays: map[string]string{}}
 	c.order = maphash.MakeSeed()
 	c.busy = map[*Line][]netip.AddrPort{}

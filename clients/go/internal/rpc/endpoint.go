@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"holdfast.invalid/holdfast/internal/secret"
 )
 
 // minRSABits is the limit of members, commands and the other libraries. Go itself accepts shorter keys.
@@ -36,7 +38,7 @@ func (t TLS) config(host string) (*tls.Config, error) {
 	if t.CACert != "" {
 		pem, err := os.ReadFile(t.CACert)
 		if err != nil {
-			return nil, fmt.Errorf("cannot read the trusted authorities: %w", err)
+			return nil, fmt.Errorf("cannot read the trusted authorities (CACert): %w", secret.Scrub(err))
 		}
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM(pem) {
@@ -49,7 +51,7 @@ func (t TLS) config(host string) (*tls.Config, error) {
 	if t.Cert != "" {
 		identity, err := tls.LoadX509KeyPair(t.Cert, t.Key)
 		if err != nil {
-			return nil, fmt.Errorf("cannot load the client certificate: %w", err)
+			return nil, fmt.Errorf("cannot load the client certificate (Cert, Key): %w", secret.Scrub(err))
 		}
 		config.Certificates = []tls.Certificate{identity}
 	}
@@ -74,11 +76,20 @@ func hasLongKeys(chain []*x509.Certificate) bool {
 	})
 }
 
+// IsMalformed reports whether an endpoint would be refused.
+func IsMalformed(endpoint string) bool {
+	_, err := parseEndpoint(endpoint, TLS{})
+	return err != nil
+}
+
 // parseEndpoint returns the URL of a member. As in etcdctl, any TLS setting makes https the default scheme.
 func parseEndpoint(endpoint string, settings TLS) (*url.URL, error) {
 	endpoint = strings.TrimSpace(endpoint)
 	if strings.Contains(endpoint, "@") {
 		return nil, errors.New("an endpoint must not contain a login: set the user and the password instead")
+	}
+	if secret.IsKnown(endpoint) {
+		return nil, errors.New("an endpoint is a key or a token: give HOST:PORT")
 	}
 	full := endpoint
 	if !strings.Contains(endpoint, "://") {
@@ -87,7 +98,7 @@ func parseEndpoint(endpoint string, settings TLS) (*url.URL, error) {
 			full = "https://" + endpoint
 		}
 	}
-	malformed := fmt.Errorf("the endpoint %q is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", endpoint)
+	malformed := fmt.Errorf("the endpoint %s is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", secret.ShownURL(endpoint))
 	parsed, err := url.Parse(strings.TrimSuffix(full, "/"))
 	if err != nil || parsed.Scheme != "http" && parsed.Scheme != "https" {
 		return nil, malformed

@@ -13,8 +13,30 @@ import (
 	"holdfast.invalid/holdfast/internal/protocol"
 )
 
-// A name may lack a member while that restarts, and have a new address for it afterwards.
-const lookupInterval = 15 * time.Second
+const (
+	// A name may lack a member while that restarts, and have a new address for it afterwards.
+	lookupInterval = 15 * time.Second
+	// An idle fleet must not keep the name servers busy, so the interval doubles up to maxLookupInterval.
+	maxLookupInterval = 5 * time.Minute
+)
+
+// A lookupPace decides when to look the name of the preferred address up again.
+type lookupPace struct {
+	known            []netip.AddrPort
+	interval, waited time.Duration
+}
+
+// isDue is called after each lookupInterval with the latest answer, also that for a connection.
+func (p *lookupPace) isDue(known []netip.AddrPort) bool {
+	if p.interval == 0 || !slices.Equal(known, p.known) {
+		p.known, p.interval = known, lookupInterval
+	}
+	if p.waited += lookupInterval; p.waited < p.interval {
+		return false
+	}
+	p.interval, p.waited = min(2*p.interval, maxLookupInterval), 0
+	return true
+}
 
 // compare gives this client's order. It is the same each time, so a new list changes few preferences in a fleet.
 func (c *Cluster) compare(a, b string) int {
@@ -37,6 +59,13 @@ func (c *Cluster) firstAddress(member *url.URL) netip.AddrPort {
 	return known[max(slices.IndexFunc(known, isReachable), 0)]
 }
 
+// known returns the addresses from the latest lookup of a member, in this client's order.
+func (c *Cluster) known(member *url.URL) []netip.AddrPort {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.resolved[member.Host]
+}
+
 // IsAway reports whether the client prefers another address than that of the line. It prefers none among proxies,
 // which choose the member themselves.
 func (c *Cluster) IsAway(line *Line) bool {
@@ -54,6 +83,7 @@ func (c *Cluster) FollowName() {
 	if c.options.ListedOrder {
 		return
 	}
+	var pace lookupPace
 	for hadSeveral := false; ; {
 		select {
 		case <-time.After(lookupInterval):
@@ -61,9 +91,10 @@ func (c *Cluster) FollowName() {
 			return
 		}
 		hadSeveral = hadSeveral || c.AddressCounts()[0] > 1
-		if hadSeveral {
+		first := c.member(0)
+		if hadSeveral && pace.isDue(c.known(first)) {
 			// After a failure, the previous answer stays in use.
-			_ = c.resolve(c.member(0))
+			_ = c.resolve(first)
 		}
 	}
 }

@@ -3,6 +3,7 @@ package rpc
 import (
 	"net/netip"
 	"net/url"
+	"slices"
 	"testing"
 )
 
@@ -16,5 +17,22 @@ func TestOneAddressIsPreferredAndInTheFamilyOfTheFirstStream(t *testing.T) {
 		if isAway := cluster.IsAway(&Line{conn: &conn{address: addresses[at]}}); isAway != (at != 1) {
 			t.Errorf("at %v, IsAway is %v", addresses[at], isAway)
 		}
+	}
+}
+
+func TestLookupsBackOffUntilTheAnswerChanges(t *testing.T) {
+	var pace lookupPace
+	var seconds []int
+	known := []netip.AddrPort{netip.MustParseAddrPort("127.0.0.1:1")}
+	for at := 15; at <= 900; at += 15 {
+		if at == 810 {
+			known = []netip.AddrPort{netip.MustParseAddrPort("127.0.0.2:1")}
+		}
+		if pace.isDue(known) {
+			seconds = append(seconds, at)
+		}
+	}
+	if want := []int{15, 45, 105, 225, 465, 765, 810, 840, 900}; !slices.Equal(seconds, want) {
+		t.Errorf("the lookups are at %v, want %v", seconds, want)
 	}
 }

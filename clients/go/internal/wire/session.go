@@ -85,8 +85,11 @@ type Response any
 type (
 	Attached struct{ Lease, TTLSeconds int64 }
 	Renewed  struct{ PingID uint64 }
-	Queued   struct{ ID uint64 }
-	Granted  struct {
+	Queued   struct {
+		ID    uint64
+		Token int64
+	}
+	Granted struct {
 		ID     uint64
 		Token  int64
 		Places []Held
@@ -176,7 +179,7 @@ func DecodeResponse(data []byte) (Response, error) {
 var responseVariants = map[uint64]func(decoder) Response{
 	1: func(d decoder) Response { return Attached{Lease: d.int(1), TTLSeconds: d.int(3)} },
 	2: func(d decoder) Response { return Renewed{PingID: d.uint(1)} },
-	3: func(d decoder) Response { return Queued{ID: d.uint(1)} },
+	3: func(d decoder) Response { return Queued{ID: d.uint(1), Token: d.int(2)} },
 	4: func(d decoder) Response {
 		granted := Granted{ID: d.uint(1), Token: d.int(2)}
 		for _, p := range d.repeated(4) {

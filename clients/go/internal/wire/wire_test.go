@@ -63,7 +63,7 @@ func TestSessionResponsesOfTheServersCodeAreDecoded(t *testing.T) {
 	for name, want := range map[string]Response{
 		"attached": Attached{lease, 10},
 		"renewed":  Renewed{7},
-		"queued":   Queued{id},
+		"queued":   Queued{id, token},
 		"granted":  Granted{id, token, []Held{{"a", ReadLimit, 0, token}, {"b", 3, 1, 5}}},
 		"busy":     Busy{id, "a", "zoë", token},
 		"refused":  Refused{id, CommandEnter, ReasonPermissionDenied, "denied"},

@@ -1,0 +1,132 @@
+package holdfast
+
+// A close first lets the running jobs drain, then stops all work, and at last revokes the lease.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"holdfast.invalid/holdfast/internal/protocol"
+	"holdfast.invalid/holdfast/internal/redirect"
+)
+
+// Close ends all waits and the contexts of all holds with [ErrClosed]. When all work has returned and every [Held]
+// is released, it revokes the lease. Call it before the process exits, so that no lock stays taken for a TTL.
+// Stopped work of a [Once] runs again elsewhere, so a service should call [Client.CloseAfter].
+//
+// It waits for at most [Config.Grace] plus [Config.Timeout]. If work still runs then, it returns [ErrStillHeld],
+// and the client keeps that lock until the work returns. Further calls return the same result.
+func (c *Client) Close() error {
+	return c.close()
+}
+
+// CloseAfter is [Client.Close], but work that runs under a [Lock] or a [Once] first has the time drain to finish.
+// Waits, leaders, shards and groups end at once with [ErrClosed], and so do new requests, unless their context derives
+// from that of such work. A failure of a Once begins no further attempt.
+//
+// The close continues as soon as that work has returned, or Close is called. A negative drain is [ErrInvalid].
+func (c *Client) CloseAfter(drain time.Duration) error {
+	if drain < 0 {
+		return invalid("the drain is %v, but must not be negative", drain)
+	}
+	if s := c.session; drain > 0 {
+		c.beginClosing()
+		s.beginDrain()
+		// Whatever ends this wait, the close follows.
+		_ = s.await(c.stopping, anyHandle, drain, func() bool { return !s.hasRunningJob() })
+	}
+	return c.Close()
+}
+
+// beginDrain ends all but the running jobs.
+func (s *session) beginDrain() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.closed = true
+	for _, held := range s.holds {
+		switch {
+		case !s.refuses(held.lock, held.outer):
+		case !held.granted:
+			s.abandon(held, ErrClosed)
+		case held.lock.role == loop || held.isStarting:
+			held.end(ErrClosed)
+		}
+	}
+}
+
+// refuses reports whether a close keeps a caller with these outer holds from beginning work. It needs mu.
+func (s *session) refuses(lock Lock, outer *Held) bool {
+	if !s.closed {
+		return false
+	}
+	for ; outer != nil && lock.role != loop; outer = outer.outer {
+		if outer.lock.client.session == s && outer.isRunningJob() && outer.err == nil {
+			return false
+		}
+	}
+	return true
+}
+
+// hasRunningJob needs mu.
+func (s *session) hasRunningJob() bool {
+	for _, held := range s.holds {
+		if held.isRunningJob() {
+			return true
+		}
+	}
+	return false
+}
+
+// timeInClose is less than Close waits, so that what a recorder gives up is logged before the process ends.
+func (c *Client) timeInClose() time.Duration {
+	return c.session.grace() + c.config.Timeout/2
+}
+
+func (c *Client) shutDown() error {
+	s := c.session
+	defer s.events.flush()
+	c.beginStopping()
+	s.mu.Lock()
+	s.closed = true
+	for _, held := range s.holds {
+		if held.granted {
+			held.end(ErrClosed)
+		} else {
+			s.abandon(held, ErrClosed)
+		}
+	}
+	s.step(protocol.Close{})
+	s.mu.Unlock()
+
+	ended := make(chan error, 1)
+	go func() {
+		ctx := context.Background()
+		err := cmp.Or(
+			s.await(ctx, anyHandle, forever, func() bool { return len(s.holds) == 0 }),
+			s.await(ctx, anyHandle, c.config.Timeout, func() bool { return s.halted }),
+		)
+		s.halt()
+		redirect.Forget(c)
+		ended <- cmp.Or(s.stopErr, err)
+	}()
+	var err error
+	select {
+	case err = <-ended:
+	case <-time.After(s.grace() + c.config.Timeout):
+		err = cmp.Or(s.outage(), ErrUnavailable)
+	}
+	if err == nil {
+		return nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, held := range s.holds {
+		if !held.hasReturned {
+			return fmt.Errorf("%w: %q stays taken until its work returns", ErrStillHeld, held.name())
+		}
+	}
+	return errors.Join(errors.New("holdfast: the lease was not revoked, and expires by itself"), err)
+}
