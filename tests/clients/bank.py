@@ -7,6 +7,7 @@ GET /silent      never has an answer
 """
 
 import threading
+from collections.abc import Callable
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -20,6 +21,8 @@ class Bank(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.paths: Inbox[str] = Inbox()
+        # Runs before a payment is answered.
+        self.on_payment: Callable[[], None] = lambda: None
         self.closed = threading.Event()
         threading.Thread(target=self.serve_forever, args=(POLL_SECONDS,), daemon=True).start()
 
@@ -38,6 +41,8 @@ class _Handler(BaseHTTPRequestHandler):
         if self.path == "/silent" or (self.path == "/approval" and is_first):
             self.server.closed.wait()
             return
+        if self.path == "/payments":
+            self.server.on_payment()
         is_refused = self.path == "/rates" and is_first
         self.send_response(HTTPStatus.SERVICE_UNAVAILABLE if is_refused else HTTPStatus.OK)
         self.send_header("Content-Length", "0")

@@ -41,3 +41,16 @@ def test_only_work_that_was_stopped_is_reported_as_lost(single: Cluster, client:
     for name in ("succeeding", "failing", "finished"):
         assert not losses(single, name)
     assert all("stopped" in it["text"] for it in driver.log.seen("lost"))
+
+
+def test_a_close_in_an_outage_logs_the_missing_record_and_blames_no_work(
+    single: Cluster, client: str
+) -> None:
+    proxy = single.proxy(single.endpoints[0])
+    driver = single.connect(client, [proxy], timeout=5)
+    job = working(once(driver, "1", "job"))
+    proxy.cut()
+    job.release().next("stopped")
+    closed = driver.start("close").next("done")
+    assert closed.get("error") != "held"
+    assert driver.log.next("unrecorded")["at"] <= closed["at"]

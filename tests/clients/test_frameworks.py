@@ -1,18 +1,23 @@
 """The Python library in the real frameworks, and with the oldest dependencies that it allows."""
 
+import json
 import re
 import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
+from urllib.error import HTTPError
 
 import pytest
 
 from cluster import Cluster, await_listener, free_port, urlopen
 from drivers import ROOT, TARGET
 from inbox import PATIENCE, eventually
+from test_manual import blocks
 
 SOURCE = ROOT / "clients/python/src"
 COUNT = """
@@ -91,6 +96,84 @@ def test_fastapi_keeps_a_permit_for_each_request(single: Cluster, tmp_path: Path
     start(single, tmp_path, COUNT, app, command=f"-m uvicorn --no-access-log --port {port} app:app")
     assert answers(port) == list(range(40))
     single.await_places("permits", 0)
+
+
+def test_the_log_of_a_service_shows_both_sides_of_a_deadlock(
+    single: Cluster, tmp_path: Path
+) -> None:
+    app = f"""
+    import asyncio, logging, threading, fastapi, holdfast_client.aio
+    logging.basicConfig(filename="{tmp_path}/log")
+    app, both = fastapi.FastAPI(), threading.Barrier(2)
+    hf, tasks = holdfast_client.connect(ttl=60), holdfast_client.aio.Client(ttl=60)
+    @app.get("/pay")
+    def pay():
+        with hf.lock("account/1"):
+            both.wait()
+            with hf.lock("account/2"):
+                pass
+    @app.get("/refund")
+    async def refund():
+        async with tasks.lock("account/2"):
+            await asyncio.to_thread(both.wait)
+            async with tasks.lock("account/1"):
+                pass
+    """
+    port, log = free_port(), tmp_path / "log"
+    start(single, tmp_path, app, command=f"-m uvicorn --port {port} app:app")
+    await_listener(port)
+    for handler in ("pay", "refund"):
+        caller = single.enter_context(closing(HTTPConnection("127.0.0.1", port)))
+        caller.request("GET", f"/{handler}")
+    eventually("both have logged", lambda: log.read_text().count("still waiting") == 2)
+    print(log.read_text())
+    line = r"for '(.*?)' after 30 s; .* is held by .*; this caller holds '(.*?)'; it waits in (\w+)"
+    assert sorted(re.findall(line, log.read_text())) == [
+        ("account/1", "account/2", "refund"),
+        ("account/2", "account/1", "pay"),
+    ]
+
+
+@pytest.mark.parametrize("is_inside_a_transaction", [False, True])
+def test_the_guides_view_for_django_commits_under_its_lock(
+    single: Cluster, tmp_path: Path, is_inside_a_transaction: bool
+) -> None:
+    (view,) = [it for it in blocks("python", ROOT / "docs/guide/python.md") if "django" in it]
+    if is_inside_a_transaction:
+        view = view.replace("@transaction.non_atomic_requests\n", "")
+    project = f"""
+    import django.conf, django.core.wsgi, django.urls, holdfast_client
+    from django.db import connection, models
+    database = dict(ENGINE="django.db.backends.sqlite3", NAME="{tmp_path}/db", ATOMIC_REQUESTS=True)
+    django.conf.settings.configure(
+        DATABASES=dict(default=database), ROOT_URLCONF="app", ALLOWED_HOSTS=["*"], SECRET_KEY="-"
+    )
+    app, hf = django.core.wsgi.get_wsgi_application(), holdfast_client.Client(ttl=60, timeout=60)
+    class Account(models.Model):
+        balance = models.IntegerField()
+        class Meta:
+            app_label = "bank"
+    with connection.schema_editor() as schema:
+        schema.create_model(Account)
+    Account.objects.create(pk=1, balance=400)
+    connection.close()
+    """
+    routes = 'urlpatterns = [django.urls.path("<int:number>", withdraw)]'
+    port = free_port()
+    command = f"-m gunicorn --preload -w 2 --threads 4 -b 127.0.0.1:{port} app:app"
+    start(single, tmp_path, project, view, routes, command=command)
+    await_listener(port)
+
+    def withdraw(_: int) -> int:
+        with urlopen(f"http://127.0.0.1:{port}/1", timeout=PATIENCE.get()) as answer:
+            return int(json.load(answer)["balance"])
+
+    if is_inside_a_transaction:
+        with pytest.raises(HTTPError, match="500"):
+            withdraw(0)
+        return
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(withdraw, range(40))) == list(range(0, 400, 10))
 
 
 def test_celery_prefork_with_a_time_limit(single: Cluster, tmp_path: Path) -> None:

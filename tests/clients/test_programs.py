@@ -8,6 +8,7 @@ call, the effect, the record and the exit code must agree.
 import json
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -24,12 +25,15 @@ from drivers import LANGUAGES, THIN_CLIENTS
 from inbox import PATIENCE
 from installations import TODAY, Installation
 from postgres import postgres, query
+from test_finished_work import losses
 from test_releases import COMMITS
 
 # It has no retry pause, and no packages for Java and Node.
 FIRST_WITH_ONCE = "0.5.0"
 RELEASES = list(COMMITS)[list(COMMITS).index(FIRST_WITH_ONCE) :]
 LANGUAGE_OF = {".sh": "shell", ".py": "python", ".go": "go", ".java": "java", ".mjs": "node"}
+# Seconds. With a TTL of 20 and a grace of 10, a hold ends after 9 at most, and its lease after 15.
+OUTAGE = 9.5
 # A sequence outlasts a rollback, so only the first call of the procedure fails.
 SCHEMA = """
 DROP SCHEMA public CASCADE;
@@ -50,6 +54,8 @@ class Program:
     calls: int = 1
     # Whether its first call gets TERM while it waits for the bank's approval.
     is_stopped: bool = False
+    # Whether the cluster is cut off from its payment on, for longer than its hold lasts.
+    has_outage: bool = False
     # A text that must reach its file `log`.
     logs: str = ""
     # The release that gives a wrong result. With "-old", it does so only with the old packages.
@@ -74,10 +80,13 @@ PROGRAMS = [
     Program("scoped_session.py"),
     Program("thread_pool.py"),
     stopped("asyncio_shutdown.py"),
+    stopped("closed_service.py"),
+    Program("outage.py", has_outage=True, wrong_in="0.7.0"),
     stopped("exit_handler.py", wrong_in="0.5.0"),
     Program("timeouts.go", attempts=2, calls=2),
     Program("listener.go"),
     stopped("shutdown.go"),
+    Program("outage.go", has_outage=True, wrong_in="0.7.0"),
     Program("Pool.java", attempts=2),
     Program("FinishedFuture.java", attempts=2, calls=2, wrong_in="0.6.0"),
     stopped("ShutdownHook.java"),
@@ -142,13 +151,21 @@ def test_the_record_agrees_with_the_effect(
     job, pause = f"app/{uuid4().hex}", "" if release == FIRST_WITH_ONCE else "0.1"
     query(database, SCHEMA)
 
-    def call(*, is_stopped: bool = False) -> bool:
+    def call(*, is_stopped: bool = False, has_outage: bool = False) -> bool:
         variables = database | {"JOB": job, "BANK": bank.url, "PAUSE": pause}
+        if has_outage:
+            proxy = shared.proxy(shared.endpoints[0])
+            variables["ETCDCTL_ENDPOINTS"], bank.on_payment = proxy.url, proxy.cut
         in_folder = ("sh", "-c", 'cd "$0" && exec "$@" < /dev/null', tmp_path)
         process = shared.spawn(*in_folder, *command, **variables)
         if is_stopped:
             bank.paths.take("the request for approval", "/approval".__eq__)
             process.terminate()
+        if has_outage:
+            bank.paths.take("the payment", "/payments".__eq__)
+            time.sleep(OUTAGE)
+            assert process.poll() is None, "the outage has not delayed the record"
+            proxy.heal()
         code = process.wait(PATIENCE.get())
         record = json.loads(shared.etcdctl("get", "--print-value-only", f"{job}.once/1"))
         effects = bank.paths.history().count("/payments") + (tmp_path / "report").exists()
@@ -161,8 +178,11 @@ def test_the_record_agrees_with_the_effect(
     is_wrong = program.wrong_in in (release, f"{release}-{age}")
     with Bank() as bank, pytest.raises(WrongResultError) if is_wrong else nullcontext():
         calls = program.calls if pause else program.attempts
-        results = (call(is_stopped=program.is_stopped and it == 0) for it in range(calls))
+        faults = {"is_stopped": program.is_stopped, "has_outage": program.has_outage}
+        results = (call(**faults) if it == 0 else call() for it in range(calls))
         require(any(results), f"{calls} calls have not succeeded")
         require(call(), "the duplicate has failed")
+        if program.has_outage:
+            require(not losses(shared, job), "the history calls a finished job lost")
         if program.logs:
             require(program.logs in (tmp_path / "log").read_text(), "the log is incomplete")

@@ -13,10 +13,12 @@ import (
 	"holdfast.invalid/holdfast"
 )
 
+var config = holdfast.FromEnv()
+
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
-	hf, err := holdfast.Connect(ctx, holdfast.FromEnv())
+	hf, err := holdfast.Connect(ctx, config)
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -1,0 +1,166 @@
+"""With each guide's shutdown, a deployment repeats no job. With a plain close, it does.
+
+The program is a block under the guide's heading "Shut down". Each instance calls `once` for the ids
+1, 2, 3 and so on. A row of `GUIDES` supplies the two placeholders of the block:
+
+next_job()   returns the next of these ids
+work(id)     prints "begun ID", sleeps for half a second, and prints "ended ID"; it flushes both
+"""
+
+import re
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from cluster import Cluster
+from drivers import CLIENTS, ROOT, THIN_CLIENTS
+from inbox import eventually
+from test_manual import go_module
+
+INSTANCES = 3
+# Seconds. Every guide's drain is longer, so an instance must not wait for its end.
+EXIT_LIMIT = 14
+
+Command = Sequence[str | Path]
+
+
+@dataclass(frozen=True)
+class Guide:
+    page: str
+    # Completes the block in a folder, and returns what starts it.
+    build: Callable[[str, Path], Command]
+    # The block's call with a drain, as a pattern, and the plain close.
+    drain: str
+    plain_close: str
+    # Which block of the section it is.
+    index: int = 0
+    exit_code: int = 0
+
+    def code(self) -> str:
+        page = (ROOT / "docs/guide" / self.page).read_text()
+        section = page.split("\n## Shut down\n")[1].split("\n## ")[0]
+        return str(re.findall(r"```\w+\n(.*?)```", section, re.S)[self.index])
+
+
+THREADS_JOBS = """import itertools, time
+ids = itertools.count(1)
+def next_job():
+    return str(next(ids))
+def work(id):
+    print("begun", id, flush=True)
+    time.sleep(0.5)
+    print("ended", id, flush=True)
+"""
+ASYNCIO_JOBS = """import itertools
+ids = itertools.count(1)
+async def next_job():
+    return str(next(ids))
+async def work(id):
+    print("begun", id, flush=True)
+    await asyncio.sleep(0.5)
+    print("ended", id, flush=True)
+"""
+GO_JOBS = """package main
+import ("context"; "fmt"; "time")
+var last int
+func nextJob() string { last++; return fmt.Sprint(last) }
+func work(_ context.Context, id string) error {
+    fmt.Println("begun", id)
+    time.Sleep(time.Second / 2)
+    fmt.Println("ended", id)
+    return nil
+}
+"""
+
+
+def python(jobs: str) -> Callable[[str, Path], Command]:
+    def build(code: str, folder: Path) -> Command:
+        (folder / "service.py").write_text(jobs + code)
+        path = f"PYTHONPATH={ROOT}/clients/python/src"
+        return ["env", path, sys.executable, folder / "service.py"]
+
+    return build
+
+
+def go(code: str, folder: Path) -> Command:
+    go_module(folder)
+    # A plain close leaves that import unused.
+    (folder / "main.go").write_text(f"{code}var _ time.Time\n")
+    (folder / "jobs.go").write_text(GO_JOBS)
+    subprocess.run(["go", "build", "-o", "service"], cwd=folder, check=True)
+    return [folder / "service"]
+
+
+GUIDES = {
+    "threads": Guide("python.md", python(THREADS_JOBS), r"close\(drain=20\)", "close()"),
+    "asyncio": Guide("python.md", python(ASYNCIO_JOBS), r"close\(drain=20\)", "close()", index=1),
+    "go": Guide("go.md", go, r"CloseAfter\(.*?\)", "Close()"),
+}
+
+
+class Instance:
+    def __init__(self, cluster: Cluster, command: Command, log: Path) -> None:
+        self._log = log
+        log.touch()
+        self.process = cluster.spawn("sh", "-c", 'exec "$@" > "$0"', log, *command)
+
+    def jobs(self, event: str) -> list[str]:
+        return re.findall(rf"^{event} (\d+)\n", self._log.read_text(), re.M)
+
+    def is_working(self) -> bool:
+        return len(self.jobs("begun")) > len(self.jobs("ended"))
+
+
+def deploy(cluster: Cluster, folder: Path, guide: Guide, code: str) -> list[str]:
+    """Replaces each instance in turn, and returns the ids of the jobs that have begun twice."""
+    command, instances = guide.build(code, folder), []
+
+    def begun() -> list[str]:
+        return [job for it in instances for job in it.jobs("begun")]
+
+    def start() -> None:
+        instances.append(Instance(cluster, command, folder / f"{len(instances)}.log"))
+
+    def await_new_job() -> None:
+        earlier = set(begun())
+        eventually("a new job begins", lambda: set(begun()) - earlier)
+
+    for _ in range(INSTANCES):
+        start()
+    old, stopped_at_work = instances.copy(), 0
+    while old:
+        # An instance that has queued has also installed its handler.
+        eventually("all queue", lambda: len(cluster.places("billing/invoices")) == INSTANCES)
+        await_new_job()
+        leaving = max(old, key=Instance.is_working)
+        leaving.process.terminate()
+        stopped_at_work += leaving.is_working()
+        code_of_exit = leaving.process.wait(EXIT_LIMIT)
+        # A plain close may make the program fail.
+        assert code_of_exit == guide.exit_code or code != guide.code()
+        old.remove(leaving)
+        start()
+    # An instance reaches a new id only when all earlier ones have succeeded.
+    await_new_job()
+    assert stopped_at_work, "no signal has met a running job"
+    return [job for job, count in Counter(begun()).items() if count > 1]
+
+
+@pytest.fixture(params=[it for it in (*CLIENTS, *THIN_CLIENTS) if it in GUIDES])
+def guide(request: pytest.FixtureRequest) -> Guide:
+    return GUIDES[request.param]
+
+
+def test_a_deployment_repeats_no_job(single: Cluster, tmp_path: Path, guide: Guide) -> None:
+    assert not deploy(single, tmp_path, guide, guide.code())
+
+
+def test_a_plain_close_repeats_jobs(single: Cluster, tmp_path: Path, guide: Guide) -> None:
+    code, replaced = re.subn(guide.drain, guide.plain_close, guide.code())
+    assert replaced
+    assert deploy(single, tmp_path, guide, code)
