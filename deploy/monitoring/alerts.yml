@@ -180,7 +180,9 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Member {{ $labels.instance }} refuses writes, because its disk is nearly full.
+          summary: >-
+            Member {{ $labels.instance }} has almost no room on its disk, and stops serving below 128 MiB. Unless a majority
+            has room, the cluster refuses writes other than locks.
           runbook: docs/recovery.md#full-disk
 
       - alert: HoldfastDiskStalls

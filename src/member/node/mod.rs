@@ -78,7 +78,7 @@ pub(crate) use auth::SessionLogin;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
-pub use disk::space::{DiskSpace, DiskState};
+pub use disk::space::{DiskSpace, DiskState, FULL_BYTES, LOW_BYTES};
 pub use drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
 pub use holdfast_state::memory::policy::{data_memory_limit, process_memory_limit};
 pub use holdfast_state::memory::store_size::NEARLY_FULL_PERCENT;
@@ -175,7 +175,7 @@ pub enum Failure {
     /// Some member may run a release that does not support the command.
     #[error("not every member of the cluster runs a release that supports this")]
     NotYetSupported,
-    /// The leader's disk has no room for the command.
+    /// The disk of the leader, or those of a majority, have no room for the command.
     #[error("the disk is nearly full")]
     DiskFull,
     /// This member would run out of memory while it applies the command.

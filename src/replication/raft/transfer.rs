@@ -20,7 +20,7 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -42,6 +42,7 @@ use holdfast_rpc::pb::peer::Frame;
 use holdfast_rpc::pb::peer::raft_client::RaftClient;
 use holdfast_state::machine::Image;
 use holdfast_state::storage::StateDir;
+use holdfast_state::types::CHANGE;
 
 /// The number of unconfirmed chunks. It is small because HTTP/2 pings, which check the connection, queue
 /// behind them.
@@ -61,6 +62,11 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 const CHUNKS_PER_FLUSH: u64 = 64;
 /// The longest pause of the sender between two chunks.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
+/// After a snapshot has filled the disk, the receiver refuses the next ones for a time, because each attempt takes it out
+/// of service. That time doubles from the first of these to the second.
+const FIRST_FULL_PAUSE: Duration = Duration::from_secs(4);
+const MAX_FULL_PAUSE: Duration = Duration::from_secs(60);
+const DISK_FULL: &str = "the disk of this member has no room for a second state";
 
 #[derive(Serialize, Deserialize)]
 enum Part<'a> {
@@ -321,6 +327,33 @@ pub struct SnapshotReceiver {
     active: watch::Sender<ActiveConnection>,
     /// Locked while a snapshot is received and installed.
     kept: Arc<tokio::sync::Mutex<Option<PartialSnapshot>>>,
+    full_pause: Arc<FullPause>,
+}
+
+/// The beginning and the length of the pause after the last snapshot, if that has filled the disk.
+#[derive(Default)]
+struct FullPause(Mutex<Option<(Instant, Duration)>>);
+
+impl FullPause {
+    fn last(&self) -> MutexGuard<'_, Option<(Instant, Duration)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_running(&self) -> bool {
+        self.last().is_some_and(|(began_at, length)| began_at.elapsed() < length)
+    }
+
+    fn begin(&self) {
+        let mut last = self.last();
+        let length = last.map_or(FIRST_FULL_PAUSE, |(_, length)| MAX_FULL_PAUSE.min(2 * length));
+        *last = Some((Instant::now(), length));
+        tracing::error!(
+            target: CHANGE,
+            pause_seconds = length.as_secs(),
+            "this member cannot catch up, because its disk has no room for the leader's state beside its own: make \
+             room, and it tries again after the pause"
+        );
+    }
 }
 
 /// The connection that may deliver a snapshot: the latest, unless it is from an earlier leader.
@@ -358,11 +391,17 @@ pub struct IncomingSnapshot {
     active: watch::Receiver<ActiveConnection>,
     home: Arc<StateDir>,
     kept: OwnedMutexGuard<Option<PartialSnapshot>>,
+    full_pause: Arc<FullPause>,
 }
 
 impl SnapshotReceiver {
     pub fn new(home: Arc<StateDir>) -> SnapshotReceiver {
-        SnapshotReceiver { home, active: watch::Sender::default(), kept: Arc::default() }
+        SnapshotReceiver {
+            home,
+            active: watch::Sender::default(),
+            kept: Arc::default(),
+            full_pause: Arc::default(),
+        }
     }
 
     /// Reads the first message of a snapshot, and ends the previous connection.
@@ -394,7 +433,8 @@ impl SnapshotReceiver {
         let kept = kept.map_err(|_| Status::unavailable("a snapshot is being installed"))?;
         let image_id = ImageId { vote, last: meta.last_log_id, image };
         let (active, home) = (self.active.subscribe(), self.home.clone());
-        Ok(IncomingSnapshot { vote, meta, image_id, number, active, home, kept })
+        let full_pause = self.full_pause.clone();
+        Ok(IncomingSnapshot { vote, meta, image_id, number, active, home, kept, full_pause })
     }
 }
 
@@ -406,12 +446,16 @@ impl IncomingSnapshot {
     ///
     /// If the connection breaks, or another connection takes over, the received chunks are kept for two
     /// minutes. If a chunk is out of order, the disk fails, or `has_disk_space` returns false, they are dropped.
+    /// After the last of these, further snapshots are refused for a while.
     pub async fn receive(
         &mut self,
         parts: &mut (impl Stream<Item = Result<Frame, Status>> + Unpin),
         responses: &ResponseSender,
         has_disk_space: impl Fn() -> bool,
     ) -> Result<SnapshotOf, Status> {
+        if self.full_pause.is_running() {
+            return Err(Status::failed_precondition(DISK_FULL));
+        }
         let simulated = self.home.is_simulated();
         let partial = self.kept.take().filter(|partial| partial.image_id == self.image_id);
         let (mut staged, mut chunks) = match partial {
@@ -433,7 +477,8 @@ impl IncomingSnapshot {
                 }
             };
             if !has_disk_space() {
-                return Err(Status::failed_precondition("the disk of this member is full"));
+                self.full_pause.begin();
+                return Err(Status::failed_precondition(DISK_FULL));
             }
             let pairs = match part {
                 Part::Chunk { number, pairs } if number == chunks => pairs,
@@ -457,6 +502,7 @@ impl IncomingSnapshot {
             Ok(StagedSnapshot::new(state, simulated))
         });
         let snapshot = SnapshotData::StagedState(staged.await?);
+        self.full_pause.last().take();
         Ok(SnapshotOf { meta: self.meta.clone(), snapshot })
     }
 

@@ -79,7 +79,7 @@ impl StoreSize {
     }
 
     /// The size to compact to, for as much of `missing_bytes` as can be had while `kept_bytes` of history stay.
-    pub(super) fn easing(self, missing_bytes: u64, kept_bytes: u64) -> Option<u64> {
+    pub fn easing(self, missing_bytes: u64, kept_bytes: u64) -> Option<u64> {
         let most = self.history_bytes().saturating_sub(kept_bytes);
         let step = missing_bytes.max(percent(self.used_bytes, STEP_PERCENT)).min(most);
         let helps = missing_bytes > 0 && step > percent(self.used_bytes, MIN_STEP_PERCENT);

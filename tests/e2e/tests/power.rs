@@ -164,7 +164,9 @@ async fn a_leader_with_a_full_disk_hands_over_to_a_member_with_room() {
     .await
     .expect("the member with room leads");
     report(&format!("another leads {:?} after the disk was full", filled.elapsed()));
-    accepts_puts(&machines.cluster.client(others[1]).await).await;
+    refuses_puts(&machines.cluster.client(others[1]).await).await;
+    machines.disks[others[0]].empty();
+    accepts_puts(&machines.cluster.client(old).await).await;
     machines.disks[others[1]].fill(200);
     refuses_puts(&machines.cluster.client(old).await).await;
     for member in [old, others[0], others[1]] {

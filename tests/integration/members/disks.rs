@@ -3,7 +3,7 @@
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Request, Status};
 
-use super::failover::{Stalling, StallingVfs, leader_of, seen, with_disks};
+use super::failover::{Stalling, StallingVfs, UnblockOnDrop, leader_of, seen, with_disks};
 use super::leaderless::end_of;
 use super::*;
 use holdfast_member::node::DiskSpace;
@@ -38,6 +38,16 @@ async fn put(member: &Running) -> Result<(), Status> {
 async fn accepts_puts(member: &Running) {
     within("a put succeeds", async {
         while put(member).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+}
+
+async fn refuses_puts(member: &Running) {
+    within("a put is refused", async {
+        while !put(member).await.is_err_and(|it| it.message().ends_with("database space exceeded"))
+        {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
@@ -113,13 +123,15 @@ async fn a_full_follower_sends_its_clients_away_with_their_places_and_returns() 
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn only_a_low_leader_refuses_growth_and_it_still_serves_locks() {
+async fn a_low_majority_refuses_growth_and_still_serves_locks() {
     let (members, disks) = with_disks().await;
     let leader = leader_of(&members).await;
-    for follower in [(leader + 1) % 3, (leader + 2) % 3] {
-        leave(&members[follower], &disks[follower], DiskSpace::Low).await;
-        put(&members[follower]).await.unwrap();
-    }
+    let [freed, other] = [(leader + 1) % 3, (leader + 2) % 3];
+    leave(&members[freed], &disks[freed], DiskSpace::Low).await;
+    put(&members[freed]).await.unwrap();
+    leave(&members[other], &disks[other], DiskSpace::Low).await;
+    refuses_puts(&members[leader]).await;
+    assert!(put(&members[freed]).await.unwrap_err().message().ends_with("database space exceeded"));
     leave(&members[leader], &disks[leader], DiskSpace::Low).await;
     for (member, lease) in members.iter().zip(1..) {
         assert!(put(member).await.unwrap_err().message().ends_with("database space exceeded"));
@@ -128,10 +140,130 @@ async fn only_a_low_leader_refuses_growth_and_it_still_serves_locks() {
         assert_eq!(member.node().lease_renew(LeaseId(lease)).await, Ok(Some(600)));
         unlock(member, key).await;
     }
-    let freed = (leader + 1) % 3;
     leave(&members[freed], &disks[freed], DiskSpace::Enough).await;
+    let successor = Some(members[freed].node().identity().member_id);
+    seen("the hand-over", || (members[leader].node().leader() == successor).then_some(())).await;
+    leave(&members[other], &disks[other], DiskSpace::Enough).await;
     accepts_puts(&members[leader]).await;
-    assert_eq!(leader_of(&members).await, freed);
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_low_disk_gives_up_history_although_that_does_not_end_the_shortage() {
+    let disk = Arc::new(Stalling::default());
+    let members = cluster_of(1, &[], async |it| it.vfs = Arc::new(StallingVfs(disk.clone()))).await;
+    let mut kv = KvClient::new(members[0].connect().await);
+    for _ in 0..12 {
+        let value = vec![0; 1 << 20].into();
+        kv.put(PutRequest { key: "k".into(), value, ..Default::default() }).await.unwrap();
+    }
+    leave(&members[0], &disk, DiskSpace::Low).await;
+    let used_mib = || members[0].node().store_size().used_bytes >> 20;
+    assert!(members[0].node().store_size().compacts);
+    seen("a compaction", || (used_mib() < 10).then_some(())).await;
+    assert!(used_mib() > 5, "the newest history stays");
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_member_that_keeps_all_history_refuses_locks_before_its_disk_is_full() {
+    let (disk, flags) = (Arc::new(Stalling::default()), ["--holdfast-compact-when-full=false"]);
+    let members =
+        cluster_of(1, &flags, async |it| it.vfs = Arc::new(StallingVfs(disk.clone()))).await;
+    let member = &members[0];
+    leave(member, &disk, DiskSpace::Low).await;
+    tokio::join!(grant(member, 1), grant(member, 2));
+    let key = lock(member, 1).await.unwrap();
+    *disk.free_bytes.lock().unwrap() = Some(150 << 20);
+    seen("less space", || (member.node().disk().free_bytes == 150 << 20).then_some(())).await;
+    assert!(lock(member, 2).await.unwrap_err().message().ends_with("database space exceeded"));
+    assert_eq!(member.node().lease_renew(LeaseId(1)).await, Ok(Some(600)));
+    unlock(member, key).await;
+}
+
+/// A call waits at each member during `outage`, and all get the lock in turn afterwards.
+async fn waits_outlast(members: &[Running], outage: impl Future<Output = ()>) {
+    for lease in 1..=4 {
+        grant(&members[0], lease).await;
+    }
+    let held = lock(&members[0], 4).await.unwrap();
+    let waits = members.iter().zip(1..).map(async |(member, lease)| {
+        let (mut client, request) =
+            (LockClient::new(member.connect().await), LockRequest { name: "m".into(), lease });
+        unlock(member, client.lock(request).await.unwrap().into_inner().key).await;
+    });
+    let others = async {
+        for (member, lease) in members.iter().zip(1..) {
+            let key = format!("m/{lease}");
+            eventually(member.node(), "the waiter", || member.node().view().get(key.as_bytes()))
+                .await;
+        }
+        outage.await;
+        for member in members {
+            accepts_puts(member).await;
+        }
+        unlock(&members[0], held).await;
+    };
+    let (mut waits, mut others) =
+        (std::pin::pin!(futures::future::join_all(waits)), std::pin::pin!(others));
+    tokio::select! {
+        biased;
+        () = &mut others => _ = within("the waiters", waits).await,
+        _ = &mut waits => others.await,
+    }
+}
+
+/// Twice the time after which a member that is left behind sends its waiters away.
+const LONG_OUTAGE: Duration = Duration::from_secs(4);
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_freeze_of_all_disks_ends_no_wait() {
+    let (members, disks) = with_disks().await;
+    let disks = UnblockOnDrop(disks);
+    waits_outlast(&members, async {
+        disks.0.iter().for_each(|disk| disk.stall(true));
+        for member in &members {
+            seen("the stall", || member.node().disk_stalled().then_some(())).await;
+        }
+        tokio::time::sleep(LONG_OUTAGE).await;
+        disks.0.iter().for_each(|disk| disk.stall(false));
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn disks_that_are_all_full_end_no_wait() {
+    let (members, disks) = with_disks().await;
+    let leave_all = |room| {
+        futures::future::join_all(
+            members.iter().zip(&disks).map(move |(member, disk)| leave(member, disk, room)),
+        )
+    };
+    waits_outlast(&members, async {
+        leave_all(DiskSpace::Full).await;
+        tokio::time::sleep(LONG_OUTAGE).await;
+        leave_all(DiskSpace::Enough).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_member_that_is_about_to_stop_does_not_get_the_leadership_back() {
+    let (members, disks) = with_disks().await;
+    let leader = leader_of(&members).await;
+    for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+        leave(&members[follower], &disks[follower], DiskSpace::Low).await;
+    }
+    let node = members[leader].node();
+    node.hand_over().await;
+    let is_other = |id: &_| *id != node.identity().member_id;
+    let successor = seen("a successor", || node.leader().filter(is_other)).await;
+    // A low leader looks for a better one four times in this time.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(node.role().leader, Some(successor));
 }
 
 #[tokio::test]

@@ -95,7 +95,8 @@ impl Run {
         if !disks::has_holder_ended(&record) {
             unmet.push("the dead holder's lease ends".to_owned());
         }
-        let has_room = conditions.contains(&Condition::Sound);
+        let sound = conditions.iter().filter(|it| **it == Condition::Sound).count();
+        let has_room = sound > conditions.len() / 2;
         for member in (0..conditions.len()).filter(|it| conditions[*it].must_serve()) {
             let demands = demands.clone();
             self.spawn_client(sim, &format!("user-m{member}"), move |client| {

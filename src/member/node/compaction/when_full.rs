@@ -9,14 +9,16 @@
 use std::time::Duration;
 
 use super::Compactor;
-use crate::node::Failure;
 use crate::node::disk::space::COMPACT_BELOW_BYTES;
+use crate::node::{DiskSpace, DiskState, Failure};
 use holdfast_state::machine::{Command, DROP_TOMBSTONES_SINCE, Rejection};
 use holdfast_state::memory::policy::{Compaction, Decision};
 use holdfast_state::memory::store_size::{NEARLY_FULL_PERCENT, StoreSize};
 
 /// The time to remove compacted records and to return their space.
 const RELIEF_PAUSE: Duration = Duration::from_secs(15);
+/// The newest history stays for watchers even on a low disk. It takes a small part of what is left there.
+const KEPT_HISTORY_BYTES: u64 = 8 << 20;
 
 /// The state of a member that history has made short of disk.
 #[derive(Debug, Clone, Copy)]
@@ -48,7 +50,7 @@ impl Compactor {
         self.compact_to(target_bytes, nearly_full).await
     }
 
-    /// Compacts if history is about to fill the disk. `shortage` is kept between calls.
+    /// Compacts if history is about to fill the disk, or the disk is low for any reason. `shortage` is kept between calls.
     pub(in crate::node) async fn compact_for_disk(
         &self,
         shortage: &mut Option<DiskShortage>,
@@ -56,14 +58,18 @@ impl Compactor {
         if let Some(target_bytes) = shortage.and_then(|it| self.store_size().due(it.limit_bytes)) {
             self.compact_to(target_bytes, "disk").await?;
         }
-        let (now, free_bytes) = (self.replica.clock.monotonic(), self.replica.disk().free_bytes);
+        let (now, DiskState { room, free_bytes }) =
+            (self.replica.clock.monotonic(), self.replica.disk());
         if shortage.is_some_and(|known| now < known.next_check) {
             return Ok(());
         }
         let missing_bytes = COMPACT_BELOW_BYTES.saturating_sub(free_bytes);
-        if let Some(target_bytes) =
-            self.store_size().relieving(missing_bytes, self.replica.writer.size_bytes())
-        {
+        let size = self.store_size();
+        let relieving = size.relieving(missing_bytes, self.replica.writer.size_bytes());
+        // A low disk still admits locks, whose history would fill it.
+        let easing =
+            size.easing(size.used_bytes, KEPT_HISTORY_BYTES).filter(|_| room < DiskSpace::Enough);
+        if let Some(target_bytes) = relieving.or(easing) {
             let limit_bytes = target_bytes / NEARLY_FULL_PERCENT * 100;
             *shortage = Some(DiskShortage { limit_bytes, next_check: now + RELIEF_PAUSE });
             return self.compact_to(target_bytes, "disk").await;

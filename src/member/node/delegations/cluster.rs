@@ -23,8 +23,9 @@ impl Node {
         self.leadership.move_leader(target).await
     }
 
+    /// Call this before the member stops. Other members then no longer prefer it as their leader.
     pub async fn hand_over(&self) {
-        self.leadership.hand_over().await
+        self.leadership.leave().await
     }
 
     pub async fn begin_transfer(&self, target: u64) -> Result<(), Failure> {

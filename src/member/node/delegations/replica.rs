@@ -33,6 +33,12 @@ impl Node {
         self.replica.out_of_service.subscribe()
     }
 
+    /// True while this member is out of service, and another one can serve its waiters.
+    #[doc(hidden)]
+    pub fn watch_left_behind(&self) -> watch::Receiver<bool> {
+        self.disk_guard.watch_left_behind()
+    }
+
     pub fn watch_leaderless(&self) -> watch::Receiver<bool> {
         self.replica.watch_leaderless()
     }

@@ -1,13 +1,17 @@
-//! What a low disk refuses. Only that of the leader counts, because a follower stores the writes of all members anyway.
+//! What low disks refuse. The store may grow while the leader and a majority have room, because the cluster outlives
+//! the full disks of the others.
 //!
-//! A leader with a low disk hands over to a member with room. So a follower with room refuses nothing, and one without
-//! asks the leader.
+//! A leader with a low disk hands over to a member with room. A follower that sees no shortage refuses nothing, and one
+//! that sees any asks the leader.
 //!
 //! Locks go last: a low disk still accepts all that it takes to get a lock, and to finish the work under it. It begins no
 //! job that runs once, because that job would run again if the disk were full before its result.
+//! Compactions free what those locks take. A member that keeps all history refuses them before its disk is full.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::space::LAST_LOCK_BYTES;
 use crate::node::DiskSpace;
 use crate::node::replica::Replica;
 use holdfast_client::internal::once::{Record, State};
@@ -22,6 +26,26 @@ const MAX_LOCK_BYTES: u64 = 64 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A refusal waits for this fraction of the election timeout, in which a member with room usually takes over.
 const GRACES_PER_ELECTION_TIMEOUT: u32 = 4;
+
+/// The room of this member's disk, or less if no majority has as much.
+pub(in crate::node) fn shared_room(replica: &Replica) -> DiskSpace {
+    let is_majority_low =
+        replica.shared.is_majority_low.load(Ordering::Relaxed) && !mutant::is("low-majority-grows");
+    replica.disk().room.min(if is_majority_low { DiskSpace::Low } else { DiskSpace::Enough })
+}
+
+/// The room by which this member admits commands. `compacts`: whether it frees history by itself.
+pub(in crate::node) fn usable_room(
+    replica: &Replica,
+    compacts: impl FnOnce() -> bool,
+) -> DiskSpace {
+    match shared_room(replica) {
+        DiskSpace::Low if replica.disk().free_bytes < LAST_LOCK_BYTES && !compacts() => {
+            DiskSpace::Full
+        }
+        room => room,
+    }
+}
 
 /// Whether a leader with this much `room` accepts `command`.
 pub(in crate::node) fn fits(room: DiskSpace, command: &Command) -> bool {
@@ -77,7 +101,7 @@ fn ends_attempt(put: &Put, fence: &Fence) -> bool {
     record.is_some_and(|record| record.state != State::Started || record.token != fence.token)
 }
 
-/// Whether the leader's disk has room for growth. Waits for a leader that answers, without a timeout.
+/// Whether the leader finds room for growth. Waits for a leader that answers, without a timeout.
 pub(in crate::node) async fn has_leader_room(replica: &Replica) -> bool {
     if mutant::is("low-follower-refuses") {
         return false;
@@ -107,7 +131,7 @@ pub(in crate::node) async fn has_leader_room(replica: &Replica) -> bool {
 /// `None` if `member` does not answer.
 async fn ask_for_room(replica: &Replica, member: MemberId) -> Option<bool> {
     if member == replica.identity.member_id {
-        return Some(replica.disk().room == DiskSpace::Enough);
+        return Some(shared_room(replica) == DiskSpace::Enough);
     }
     let mut client = replica.links_to(member)?.forward();
     let answer = client.room(frame::encode(&()).ok()?).await.ok()?;

@@ -1,7 +1,7 @@
 //! Protects the member and its clients from its disk.
 //!
 //! - [`space`]: how much room the disk has;
-//! - [`growth`]: what the leader's disk refuses when it is low;
+//! - [`growth`]: what is refused while the leader or a majority is low;
 //! - [`stall`]: a disk that hangs;
 //! - [`guard`]: takes the member out of service while its disk keeps it from following the cluster.
 //!

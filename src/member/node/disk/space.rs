@@ -5,7 +5,7 @@
 //!                           256 MiB                           128 MiB
 //! leadership   kept            | moved to a member with room     | given up
 //! as leader    accepts all     | refuses growth, except locks    |
-//! as follower  takes part      | takes part                      | answers no Raft call or ping
+//! as follower  takes part      | the same, but counts as low     | answers no Raft call or ping
 //! clients      served          | served                          | sent away
 //! ```
 //!
@@ -27,12 +27,14 @@ use holdfast_state::vfs::Vfs;
 
 /// A leader refuses growth below this. The remaining space is for locks, for entries that were accepted before, and
 /// for the removal of data.
-const LOW_BYTES: u64 = 256 << 20;
+pub const LOW_BYTES: u64 = 256 << 20;
 /// No entries are accepted below this. The remaining space is for accepted entries: a log segment, the queue
 /// of the state writer, and the engine's unflushed data.
-const FULL_BYTES: u64 = 128 << 20;
+pub const FULL_BYTES: u64 = 128 << 20;
 /// Hysteresis: the extra space needed to leave the low or full state, so that the state does not flap.
 const MARGIN_BYTES: u64 = 32 << 20;
+/// Below this, a member that never compacts refuses locks too, so that the present holders keep theirs.
+pub(super) const LAST_LOCK_BYTES: u64 = FULL_BYTES + MARGIN_BYTES;
 /// Below this, history is compacted if that makes the room, before writes would be refused.
 pub(in crate::node) const COMPACT_BELOW_BYTES: u64 = LOW_BYTES + 2 * MARGIN_BYTES;
 
@@ -157,12 +159,12 @@ fn report(state: DiskState) {
         DiskSpace::Low => tracing::warn!(target: CHANGE,
             free_bytes,
             low_bytes = LOW_BYTES,
-            "the disk is nearly full: make room; while this member leads, it refuses writes other than locks"
+            "the disk is nearly full: make room; without room on the leader and on a majority, writes other than locks are refused"
         ),
         DiskSpace::Full => tracing::error!(target: CHANGE,
             free_bytes,
             full_bytes = FULL_BYTES,
-            "the disk is full: make room, and this member continues by itself"
+            "the disk is full: make room, and this member continues by itself; it may lack bytes or inodes, which `df -h` and `df -i` show"
         ),
     }
 }

@@ -81,11 +81,11 @@ fn find_stall(
 
 /// The number of the current wait, and when it was first seen.
 #[derive(Default)]
-pub(super) struct WaitTimer(Option<(u64, Duration)>);
+struct WaitTimer(Option<(u64, Duration)>);
 
 impl WaitTimer {
     /// How long the current wait has lasted since it was first seen.
-    pub fn time(&mut self, wait: Option<u64>, now: Duration) -> Duration {
+    fn time(&mut self, wait: Option<u64>, now: Duration) -> Duration {
         match (wait, self.0) {
             (Some(wait), Some((seen, since))) if wait == seen => now.saturating_sub(since),
             (wait, _) => {

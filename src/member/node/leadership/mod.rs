@@ -12,7 +12,7 @@
 mod clock;
 pub(super) mod failover;
 mod heartbeats;
-mod rank;
+pub(super) mod rank;
 pub(super) mod reluctance;
 mod report;
 mod resignation;
@@ -22,7 +22,7 @@ mod tracking;
 pub(super) mod transfer;
 pub(super) mod wall_clock;
 
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
 use self::reluctance::Reluctance;
@@ -46,6 +46,8 @@ pub(super) struct Leadership {
     commits_nothing: tokio::sync::watch::Sender<bool>,
     /// The last term in which this member has begun a transfer, which ends its heartbeats.
     transferred_term: AtomicU64,
+    /// Whether this member is about to stop.
+    is_leaving: AtomicBool,
     ranks: Mutex<RankHistory>,
     rank_changed: tokio::sync::Notify,
 }
@@ -69,6 +71,7 @@ impl Leadership {
             change_lock: Default::default(),
             commits_nothing: Default::default(),
             transferred_term: Default::default(),
+            is_leaving: Default::default(),
             ranks: Default::default(),
             rank_changed: Default::default(),
         }

@@ -1,7 +1,7 @@
 //! Which member should lead.
 //!
-//! A leader hands over only to a member of strictly higher [`Rank`], so the leadership cannot go round. Each answer to a
-//! ping has the rank of its sender. A release before 0.7.0 sends none and gets no leadership this way, because its own
+//! A leader hands over only to a member of strictly higher [`Rank`], so the leadership cannot go round. Each ping and each
+//! answer has the rank of its sender. A release before 0.7.0 sends none and gets no leadership this way, because its own
 //! rules might hand it back.
 
 use std::cmp::Reverse;
@@ -16,7 +16,7 @@ const METADATA: &str = "holdfast-rank";
 /// From the worst leader to the best. The numbers are sent to other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::node) enum Rank {
-    /// Its disk is stalled or full.
+    /// Its disk is stalled or full, or it is stopping.
     Unfit = 0,
     LowAndReluctant = 1,
     Low = 2,
@@ -36,6 +36,14 @@ impl Rank {
             (_, DiskSpace::Enough, true) => Rank::Reluctant,
             (_, DiskSpace::Enough, false) => Rank::Best,
         }
+    }
+
+    pub fn has_room(self) -> bool {
+        self >= Rank::Reluctant
+    }
+
+    pub fn is_low(self) -> bool {
+        matches!(self, Rank::LowAndReluctant | Rank::Low)
     }
 
     pub fn announce(self, answer: &mut MetadataMap) {

@@ -50,12 +50,21 @@ impl Leadership {
 
     /// The rank for other members. It is never above the one by which this member decides.
     pub(in crate::node) fn offered_rank(&self) -> Rank {
+        if self.is_leaving.load(Ordering::Relaxed) {
+            return Rank::Unfit;
+        }
         // The disk may have improved since its last check.
         self.on_disk_check();
         let settling_time = SETTLING_TIMEOUTS * self.replica.limits.election_timeout;
         let risen_at = locked(&self.ranks).risen_at;
         let is_settling = risen_at.is_some_and(|at| at.elapsed() < settling_time);
         self.rank_if(is_settling || self.reluctance.avoids_leading())
+    }
+
+    /// Hands the leadership over before this member stops, and keeps the others from handing it back.
+    pub(in crate::node) async fn leave(&self) {
+        self.is_leaving.store(true, Ordering::Relaxed);
+        self.hand_over().await;
     }
 
     pub(in crate::node) fn on_disk_check(&self) {

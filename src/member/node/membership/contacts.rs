@@ -3,6 +3,9 @@
 //! Every member pings all others every one or two seconds, and immediately when a connection closes. Pings
 //! between the leader and a follower are skipped while other traffic shows that they are connected. A removed
 //! member never receives the entry that removes it, so it finds out from the response to a ping.
+//!
+//! Pings and their answers carry the sender's rank, which shows whether a majority has room on its disks. A member
+//! without room pings all others at once, and no ping from or to it is skipped.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -16,6 +19,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::false_founder::Founding;
+use crate::node::leadership::rank::Rank;
 use crate::node::leadership::reluctance::Reluctance;
 use crate::node::proposals::Router;
 use crate::node::replica::Replica;
@@ -51,6 +55,8 @@ pub struct Contacts {
     changes: AtomicU64,
     /// The members that have the data of another cluster, with its incarnation.
     other_incarnations: Mutex<BTreeMap<MemberId, Incarnation>>,
+    /// The last rank of each member.
+    ranks: Mutex<BTreeMap<MemberId, Rank>>,
 }
 
 impl Contacts {
@@ -75,6 +81,7 @@ impl Contacts {
         let (mut since, mut report_at) = (locked(&self.since), locked(&self.report_at));
         since.retain(|known, _| members.contains(known));
         report_at.retain(|known, _| members.contains(known));
+        locked(&self.ranks).retain(|known, _| members.contains(known));
         let is_news = |(member, result): &&(MemberId, Result<(), Status>)| {
             let answered = since.get(member).map(Option::is_some);
             if answered != Some(result.is_ok()) {
@@ -88,6 +95,12 @@ impl Contacts {
             report_at.entry(*member).or_insert(Some(due)).take_if(|due| *due <= now).is_some()
         };
         results.iter().filter(is_news).collect()
+    }
+
+    /// `None` if `member` does not answer.
+    fn rank(&self, member: MemberId) -> Option<Rank> {
+        self.since(member)?;
+        locked(&self.ranks).get(&member).copied()
     }
 
     /// Whether any member did not answer the last time.
@@ -124,11 +137,12 @@ impl Pinger {
     /// Pings the other members, round by round. Runs as long as the member.
     pub(in crate::node) async fn run_contact_check(self: Arc<Self>) {
         let mut stopping = self.replica.stopping();
-        let mut known_changes = None;
+        let (mut known_changes, mut space) = (None, self.replica.disk.subscribe());
         loop {
             let changes = Some(self.contacts.changes());
             let is_stable = changes == known_changes;
-            self.ping_others(|member| !is_stable || !self.is_known_reachable(member)).await;
+            let is_known = |member| self.have_both_room(member) && self.is_known_reachable(member);
+            self.ping_others(|member| !is_stable || !is_known(member)).await;
             known_changes = changes;
             let pinged_at = tokio::time::Instant::now();
             let lost = async {
@@ -145,6 +159,7 @@ impl Pinger {
             tokio::select! {
                 () = tokio::time::sleep(time_to_aligned_tick(self.replica.clock.as_ref(), interval)) => {}
                 () = lost => {}
+                Ok(()) = space.changed() => {}
                 () = until_true(&mut stopping) => return,
             }
         }
@@ -155,6 +170,28 @@ impl Pinger {
     pub(in crate::node) async fn ping_reachable(&self, also: Option<MemberId>) {
         let answered = |member| self.contacts.since(member).is_some();
         self.ping_others(|member| also == Some(member) || answered(member)).await;
+    }
+
+    /// This member's rank, as far as it depends on its disk.
+    fn disk_rank(&self) -> Rank {
+        Rank::of(self.replica.disk_stalled(), self.replica.disk().room, false)
+    }
+
+    fn have_both_room(&self, member: MemberId) -> bool {
+        self.disk_rank().has_room() && self.contacts.rank(member).is_some_and(Rank::has_room)
+    }
+
+    pub(super) fn record_rank(&self, member: MemberId, rank: Rank) {
+        locked(&self.contacts.ranks).insert(member, rank);
+        self.update_majority();
+    }
+
+    fn update_majority(&self) {
+        let me = self.replica.identity.member_id;
+        let rank =
+            |voter| if voter == me { Some(self.disk_rank()) } else { self.contacts.rank(voter) };
+        let ranks = Vec::from_iter(self.replica.voters_in_log().into_iter().map(rank));
+        self.replica.shared.is_majority_low.store(is_majority_low(&ranks), Ordering::Relaxed);
     }
 
     /// Whether other messages show that `member` answers: a follower has answered a heartbeat in the last interval, or
@@ -217,6 +254,7 @@ impl Pinger {
                 ),
             }
         }
+        self.update_majority();
     }
 
     fn report_other_incarnation(&self, member: MemberId, node: &PeerNode, theirs: Incarnation) {
@@ -244,16 +282,26 @@ impl Pinger {
         node: &PeerNode,
     ) -> Result<MetadataMap, Status> {
         let mut client = self.replica.links.peer(id, node)?.membership();
-        let call = client.ping(self.ping_request(frame::encode(&())?));
+        let mut request = self.ping_request(frame::encode(&())?);
+        self.disk_rank().announce(request.metadata_mut());
+        let call = client.ping(request);
         match tokio::time::timeout(PING_TIMEOUT, call).await {
             Ok(result) => {
                 let (metadata, ..) = result?.into_parts();
                 self.reluctance.record(MemberId(id), &metadata);
+                // Releases before 0.7.0 send none, and are assumed to have room.
+                self.record_rank(MemberId(id), Rank::announced_in(&metadata).unwrap_or(Rank::Best));
                 Ok(metadata)
             }
             Err(_) => Err(Status::deadline_exceeded("no answer within the deadline")),
         }
     }
+}
+
+/// Whether no entry can be committed without a low disk. `ranks` has that of each voter, if it answers.
+fn is_majority_low(ranks: &[Option<Rank>]) -> bool {
+    let with_room = ranks.iter().flatten().filter(|rank| rank.has_room()).count();
+    with_room <= ranks.len() / 2 && ranks.iter().flatten().any(|rank| rank.is_low())
 }
 
 /// Why a call failed. The message of a transport error does not say it.
@@ -280,6 +328,15 @@ mod tests {
         let reported = late.map(|(second, answers)| reports(1, second, answers));
         assert_eq!(reported, [false, false, false, true, false, true, false]);
         assert_eq!([0, 5, 6].map(|second| reports(2, second, false)), [false, true, false]);
+    }
+
+    #[test]
+    fn growth_needs_a_majority_that_answers_and_has_room() {
+        let [room, low, unfit] = [Rank::Reluctant, Rank::Low, Rank::Unfit].map(Some);
+        assert!(!is_majority_low(&[room, room, low]) && is_majority_low(&[room, low, low]));
+        assert!(is_majority_low(&[room, low, None]) && is_majority_low(&[room, low, unfit]));
+        assert!(is_majority_low(&[room, room, low, low]));
+        assert!(!is_majority_low(&[room, None, unfit]), "an outage is no lack of space");
     }
 
     #[test]

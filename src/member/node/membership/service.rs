@@ -7,7 +7,8 @@ use tonic::{Request, Response, Status};
 use super::joining::Introduction;
 use crate::node::Change;
 use crate::node::Node;
-use holdfast_replication::raft::frame;
+use crate::node::leadership::rank::Rank;
+use holdfast_replication::raft::{frame, links};
 use holdfast_rpc::pb::peer::{Frame, introduction_server, membership_server};
 
 pub struct MembersService {
@@ -21,6 +22,10 @@ impl membership_server::Membership for MembersService {
         if self.node.replica.is_too_full() {
             // So no member hands the leadership to this one, or counts on it in a change of the members.
             return Err(Status::unavailable("the disk of that member is full"));
+        }
+        // Release 0.7.0 has its rank only in its answers.
+        if let Some(rank) = Rank::announced_in(request.metadata()) {
+            self.node.pinger.record_rank(links::origin_of(&request), rank);
         }
         let mut answer = Response::new(frame::encode(&())?);
         self.node.pinger.reluctance.announce(answer.metadata_mut());

@@ -186,6 +186,11 @@ impl MemoryGuard {
         let get = |key: &[u8]| self.replica.view().get(key);
         command.repeats_place(get) || command.is_downgrade(get)
     }
+
+    /// Whether this member compacts before the store, the memory or the disk is full.
+    pub(in crate::node) fn compacts(&self) -> bool {
+        self.compactor.store_size().compacts
+    }
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ use super::Router;
 use super::calls::Sent;
 use super::window::Share;
 use super::write_limit::must_wait;
+use crate::node::disk::growth;
 use crate::node::{DiskSpace, Failure, Node, locked};
 use holdfast_replication::raft::types::OnRefused;
 use holdfast_replication::raft::{frame, links, receipts};
@@ -293,7 +294,8 @@ impl forward_server::Forward for ForwardService {
 
     async fn room(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
-        frame::encode(&(self.node.disk().room == DiskSpace::Enough)).map(Response::new)
+        frame::encode(&(growth::shared_room(&self.node.replica) == DiskSpace::Enough))
+            .map(Response::new)
     }
 }
 

@@ -76,7 +76,7 @@ impl Proposer {
     ) -> Result<Applied, Failure> {
         self.replica.check_version(&command)?;
         // Without a wait for another leader, because the next commands of the session wait for this one.
-        if !self.fits_own_disk(&command) {
+        if !self.fits_disks(&command) {
             return Err(self.disk_refusal());
         }
         self.memory_guard.check_space(principal.as_ref(), &command).await?;
@@ -90,7 +90,7 @@ impl Proposer {
 
     /// Whether `commands` may be proposed as a series. If not, each has to be proposed alone.
     pub fn accepts_series(&self, commands: &[Command]) -> bool {
-        let passes = |it| self.memory_guard.has_space(it) && self.fits_own_disk(it);
+        let passes = |it| self.memory_guard.has_space(it) && self.fits_disks(it);
         self.replica.supports(SERIES_SINCE) && commands.iter().all(passes)
     }
 
@@ -120,13 +120,14 @@ impl Proposer {
         Ok(all.map(|(revision, reply)| Ok(Applied { revision, reply: reply? })).collect())
     }
 
-    fn fits_own_disk(&self, command: &Command) -> bool {
-        growth::fits(self.replica.disk().room, command) || self.memory_guard.needs_no_space(command)
+    fn fits_disks(&self, command: &Command) -> bool {
+        let room = growth::usable_room(&self.replica, || self.memory_guard.compacts());
+        growth::fits(room, command) || self.memory_guard.needs_no_space(command)
     }
 
     async fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {
         // Boxed, so that the future of every write stays small.
-        if self.fits_own_disk(command) || Box::pin(growth::has_leader_room(&self.replica)).await {
+        if self.fits_disks(command) || Box::pin(growth::has_leader_room(&self.replica)).await {
             return Ok(());
         }
         Err(self.disk_refusal())

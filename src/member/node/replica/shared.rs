@@ -1,7 +1,7 @@
 //! The state that the applier publishes to all parts of the member.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
@@ -35,6 +35,8 @@ pub(in crate::node) struct Shared {
     /// Whether this member was removed.
     pub removed: watch::Sender<bool>,
     pub space: Space,
+    /// Whether low disks leave no majority with room, according to the pings.
+    pub is_majority_low: AtomicBool,
     /// The version that all members support.
     pub version: watch::Sender<ClusterVersion>,
     pub incarnation: Arc<IncarnationCheck>,
@@ -61,6 +63,7 @@ impl Shared {
             retired: Arc::default(),
             removed: watch::Sender::new(false),
             space: Space::default(),
+            is_majority_low: AtomicBool::new(false),
             version: watch::Sender::new(machine.version()),
             incarnation: Arc::new(IncarnationCheck::new(machine.incarnation())),
         };

@@ -200,13 +200,22 @@ struct Connection {
 
 impl Connection {
     fn open(snapshot_receiver: &Arc<SnapshotReceiver>, vote: Vote, image: u64) -> Connection {
+        Connection::to_disk(snapshot_receiver, vote, image, true)
+    }
+
+    fn to_disk(
+        snapshot_receiver: &Arc<SnapshotReceiver>,
+        vote: Vote,
+        image: u64,
+        has_space: bool,
+    ) -> Connection {
         let (parts, incoming) = mpsc::channel(100);
         let (responses, outgoing) = mpsc::channel(100);
         let snapshot_receiver = snapshot_receiver.clone();
         let received = tokio::spawn(async move {
             let mut incoming = ReceiverStream::new(incoming);
             let mut transfer = snapshot_receiver.admit(&mut incoming).await?;
-            transfer.receive(&mut incoming, &responses, || true).await
+            transfer.receive(&mut incoming, &responses, || has_space).await
         });
         let connection = Connection { parts, responses: outgoing, received };
         let meta = SnapshotMeta::default();
@@ -317,4 +326,21 @@ fn malformed_parts_and_responses_do_not_panic() {
         Part::End { chunks: 2 },
     ]);
     frame::fuzz_decode(&[SnapshotAck::Has { chunks: 2 }, SnapshotAck::Installed(vote.into())]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_that_fills_the_disk_is_followed_by_growing_pauses() {
+    let home = simulated(&MemVfs::default());
+    drop(home.open().expect("a first state"));
+    let (receiver, vote) = (Arc::new(SnapshotReceiver::new(home)), Vote::new_committed(1, 1));
+    for pause in [FIRST_FULL_PAUSE, 2 * FIRST_FULL_PAUSE] {
+        let mut filling = Connection::to_disk(&receiver, vote, 1, false);
+        assert_eq!(filling.has().await, 0);
+        filling.chunk(0);
+        assert_eq!(filling.refusal().await.message(), DISK_FULL);
+        tokio::time::sleep(pause - Duration::from_secs(1)).await;
+        assert_eq!(Connection::open(&receiver, vote, 2).refusal().await.message(), DISK_FULL);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(Connection::open(&receiver, vote, 3).has().await, 0);
 }

@@ -1,7 +1,8 @@
 //! Sends clients away from a member that is out of service, because its disk is full or stalled.
 //!
 //! The [gate](super::gate) refuses new calls, and [`Dismissing`] ends the open ones. Clients continue on another member
-//! as if this one had died, with their leases and places.
+//! as if this one had died, with their leases and places. Calls that wait in a queue end only if another member can
+//! serve them.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -13,6 +14,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
 use http_body::{Frame, SizeHint};
+use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
@@ -37,6 +39,14 @@ const ALWAYS_SERVED: [&str; 12] = [
     "/holdfast.v1.Upgrade/Support",
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/Watch",
+];
+
+/// The calls that wait for a turn. If one fails, its place stays, and a caller that does not repeat it blocks the others.
+const WAITING: [&str; 4] = [
+    "/v3lockpb.Lock/Lock",
+    "/v3electionpb.Election/Campaign",
+    "/holdfast.v1.Locks/Acquire",
+    "/holdfast.v1.Elections/Campaign",
 ];
 
 /// The error for a new call, if it must go to another member.
@@ -71,29 +81,33 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Answer {
-        if ALWAYS_SERVED.contains(&request.uri().path()) {
-            return self.service.call(request);
-        }
-        until_dismissed(self.node.clone(), self.service.call(request)).boxed()
+        let dismissal = match request.uri().path() {
+            path if ALWAYS_SERVED.contains(&path) => return self.service.call(request),
+            path if WAITING.contains(&path) => self.node.watch_left_behind(),
+            _ => self.node.watch_out_of_service(),
+        };
+        until_dismissed(dismissal, self.service.call(request)).boxed()
     }
 }
 
-async fn until_dismissed(node: Arc<Node>, answer: Answer) -> Result<Response<Body>, Infallible> {
-    let mut out_of_service = node.watch_out_of_service();
+async fn until_dismissed(
+    mut dismissal: watch::Receiver<bool>,
+    answer: Answer,
+) -> Result<Response<Body>, Infallible> {
     let response = tokio::select! {
         biased;
         response = answer => response?,
-        () = until_true(&mut out_of_service) => {
+        () = until_true(&mut dismissal) => {
             return Ok(status::out_of_service(Reason::OutcomeUnknown).into_http());
         }
     };
-    Ok(response.map(|body| Body::new(DismissedBody { body, node, dismissed: None })))
+    Ok(response.map(|body| Body::new(DismissedBody { body, dismissal, dismissed: None })))
 }
 
 /// A response that ends with an error instead of waiting at a member that is out of service.
 struct DismissedBody {
     body: Body,
-    node: Arc<Node>,
+    dismissal: watch::Receiver<bool>,
     /// Created by the first wait, so that only streams pay for it.
     dismissed: Option<Stopping>,
 }
@@ -106,11 +120,11 @@ impl http_body::Body for DismissedBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let DismissedBody { body, node, dismissed } = self.get_mut();
+        let DismissedBody { body, dismissal, dismissed } = self.get_mut();
         if let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(context) {
             return Poll::Ready(frame);
         }
-        let dismissed = dismissed.get_or_insert_with(|| Stopping::new(node.watch_out_of_service()));
+        let dismissed = dismissed.get_or_insert_with(|| Stopping::new(dismissal.clone()));
         ready!(dismissed.poll_unpin(context));
         *body = Body::empty();
         let mut trailers = HeaderMap::new();

@@ -136,7 +136,7 @@ impl From<LockRefusal> for Status {
                 "the store is full, by its quota or by the memory of a member: alarm NOSPACE; `holdfast status` shows the limit, and `holdfast usage` shows what fills it",
             ),
             LockRefusal::DiskFull => full(
-                "the disk is nearly full on the leader: make room on the members that `holdfast status` names",
+                "the disk is nearly full on the leader or on a majority: make room on the members that `holdfast status` names",
             ),
             LockRefusal::Corrupt => own_status(
                 Code::DataLoss,

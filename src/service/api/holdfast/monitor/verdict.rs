@@ -12,6 +12,11 @@ pub(super) const NO_LEADER: &str =
 pub(super) const DISK_LOW: &str = "its disk is nearly full, so it refuses writes";
 const FOLLOWER_DISK_LOW: &str =
     "its disk is nearly full: make room, because a full member serves no client";
+/// A report does not tell a full disk from a low one, but a full member never has a leader.
+const LEADERLESS_DISK_LOW: &str =
+    "its disk is full, or close to it: make room, because a full member serves no client";
+const MAJORITY_DISK_LOW: &str =
+    "no majority of the voters has room on its disks, so writes that grow the store are refused";
 const COMMITS_NOTHING: &str = "it leads, but commits nothing: unless another member is catching up or has a failing \
      disk, stop it and check its network";
 
@@ -42,7 +47,11 @@ fn problems_of(member: &MemberOverview, has_quorum: bool, now_unix_seconds: u64)
         return Vec::from_iter((!member.answers).then(|| problem.to_owned()));
     };
     let lag = member.lag_entries.filter(|lag| *lag > MAX_LAG_ENTRIES);
-    let disk_low = if report.leader_id == member.id { DISK_LOW } else { FOLLOWER_DISK_LOW };
+    let disk_low = match report.leader_id {
+        0 => LEADERLESS_DISK_LOW,
+        leader if leader == member.id => DISK_LOW,
+        _ => FOLLOWER_DISK_LOW,
+    };
     let conditions = [
         (has_quorum && report.leader_id == 0).then(|| "it has no leader".to_owned()),
         report.commits_nothing.then(|| COMMITS_NOTHING.to_owned()),
@@ -86,6 +95,11 @@ pub fn overview(mut members: Vec<MemberOverview>, now_unix_seconds: u64) -> Over
         ));
     } else if leader_id == 0 {
         problems.push("no member leads".to_owned());
+    }
+    let is_low = |it: &MemberOverview| it.report.as_ref().is_some_and(|report| report.is_disk_low);
+    let low = members.iter().filter(|it| it.is_voter && it.answers && is_low(it)).count();
+    if leader_id != 0 && voters > 1 && answering - low < quorum {
+        problems.push(MAJORITY_DISK_LOW.to_owned());
     }
     for alarm in newest.iter().flat_map(|newest| &newest.alarms) {
         let member = members.iter().find(|member| member.id == alarm.member_id);
@@ -196,6 +210,19 @@ mod tests {
         let resigned = judge(|all| all[0].report.as_mut().unwrap().leader_id = 0);
         assert_eq!(resigned.1, ["no member leads"]);
         assert_eq!(judge(|all| all[0].report = None), (1, vec![]), "an earlier release");
+    }
+
+    #[test]
+    fn low_disks_are_named_by_their_effect() {
+        let (_, problems) = judge(|all| {
+            all[1..3].iter_mut().for_each(|it| it.report.as_mut().unwrap().is_disk_low = true);
+            all[2].report.as_mut().unwrap().leader_id = 0;
+        });
+        let of_members = [format!("m2: {FOLLOWER_DISK_LOW}"), format!("m3: {LEADERLESS_DISK_LOW}")];
+        assert_eq!(
+            problems,
+            [MAJORITY_DISK_LOW, &of_members[0], "m3: it has no leader", &of_members[1]]
+        );
     }
 
     #[test]
