@@ -18,10 +18,12 @@ use tonic::{Code, Response, Status};
 use super::notice;
 use super::outage;
 use super::progress::Progress;
+use super::snapshot_target::room::{Reserve, Shortage};
+use holdfast_member::backup::save::History;
 use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_rpc::pb::etcdserverpb::{SnapshotRequest, TxnRequest};
-use holdfast_service::api::etcd::maintenance::{NO_BACKUP, NOTED_LATER};
+use holdfast_service::api::etcd::maintenance::{NO_BACKUP, NO_HISTORY, NOTED_LATER, SAVED_CLUSTER};
 use holdfast_service::client::ClientError;
 use holdfast_service::client::endpoints::{
     Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
@@ -34,6 +36,15 @@ const MAX_EXTRA_FAILURES: usize = 2;
 /// How long to wait while the members send as many snapshots as they can, and the pause between two attempts.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
+/// The free space is checked again after this many bytes, because other programs may write too.
+const BYTES_PER_SPACE_CHECK: u64 = 4 << 20;
+
+/// A snapshot that the caller keeps. It then calls NoteBackup.
+#[derive(Debug, Clone, Copy)]
+pub struct Backup {
+    pub history: History,
+    pub reserve: Option<Reserve>,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
@@ -41,23 +52,36 @@ pub enum DownloadError {
     Session(#[from] ClientError),
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
+    /// `cluster` is the name of the cluster, if its member has sent that.
+    #[error("{shortage}")]
+    NoRoom { shortage: Shortage, cluster: Option<String> },
 }
 
-/// Writes a snapshot to the file `path`, in a private directory. The file is durable on return. Returns the revision
-/// that the cluster had before. `is_backup`: whether the caller keeps it, and then calls NoteBackup.
-///
-/// # Errors
-///
-/// If no member with a leader sends a complete snapshot. The file may then contain a part of it.
+/// As [`download_as`], with the history and without a check of the free space.
 pub async fn download(
     endpoints: &mut Endpoints,
     path: &Path,
     is_backup: bool,
 ) -> Result<i64, DownloadError> {
+    let backup = is_backup.then_some(Backup { history: History::Kept, reserve: None });
+    download_as(endpoints, path, backup).await
+}
+
+/// Writes a snapshot to the file `path`, in a private directory. The file is durable on return. Returns the revision
+/// that the cluster had before.
+///
+/// # Errors
+///
+/// If no member with a leader sends a complete snapshot, or a `backup` does not fit. The file may then contain a part of it.
+pub async fn download_as(
+    endpoints: &mut Endpoints,
+    path: &Path,
+    backup: Option<Backup>,
+) -> Result<i64, DownloadError> {
     let (started_at, mut failures, mut was_busy) = (Instant::now(), 0, false);
     loop {
         let revision = catch_up(endpoints).await?;
-        let failure = match download_from(endpoints, path, revision.is_none(), is_backup).await {
+        let failure = match download_from(endpoints, path, revision.is_none(), backup).await {
             Ok(()) => {
                 if revision.is_none() {
                     let address = endpoints.address();
@@ -137,7 +161,7 @@ async fn download_from(
     endpoints: &mut Endpoints,
     path: &Path,
     is_learner: bool,
-    is_backup: bool,
+    backup: Option<Backup>,
 ) -> Result<(), Failure> {
     let file_error = |source| Failure::Final(DownloadError::File { path: path.to_owned(), source });
     let mut client = MaintenanceClient::new(endpoints.channel());
@@ -146,17 +170,30 @@ async fn download_from(
     } else {
         tonic::Request::new(SnapshotRequest {})
     };
-    if !is_backup {
+    if backup.is_none() {
         request.metadata_mut().insert(NO_BACKUP, MetadataValue::from_static("true"));
     } else if !is_learner {
         request.metadata_mut().insert(NOTED_LATER, MetadataValue::from_static("true"));
     }
-    let mut pieces = receive(endpoints, is_learner, client.snapshot(request)).await?.into_inner();
+    if backup.is_some_and(|it| it.history == History::Omitted) {
+        request.metadata_mut().insert(NO_HISTORY, MetadataValue::from_static("true"));
+    }
+    let response = receive(endpoints, is_learner, client.snapshot(request)).await?;
+    let cluster = response.metadata().get(SAVED_CLUSTER).and_then(|name| name.to_str().ok());
+    let cluster = cluster.map(str::to_owned);
+    let no_room =
+        |shortage| Failure::Final(DownloadError::NoRoom { shortage, cluster: cluster.clone() });
+    let mut pieces = response.into_inner();
     // Only this user may read the file, because it has the hashes of passwords.
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
     let mut file = file.map_err(file_error)?;
-    let (mut progress, mut bytes, mut missing) = (None, 0, 0);
+    let (mut progress, mut bytes, mut missing, mut next_check) = (None, 0, 0, 0);
     while let Some(piece) = receive(endpoints, is_learner, pieces.message()).await? {
+        if let Some(reserve) = backup.and_then(|it| it.reserve).filter(|_| bytes >= next_check) {
+            let growth_bytes = piece.remaining_bytes.saturating_add(piece.blob.len() as u64);
+            reserve.check(&file, growth_bytes).map_err(no_room)?;
+            next_check = bytes + BYTES_PER_SPACE_CHECK;
+        }
         file.write_all(&piece.blob).map_err(file_error)?;
         (bytes, missing) = (bytes + piece.blob.len() as u64, piece.remaining_bytes);
         let total = bytes + missing;

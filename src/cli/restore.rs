@@ -3,17 +3,20 @@
 //! It takes all flags and environment variables of the server, so a member is restored and started with the same ones.
 
 use std::error::Error;
-use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::{fmt, fs, io};
 
 use clap::Args;
 
 use super::progress::Progress;
-use holdfast_member::backup::force_new_cluster;
-use holdfast_member::backup::new_cluster::{DEFAULT_BUMP_REVISION, NewMember, RestoredMember};
+use holdfast_member::backup::new_cluster::{
+    DEFAULT_BUMP_REVISION, FirstRevision, NewMember, RestoredMember,
+};
 use holdfast_member::backup::restore::{self as from_file, Restored};
+use holdfast_member::backup::scratch::ScratchDir;
+use holdfast_member::backup::{empty, force_new_cluster};
 use holdfast_service::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
 use holdfast_service::server;
 use holdfast_state::machine::{ClusterVersion, RestoreRebase};
@@ -33,6 +36,40 @@ jobs that have succeeded since the file was saved would run again: stop their sc
 you start this member. Then read `holdfast runs`, and mark each finished id with \
 `holdfast lock NAME --once ID --attempts unlimited -- true`";
 
+const DIGITS_ADVICE: &str = "\
+at the first start, the revision jumps to a number with 16 digits, so that no fencing token repeats. Clients in Lua, \
+such as APISIX, keep only 14 and would miss changes: for those, restore with --bump-revision to:REVISION";
+
+/// The value of `--bump-revision`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bump {
+    By(i64),
+    To(i64),
+}
+
+impl Bump {
+    fn parse(text: &str) -> Result<Bump, &'static str> {
+        let number = |digits: &str| {
+            let number = digits.parse().ok().filter(|number| *number >= 0);
+            number
+                .ok_or("it must be COUNT or to:REVISION, with a whole number that is not negative")
+        };
+        match text.strip_prefix("to:") {
+            Some(revision) => number(revision).map(Bump::To),
+            None => number(text).map(Bump::By),
+        }
+    }
+}
+
+impl fmt::Display for Bump {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Bump::By(count) => write!(f, "{count}"),
+            Bump::To(revision) => write!(f, "to:{revision}"),
+        }
+    }
+}
+
 /// The command line of `restore`.
 #[derive(Debug, Clone, Args)]
 #[command(
@@ -45,16 +82,21 @@ you start this member. Then read `holdfast runs`, and mark each finished id with
 pub struct Options {
     /// A snapshot of Holdfast or etcd, or the db of an etcd member that has stopped. It may be compressed with
     /// gzip or zstd, and - is standard input
-    file: PathBuf,
+    #[arg(required_unless_present = "empty")]
+    file: Option<PathBuf>,
 
     // Before the other flags, which it would hide from the help.
     #[command(flatten)]
     member: MemberArgs,
 
-    /// How many revisions to skip; must exceed the number written since the file was saved
-    #[arg(long, value_name = "COUNT", default_value_t = DEFAULT_BUMP_REVISION)]
-    #[arg(value_parser = clap::value_parser!(i64).range(0..))]
-    bump_revision: i64,
+    /// Read no file, and begin without data, but above the fencing tokens of every earlier cluster of Holdfast or etcd
+    #[arg(long, conflicts_with_all = ["file", "keep_revisions", "mark_compacted"])]
+    empty: bool,
+
+    /// How many revisions to skip at least; must exceed the number written since the file was saved. With to:REVISION,
+    /// continue exactly there instead of at 16 digits; that must exceed every token that was ever given out
+    #[arg(long, value_name = "COUNT", default_value_t = Bump::By(DEFAULT_BUMP_REVISION), value_parser = Bump::parse)]
+    bump_revision: Bump,
 
     /// Answer watches from before the first revision with "compacted"; =false keeps the history of the file readable
     #[arg(
@@ -88,19 +130,10 @@ impl Options {
     fn new_member(&self) -> Result<(NewMember, Config), Box<dyn Error>> {
         let mut config = ServerArgs::from(self.member.clone()).check()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        if config.unmatched_cluster.is_some() {
-            runtime.block_on(config.match_own_urls(RESOLUTION_WAIT));
-        }
-        if let Some(bootstrap_error) = config.bootstrap_error {
-            return Err(bootstrap_error.into());
-        }
-        if let Some(Discovery::Registry(_)) = &config.discovery {
-            eprintln!(
-                "holdfast: waiting until all members are listed under --discovery-token: restore them at the same time"
-            );
-        }
-        // Without the list, each member would be restored as a cluster of its own.
-        runtime.block_on(server::discover_members(&mut config))?;
+        let found = runtime.block_on(find_members(&mut config));
+        // Dropping it would wait for name look-ups, which can hang.
+        runtime.shutdown_background();
+        found?;
         let settings = server::settings(&config);
         let member = NewMember {
             data_dir: settings.data_dir,
@@ -112,12 +145,50 @@ impl Options {
 
     fn rebase(&self) -> RestoreRebase {
         let &Options { bump_revision, mark_compacted, keep_revisions, forget_leases, .. } = self;
+        let bump_revision = match bump_revision {
+            Bump::By(count) if !keep_revisions => count,
+            _ => 0,
+        };
         RestoreRebase {
-            bump_revision: if keep_revisions { 0 } else { bump_revision },
+            bump_revision,
             mark_compacted: mark_compacted && !keep_revisions,
             forget_leases,
         }
     }
+
+    fn first_revision(&self) -> FirstRevision {
+        match self.bump_revision {
+            Bump::By(_) => FirstRevision::Bumped,
+            Bump::To(revision) => FirstRevision::At(revision),
+        }
+    }
+
+    /// The file to read, and for `--empty` the directory that has it.
+    fn source(&self) -> io::Result<(PathBuf, Option<ScratchDir>)> {
+        if let Some(file) = &self.file {
+            return Ok((file.clone(), None));
+        }
+        let scratch = ScratchDir::temporary()?;
+        empty::write(&scratch.draft())?;
+        Ok((scratch.draft(), Some(scratch)))
+    }
+}
+
+/// Completes the list of members in `config`. Without it, each member would be restored as a cluster of its own.
+async fn find_members(config: &mut Config) -> Result<(), Box<dyn Error>> {
+    if config.unmatched_cluster.is_some() {
+        config.match_own_urls(RESOLUTION_WAIT).await;
+    }
+    if let Some(bootstrap_error) = config.bootstrap_error.take() {
+        return Err(bootstrap_error.into());
+    }
+    if let Some(Discovery::Registry(_)) = &config.discovery {
+        eprintln!(
+            "holdfast: waiting until all members are listed under --discovery-token: restore them at the same time"
+        );
+    }
+    server::discover_members(config).await?;
+    Ok(())
 }
 
 /// Returns exit code 1 if the restore fails, 2 for wrong flags.
@@ -130,11 +201,16 @@ pub fn restore(options: Options) -> ExitCode {
     let owner = fs::metadata(&member.data_dir)
         .ok()
         .filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root());
-    let total = std::fs::metadata(&options.file).map_or(0, |metadata| metadata.len());
+    let (file, _scratch) = match options.source() {
+        Ok(source) => source,
+        Err(error) => return exit_with_error(error, ExitCode::FAILURE),
+    };
+    let total = fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let mut progress = Progress::new("restoring", total);
     let (check_hash, rebase) = (!options.skip_hash_check, options.rebase());
+    let first = options.first_revision();
     let restored =
-        from_file::restore_with_report(&options.file, check_hash, rebase, &member, &mut |bytes| {
+        from_file::restore_with_report(&file, check_hash, rebase, first, &member, &mut |bytes| {
             progress.show(bytes);
         });
     drop(progress);
@@ -159,11 +235,12 @@ pub fn restore(options: Options) -> ExitCode {
             if !options.keep_revisions {
                 println!("{JOBS_ADVICE}");
             }
-            print_warnings(&restored, rebase);
+            report_revisions(&restored, rebase, first);
+            print_warnings(&restored, rebase, first);
             for warning in &config.warnings {
                 eprintln!("holdfast: {}", printable(warning));
             }
-            if config.root_password_hash.is_some() {
+            if config.root_password_hash.is_some() && !options.empty {
                 eprintln!("{LOGIN_ADVICE}");
             }
             for warning in
@@ -178,7 +255,7 @@ pub fn restore(options: Options) -> ExitCode {
 }
 
 /// After root has restored into the directory of a service, that service must be able to write the files.
-fn give_to(owner: &fs::Metadata, dir: &Path) -> std::io::Result<()> {
+fn give_to(owner: &fs::Metadata, dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
@@ -227,12 +304,27 @@ fn report(restored: &Restored, member: &NewMember) {
     );
 }
 
+/// Prints what the first revision means for fences and clients.
+fn report_revisions(restored: &Restored, rebase: RestoreRebase, first: FirstRevision) {
+    let can_skip = restored.restored_member.summary.version > ClusterVersion::FIRST;
+    match first {
+        FirstRevision::At(revision) => eprintln!(
+            "holdfast: fencing tokens continue after {revision}. If one of your fences has a higher token, such as \
+             one with 16 digits from an earlier restore, it will refuse every new holder: then restore with a higher \
+             revision. Each later restore needs a higher one too"
+        ),
+        FirstRevision::Bumped if rebase.mark_compacted && can_skip => println!("{DIGITS_ADVICE}"),
+        FirstRevision::Bumped => {}
+    }
+}
+
 /// Prints warnings for the operator, one per line.
-fn print_warnings(restored: &Restored, rebase: RestoreRebase) {
+fn print_warnings(restored: &Restored, rebase: RestoreRebase, first: FirstRevision) {
     let Restored { restored_member, is_from_etcd, hash_checked, orphans, .. } = restored;
-    let bump_revision = rebase.bump_revision;
+    let (bump_revision, is_bumped) = (rebase.bump_revision, first == FirstRevision::Bumped);
     // Such a cluster cannot skip the revisions used by an earlier restore of the same file.
-    if restored_member.summary.version == ClusterVersion::FIRST
+    if is_bumped
+        && restored_member.summary.version == ClusterVersion::FIRST
         && (!is_from_etcd || bump_revision > 0)
     {
         eprintln!(
@@ -247,7 +339,7 @@ fn print_warnings(restored: &Restored, rebase: RestoreRebase) {
             "holdfast: no hash was checked: the file has none, or --skip-hash-check was given"
         );
     }
-    if *is_from_etcd && !hash_checked && bump_revision == 0 {
+    if *is_from_etcd && !hash_checked && is_bumped && bump_revision == 0 {
         eprintln!(
             "holdfast: the db of an etcd member that crashed or lagged lacks the last writes, whose revisions would \
              be used again; prefer a file of `etcdctl snapshot save`"
@@ -258,7 +350,7 @@ fn print_warnings(restored: &Restored, rebase: RestoreRebase) {
     }
 }
 
-fn exit_with_error(reason: impl std::fmt::Display, code: ExitCode) -> ExitCode {
+fn exit_with_error(reason: impl fmt::Display, code: ExitCode) -> ExitCode {
     eprintln!("holdfast: {reason}");
     code
 }

@@ -3,20 +3,24 @@
 //! Columns and fields are those of `etcdutl snapshot status`. The hash equals the `HashKV` of a
 //! member with the same revision and compacted revision.
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::cluster::ClusterOptions;
-use super::download::{DownloadError, download};
+use super::download::{Backup, DownloadError, download_as};
 use super::notice;
 use super::output::{OutputOptions, json_line};
-use super::snapshot_target::Target;
+use super::snapshot_target::room::Reserve;
+use super::snapshot_target::{Target, make_room};
 use holdfast_member::backup::offline;
 use holdfast_member::backup::restore::{Contents, check, inspect};
+use holdfast_member::backup::save::History;
 use holdfast_member::backup::scratch::ScratchDir;
 use holdfast_member::backup::summary::StateSummary;
 use holdfast_rpc::pb::holdfastpb::NoteBackupRequest;
@@ -24,6 +28,9 @@ use holdfast_rpc::pb::holdfastpb::journal_client::JournalClient;
 use holdfast_service::client::ClientError;
 use holdfast_service::client::endpoints::{Endpoints, is_learner_error};
 use holdfast_state::types::text::byte_size;
+
+/// How often a save removes old files and begins again. Once may not be enough, because the state grows meanwhile.
+const MAX_ROOM_ATTEMPTS: usize = 2;
 
 /// The command line of `snapshot`.
 #[derive(Debug, Clone, Args)]
@@ -49,7 +56,7 @@ enum Action {
 const SAVE_HELP: &str = "\
 Examples:
   holdfast snapshot save backup.db
-  holdfast snapshot save --keep 14 /var/backups/holdfast/
+  holdfast snapshot save --keep 14 --no-history /var/backups/holdfast/
   (set -o pipefail; holdfast snapshot save - | gzip > backup.part && mv backup.part backup.db.gz)
   holdfast snapshot save --data-dir /var/lib/holdfast last.db
 
@@ -65,15 +72,40 @@ struct SaveOptions {
     /// that ends with / is created
     file: PathBuf,
 
-    /// Keep only this many timestamped files of this cluster: remove the oldest once the new one is complete
+    /// Keep only this many timestamped files of this cluster: remove the oldest once the new one is complete. If the
+    /// disk lacks room, old files go first, but never the newest
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
+
+    /// Leave out the earlier revisions of the keys, which a restore discards by default. The file then has the size of
+    /// the live data. etcd and members before 0.8.0 send their history anyway
+    #[arg(long, env = "HOLDFAST_SNAPSHOT_NO_HISTORY", value_parser = BoolishValueParser::new())]
+    no_history: bool,
+
+    /// Do not check the free space. Otherwise a save leaves the 256 MiB that a member on the same disk needs
+    #[arg(long)]
+    use_all_space: bool,
 
     #[command(flatten)]
     cluster: ClusterOptions,
 
     #[command(flatten)]
     output: OutputOptions,
+}
+
+impl SaveOptions {
+    fn history(&self) -> History {
+        if self.no_history { History::Omitted } else { History::Kept }
+    }
+
+    /// What a save must leave free on the file system of `file`.
+    fn reserve(&self, file: &File) -> Option<Reserve> {
+        Reserve::of(file).filter(|_| !self.use_all_space)
+    }
+
+    fn target_error(&self, error: impl std::fmt::Display) -> String {
+        format!("{}: {error}", self.file.display())
+    }
 }
 
 /// What was saved of a cluster.
@@ -136,16 +168,22 @@ enum Source<'a> {
 }
 
 async fn save(options: &SaveOptions) -> Result<(), String> {
-    let target_error = |error: io::Error| format!("{}: {error}", options.file.display());
+    let target_error = |error: io::Error| options.target_error(error);
     let target = Target::open(&options.file).map_err(target_error)?;
     let scratch = target.scratch_dir().map_err(target_error)?;
     let source = match &options.data_dir {
         Some(data_dir) => {
-            let saved = offline::save_draft(data_dir, &scratch).await;
+            let saved = offline::save_draft(data_dir, &scratch, options.history()).await;
             Source::StoppedMember(data_dir, saved.map_err(|error| error.to_string())?)
         }
-        None => save_cluster(&options.cluster, &scratch).await?,
+        None => save_cluster(options, &scratch).await?,
     };
+    if let Some(file) = target.redirected_file()
+        && let Some(reserve) = options.reserve(file)
+    {
+        let size_bytes = scratch.draft().metadata().map_err(target_error)?.len();
+        reserve.check(file, size_bytes).map_err(|shortage| options.target_error(shortage))?;
+    }
     let is_standard_output = target.is_standard_output();
     let dated =
         target.deliver(scratch, options.keep.map(usize::from)).await.map_err(target_error)?;
@@ -166,12 +204,34 @@ async fn save(options: &SaveOptions) -> Result<(), String> {
 
 /// Downloads the cluster's current state into the draft of `scratch`, and verifies it.
 async fn save_cluster(
-    cluster: &ClusterOptions,
+    options: &SaveOptions,
     scratch: &ScratchDir,
 ) -> Result<Source<'static>, String> {
-    let mut endpoints = cluster.open().map_err(|error| error.to_string())?;
+    let target_error = |error: io::Error| options.target_error(error);
+    let mut endpoints = options.cluster.open().map_err(|error| error.to_string())?;
+    let reserve = options.reserve(&File::open(scratch.path()).map_err(target_error)?);
+    let backup = Some(Backup { history: options.history(), reserve });
+    let mut downloaded = download_as(&mut endpoints, &scratch.draft(), backup).await;
+    for _ in 0..MAX_ROOM_ATTEMPTS {
+        let Err(DownloadError::NoRoom { shortage, cluster: Some(cluster) }) = &downloaded else {
+            break;
+        };
+        let has_room = options.keep.is_some()
+            && make_room(&options.file, cluster, shortage.missing_bytes)
+                .await
+                .map_err(target_error)?;
+        if !has_room {
+            break;
+        }
+        downloaded = download_as(&mut endpoints, &scratch.draft(), backup).await;
+    }
     let revision =
-        download(&mut endpoints, &scratch.draft(), true).await.map_err(|error| match error {
+        downloaded.map_err(|error| match error {
+            DownloadError::NoRoom { .. } => {
+                // For a pipe, this is the directory for temporary files.
+                let dir = scratch.path().parent().filter(|dir| !dir.as_os_str().is_empty());
+                format!("{}: {error}", dir.unwrap_or(Path::new(".")).display())
+            }
             DownloadError::Session(ClientError::Unreachable(_)) => {
                 format!("{error}; without a majority, stop a member and save with --data-dir")
             }

@@ -3,6 +3,8 @@
 //! The file is prepared and checked in a [`ScratchDir`] first. So a target never receives a damaged snapshot, and an
 //! existing file is replaced only by a complete one.
 
+pub mod room;
+
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
@@ -14,7 +16,8 @@ use std::time::Duration;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 
-use holdfast_member::backup::archive::Archive;
+use super::notice;
+use holdfast_member::backup::archive::{Archive, cluster_name};
 use holdfast_member::backup::scratch::{self, ScratchDir};
 use holdfast_state::vfs::{OsVfs, Vfs};
 
@@ -28,6 +31,8 @@ const MAX_LINKS: usize = 40;
 /// How long to wait for the lock of a directory. A save has it only for a moment, but so may the caller.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
+/// The unit of [`MetadataExt::blocks`].
+const BLOCK_BYTES: u64 = 512;
 
 pub enum Target {
     /// A regular file, which need not exist.
@@ -76,11 +81,20 @@ impl Target {
         matches!(self, Target::Stream { is_standard_output: true, .. })
     }
 
+    /// The regular file behind a descriptor, as in `save - > FILE`. It receives a copy of the draft.
+    pub fn redirected_file(&self) -> Option<&File> {
+        let Target::Stream { file, .. } = self else { return None };
+        file.metadata().is_ok_and(|it| it.is_file()).then_some(file)
+    }
+
     pub fn scratch_dir(&self) -> io::Result<ScratchDir> {
         match self {
             Target::File(file) => ScratchDir::beside(file),
             Target::Directory(dir) => {
-                ScratchDir::beside(&dir.join(dated_name(OffsetDateTime::now_utc())))
+                let file = dir.join(dated_name(OffsetDateTime::now_utc()));
+                // They could take the room for this save. A failure is reported after it, by `remove_old`.
+                _ = remove_leftovers(dir, &file);
+                ScratchDir::beside(&file)
             }
             Target::Stream { .. } => ScratchDir::temporary(),
         }
@@ -177,6 +191,66 @@ fn after_dated_name(name: &str) -> Option<&str> {
     rest.strip_prefix(DATED_SUFFIX).filter(|_| is_date)
 }
 
+/// The entries of `dir` that begin with a [`dated_name`] and whose rest matches, oldest first.
+fn dated_entries(dir: &Path, matches: impl Fn(&str) -> bool) -> io::Result<Vec<PathBuf>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        if name.to_str().and_then(after_dated_name).is_some_and(&matches) {
+            names.push(dir.join(name));
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Removes what killed saves have left in `dir`, if they are older than the file `newer`.
+fn remove_leftovers(dir: &Path, newer: &Path) -> io::Result<()> {
+    let leftovers = dated_entries(dir, |rest| rest.ends_with(scratch::SUFFIX))?;
+    let mut older = leftovers.iter().filter(|path| path.as_path() < newer);
+    older.try_for_each(|path| scratch::remove_abandoned(path))
+}
+
+/// Removes the oldest files of `cluster` from `dir`, so that a save which lacks `missing_bytes` fits. Returns false, and
+/// removes nothing, if that would take the newest undamaged one.
+pub async fn make_room(dir: &Path, cluster: &str, missing_bytes: u64) -> io::Result<bool> {
+    let _lock = lock_directory(dir).await?;
+    let is_own = |file: &Path| file.is_file() && cluster_name(file).is_some_and(|it| it == cluster);
+    let surplus = files_for_room(dir, missing_bytes, is_own)?;
+    for file in &surplus {
+        fs::remove_file(file)?;
+        notice::print(format_args!(
+            "warning: removed {} before its time, because the disk has no room for as many files as --keep asks for",
+            file.display()
+        ));
+    }
+    Ok(!surplus.is_empty())
+}
+
+/// The files that [`make_room`] removes.
+fn files_for_room(
+    dir: &Path,
+    missing_bytes: u64,
+    is_own: impl Fn(&Path) -> bool,
+) -> io::Result<Vec<PathBuf>> {
+    let mut own = dated_entries(dir, str::is_empty)?.into_iter().filter(|file| is_own(file));
+    // The last good backup stays.
+    own.next_back();
+    let (mut surplus, mut freed_bytes) = (Vec::new(), 0);
+    for file in own {
+        let metadata = fs::symlink_metadata(&file)?;
+        // Removing a link frees nothing.
+        if metadata.is_file() && metadata.nlink() == 1 {
+            freed_bytes += metadata.blocks() * BLOCK_BYTES;
+            surplus.push(file);
+        }
+        if freed_bytes >= missing_bytes {
+            return Ok(surplus);
+        }
+    }
+    Ok(Vec::new())
+}
+
 /// Keeps `keep` of the files in `dir` that [`dated_name`] has named: `saved`, even if the clock was set back, and
 /// the newest others of its cluster. Also removes the leftovers of killed saves that are older than `saved`.
 fn remove_old(
@@ -185,18 +259,9 @@ fn remove_old(
     keep: usize,
     is_own: impl Fn(&Path) -> bool,
 ) -> io::Result<()> {
-    let mut others = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        match path.file_name().and_then(|name| after_dated_name(name.to_str()?)) {
-            Some("") if path != saved && is_own(&path) => others.push(path),
-            Some(rest) if rest.ends_with(scratch::SUFFIX) && path.as_path() < saved => {
-                scratch::remove_abandoned(&path)?;
-            }
-            _ => {}
-        }
-    }
-    others.sort_unstable();
+    remove_leftovers(dir, saved)?;
+    let mut others = dated_entries(dir, str::is_empty)?;
+    others.retain(|path| path != saved && is_own(path));
     others.iter().rev().skip(keep - 1).try_for_each(fs::remove_file)
 }
 
@@ -216,5 +281,20 @@ mod tests {
         let mut left = OsVfs.list(dir.path()).unwrap();
         left.sort();
         assert_eq!(left, [dated(2022), dated(2031), "notes".into()]);
+    }
+
+    #[test]
+    fn room_comes_from_older_files_of_the_cluster_and_only_if_they_are_enough() {
+        let dir = tempfile::tempdir().unwrap();
+        let dated = |year: u32| dir.path().join(format!("holdfast-{year}0101T000000Z.db"));
+        for year in 2020..=2025 {
+            fs::write(dated(year), Vec::from_iter((0..64 << 10).map(|it| it as u8))).unwrap();
+        }
+        fs::hard_link(dated(2021), dir.path().join("archived")).unwrap();
+        let is_own = |file: &Path| file != dated(2020) && file != dated(2025);
+        let chosen = |missing_bytes| files_for_room(dir.path(), missing_bytes, is_own).unwrap();
+        let size_bytes = fs::metadata(dated(2022)).unwrap().blocks() * BLOCK_BYTES;
+        assert_eq!(chosen(2 * size_bytes), [dated(2022), dated(2023)]);
+        assert!(chosen(2 * size_bytes + 1).is_empty());
     }
 }

@@ -85,6 +85,7 @@ backup:
   schedule: "17 3 * * *"
   keep: 14
   storage:
+    # For keep + 1 files, each up to twice the live data. If they do not fit, fewer are kept, and the job warns.
     size: 40Gi
     className: ""
   # A PersistentVolumeClaim of your own, instead of `storage`.

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use super::etcd::{EtcdError, EtcdFile};
 use super::format::{HASH_BYTES, Header, MAGIC, may_have_hash};
 use super::reader::{ReadError, Reader};
-use holdfast_state::machine::Pair;
+use holdfast_state::machine::{Pair, stored_incarnation};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
@@ -154,6 +154,12 @@ impl Archive {
             }
         }
     }
+}
+
+/// The cluster that has saved the file `path`, as `ID-INCARNATION`. `None` if the file is damaged or has no incarnation.
+pub fn cluster_name(path: &Path) -> Option<String> {
+    let (id, member) = Archive::origin(path).ok()?;
+    Some(format!("{id}-{}", stored_incarnation(&member?)?))
 }
 
 /// Why reading has ended early.

@@ -13,6 +13,7 @@ pub mod archive;
 pub mod bolt;
 pub mod compare;
 mod dropped_runs;
+pub mod empty;
 pub mod etcd;
 pub mod force_new_cluster;
 pub mod format;

@@ -24,6 +24,16 @@ use holdfast_state::vfs::OsVfs;
 /// saved, and covers a week at 1,500 per second. etcd's documentation advises the same.
 pub const DEFAULT_BUMP_REVISION: i64 = 1_000_000_000;
 
+/// How a restore chooses the first revision of the new cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FirstRevision {
+    /// As its [`RestoreRebase`] says. If the history is compacted, the first leader then skips to a revision that follows
+    /// from its clock, which is above all those of earlier clusters and has 16 digits.
+    Bumped,
+    /// This one, in place of the bump and the clock. It must be above that of the file.
+    At(i64),
+}
+
 /// The member whose data directory is made, as its flags describe it.
 #[derive(Debug, Clone)]
 pub struct NewMember {
@@ -50,6 +60,18 @@ pub fn finish(
     archive: &Archive,
     rebase: RestoreRebase,
 ) -> Result<RestoredMember, BuildError> {
+    finish_at(builder, member, summary, archive, rebase, FirstRevision::Bumped)
+}
+
+/// As [`finish`], for a state that was made for `first`.
+pub(super) fn finish_at(
+    builder: DataDirBuilder,
+    member: &NewMember,
+    summary: StateSummary,
+    archive: &Archive,
+    rebase: RestoreRebase,
+    first: FirstRevision,
+) -> Result<RestoredMember, BuildError> {
     let configured_id = member.identity.cluster_id;
     let mut content_hash = *archive.content_hash();
     // Earlier releases restore another state from the same file, so their members must not join these: places are all
@@ -58,6 +80,11 @@ pub fn finish(
         if summary.version.number >= since {
             content_hash = Sha256::digest(content_hash).into();
         }
+    }
+    // With an equal bump, the other kind of member would skip revisions at the first election.
+    if first != FirstRevision::Bumped {
+        content_hash =
+            Sha256::new().chain_update(content_hash).chain_update("fixed").finalize().into();
     }
     let cluster_id = cluster_id(configured_id, &content_hash, archive.is_from_etcd(), rebase);
     let identity = Identity { cluster_id, ..member.identity.clone() };

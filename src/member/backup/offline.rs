@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::etcd;
 use super::format::{Encoder, Header, SavedMember};
-use super::save::ETCD_FORMAT_SINCE;
+use super::save::{ETCD_FORMAT_SINCE, History};
 use super::scratch::ScratchDir;
 pub use super::scratch::remove_abandoned;
 use super::summary::StateSummary;
@@ -42,23 +42,27 @@ pub struct Saved {
 pub async fn save(data_dir: &Path, file: &Path) -> Result<Saved, SaveError> {
     let file_error = |source| SaveError::File { path: file.to_owned(), source };
     let scratch = ScratchDir::beside(file).map_err(file_error)?;
-    let saved = save_draft(data_dir, &scratch).await?;
+    let saved = save_draft(data_dir, &scratch, History::Kept).await?;
     scratch.finish(file).map_err(file_error)?;
     Ok(saved)
 }
 
 /// As [`save`], into the draft of `scratch`.
-pub async fn save_draft(data_dir: &Path, scratch: &ScratchDir) -> Result<Saved, SaveError> {
+pub async fn save_draft(
+    data_dir: &Path,
+    scratch: &ScratchDir,
+    history: History,
+) -> Result<Saved, SaveError> {
     let member = StoppedMember::read(data_dir, &scratch.state_copy()).await?;
     let draft = scratch.draft();
-    write(&member, &draft).map_err(|source| SaveError::File { path: draft, source })?;
+    write(&member, history, &draft).map_err(|source| SaveError::File { path: draft, source })?;
     let StoppedMember { machine, index, term, replayed, .. } = &member;
     let summary = StateSummary::from_machine(machine);
     Ok(Saved { summary, index: *index, term: *term, replayed: *replayed })
 }
 
-fn write(member: &StoppedMember, path: &Path) -> io::Result<()> {
-    let image = member.machine.image();
+fn write(member: &StoppedMember, history: History, path: &Path) -> io::Result<()> {
+    let image = history.select(member.machine.image());
     let header = Header {
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: member.cluster_id.to_string(),
@@ -82,7 +86,16 @@ fn write(member: &StoppedMember, path: &Path) -> io::Result<()> {
     file.into_inner()?.sync_all()
 }
 
-fn write_in_etcd_format(mut image: Image, header: Header, file: &mut impl Write) -> io::Result<()> {
+/// Writes the whole file of `image`, with its hash.
+///
+/// # Errors
+///
+/// Those of `file`, and a pair of the image that cannot be read.
+pub fn write_in_etcd_format(
+    mut image: Image,
+    header: Header,
+    file: &mut impl Write,
+) -> io::Result<()> {
     let unreadable = |fault: Fault| io::Error::new(io::ErrorKind::InvalidData, fault.to_string());
     image.convert_for_backup().map_err(unreadable)?;
     let mut planner = etcd::Encoder::plan(image.clone(), header.clone()).map_err(unreadable)?;

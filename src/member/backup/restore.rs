@@ -1,11 +1,12 @@
 //! Restores a member from a file; checks and inspects files.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::archive::{Archive, ArchiveError};
 use super::dropped_runs::DroppedRuns;
 use super::format::Header;
-use super::new_cluster::{NewMember, RestoredMember, finish};
+use super::new_cluster::{FirstRevision, NewMember, RestoredMember, finish_at};
 use super::summary::{Pairs, StateSummary, Summarizer};
 use crate::node::restore::{BuildError, DataDirBuilder};
 use holdfast_state::machine::{Fault, HashKv, LeasedKeys, Machine, Pair, RestoreRebase};
@@ -92,30 +93,36 @@ pub fn restore(
     member: &NewMember,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
-    restore_with_report(file, check_hash, rebase, member, progress).map(|(restored, _)| restored)
+    restore_with_report(file, check_hash, rebase, FirstRevision::Bumped, member, progress)
+        .map(|(restored, _)| restored)
 }
 
-/// As [`restore`], and also returns the records of runs that were omitted with their leases.
+/// As [`restore`] with the revision `first`, and also returns the records of runs that were omitted with their leases.
 pub fn restore_with_report(
     file: &Path,
     check_hash: bool,
     rebase: RestoreRebase,
+    first: FirstRevision,
     member: &NewMember,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(Restored, DroppedRuns), RestoreError> {
-    restore_from(file, check_hash, rebase, member, progress)
+    restore_from(file, check_hash, rebase, first, member, progress)
         .map_err(|failure| failure.with_path(file))
 }
 
 fn restore_from(
     file: &Path,
     check_hash: bool,
-    rebase: RestoreRebase,
+    mut rebase: RestoreRebase,
+    first: FirstRevision,
     member: &NewMember,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(Restored, DroppedRuns), Failure> {
     // Opened first, so that an invalid file leaves no directory behind.
     let mut archive = Archive::open(file, check_hash)?;
+    if let FirstRevision::At(revision) = first {
+        rebase.bump_revision = bump_to(revision, archive.header().revision)?;
+    }
     let mut leased_keys = None;
     if rebase.forget_leases {
         let mut keys = LeasedKeys::default();
@@ -144,14 +151,27 @@ fn restore_from(
     writer.write()?;
     let BatchWriter { mut builder, summarizer, .. } = writer;
     let summary = summarizer.finish()?;
-    builder.write(rebase.keep_mark(summary.compacted == summary.revision))?;
+    let follows_clock = rebase.mark_compacted && first == FirstRevision::Bumped;
+    let keeping = RestoreRebase { mark_compacted: follows_clock, ..rebase };
+    builder.write(keeping.keep_mark(summary.compacted == summary.revision))?;
     let header = archive.header().clone();
     check_revision(&header, summary.revision - rebase.bump_revision)?;
-    let restored_member = finish(builder, member, summary, &archive, rebase)?;
+    let restored_member = finish_at(builder, member, summary, &archive, rebase, first)?;
     let (is_from_etcd, hash_checked) = (archive.is_from_etcd(), archive.is_hash_checked());
     let orphans = archive.orphans();
     let dropped_runs = DroppedRuns::among(leased_keys.iter().flat_map(LeasedKeys::keys));
     Ok((Restored { restored_member, header, is_from_etcd, hash_checked, orphans }, dropped_runs))
+}
+
+/// The bump that leads from the revision of the file to `first`.
+fn bump_to(first: i64, saved: i64) -> Result<i64, ArchiveError> {
+    first.checked_sub(saved).filter(|bump| *bump > 0).ok_or_else(|| {
+        let reason = format!(
+            "the file is at revision {saved}, so fencing tokens would go back at revision {first}: give a higher \
+             one, or omit --bump-revision"
+        );
+        io::Error::new(io::ErrorKind::InvalidInput, reason).into()
+    })
 }
 
 /// Copies a state into a data directory in batches.

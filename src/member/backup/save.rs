@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::etcd;
 use super::format::{Encoder, Header, SavedMember, SizeCounter};
 use crate::node::{Failure, Node, until_true};
-use holdfast_state::machine::{Fault, Image};
+use holdfast_state::machine::{Fault, Image, without_history};
 
 /// The first cluster version in which all members can restore a file in etcd's format.
 pub const ETCD_FORMAT_SINCE: u32 = 1;
@@ -40,6 +40,24 @@ pub struct Piece {
     pub bytes: Bytes,
     /// The number of bytes after this piece; zero in the last.
     pub remaining_bytes: u64,
+}
+
+/// Whether a file has the earlier revisions of the keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum History {
+    Kept,
+    /// The file is compacted at its revision, so its size depends only on the live data.
+    Omitted,
+}
+
+impl History {
+    /// The part of a new `image` that belongs in the file.
+    pub fn select(self, image: Image) -> Image {
+        match self {
+            History::Kept => image,
+            History::Omitted => without_history(image),
+        }
+    }
 }
 
 /// Hands out snapshots of a member's state.
@@ -71,6 +89,16 @@ impl SnapshotStreamer {
         &self,
         node: &Arc<Node>,
     ) -> Result<impl Stream<Item = Result<Piece, Failure>> + Send + 'static, Failure> {
+        self.begin_with(node, History::Kept)
+    }
+
+    /// As [`SnapshotStreamer::begin`], with or without the history.
+    #[doc(hidden)]
+    pub fn begin_with(
+        &self,
+        node: &Arc<Node>,
+        history: History,
+    ) -> Result<impl Stream<Item = Result<Piece, Failure>> + Send + 'static, Failure> {
         let mut stopping = node.stopping();
         if *stopping.borrow() {
             return Err(Failure::Stopping);
@@ -78,6 +106,7 @@ impl SnapshotStreamer {
         let permit = self.permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| Failure::TooManyRequests)?;
         let (image, applied_index) = node.image();
+        let image = history.select(image);
         let header = build_header(node, image.revision(), applied_index);
         let (send_timeout, in_etcd_format) = (self.send_timeout, node.supports(ETCD_FORMAT_SINCE));
         let (pieces, receiver) = mpsc::channel(MAX_BUFFERED_PIECES);

@@ -57,6 +57,10 @@ impl ScratchDir {
         })
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// The path for the unfinished file.
     pub fn draft(&self) -> PathBuf {
         self.path.join(DRAFT)

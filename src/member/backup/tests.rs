@@ -1,6 +1,8 @@
 //! Files made, read, and turned into data directories, on a real disk.
 
 mod damage;
+mod history;
+mod revisions;
 mod sessions;
 
 use std::collections::BTreeMap;

@@ -54,6 +54,11 @@ impl CommandEntry {
     }
 }
 
+/// The incarnation in the stored record of the reserved member.
+pub fn stored_incarnation(value: &[u8]) -> Option<Incarnation> {
+    Incarnation::from_hex(&codec::decode_member(value).ok()?.name)
+}
+
 impl Edit<'_> {
     /// Advances a restored cluster to a revision derived from the creation time of its incarnation, so that
     /// two clusters restored from the same file do not issue the same revisions and fencing tokens. From

@@ -61,6 +61,7 @@ pub use codec::{MAX_TXN_DEPTH, MAX_VALUE_BYTES};
 pub use command::*;
 pub use digest::{DIGEST_VERSION, Digest};
 pub use group::{GROUPS_SINCE, SERIES_SINCE};
+pub use incarnation::stored_incarnation;
 pub use lease::{Lease, LeaseTable, OWNERS_SINCE};
 pub use lease_keys::LeaseKeys;
 pub use locks::{
@@ -80,7 +81,7 @@ pub use notes::{NOTES_SINCE, Note};
 pub use outcome::*;
 pub use properties::Operation;
 pub use record::{Record, RecordParts};
-pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase};
+pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase, without_history};
 pub use state::{Machine, Position, PublishedMember};
 pub use state_part::{StateMeta, StatePart};
 pub use version::ClusterVersion;

@@ -38,6 +38,7 @@ pub struct Image {
     tables_done: usize,
     next: Option<Revision>,
     last: Revision,
+    has_history: bool,
     /// Prevents the removal of records that are not yielded yet.
     _pin: HistoryPin,
 }
@@ -53,6 +54,7 @@ impl Image {
             tables_done: 0,
             next: Some(Revision::default()),
             last: Revision::last_of(history.published()),
+            has_history: true,
             history: history.clone(),
         }
     }
@@ -107,7 +109,9 @@ impl Image {
     fn take_records(&mut self, mut remaining_bytes: usize) -> Vec<Record> {
         let mut chunk = Vec::new();
         let records = self.next.take().map(|next| self.history.records(next, self.last));
-        for record in records.into_iter().flatten() {
+        let is_kept =
+            |record: &Record| self.has_history || self.history.survives(record, self.last.main);
+        for record in records.into_iter().flatten().filter(is_kept) {
             if remaining_bytes == 0 {
                 self.next = Some(record.mod_revision());
                 break;
@@ -118,6 +122,21 @@ impl Image {
         }
         chunk
     }
+}
+
+/// The state of `image` as a compaction at its revision would leave it. The machine keeps its history.
+///
+/// A chunk of the result can take seconds, because it passes over all records that are left out.
+///
+/// # Panics
+///
+/// If `image` has been read or converted.
+pub fn without_history(mut image: Image) -> Image {
+    let is_unused = image.stored.get().is_none() && image.backup.is_none();
+    assert!(is_unused && image.next == Some(Revision::default()), "the image is new");
+    Arc::make_mut(&mut image.tables).meta.compacted = image.last.main;
+    // A clone must not fill these from the other tables.
+    Image { has_history: false, stored: Arc::default(), encoded: Arc::default(), ..image }
 }
 
 impl Iterator for Image {

@@ -21,8 +21,9 @@ const CHUNK_PAIRS: usize = 500;
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
 
 /// The tables with a limit are encoded at once, and the others are shared with the machine.
+#[derive(Clone)]
 pub(super) struct Tables {
-    meta: Meta,
+    pub meta: Meta,
     leases: Table<LeaseId, LeaseTerms>,
     sessions: Table<LeaseId, SessionRow>,
     about_members: Arc<[Pair]>,

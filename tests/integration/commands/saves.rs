@@ -150,3 +150,60 @@ async fn the_right_to_back_up_is_enough_to_save_and_to_confirm() {
     let status: Value = serde_json::from_slice(&succeed(&["status", "--json"]).await).unwrap();
     assert!(status["lastBackupAt"].is_u64(), "{status}");
 }
+
+#[tokio::test]
+async fn only_a_save_without_history_has_the_size_of_the_live_data() {
+    let (mut cluster, at) = filled().await;
+    for _ in 0..3 {
+        let put =
+            PutRequest { key: "k".into(), value: vec![8; 1 << 20].into(), ..Default::default() };
+        KvClient::new(cluster.channel(0)).put(put).await.expect("a put");
+    }
+    let dir = TempDir::new().unwrap();
+    let saved_mib = async |options: &[&str]| {
+        assert_eq!(code(&save(&at, dir.path(), &[options, &["saved"]].concat()).await), Some(0));
+        assert_has_the_key(&dir.path().join("saved")).await;
+        dir.path().join("saved").metadata().unwrap().len() >> 20
+    };
+    let short_mib = saved_mib(&["--no-history"]).await;
+    if is_etcd() {
+        // etcd sends its history anyway.
+        return;
+    }
+    assert_eq!((short_mib, saved_mib(&[]).await), (1, 4));
+    cluster.terminate(0, LIMIT).await;
+    let stopped = format!("--data-dir={}", cluster.data_dir(0).display());
+    assert_eq!(saved_mib(&["--no-history", &stopped]).await, 1);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_save_leaves_the_room_of_a_member_and_gives_up_only_older_files_for_it() {
+    let (_cluster, at) = filled().await;
+    // Two files fit above the 256 MiB, and three do not.
+    let script = format!(
+        r#"set -ex; mount -t tmpfs -o size=259m none "$1"; cd "$1"
+        save() {{ "$0" snapshot save --endpoints {at} "$@"; }}
+        for day in 1 2 3 4; do save --keep 14 daily/; done
+        test "$(ls daily | wc -l)" = 2
+        save plain.db && exit 9
+        save - > piped.db && exit 9
+        rm "daily/$(ls daily | head -n 1)"
+        kept=$(ls daily)
+        head -c 1200k /dev/zero > foreign
+        save --keep 14 daily/ && exit 9
+        test "$(ls daily)" = "$kept"
+        save --use-all-space plain.db"#
+    );
+    let (dir, mut command) = (TempDir::new().unwrap(), Command::new("unshare"));
+    command
+        .args(["--mount", "sh", "-c", &script])
+        .arg(program())
+        .arg(dir.path())
+        .kill_on_drop(true);
+    let output = tokio::time::timeout(LIMIT, command.output()).await.expect("it ends").unwrap();
+    assert_eq!(code(&output), Some(0));
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(errors.matches("256 MiB must stay free").count(), 3, "{errors}");
+    assert_eq!(errors.matches("warning: removed").count(), 2, "{errors}");
+}

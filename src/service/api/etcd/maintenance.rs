@@ -6,7 +6,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
-use holdfast_member::backup::save::SnapshotStreamer;
+use holdfast_member::backup::save::{History, SnapshotStreamer};
 use holdfast_member::node::{Applied, Node};
 use holdfast_rpc::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use holdfast_rpc::pb::etcdserverpb::maintenance_server::Maintenance;
@@ -22,8 +22,8 @@ use holdfast_state::types::MemberId;
 use super::audit::{Actor, Audit, Subject};
 use super::convert::{self, AlarmOperation};
 use super::header;
-use crate::api::grpc::callers;
 use crate::api::grpc::status::{self, Refusal};
+use crate::api::grpc::{callers, identity};
 use crate::api::metrics::timings::Timings;
 use crate::api::{ETCD_VERSION, cluster_version};
 
@@ -31,6 +31,10 @@ use crate::api::{ETCD_VERSION, cluster_version};
 pub const NO_BACKUP: &str = "holdfast-no-backup";
 /// The metadata with which a client says that it calls NoteBackup once it has stored the snapshot.
 pub const NOTED_LATER: &str = "holdfast-backup-noted-later";
+/// The metadata with which a client asks for a snapshot without history. etcd and releases before 0.8.0 ignore it.
+pub const NO_HISTORY: &str = "holdfast-no-history";
+/// The metadata of a snapshot's response that names its cluster, as `ID-INCARNATION`. From release 0.8.0 on.
+pub const SAVED_CLUSTER: &str = "holdfast-saved-cluster";
 
 pub struct MaintenanceService {
     node: Arc<Node>,
@@ -181,7 +185,9 @@ impl Maintenance for MaintenanceService {
         let counts_now = is_backup && !request.metadata().contains_key(NOTED_LATER);
         let node = self.node.clone();
         let (timings, started_at) = (self.timings.clone(), self.timings.now());
-        let pieces = self.saves.begin(&self.node)?;
+        let omits_history = request.metadata().contains_key(NO_HISTORY);
+        let history = if omits_history { History::Omitted } else { History::Kept };
+        let pieces = self.saves.begin_with(&self.node, history)?;
         let responses = pieces.map(move |piece| {
             let piece = piece?;
             if piece.remaining_bytes == 0 {
@@ -199,7 +205,10 @@ impl Maintenance for MaintenanceService {
                 version: ETCD_VERSION.to_owned(),
             })
         });
-        Ok(Response::new(responses.boxed()))
+        let mut response = Response::new(responses.boxed());
+        let cluster = identity::cluster_name(&self.node).parse().expect("it is ASCII");
+        response.metadata_mut().insert(SAVED_CLUSTER, cluster);
+        Ok(response)
     }
 
     async fn move_leader(

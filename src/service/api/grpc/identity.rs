@@ -11,14 +11,23 @@ use holdfast_member::node::Node;
 
 static CLUSTER: HeaderName = HeaderName::from_static("holdfast-cluster");
 
+/// The name of this member's cluster.
+pub(crate) fn cluster_name(node: &Node) -> String {
+    let id = node.identity().cluster_id;
+    match node.incarnation().applied() {
+        Some(incarnation) => format!("{id}-{incarnation}"),
+        None => id.to_string(),
+    }
+}
+
 /// The answer to a call with these `headers`, if it must not be served here.
 pub(crate) fn refusal(node: &Node, headers: &HeaderMap) -> Option<Status> {
     let wanted = headers.get(&CLUSTER)?.to_str().unwrap_or_default();
-    let id = format!("{:x}", node.identity().cluster_id.0);
+    let (id, own) = (node.identity().cluster_id.to_string(), cluster_name(node));
     // A member serves clients only after the entry with the incarnation, unless release 0.1.0 has always led.
-    let (own, wanted) = match node.incarnation().applied() {
-        Some(incarnation) => (format!("{id}-{:x}", incarnation.0), wanted),
-        None => (id.clone(), wanted.split_once('-').map_or(wanted, |(id, _)| id)),
+    let wanted = match wanted.split_once('-') {
+        Some((wanted_id, _)) if own == id => wanted_id,
+        _ => wanted,
     };
     if wanted == own || wanted == id {
         return None;

@@ -108,12 +108,27 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
     site.erase_data(&MACHINES);
 
     let least_revision = revision_by_the_clock();
-    let _members = site.start(&MACHINES, &page.take("Restore"));
+    let members = site.start(&MACHINES, &page.take("Restore"));
     assert_equal(&operator.run(&page.take("Compare")));
     assert_eq!(color(&mut operator, ""), "saved");
     let history = color(&mut operator, &format!("--rev {saved} || true"));
     assert!(history.contains("has been compacted"), "{history}");
     assert!(set_color(&mut operator, "new") > least_revision);
+    drop(members);
+    site.erase_data(&MACHINES);
+
+    let least_revision = revision_by_the_clock();
+    let members = site.start(&MACHINES, &page.take("A new cluster that continues the tokens"));
+    assert_eq!(color(&mut operator, ""), "");
+    assert!(set_color(&mut operator, "first") > least_revision);
+    drop(members);
+    site.erase_data(&MACHINES);
+
+    let [choose, restore] = [(); 2].map(|()| page.take("Revisions with at most 14 digits"));
+    let revision: u64 = operator.run(&choose).trim().parse().unwrap();
+    let _members = site.start(&MACHINES, &format!("REVISION={revision}\n{restore}"));
+    assert_eq!(color(&mut operator, ""), "saved");
+    assert!((revision..10_u64.pow(14)).contains(&set_color(&mut operator, "short")));
     page.assert_all_taken();
 }
 
