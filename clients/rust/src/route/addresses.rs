@@ -1,6 +1,6 @@
 //! The addresses of an endpoint, in the order in which to try them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -65,6 +65,12 @@ impl Addresses {
         let Some(Name { known, .. }) = names.get(&host_and_port(url)) else { return 1 };
         let ipv4 = known.iter().filter(|it| it.is_ipv4()).count();
         ipv4.max(known.len() - ipv4).max(1)
+    }
+
+    /// The latest answer for the name of `url`, in no particular order.
+    pub fn known(&self, url: &Uri) -> BTreeSet<SocketAddr> {
+        let names = locked(&self.names);
+        names.get(&host_and_port(url)).iter().flat_map(|name| &name.known).copied().collect()
     }
 
     pub fn note_reached(&self, address: SocketAddr) {
@@ -137,6 +143,6 @@ mod tests {
             assert_eq!(addresses.preferred(&url), Some(first));
             first
         });
-        assert!(std::collections::BTreeSet::from_iter(preferred).iter().eq(&known[..3]));
+        assert!(BTreeSet::from_iter(preferred).iter().eq(&known[..3]));
     }
 }
