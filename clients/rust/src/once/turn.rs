@@ -22,6 +22,10 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Even a shorter wait allows this for the first read.
 const MIN_READ_TIME: Duration = Duration::from_secs(1);
 
+/// How long after its grace a closing client offers a result. It gives up before the close does, which would
+/// otherwise blame work that has returned.
+const LAST_OFFER_TIME: Duration = GUARD_TIMEOUT.saturating_sub(Duration::from_secs(1));
+
 /// An attempt whose work has begun. If this is dropped, the record stays as after a crash.
 pub struct Started {
     plan: Plan,
@@ -157,14 +161,14 @@ async fn record_result(
     Ok(())
 }
 
-/// Waits for `limit`, but only as long as [`Client::close`] does. Returns earlier with the loss of the place.
+/// Waits for `limit`, but not as long as [`Client::close`] does. Returns earlier with the loss of the place.
 async fn offer_ended(grant: &Grant, limit: Duration) -> Option<Loss> {
     let session = &grant.view.session;
     let mut deadline = (session.setup.clock)().saturating_add(limit);
     let is_over = || {
         let now = (session.setup.clock)();
         if session.is_closing() {
-            deadline = deadline.min(now + session.grace() + GUARD_TIMEOUT);
+            deadline = deadline.min(now + session.grace() + LAST_OFFER_TIME);
         }
         now >= deadline || loss_of_place(grant).is_some()
     };
