@@ -30,6 +30,7 @@ struct Command {
     wants: Vec<Want>,
     wait: Option<f64>,
     linger: bool,
+    then: Option<String>,
     run: String,
     attempts: Option<u32>,
     retention: Option<f64>,
@@ -46,6 +47,7 @@ struct Command {
     hold: String,
     key: String,
     seconds: f64,
+    drain: f64,
     timeout: Option<f64>,
     expected: String,
     expect: BTreeMap<String, Option<String>>,
@@ -126,7 +128,7 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
             if let Some(wait) = command.wait {
                 request = request.wait(seconds(wait));
             }
-            request.run(async |held| work(call.clone(), held, None).await).await?;
+            request.run(async |held| work(call.clone(), held, None).await).await??;
         }
         "once" => {
             let hf = if command.own_client { connect(command)? } else { hf().clone() };
@@ -137,12 +139,12 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         }
         "lead" => {
             let (election, call) = (hf().election(name).value(value), call.clone());
-            election.lead(async move |held| work(call.clone(), held, None).await).await?;
+            election.lead(async move |held| work(call.clone(), held, None).await).await??;
         }
         "shards" => {
             let (group, call) = (hf().group(name, &command.member)?, call.clone());
             let work = async move |shard, held| work(call.clone(), held, Some(shard)).await;
-            group.shards(command.count, work).await?;
+            group.shards(command.count, work).await??;
         }
         "group" => {
             let mut group = hf().group(name, &command.member)?;
@@ -210,7 +212,8 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         "chdir" => std::env::set_current_dir(name).expect("the directory exists"),
         "jump" => _ = JUMPED_MS.fetch_add((command.seconds * 1e3) as u64, Ordering::SeqCst),
         "block" => std::thread::sleep(seconds(command.seconds)),
-        "close" => _ = hf().close().await?,
+        "close" if command.drain == 0.0 => _ = hf().close().await?,
+        "close" => _ = hf().close_after(seconds(command.drain)).await?,
         other => panic!("unknown command {other:?}"),
     }
     Ok(json!({}))
@@ -252,7 +255,7 @@ async fn once(hf: &Client, call: Arc<Call>) -> Result<Value, Error> {
     let pause = command.retry_pause.map(Duration::from_secs_f64);
     let attempt = async move |attempt: holdfast_client::Attempt| {
         *call.attempt.lock().unwrap() = Some((attempt.id().to_owned(), attempt.number()));
-        work(call.clone(), attempt.held(), None).await;
+        work(call.clone(), attempt.held(), None).await.map_err(|error| error.to_string())?;
         assert!(!call.command.panic, "the work has panicked");
         let fails = call.command.fail || attempt.number() < call.command.fail_until;
         if fails { Err("the work has failed".to_owned()) } else { Ok(()) }
@@ -326,7 +329,8 @@ impl log::Log for Log {
 
     fn log(&self, record: &log::Record<'_>) {
         if let Some(event) = record.target().strip_prefix("holdfast_client::") {
-            println!("{}", json!({"id": "log", "event": event, "text": record.args().to_string()}));
+            let (text, at) = (record.args().to_string(), boot_time().as_secs_f64());
+            println!("{}", json!({"id": "log", "event": event, "text": text, "at": at}));
             if self.blocks {
                 std::thread::sleep(Duration::MAX);
             }
@@ -345,7 +349,7 @@ fn request(hf: &Client, want: &Want) -> Request {
 }
 
 /// Work that lingers runs in a task of its own, which the library cannot drop.
-async fn work(call: Arc<Call>, held: Held, shard: Option<u32>) {
+async fn work(call: Arc<Call>, held: Held, shard: Option<u32>) -> Result<(), Error> {
     *call.grant.lock().unwrap() = Some(held.grant());
     if call.command.abort {
         let call = call.clone();
@@ -379,7 +383,7 @@ struct Work {
 }
 
 impl Work {
-    async fn run(mut self) {
+    async fn run(mut self) -> Result<(), Error> {
         loop {
             tokio::select! {
                 biased;
@@ -390,7 +394,14 @@ impl Work {
                 () = self.call.release.notified() => break,
             }
         }
+        let nested = match &self.call.command.then {
+            Some(name) => {
+                CLIENT.get().expect("connect comes first").lock(name).run(async |_| ()).await
+            }
+            None => Ok(()),
+        };
         self.is_running = false;
+        nested
     }
 
     fn cancel(&mut self) {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt};
 use prost::Message;
@@ -18,7 +19,7 @@ use crate::flight::{Flight, locked};
 use crate::held::Grant;
 use crate::link::{Connection, Link, is_from_stray, is_spent};
 use crate::machine::with_jitter;
-use crate::pb::holdfast::Reason;
+use crate::pb::holdfast::{GetRequest, GetResponse, Lock, Reason};
 use crate::route::{Purpose, silent};
 use crate::session::Session;
 
@@ -138,6 +139,17 @@ impl Session {
         ended.map_err(
             |closed| if may_write { Error::in_doubt("the client was closed") } else { closed },
         )?
+    }
+
+    /// As [`Client::queue`](crate::Client::queue).
+    pub async fn queue(self: &Arc<Self>, name: Bytes) -> Result<Lock, Error> {
+        let answer = self.call("/holdfast.v1.Locks/Get", Effect::Reads, GetRequest { name }, None);
+        let GetResponse { lock } = answer.await?.into_inner();
+        let mut lock = lock.unwrap_or_default();
+        if lock.holders.is_empty() {
+            lock.holders.extend(lock.holder.clone());
+        }
+        Ok(lock)
     }
 
     /// Opens a stream whose messages include the empty heartbeats. It ends if it should simply be opened again, as

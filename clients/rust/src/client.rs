@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::calls::Effect;
 use crate::config::Config;
 use crate::error::Error;
 use crate::machine::{Closed, Event, Status};
-use crate::pb::holdfast::{GetRequest, GetResponse, Lock};
+use crate::pb::holdfast::Lock;
 use crate::redirect::{self, Outsider};
 use crate::request::Request;
 use crate::session::{Session, Setup};
@@ -80,22 +79,27 @@ impl Client {
     }
 
     /// A request for the exclusive lock `name`. It shares its queue with `etcdctl lock` and `holdfast lock`.
+    #[track_caller]
     pub fn lock(&self, name: impl AsRef<[u8]>) -> Request {
         self.semaphore(name, 1)
     }
 
     /// A request for a read lock. Readers hold together, and [`Client::lock`] is the writer. No reader overtakes a
     /// writer, so a task that reads twice can wait for itself.
+    #[track_caller]
     pub fn read(&self, name: impl AsRef<[u8]>) -> Request {
         self.semaphore(name, u32::MAX)
     }
 
     /// A request for one of `limit` permits, or for more with [`Request::weight`].
+    #[track_caller]
     pub fn semaphore(&self, name: impl AsRef<[u8]>, limit: u32) -> Request {
         Request::new(self.clone()).and_name(name.as_ref(), limit)
     }
 
-    /// A request for up to 16 exclusive locks at once. [`Request::and`] combines other kinds.
+    /// A request for up to 16 exclusive locks at once. [`Request::and`] combines other kinds, and explains when such a
+    /// request can deadlock.
+    #[track_caller]
     pub fn all(&self, names: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Request {
         let empty = Request::new(self.clone());
         names.into_iter().fold(empty, |request, name| request.and_name(name.as_ref(), 1))
@@ -123,13 +127,14 @@ impl Client {
     }
 
     /// Whether a member has confirmed the session in time, for a readiness probe. A client that has no session begins
-    /// to open one.
+    /// to open one. It is false from the start of a [drain](Client::close_after).
     pub fn is_connected(&self) -> bool {
         self.session().is_ok_and(|session| {
             session.handle(Event::Start);
             let now = self.now() + session.grace();
             let status = session.status.borrow();
-            status.endpoint.is_some() && status.lease.is_some_and(|lease| now < lease.until())
+            let is_confirmed = status.lease.is_some_and(|lease| now < lease.until());
+            status.endpoint.is_some() && is_confirmed && !session.is_draining()
         })
     }
 
@@ -140,14 +145,7 @@ impl Client {
     ///
     /// [`Error::Unavailable`] after [`Config::timeout`]; a refusal of the cluster.
     pub async fn queue(&self, name: impl AsRef<[u8]>) -> Result<Lock, Error> {
-        let request = GetRequest { name: name.as_ref().to_vec().into() };
-        let answer = self.session()?.call("/holdfast.v1.Locks/Get", Effect::Reads, request, None);
-        let GetResponse { lock } = answer.await?.into_inner();
-        let mut lock = lock.unwrap_or_default();
-        if lock.holders.is_empty() {
-            lock.holders.extend(lock.holder.clone());
-        }
-        Ok(lock)
+        self.session()?.queue(name.as_ref().to_vec().into()).await
     }
 
     /// Replaces the endpoints for all later connections. The session and its holds continue.
@@ -183,6 +181,7 @@ impl Client {
     }
 
     /// Ends all waits and cancels all work. When all guards are dropped, it ends the session.
+    /// [`Client::close_after`] lets running jobs finish first.
     ///
     /// # Errors
     ///
@@ -206,6 +205,28 @@ impl Client {
         };
         session.reported().await;
         closed
+    }
+
+    /// Closes the client when its running jobs have returned, but after `drain` at the latest. Use this at a shutdown,
+    /// so that no job is repeated which could have finished.
+    ///
+    /// Waits, retry pauses, leader loops, shards and groups end at once, and new requests fail with [`Error::Closed`].
+    /// A job that holds its locks continues as usual, and so do reads, writes and watches. The work of `run` may also
+    /// take further locks and call `once`, but only in its own task, because the library cannot attribute other requests.
+    ///
+    /// When `drain` is over, or at a call of [`Client::close`], the remaining work is cancelled, and counts as failed.
+    /// Dropping this future does not stop the drain.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::close`].
+    pub async fn close_after(&self, drain: Duration) -> Result<Closed, Error> {
+        if !drain.is_zero() {
+            let session = self.session()?;
+            session.drain(drain);
+            session.closing().await;
+        }
+        self.close().await
     }
 
     /// The session of this process.

@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 use crate::client::Client;
 use crate::dial::{Connector, Tls};
 use crate::error::Error;
+use crate::internal::secrets::{has_secret, shown_address};
 use crate::login::Login;
 use crate::machine::{Grace, Settings};
 use crate::password::Password;
@@ -111,9 +112,7 @@ impl Config {
             None => Ok(None),
             Some("1" | "t" | "true") => Ok(Some(true)),
             Some("0" | "f" | "false") => Ok(Some(false)),
-            Some(other) => {
-                Err(invalid(format!("ETCDCTL_{name} is {other:?}: write true or false")))
-            }
+            Some(_) => Err(invalid(format!("ETCDCTL_{name} must be true or false"))),
         };
         let mut config = Config::default();
         if let Some(list) = text("ENDPOINTS")? {
@@ -122,11 +121,7 @@ impl Config {
         config.has_listed_order = match read("HOLDFAST_ENDPOINT_ORDER")?.as_deref() {
             None | Some("" | "random") => false,
             Some("listed") => true,
-            Some(other) => {
-                return Err(invalid(format!(
-                    "HOLDFAST_ENDPOINT_ORDER is {other:?}: write listed or random"
-                )));
-            }
+            Some(_) => return Err(invalid("HOLDFAST_ENDPOINT_ORDER must be listed or random")),
         };
         config.tls.cacert = text("CACERT")?.map(PathBuf::from);
         config.tls.skip_verify = flag("INSECURE_SKIP_TLS_VERIFY")? == Some(true);
@@ -146,9 +141,9 @@ impl Config {
         match (text("PASSWORD")?, user.split_once(':')) {
             (Some(password), _) => Ok(config.login(user, password)),
             (None, Some((name, password))) => Ok(config.login(name, password)),
-            (None, None) => Err(invalid(format!(
-                "user {user:?} needs ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
-            ))),
+            (None, None) => {
+                Err(invalid("ETCDCTL_USER needs ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"))
+            }
         }
     }
 
@@ -372,10 +367,13 @@ impl Config {
 
 impl fmt::Debug for Config {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let user = self.login.iter().flatten().next().map(|(user, _)| user);
+        let endpoints = Vec::from_iter(self.settings.endpoints.iter().map(|it| shown_address(it)));
         let mut fields = formatter.debug_struct("Config");
-        fields.field("endpoints", &self.settings.endpoints).field("ttl", &self.settings.ttl);
-        fields.field("tls", &self.tls).field("user", &user).finish_non_exhaustive()
+        fields.field("endpoints", &endpoints).field("ttl", &self.settings.ttl);
+        fields
+            .field("tls", &self.tls)
+            .field("has_login", &self.login.is_some())
+            .finish_non_exhaustive()
     }
 }
 
@@ -412,13 +410,17 @@ pub(crate) fn urls(endpoints: &[String], default_scheme: &str) -> Result<Vec<Uri
     if endpoints.is_empty() {
         return Err(invalid("give at least one endpoint"));
     }
+    // A comma in a password splits its URL, so no part is shown before all are checked.
+    if endpoints.iter().any(|it| it.contains('@')) {
+        return Err(invalid("an endpoint must not contain a login: set ETCDCTL_USER"));
+    }
+    if endpoints.iter().any(|it| has_secret(it)) {
+        return Err(invalid("an endpoint is a key or a token: write HOST:PORT"));
+    }
     endpoints.iter().map(|endpoint| url(endpoint, default_scheme)).collect()
 }
 
 fn url(endpoint: &str, default_scheme: &str) -> Result<Uri, Error> {
-    if endpoint.contains('@') {
-        return Err(invalid("an endpoint must not contain a login: set ETCDCTL_USER"));
-    }
     let (scheme, address) = endpoint.split_once("://").unwrap_or((default_scheme, endpoint));
     let url = format!("{scheme}://{address}").parse::<Uri>().ok().filter(|url| {
         let is_host_only = url.host() == url.authority().map(|it| it.as_str());
@@ -427,6 +429,7 @@ fn url(endpoint: &str, default_scheme: &str) -> Result<Uri, Error> {
             && (url.port().is_some() || is_host_only)
     });
     url.ok_or_else(|| {
+        let endpoint = shown_address(endpoint);
         invalid(format!(
             "endpoint {endpoint:?}: write HOST:PORT, perhaps after http:// or https://"
         ))
@@ -439,7 +442,7 @@ mod tests {
 
     fn from(variables: &[(&str, &str)]) -> Result<Config, Error> {
         Config::from_variables(|name| {
-            let found = variables.iter().find(|(it, _)| name.strip_prefix("ETCDCTL_") == Some(it));
+            let found = variables.iter().find(|(it, _)| name.trim_start_matches("ETCDCTL_") == *it);
             Ok(found.map(|(_, value)| (*value).to_owned()))
         })
     }
@@ -480,8 +483,33 @@ mod tests {
         assert_eq!(url("[::1]:2379", "https").unwrap(), "https://[::1]:2379/");
         assert_eq!(url("http://a:1", "https").unwrap(), "http://a:1/");
         for wrong in ["", "unix://a:1", "a:port", "a:65536", ":1", "a b:1", "user:secret@a:1"] {
-            let error = url(wrong, "http").expect_err(wrong);
+            let error = urls(&[wrong.to_owned()], "http").expect_err(wrong);
             assert!(!error.to_string().contains("secret"));
+        }
+    }
+
+    #[test]
+    fn a_secret_in_the_wrong_variable_is_not_shown() {
+        let pem = "-----BEGIN PRIVATE KEY-----\nsecret\n-----END PRIVATE KEY-----";
+        let encoded = format!("LS0t{}", "secret".repeat(12));
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
+        for secret in [pem, &encoded, "eyJsecret.secret.secret", "a secret", "http://a:secret,1@b"]
+        {
+            for variables in [
+                &[("ENDPOINTS", secret)][..],
+                &[("CACERT", secret)],
+                &[("CERT", secret), ("KEY", secret), ("INSECURE_SKIP_TLS_VERIFY", "1")],
+                &[("CERT", file), ("KEY", secret), ("INSECURE_SKIP_TLS_VERIFY", "1")],
+                &[("USER", "app"), ("HOLDFAST_PASSWORD_FILE", secret)],
+                &[("USER", &secret.replace(':', ""))],
+                &[("INSECURE_TRANSPORT", secret)],
+                &[("HOLDFAST_ENDPOINT_ORDER", secret)],
+            ] {
+                let config = from(variables);
+                let error = config.clone().and_then(Config::build).unwrap_err();
+                let text = format!("{config:?} {error}");
+                assert!(!text.contains("secret"), "{text}");
+            }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! From an endpoint's URL to a stream of bytes, with TLS if the URL asks for it.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 
 use crate::error::Error;
 use crate::flight::{Flight, locked};
+use crate::internal::secrets::shown_path;
 use crate::internal::trust::{AnyCertificate, Trust, with_remedy};
 
 /// A host accepts a connection at once, even if its member is overloaded. After a partition, the kernel's own retries
@@ -52,12 +53,22 @@ impl Connector {
     }
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tls {
     pub cacert: Option<PathBuf>,
     /// The files of the certificate and of its key.
     pub identity: Option<(PathBuf, PathBuf)>,
     pub skip_verify: bool,
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let identity =
+            self.identity.as_ref().map(|(cert, key)| [shown_path(cert), shown_path(key)]);
+        let mut fields = formatter.debug_struct("Tls");
+        fields.field("cacert", &self.cacert.as_deref().map(shown_path));
+        fields.field("identity", &identity).field("skip_verify", &self.skip_verify).finish()
+    }
 }
 
 /// Connections share one reading of the files, so that a disk that hangs occupies only one thread.
@@ -119,9 +130,10 @@ impl Tls {
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
             Some((cert, key)) => {
-                let secret = PrivateKeyDer::from_pem_file(key).map_err(|it| unusable(key, it))?;
-                let config = builder.with_client_auth_cert(certificates(cert)?, secret);
-                config.map_err(|error| unusable(cert, error))?
+                let secret = PrivateKeyDer::from_pem_file(key);
+                let secret = secret.map_err(|error| unusable("key", key, error))?;
+                let config = builder.with_client_auth_cert(certificates("cert", cert)?, secret);
+                config.map_err(|error| unusable("cert", cert, error))?
             }
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -133,7 +145,8 @@ impl Tls {
             let missing = "the system trusts no authority for TLS: set ETCDCTL_CACERT";
             return Trust::of_system(provider).ok_or_else(|| missing.to_owned());
         };
-        Trust::new(certificates(path)?, provider).map_err(|problem| unusable(path, problem))
+        let trust = Trust::new(certificates("cacert", path)?, provider);
+        trust.map_err(|problem| unusable("cacert", path, problem))
     }
 }
 
@@ -141,15 +154,17 @@ pub(crate) fn is_secure(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(option: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
-        Ok(found) if found.is_empty() => Err(unusable(path, "it has no certificate in PEM form")),
-        found => found.map_err(|error| unusable(path, error)),
+        Ok(found) if found.is_empty() => {
+            Err(unusable(option, path, "it has no certificate in PEM form"))
+        }
+        found => found.map_err(|error| unusable(option, path, error)),
     }
 }
 
-fn unusable(path: &Path, error: impl Display) -> String {
-    format!("cannot use {} for TLS: {error}", path.display())
+fn unusable(option: &str, path: &Path, error: impl Display) -> String {
+    format!("cannot use {} for TLS, as {option}: {error}", shown_path(path))
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -87,8 +87,7 @@ impl Election {
     ///
     /// What waiting does not cure, such as [`Error::Denied`] or [`Error::Closed`].
     pub async fn lead<T>(self, mut work: impl AsyncFnMut(Held) -> T) -> Result<T, Error> {
-        let mut request = self.0;
-        request.wish.persistent = true;
+        let request = self.0.standby();
         loop {
             let waiter = request.clone().enter()?;
             let view = waiter.0.view.clone();

@@ -208,22 +208,32 @@ pub fn root_cause(mut error: &dyn std::error::Error) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Busy {
-    /// After a try, the first name that was not free. After a wait, the request's first name.
+    /// The first name that was not free. After a wait whose holder is unknown, the request's first name.
     pub name: Bytes,
-    /// The first holder. Only a try reports it.
+    /// The first holder. A wait reads it up to two seconds before its end, and has `None` if no answer came in time.
     pub holder: Option<pb::Place>,
-    /// The length of the queue. Only a try reports it.
+    /// The length of the queue without this request, or 0 if the holder is unknown.
     pub position: i64,
 }
 
 impl fmt::Display for Busy {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "lock {:?} is busy", String::from_utf8_lossy(&self.name))?;
-        match &self.holder {
-            Some(holder) if !holder.owner.is_empty() => {
-                write!(formatter, ": {:?} holds it", holder.owner)
-            }
-            _ => Ok(()),
+        let (name, holder) = (String::from_utf8_lossy(&self.name), Holder(self.holder.as_ref()));
+        write!(formatter, "lock {name:?} is busy: {holder}")
+    }
+}
+
+/// Says who holds a lock.
+pub(crate) struct Holder<'a>(pub Option<&'a pb::Place>);
+
+impl fmt::Display for Holder<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(pb::Place { owner, lease, token, .. }) = self.0 else {
+            return formatter.write_str("its holder is unknown");
+        };
+        match owner.is_empty() {
+            true => write!(formatter, "it is held by lease {lease:x} (token {token})"),
+            false => write!(formatter, "it is held by {} (token {token})", owner.escape_debug()),
         }
     }
 }

@@ -112,14 +112,22 @@ impl Reporter {
     }
 }
 
+pub(crate) struct ShownName<'a>(pub &'a [u8]);
+
+impl fmt::Display for ShownName<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = self.0.get(..MAX_SHOWN_BYTES).unwrap_or(self.0);
+        let rest = if shown.len() < self.0.len() { "..." } else { "" };
+        write!(formatter, "{:?}{rest}", String::from_utf8_lossy(shown))
+    }
+}
+
 struct Shown<'a>(&'a Granted);
 
 impl fmt::Display for Shown<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         for place in &self.0.places {
-            let shown = place.name.get(..MAX_SHOWN_BYTES).unwrap_or(&place.name);
-            let rest = if shown.len() < place.name.len() { "..." } else { "" };
-            write!(formatter, "{:?}{rest} ", String::from_utf8_lossy(shown))?;
+            write!(formatter, "{} ", ShownName(&place.name))?;
         }
         write!(formatter, "with token {}", self.0.token)
     }

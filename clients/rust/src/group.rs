@@ -201,8 +201,9 @@ struct Terms {
 }
 
 /// Holds a membership, and enters again after each loss.
-async fn stay(mut request: Request, mut terms: watch::Receiver<Terms>) -> Error {
-    (request.wish.unwatched, request.wish.persistent) = (true, true);
+async fn stay(request: Request, mut terms: watch::Receiver<Terms>) -> Error {
+    let mut request = request.standby();
+    request.wish.unwatched = true;
     // It stays until the next is granted, so that the others see no gap.
     let mut held = None;
     loop {
@@ -225,12 +226,12 @@ async fn stay(mut request: Request, mut terms: watch::Receiver<Terms>) -> Error 
 
 /// Runs `work` under the lock of a shard, and again after each loss.
 async fn own<T>(
-    mut request: Request,
+    request: Request,
     shard: u32,
     terms: watch::Sender<Terms>,
     work: &impl AsyncFn(u32, Held) -> T,
 ) -> Result<T, Error> {
-    request.wish.persistent = true;
+    let request = request.standby();
     loop {
         let held = request.clone().acquire().await?;
         let view = held.view.clone();

@@ -12,11 +12,13 @@ use tokio::sync::oneshot;
 
 use crate::client::Client;
 use crate::error::{Cause, Error, Loss};
-use crate::machine::{self, Asked, Event, Wish};
+use crate::machine::{self, Asked, Event};
 use crate::pb::holdfast::session_request::Relax;
 use crate::pb::holdfast::session_response::Held as Place;
+use crate::request::Request;
 use crate::session::Session;
 use crate::state::{SharedState, State};
+use crate::work::{Enclosing, Origin, Role, as_work_of};
 
 /// Holds the locks of a request. It has all methods of [`Grant`].
 ///
@@ -51,7 +53,7 @@ use crate::state::{SharedState, State};
 #[must_use = "dropping the guard releases the lock"]
 pub struct Held {
     grant: Grant,
-    ticket: Arc<Ticket>,
+    pub(crate) ticket: Arc<Ticket>,
 }
 
 /// The token and the state of a hold. Unlike a [`Held`], a clone of this does not keep the locks.
@@ -71,7 +73,8 @@ pub struct Grant {
 pub(crate) struct Ticket {
     pub view: View,
     /// In the caller's order.
-    names: Vec<bytes::Bytes>,
+    pub names: Vec<bytes::Bytes>,
+    pub role: Role,
     /// Keeps the session open.
     client: Client,
 }
@@ -130,7 +133,7 @@ impl Held {
             if let Poll::Ready(loss) = lost.as_mut().poll(context) {
                 return Poll::Ready(Err(loss));
             }
-            let polled = work.as_mut().poll(context);
+            let polled = as_work_of(&self, || work.as_mut().poll(context));
             stop.has_returned = polled.is_ready();
             polled.map(|output| match self.check() {
                 Err(loss) if loss.cause != Cause::Released => Err(loss),
@@ -345,11 +348,12 @@ impl fmt::Debug for Grant {
 }
 
 impl Ticket {
-    pub fn enter(client: Client, wish: Wish) -> Result<Ticket, Error> {
+    pub fn enter(Request { client, wish, role, site }: Request) -> Result<Ticket, Error> {
         let session = client.session()?.clone();
         let names = wish.wants.iter().map(|want| want.name.clone()).collect();
-        let (ticket, state) = session.enter(wish);
-        Ok(Ticket { view: View { session, ticket, state }, names, client })
+        let origin = Origin { role, site, enclosing: Enclosing::here(&session) };
+        let (ticket, state) = session.enter(wish, origin);
+        Ok(Ticket { view: View { session, ticket, state }, names, role, client })
     }
 }
 
@@ -376,6 +380,10 @@ impl View {
     /// Does nothing if the hold has ended before.
     pub fn stop_for(&self, cause: Cause) {
         self.session.handle(Event::Stop(self.ticket, Loss::new(cause)));
+    }
+
+    pub fn note_finished(&self) {
+        self.session.note_finished(self.ticket);
     }
 
     pub async fn wait_for<T>(&self, read: impl Fn(&State) -> Option<T>) -> T {

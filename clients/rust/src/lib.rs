@@ -18,13 +18,14 @@
 //! | do a job once for each date or other id | [`Client::once`] |
 //! | let readers share, and exclude a writer | [`Client::read`], [`Grant::downgrade`] |
 //! | run at most N jobs | [`Client::semaphore`] |
-//! | take several names without deadlock | [`Client::all`], [`Request::and`] |
+//! | take several names at once | [`Client::all`], [`Request::and`] |
 //! | keep one leader, and find it | [`Client::election`], [`Client::observe`] |
 //! | share work among living members | [`Client::group`], [`Group::shards`] |
 //! | read and write keys only while holding | [`Grant::get`], [`Grant::put`], [`Grant::transact`] |
 //! | keep configuration, and follow it | [`Client::put`], [`Client::view`], [`Client::watch`] |
 //! | announce a service | [`Client::publish`] |
 //! | look without joining | [`Client::queue`], [`Client::members`] |
+//! | let running jobs finish at a shutdown | [`Client::close_after`] |
 //! | test your program | [`testing::Member`] |
 //!
 //! # Losing a lock
@@ -80,6 +81,7 @@ mod state;
 mod system;
 mod tasks;
 pub mod testing;
+mod work;
 mod worker;
 
 pub use client::Client;

@@ -1,5 +1,6 @@
 //! A request for one or several locks, from its description to its grant.
 
+use std::panic::Location;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,11 +11,15 @@ use crate::error::Error;
 use crate::held::{Held, Ticket};
 use crate::machine::{Asked, Wish};
 use crate::pb::holdfast::session_request::Want;
+use crate::work::Role;
 
 /// Describes the locks to take. [`run`](Request::run) or [`acquire`](Request::acquire) takes them.
 ///
 /// Requests are granted in the order of their arrival. A waiter keeps its place through outages, and queues again if
 /// its place or its lease is lost. Dropping the future of a waiter leaves the queue.
+///
+/// After 30 s, a waiter logs the warning `holdfast_client::waiting`. That names the holder, the line that has made the
+/// request, and the locks of the enclosing calls of `run`, so two such warnings show a deadlock.
 ///
 /// ```no_run
 /// # async fn example(hf: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -30,11 +35,23 @@ use crate::pb::holdfast::session_request::Want;
 pub struct Request {
     pub(crate) client: Client,
     pub(crate) wish: Wish,
+    pub(crate) role: Role,
+    pub(crate) site: &'static Location<'static>,
 }
 
 impl Request {
+    #[track_caller]
     pub(crate) fn new(client: Client) -> Request {
-        Request { client, wish: Wish::default() }
+        Request { client, wish: Wish::default(), role: Role::Job, site: Location::caller() }
+    }
+
+    pub(crate) fn patient(self) -> Request {
+        Request { role: Role::PatientJob, ..self }
+    }
+
+    pub(crate) fn standby(mut self) -> Request {
+        self.wish.persistent = true;
+        Request { role: Role::Standby, ..self }
     }
 
     pub(crate) fn and_name(mut self, name: &[u8], limit: u32) -> Request {
@@ -43,8 +60,11 @@ impl Request {
         self
     }
 
-    /// Also takes the names of `other`, up to 16 in total. All are granted together with one token, and such requests
-    /// cannot deadlock. If both have a [`wait`](Request::wait), the shorter counts.
+    /// Also takes the names of `other`, up to 16 in total. All are granted together with one token. If both have a
+    /// [`wait`](Request::wait), the shorter counts.
+    ///
+    /// Such requests cannot deadlock each other. But one occupies its free names while it waits for the others, so it
+    /// can deadlock with code that takes the same locks one inside the other, even in sorted order.
     pub fn and(mut self, other: Request) -> Request {
         self.wish.wants.extend(other.wish.wants);
         self.wish.wait = self.wish.wait.into_iter().chain(other.wish.wait).min();
@@ -119,7 +139,7 @@ impl Request {
     ///
     /// Only in a forked child that cannot start its session. [`Waiter::granted`] has the others.
     pub fn enter(self) -> Result<Waiter, Error> {
-        Ok(Waiter(Arc::new(Ticket::enter(self.client, self.wish)?)))
+        Ok(Waiter(Arc::new(Ticket::enter(self)?)))
     }
 }
 

@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::{Notify, oneshot};
 
-use crate::error::{Error, Loss};
+use crate::error::{Busy, Error, Loss};
 use crate::flight::locked;
 use crate::machine::{Asked, Update};
 use crate::pb::holdfast::session_response::Granted;
+use crate::work::Role;
 
 /// A request keeps this many unread requests to leave. Further ones replace the oldest.
 const MAX_ASKED: usize = 16;
@@ -16,6 +17,11 @@ const MAX_ASKED: usize = 16;
 /// What the caller of a request can see.
 #[derive(Default)]
 pub(crate) struct State {
+    pub role: Role,
+    /// The work of a job has made this request.
+    pub is_nested: bool,
+    /// What kept it waiting shortly before the end of its wait.
+    pub obstacle: Option<Box<Busy>>,
     /// The lease and the grant, or why there is none.
     pub outcome: Option<Result<(i64, Granted), Error>>,
     pub loss: Option<Loss>,
@@ -36,6 +42,9 @@ impl State {
     pub fn apply(&mut self, update: Update) {
         match update {
             Update::Granted { lease, granted } => self.outcome = Some(Ok((lease, granted))),
+            Update::Failed(Error::Busy(busy)) => {
+                self.outcome = Some(Err(Error::Busy(self.obstacle.take().unwrap_or(busy))));
+            }
             Update::Failed(error) => self.outcome = Some(Err(error)),
             Update::Asked(asked) => {
                 if self.asked.len() == MAX_ASKED {

@@ -6,6 +6,7 @@
 mod channel;
 mod home;
 mod members;
+pub mod secrets;
 mod shell;
 pub mod trust;
 
@@ -24,6 +25,16 @@ pub use crate::system::boot_time;
 /// nothing if the hold has ended before.
 pub fn give_up(grant: &crate::Grant) {
     grant.view.stop_for(crate::Cause::Unconfirmed);
+}
+
+/// Notes that the job of a hold has ended by itself, so that no later outage is reported as a loss.
+pub fn note_finished(grant: &crate::Grant) {
+    grant.view.note_finished();
+}
+
+/// Makes a request whose long wait is not logged, because the command reports that itself.
+pub fn patient(request: crate::Request) -> crate::Request {
+    request.patient()
 }
 
 /// Gives the library the grace of a command for each TTL. The command stops its job itself.

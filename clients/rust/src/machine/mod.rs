@@ -124,6 +124,10 @@ pub(crate) enum Signal {
     NewPassword,
     /// Another cluster has replaced the session's own.
     ClusterReplaced,
+    /// Does to one request what [`Event::Close`] does to all.
+    Dismiss(Ticket),
+    /// The work of this holder has ended by itself, but it keeps its places for now.
+    Finished(Ticket),
 }
 
 /// An output for a [`Client`](crate::Client), which can run several attempts at once.
@@ -367,6 +371,8 @@ impl Machine {
             Signal::Stopping(attempt) => self.asked_to_move(attempt),
             Signal::NewPassword => self.note_new_password(),
             Signal::ClusterReplaced => self.give_up_cluster(),
+            Signal::Dismiss(ticket) => self.dismiss(ticket),
+            Signal::Finished(ticket) => self.note_finished(ticket),
         }
         self.end_step()
     }

@@ -73,7 +73,10 @@ struct Entry {
     timer: Option<Duration>,
     /// The end of a wait, once the cluster has queued it.
     busy_at: Option<Duration>,
-    was_queued: bool,
+    /// The token with which the cluster has last queued it.
+    queued_as: Option<i64>,
+    /// Its work has ended by itself, so a loss has cost nothing.
+    has_finished: bool,
     /// The latest request to leave, and the attempt on which it came.
     asked: Option<(Asked, Option<u64>)>,
     /// Only the first has been sent.
@@ -145,11 +148,11 @@ impl Requests {
 
     /// Separates a request from its places, which the caller must leave unless they are gone.
     fn take_id(&mut self, ticket: Ticket) -> Option<Leaving> {
-        let Entry { id, wish, grant, loss, .. } = self.entry(ticket);
+        let Entry { id, wish, grant, loss, has_finished, .. } = self.entry(ticket);
         let id = id.take()?;
         let plain = wish.wants.iter().filter(|_| wish.plain_keys);
         let plain_names = plain.map(|want| want.name.clone()).collect();
-        let ended = grant.as_ref().zip(loss.as_ref());
+        let ended = grant.as_ref().zip(loss.as_ref()).filter(|_| !*has_finished);
         let given_up = ended.map(|(grant, loss)| given_up(grant, loss)).unwrap_or_default();
         self.tickets.remove(&id);
         Some(Leaving { id, plain_names, caller: None, given_up })
@@ -344,7 +347,7 @@ impl Machine {
             Response::Queued(queued) => {
                 let Some(ticket) = self.named(queued.id) else { return };
                 let entry = self.requests.entry(ticket);
-                (entry.wish.persistent, entry.was_queued) = (true, true);
+                (entry.wish.persistent, entry.queued_as) = (true, Some(queued.token));
                 if let Some(at) = entry.busy_at.filter(|_| entry.grant.is_none()) {
                     self.requests.set_timer(ticket, Some(at));
                     if at <= self.now {
@@ -515,6 +518,26 @@ impl Machine {
         self.lose_all(|| Loss::new(Cause::Closed));
     }
 
+    pub(super) fn dismiss(&mut self, ticket: Ticket) {
+        match self.requests.is_waiting(ticket) {
+            true => self.reject(ticket, Error::Closed),
+            false => self.lose(ticket, Loss::new(Cause::Closed)),
+        }
+    }
+
+    pub(super) fn note_finished(&mut self, ticket: Ticket) {
+        if let Some(entry) = self.requests.entries.get_mut(&ticket) {
+            entry.has_finished = true;
+        }
+    }
+
+    /// The names of a request that waits, and its token if it was queued.
+    pub(crate) fn waiter(&self, ticket: Ticket) -> Option<(Vec<Bytes>, Option<i64>)> {
+        let entry =
+            self.requests.entries.get(&ticket).filter(|_| self.requests.is_waiting(ticket))?;
+        Some((entry.wish.wants.iter().map(|want| want.name.clone()).collect(), entry.queued_as))
+    }
+
     /// When the work of all holders is cancelled.
     pub(super) fn cancel_at(&self) -> Option<Duration> {
         Some(self.status.lease?.until().saturating_sub(self.settings.grace))
@@ -541,8 +564,8 @@ impl Machine {
     }
 
     fn timed_out(&self, ticket: Ticket) -> Error {
-        let Entry { wish, was_queued, .. } = &*self.requests.entries[&ticket];
-        if !self.is_attached() || self.status.endpoint.is_none() || !was_queued {
+        let Entry { wish, queued_as, .. } = &*self.requests.entries[&ticket];
+        if !self.is_attached() || self.status.endpoint.is_none() || queued_as.is_none() {
             return self.status.unavailable();
         }
         Error::Busy(Box::new(Busy { name: wish.wants[0].name.clone(), holder: None, position: 0 }))

@@ -11,6 +11,7 @@ use super::{Attempt, Done, Once};
 use crate::client::Client;
 use crate::error::{Cause, Error};
 use crate::held::Held;
+use crate::work::Enclosing;
 
 /// What remains of a wait that has run out. Zero would be a try, which has a longer time limit.
 const LAST_MOMENT: Duration = Duration::from_millis(1);
@@ -22,6 +23,8 @@ pub(super) struct Call {
     has_chosen_wait: bool,
     /// The end of the wait, on the client's clock.
     deadline: Duration,
+    /// The work of a job has made this call, so it continues during a drain.
+    is_nested: bool,
 }
 
 /// How a wait has ended well.
@@ -38,11 +41,26 @@ impl Call {
         let has_chosen_wait = wait.is_some();
         let wait = wait.unwrap_or_else(|| plan.default_wait(None, ttl));
         let deadline = client.now().saturating_add(wait);
-        Ok(Call { client, plan, wait, has_chosen_wait, deadline })
+        let is_nested = Enclosing::here(client.session()?).has_job;
+        Ok(Call { client, plan, wait, has_chosen_wait, deadline, is_nested })
     }
 
     /// Waits until the id has succeeded, or the start of an attempt is recorded.
     pub async fn admit(&self) -> Result<Admission, Error> {
+        self.unless_drained(self.take_turn()).await?
+    }
+
+    /// Drops `waiting` when a drain begins.
+    async fn unless_drained<T>(&self, waiting: impl Future<Output = T>) -> Result<T, Error> {
+        let session = self.client.session()?;
+        tokio::select! {
+            biased;
+            () = session.draining(), if !self.is_nested => Err(Error::Closed),
+            output = waiting => Ok(output),
+        }
+    }
+
+    async fn take_turn(&self) -> Result<Admission, Error> {
         if let Some(record) = turn::find_success(&self.client, &self.plan, self.wait_left()).await?
         {
             return Ok(Admission::Skip { attempt: record.attempt });
@@ -52,7 +70,7 @@ impl Call {
         let mut patience = Patience::new(client, plan, left, self.has_chosen_wait);
         // The guard must not keep the client open. A program that drops this call and its client during the work then
         // waits for the record and the release before it ends.
-        let request = client.unowned()?.lock(&plan.name).value(LOCK_VALUE);
+        let request = client.unowned()?.lock(&plan.name).value(LOCK_VALUE).patient();
         let acquire = || request.clone().wait(self.wait_left()).acquire();
         let mut unused = Vec::new();
         loop {
@@ -96,7 +114,8 @@ impl Call {
     /// Pauses under the lock of a `failed` attempt if another is left. Returns whether to queue again.
     pub async fn pause(&self, failed: Attempt) -> bool {
         let Some(pause) = self.plan.pause_after(failed.number) else { return false };
-        turn::pause(&failed, pause.min(self.wait_left())).await && self.has_time()
+        let pausing = turn::pause(&failed, pause.min(self.wait_left()));
+        self.unless_drained(pausing).await == Ok(true) && self.has_time()
     }
 
     fn has_time(&self) -> bool {

@@ -100,7 +100,7 @@ impl Once {
     /// A loss drops `work` where it waits. Its attempt then counts as crashed, as it does if `work` returns after a loss.
     /// It has failed if `work` panics, or if this future is dropped or the client closed before `work` returns. A result
     /// is recorded even if this future is dropped, and [`Client::close`] waits for that as for a guard. A call that is
-    /// dropped or closed before `work` begins uses no attempt.
+    /// dropped or closed before `work` begins uses no attempt. [`Client::close_after`] lets the work finish.
     ///
     /// # Errors
     ///

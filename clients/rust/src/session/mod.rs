@@ -3,10 +3,12 @@
 //! Guards and the session's task both step the machine, under one mutex that also covers reading the clock. So a
 //! guard never has to wait for the task to see that its time is over. A forked child never touches that mutex.
 
+mod drain;
 mod line;
 mod losses;
 mod preference;
 mod rotation;
+mod waits;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,7 +22,9 @@ use http::Uri;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 
+use self::drain::outlasts_drain;
 use self::line::{Attempt, Lines};
+use self::waits::{Reads, Waits};
 use crate::calls::Calls;
 use crate::dial::Connector;
 use crate::error::Error;
@@ -38,6 +42,7 @@ use crate::pb::holdfast::SessionRequest;
 use crate::pb::holdfast::session_request::Request;
 use crate::route::Route;
 use crate::state::SharedState;
+use crate::work::Origin;
 use crate::worker::Worker;
 
 /// Timers stand still while the system is suspended, so the task reads the clock at least this often.
@@ -83,6 +88,9 @@ pub(crate) struct Session {
     pub worker: Mutex<Option<Arc<Worker>>>,
     pub published: Published,
     pub events: Events,
+    reads: Mutex<Reads>,
+    /// It is set under the mutex of `core`, so no request slips in.
+    is_draining: watch::Sender<bool>,
     is_closing: watch::Sender<bool>,
     /// Whether losses wait for their report, or for its answer.
     is_reporting: watch::Sender<bool>,
@@ -100,6 +108,7 @@ struct Core {
     report_link: Option<Link>,
     last_ticket: Ticket,
     requests: BTreeMap<Ticket, SharedState>,
+    waits: Waits,
     /// The machine's attempts, among them the session's stream.
     running: BTreeMap<u64, Running>,
     /// Those that the task has yet to start.
@@ -116,6 +125,11 @@ struct Running {
 }
 
 impl Core {
+    /// When the task has something to do, unless an event comes first.
+    fn deadline(&self) -> Option<Duration> {
+        self.machine.deadline().into_iter().chain(self.waits.deadline()).min()
+    }
+
     fn send(&self, attempt: u64, request: Request) {
         // If the stream has ended, its failure is the next event.
         _ = self.running[&attempt].outgoing.send(SessionRequest { request: Some(request) });
@@ -139,6 +153,7 @@ impl Session {
             report_link: None,
             last_ticket: 0,
             requests: BTreeMap::new(),
+            waits: Waits::default(),
             running: BTreeMap::new(),
             unstarted: Vec::new(),
             wake_at: Duration::ZERO,
@@ -155,6 +170,8 @@ impl Session {
             calls: Mutex::default(),
             published: Published::default(),
             events: Events::default(),
+            reads: Mutex::default(),
+            is_draining: watch::Sender::default(),
             is_closing: watch::Sender::default(),
             is_reporting: watch::Sender::default(),
             forks: forkguard::Guard::default(),
@@ -275,13 +292,26 @@ impl Session {
         }
     }
 
-    pub fn enter(&self, wish: Wish) -> (Ticket, SharedState) {
-        let (mut core, state) = (self.core(), SharedState::default());
+    pub fn enter(&self, wish: Wish, origin: Origin) -> (Ticket, SharedState) {
+        let state = SharedState::default();
+        state.modify(|it| (it.role, it.is_nested) = (origin.role, origin.enclosing.has_job));
+        let mut core = self.core();
         core.last_ticket += 1;
         let ticket = core.last_ticket;
+        if self.is_draining() && !outlasts_drain(&state.borrow()) {
+            state.modify(|state| state.apply(Update::Failed(Error::Closed)));
+            return (ticket, state);
+        }
         core.requests.insert(ticket, state.clone());
+        core.waits.add(ticket, origin, (self.setup.clock)(), wish.wait);
         self.step(&mut core, Event::Enter(ticket, wish));
         (ticket, state)
+    }
+
+    pub fn note_finished(&self, ticket: Ticket) {
+        if !self.is_inherited() {
+            self.signal(&mut self.core(), Signal::Finished(ticket));
+        }
     }
 
     pub fn handle(&self, event: Event) {
@@ -330,7 +360,7 @@ impl Session {
             self.perform(core, order);
         }
         core.machine.reuse(orders);
-        let is_due_sooner = core.machine.deadline().is_some_and(|at| at < core.wake_at);
+        let is_due_sooner = core.deadline().is_some_and(|at| at < core.wake_at);
         if !core.unstarted.is_empty() || is_due_sooner || core.machine.status().closed.is_some() {
             self.wake.notify_one();
         }
@@ -361,6 +391,9 @@ impl Session {
             }
             Order::Update(ticket, update) => {
                 let is_last = matches!(update, Update::Failed(_) | Update::Left(_));
+                if is_last || matches!(update, Update::Granted { .. }) {
+                    core.waits.remove(ticket);
+                }
                 if let Some(state) = core.requests.get(&ticket) {
                     state.modify(|state| {
                         core.reporter.update(&self.events, state, &update);
@@ -382,7 +415,7 @@ impl Session {
         let mut lookups = FuturesUnordered::from_iter([self.follow_first_name()]);
         let mut reporting = FuturesUnordered::from_iter([self.report_losses()]);
         loop {
-            let (unstarted, sleep) = {
+            let (unstarted, obstacles, sleep) = {
                 let mut core = self.core();
                 if core.machine.is_searching() {
                     core.machine.set_addresses(self.count_addresses());
@@ -397,10 +430,13 @@ impl Session {
                     break;
                 }
                 let now = (self.setup.clock)();
-                core.wake_at =
-                    core.machine.deadline().unwrap_or(Duration::MAX).min(now + MAX_SLEEP);
-                (std::mem::take(&mut core.unstarted), core.wake_at.saturating_sub(now))
+                let obstacles = core.due_lookups(now);
+                core.wake_at = core.deadline().unwrap_or(Duration::MAX).min(now + MAX_SLEEP);
+                (std::mem::take(&mut core.unstarted), obstacles, core.wake_at.saturating_sub(now))
             };
+            for lookup in obstacles {
+                self.worker().spawn(lookup.run(self.clone()));
+            }
             for (attempt, requests, registration) in unstarted {
                 attempts.push(Abortable::new(self.run_attempt(attempt, requests), registration));
             }

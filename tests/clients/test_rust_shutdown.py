@@ -1,0 +1,42 @@
+"""The shutdown of the guide for Rust survives a deployment."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import test_deployments
+from drivers import CLIENTS
+from test_deployments import Command, Guide
+from test_manual import rustc_flags
+
+pytestmark = pytest.mark.skipif("rust" not in CLIENTS, reason="needs the Rust library")
+
+JOBS = """
+async fn next_job() -> String {
+    static LAST: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+    (LAST.fetch_add(1, std::sync::atomic::Ordering::SeqCst) + 1).to_string()
+}
+
+async fn work(id: &str) -> std::io::Result<()> {
+    println!("begun {id}");
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    println!("ended {id}");
+    Ok(())
+}
+"""
+
+
+def build(code: str, folder: Path) -> Command:
+    (folder / "service.rs").write_text(code + JOBS)
+    subprocess.run(["rustc", *rustc_flags(), "service.rs"], cwd=folder, check=True)
+    return [folder / "service"]
+
+
+@pytest.fixture
+def guide() -> Guide:
+    return Guide("rust.md", build, r"close_after\(Duration::from_secs\(20\)\)", "close()")
+
+
+test_a_deployment_repeats_no_job = test_deployments.test_a_deployment_repeats_no_job
+test_a_plain_close_repeats_jobs = test_deployments.test_a_plain_close_repeats_jobs
