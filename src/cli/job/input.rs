@@ -5,8 +5,10 @@
 //!
 //! The wrapper notes and compares the positions. The guard rewinds, because the job inherits its descriptors.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal, Seek, SeekFrom};
+use std::ops::RangeInclusive;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 
@@ -16,6 +18,11 @@ use serde::{Deserialize, Serialize};
 
 /// Devices that no reader can use up.
 const ENDLESS_DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom"];
+
+/// The numbers that a portable shell script can redirect, as in `3< <(...)`.
+const SHELL_NUMBERS: RangeInclusive<RawFd> = 3..=9;
+/// The paths by which bash and zsh pass `<(...)`.
+const DESCRIPTOR_FOLDERS: [&str; 2] = ["/dev/fd/", "/proc/self/fd/"];
 
 /// The descriptors from which a job can read, as they were before its first attempt.
 pub struct Input(Vec<Source>);
@@ -60,15 +67,17 @@ pub enum UsedUp {
 }
 
 impl Input {
-    /// Notes the state of all descriptors that a job inherits, except for its output.
-    pub fn mark() -> Input {
+    /// Notes the state of all descriptors that `command` inherits, except for its output and for leaked ones.
+    pub fn mark(command: &[OsString]) -> Input {
+        let named = named_descriptors(command);
         let entries = std::fs::read_dir("/dev/fd").into_iter().flatten().flatten();
         let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         let others = numbers.filter(|number| *number > libc::STDERR_FILENO);
         let sources = [libc::STDIN_FILENO].into_iter().chain(others).filter_map(|number| {
             let file = duplicate_input(number)
                 .filter(|it| number == libc::STDIN_FILENO || !is_output(it))?;
-            Some(Source { number, mark: mark_of(&file)?, file })
+            let source = Source { number, mark: mark_of(&file)?, file };
+            (!source.is_leaked(&named)).then_some(source)
         });
         Input(sources.collect())
     }
@@ -94,6 +103,15 @@ impl Input {
 }
 
 impl Source {
+    /// Launchers such as the runners of CI leak open pipes and sockets. Nothing shows whether a job has read from those,
+    /// so they count as input only where a user would put it.
+    fn is_leaked(&self, named: &[RawFd]) -> bool {
+        let is_socket = self.file.metadata().is_ok_and(|it| it.file_type().is_socket());
+        let is_chosen = SHELL_NUMBERS.contains(&self.number) || named.contains(&self.number);
+        let is_meant = self.number == libc::STDIN_FILENO || is_chosen && !is_socket;
+        matches!(self.mark, Mark::Open) && !is_meant
+    }
+
     fn is_repeatable(&self) -> bool {
         match self.mark {
             Mark::Position(_) => true,
@@ -121,6 +139,19 @@ impl Rewind {
         let mut file = duplicate_input(self.number).ok_or_else(io::Error::last_os_error)?;
         file.seek(SeekFrom::Start(self.position)).map(drop)
     }
+}
+
+/// The descriptors whose paths are in an argument of `command`, or in a variable.
+fn named_descriptors(command: &[OsString]) -> Vec<RawFd> {
+    let mut named = Vec::new();
+    for word in command.iter().cloned().chain(std::env::vars_os().map(|(_, value)| value)) {
+        let word = word.to_string_lossy();
+        for rest in DESCRIPTOR_FOLDERS.iter().flat_map(|folder| word.split(folder).skip(1)) {
+            let digits = rest.split(|it: char| !it.is_ascii_digit()).next();
+            named.extend(digits.and_then(|it| it.parse::<RawFd>().ok()));
+        }
+    }
+    named
 }
 
 /// Whether it is also the standard output or error, as after `exec 3>&1`.

@@ -7,8 +7,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use libc::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
 use tokio::signal::unix::{self, SignalKind};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::cli::notice;
 
 /// The signals that end a wait, or a hold without a job.
 pub const ENDING: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
@@ -60,16 +64,55 @@ pub struct Signals {
     streams: Vec<(i32, unix::Signal)>,
     has_received_ending: bool,
     last_ending: Option<i32>,
+    /// How long TERM is kept from a running job.
+    drain: Duration,
+    drain_end: Option<Instant>,
 }
 
 impl Signals {
-    pub fn new() -> io::Result<Signals> {
+    pub fn new(drain: Duration) -> io::Result<Signals> {
         let stream = |signal| Ok((signal, unix::signal(SignalKind::from_raw(signal))?));
         let streams = passed().map(stream).collect::<io::Result<_>>()?;
-        Ok(Signals { streams, has_received_ending: false, last_ending: None })
+        Ok(Signals {
+            streams,
+            has_received_ending: false,
+            last_ending: None,
+            drain,
+            drain_end: None,
+        })
     }
 
-    pub async fn next(&mut self) -> i32 {
+    /// The next signal to pass to a running job. TERM comes only at the end of the drain. A second one does not shorten
+    /// that, because `timeout` and other supervisors send two at once.
+    pub async fn next_for_job(&mut self) -> i32 {
+        loop {
+            let drain_end = OptionFuture::from(self.drain_end.map(sleep_until));
+            let signal = tokio::select! {
+                biased;
+                Some(()) = drain_end => break,
+                signal = self.next() => signal,
+            };
+            if !self.is_delayed(signal) {
+                return signal;
+            }
+            if self.drain_end.is_none() {
+                let drain = self.drain;
+                notice::print(format_args!(
+                    "SIGTERM received: the command has {drain:?} to finish"
+                ));
+                self.drain_end = Some(sleep(drain).deadline());
+            }
+        }
+        notice::print("the command has not finished within --drain, and is stopped");
+        (self.drain, self.drain_end, self.last_ending) = (Duration::ZERO, None, Some(SIGTERM));
+        SIGTERM
+    }
+
+    fn is_delayed(&self, signal: i32) -> bool {
+        signal == SIGTERM && !self.drain.is_zero()
+    }
+
+    async fn next(&mut self) -> i32 {
         let signal = poll_fn(|context| {
             let mut streams = self.streams.iter_mut();
             let received = streams
@@ -78,7 +121,7 @@ impl Signals {
         })
         .await;
         self.has_received_ending |= ENDING.contains(&signal);
-        if ENDING.contains(&signal) {
+        if ENDING.contains(&signal) && !self.is_delayed(signal) {
             self.last_ending = Some(signal);
         }
         signal
@@ -97,7 +140,7 @@ impl Signals {
     /// The latest signal that has asked the job to end, including one that is still unread.
     pub async fn last_ending(&mut self) -> Option<i32> {
         // The runtime passes signals to the streams only when it polls for events, which any timer makes it do.
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        sleep(Duration::from_millis(1)).await;
         while self.next().now_or_never().is_some() {}
         self.last_ending
     }

@@ -29,6 +29,7 @@ pub struct Job {
     guard: GuardProcess,
     system: &'static dyn System,
     policy: StopPolicy,
+    command: Vec<OsString>,
     /// The processes that the wrapper has inherited from its caller, such as the logger in `2> >(logger)`.
     inherited: Vec<Pid>,
     /// The process group of the command, if that has ended by itself.
@@ -67,6 +68,7 @@ impl Job {
                     guard,
                     system,
                     policy,
+                    command: command.to_vec(),
                     inherited,
                     detached: None,
                     is_guarded: true,
@@ -119,7 +121,7 @@ impl Job {
             notice::print(warning);
         }
         let rewinds = self.input.as_ref().map(Input::rewinds).unwrap_or_default();
-        self.input.get_or_insert_with(Input::mark);
+        self.input.get_or_insert_with(|| Input::mark(&self.command));
         let (reports, orders) = socket.split();
         let mut progress = Progress {
             terminal: Terminal::new(),
@@ -268,7 +270,7 @@ async fn send_orders(
         // If the guard has ended, its reports end too.
         _ = socket.write_all(&guard::line(&order)).await;
         order = tokio::select! {
-            signal = signals.next() => Order::Signal(signal),
+            signal = signals.next_for_job() => Order::Signal(signal),
             Ok(_) = transfers.wait_for(|state| state.yields), if !has_yielded => {
                 has_yielded = true;
                 Order::Signal(libc::SIGTERM)

@@ -12,6 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
+use holdfast_client::internal::note_finished;
 use holdfast_client::internal::once::Start;
 use holdfast_client::{Error, Reason};
 use tokio::time::{Instant, timeout};
@@ -51,14 +52,14 @@ const EXIT_DELAY: Duration = Duration::from_secs(1);
 /// Runs the subcommand `lock`.
 pub fn lock(options: LockOptions) -> ExitCode {
     match options.wanted() {
-        Ok(wanted) => run(&wanted, &options.hold_options),
+        Ok(wanted) => run(&wanted, &options.hold_options, options.drain.unwrap_or_default()),
         Err(reason) => run_single_threaded(async { failed(reason, EXIT_USAGE).into() }),
     }
 }
 
 /// Runs the subcommand `elect`.
 pub fn elect(options: ElectOptions) -> ExitCode {
-    run(&options.wanted(), &options.hold_options)
+    run(&options.wanted(), &options.hold_options, Duration::ZERO)
 }
 
 /// The default name of this client, which others see.
@@ -67,14 +68,14 @@ pub fn default_owner() -> String {
     format!("{}:{}", host.nodename().to_string_lossy(), std::process::id())
 }
 
-fn run(wanted: &Wanted, options: &HoldOptions) -> ExitCode {
+fn run(wanted: &Wanted, options: &HoldOptions, drain: Duration) -> ExitCode {
     let kind = if matches!(wanted.mode, Mode::Once(_)) { Kind::Attempt } else { Kind::Plain };
     let job = (!options.command.is_empty())
         .then(|| Job::prepare(&options.command, options.policy(), kind));
     run_single_threaded(async {
         let prepared = job.transpose().and_then(|job| {
             job.as_ref().map(Job::reaper).transpose()?.map(tokio::spawn);
-            Ok((job, Signals::new()?))
+            Ok((job, Signals::new(drain)?))
         });
         ExitCode::from(match prepared {
             Ok((job, mut signals)) => take_turns(wanted, job, options, &mut signals).await,
@@ -203,7 +204,7 @@ async fn wait_and_hold(
 }
 
 /// Reports `error`, and returns the exit code. If the command `has_waited` for all its time, an alarm or a limit
-/// has only kept it from finding out who holds the lock.
+/// has only kept it from finding out who holds the lock. With `--once` it has kept the job from running anywhere.
 fn not_acquired(error: Error, wanted: &Wanted, options: &HoldOptions, has_waited: bool) -> u8 {
     match error {
         Error::Busy(_) if options.quiet => options.busy_exit_code,
@@ -215,7 +216,7 @@ fn not_acquired(error: Error, wanted: &Wanted, options: &HoldOptions, has_waited
         Error::Refused {
             reason: Reason::NoSpace | Reason::Corrupt | Reason::TooManyRequests,
             ..
-        } if has_waited => {
+        } if has_waited && !matches!(wanted.mode, Mode::Once(_)) => {
             failed(format_args!("{} not acquired: {error}", wanted.text()), EXIT_NOT_ACQUIRED)
         }
         Error::Exhausted(_) => failed(error, EXIT_EXHAUSTED),
@@ -267,6 +268,9 @@ async fn hold(
     // An attempt that has lost its lock has no result.
     let started = started.filter(|_| !matches!(outcome, Outcome::Lost));
     let is_lost = matches!(outcome, Outcome::Lost) && !has_yielded;
+    if !matches!(outcome, Outcome::Lost) {
+        note_finished(&place.grant);
+    }
     let code = match outcome {
         // The job has not finished its work, whatever its own code says.
         Outcome::Exited(_) if has_yielded && !is_out_of_time => EXIT_LOST,

@@ -171,8 +171,9 @@ impl Ended<'_> {
         if let Err(reason) = record(started, failure, code, call, signals).await {
             return End::Exit(failed(reason, EXIT_UNRECORDED));
         }
+        let is_ending = signals.last_ending().await.is_some() || signals.has_received_ending();
         let pause = match plan.pause_after(attempt) {
-            Some(pause) if can_retry && signals.last_ending().await.is_none() => pause,
+            Some(pause) if can_retry && !is_ending => pause,
             _ => return End::Exit(code),
         };
         let left = time_left(call.deadline);

@@ -25,7 +25,8 @@ pub struct LockOptions {
     /// Name of the lock
     name: String,
 
-    /// Hold this lock too, in the same mode. All are granted together, without deadlock. Repeatable
+    /// Hold this lock too, in the same mode. All are granted together. Such requests cannot deadlock each other, but can
+    /// with commands that take the same locks one inside the other. Repeatable
     #[arg(long, value_name = "NAME")]
     and: Vec<String>,
 
@@ -40,6 +41,11 @@ pub struct LockOptions {
     /// How much of --limit this command takes [default: 1]
     #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u32).range(1..))]
     weight: Option<u32>,
+
+    /// After SIGTERM, let a running command finish for this long before it is stopped. A wait still ends at once
+    /// [default: stop it at once]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "command")]
+    pub(super) drain: Option<Duration>,
 
     #[command(flatten)]
     once: OnceOptions,
@@ -185,8 +191,8 @@ The names of --and have HOLDFAST_FENCE_2, HOLDFAST_FLOOR_2, HOLDFAST_SLOT_2, and
 ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE are removed, unless --keep-login is given.
 
 Signals are passed on to the command. After SIGTERM or the loss of the lock, every process that it
-has started gets SIGTERM, then SIGKILL after --grace. In a systemd unit set KillMode=mixed, or they
-get SIGTERM from systemd too.
+has started gets SIGTERM, then SIGKILL after --grace. lock --drain delays that after SIGTERM. In a
+systemd unit set KillMode=mixed, or they get SIGTERM from systemd too.
 
 Exit codes: the command's own (128 + N if signal N killed it), 74 lost or transferred,
 75 not acquired, 76 cluster out of reach, 124 stopped by --max-time, 126 and 127 the command
@@ -293,6 +299,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::cli::tests::parse_without_variables;
 
     #[derive(Parser)]
     struct LockLine {
@@ -308,7 +315,7 @@ mod tests {
 
     fn lock(arguments: &[&str]) -> Result<LockOptions, clap::Error> {
         let arguments = std::iter::once(&"lock").chain(arguments);
-        LockLine::try_parse_from(arguments).map(|line| line.options)
+        parse_without_variables::<LockLine>(arguments).map(|line| line.options)
     }
 
     #[test]
@@ -356,10 +363,10 @@ mod tests {
     #[test]
     fn an_election_has_a_value() {
         let line = ["elect", "db", "host:1", "--on-lost", "kill", "--", "true"];
-        let options = ElectLine::try_parse_from(line).map(|line| line.options).unwrap();
+        let options = parse_without_variables::<ElectLine>(line).map(|line| line.options).unwrap();
         assert_eq!((options.name.as_str(), options.value.as_str()), ("db", "host:1"));
         assert_eq!(options.hold_options.on_lost, OnLost::Kill);
-        assert!(ElectLine::try_parse_from(["elect", "db", "--", "true"]).is_err());
+        assert!(parse_without_variables::<ElectLine>(["elect", "db", "--", "true"]).is_err());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::mem::ManuallyDrop;
 use std::time::Duration;
 
 use holdfast_client::internal::once::LOCK_VALUE;
-use holdfast_client::internal::{give_up, with_grace};
+use holdfast_client::internal::{give_up, patient, with_grace};
 use holdfast_client::pb::holdfast;
 use holdfast_client::{Asked, Cause, Client, Closed, Error, Grant, Held, Loss, Request};
 use tokio::sync::watch;
@@ -69,7 +69,7 @@ pub async fn acquire(
 fn request(client: &Client, Wanted { names, mode }: &Wanted) -> Request {
     let (weight, limit) = mode.share();
     let each = names.iter().map(|name| client.semaphore(name, limit).weight(weight));
-    let request = each.reduce(Request::and).expect("the command line has a name");
+    let request = patient(each.reduce(Request::and).expect("the command line has a name"));
     match mode {
         Mode::Leader { value } => request.value(value).plain_keys(),
         Mode::Once(_) => request.value(LOCK_VALUE).plain_keys(),

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::{code, is_etcd, member, program, run};
+use crate::{PRINTS_TERM, Running, WAITS, code, is_etcd, member, member_with, program, run};
 
 #[tokio::test]
 async fn a_refused_caller_notes_its_exit_code_and_prints_a_cure_that_works() {
@@ -37,10 +37,14 @@ async fn a_refused_caller_notes_its_exit_code_and_prints_a_cure_that_works() {
 
 /// Runs `script` in a new folder, where `retry JOB` is a call that fails once and then succeeds. Returns its output.
 async fn with_retry(script: &str) -> String {
+    in_shell_with_retry("sh", script).await
+}
+
+async fn in_shell_with_retry(shell: &str, script: &str) -> String {
     const RETRY: &str = r#"exec 2>&1; holdfast=$0
         retry() { "$holdfast" lock job --once 1 --retry-pause 10ms -- sh -c "$1"'; [ $HOLDFAST_ONCE_ATTEMPT = 2 ]'; }"#;
     let ((_cluster, at), folder) = (member().await, tempfile::tempdir().expect("a folder"));
-    let mut shell = Command::new("sh");
+    let mut shell = Command::new(shell);
     shell.arg("-c").arg(format!("{RETRY}\n{script}")).arg(program()).current_dir(folder.path());
     let output = shell.env("ETCDCTL_ENDPOINTS", &at).stdin(Stdio::null()).output().await;
     let text = String::from_utf8(output.expect("the shell runs").stdout).expect("it is text");
@@ -68,6 +72,76 @@ async fn a_retry_gets_the_input_of_the_first_attempt_or_does_not_take_place() {
         let output = with_retry(script).await;
         assert!(output.contains(named) && output.ends_with(" 1"), "{output}");
     }
+}
+
+#[tokio::test]
+async fn an_open_stream_prevents_a_retry_only_where_a_user_would_put_input() {
+    if is_etcd() {
+        return;
+    }
+    // A named pipe that is open for both directions never ends.
+    let pipe = |number| format!("mkfifo pipe; exec {number}<> pipe");
+    let socket = |number| format!("exec {number}<> /dev/tcp/${{ETCDCTL_ENDPOINTS/://}}");
+    for (opening, job, retries) in [
+        (pipe(106), "true", true),
+        (socket(106), "true", true),
+        (socket(4), "true", true),
+        (pipe(9), "true", false),
+        (pipe(106), "true /dev/fd/106", false),
+        (pipe(106), "true /dev/fd/1060", true),
+        (pipe(106), "true --input=/proc/self/fd/106", false),
+        (pipe(106) + "; export ROWS=/dev/fd/106", "true", false),
+        // What is missing from a closed pipe proves that it was input.
+        ("exec 106< <(echo a); wait $!".to_owned(), "cat /dev/fd/$((100 + 6))", false),
+    ] {
+        let output =
+            in_shell_with_retry("bash", &format!("{opening}; retry '{job}'; echo $?")).await;
+        assert_eq!(output == "0", retries, "{opening}, {job}: {output}");
+        assert_eq!(output.contains("cannot be rewound"), !retries, "{opening}, {job}: {output}");
+    }
+}
+
+#[tokio::test]
+async fn a_job_that_has_ended_in_an_outage_is_not_reported_as_lost() {
+    if is_etcd() {
+        return;
+    }
+    let (mut cluster, at) = member().await;
+    let mut ending =
+        Running::spawn(&at, &["lock", "a", "--once=1", "--ttl=10s", "--", "sh", "-c", WAITS]);
+    let mut stopped =
+        Running::spawn(&at, &["lock", "b", "--ttl=18s", "--", "sh", "-c", PRINTS_TERM]);
+    ending.line().await.expect("its key");
+    stopped.line().await.expect("its key");
+    cluster.kill(0);
+    ending.unblock().await;
+    ending.expect_line("done").await;
+    // With its longer TTL, this shows that the time of the first hold is over too.
+    stopped.expect_line("TERM").await;
+    cluster.restart(0).await;
+    assert_eq!(ending.code().await, Some(0));
+    let history = run(&at, &["locks", "history", "a", "--json"]).await;
+    let only: Value = serde_json::from_slice(&history.stdout).expect("one place");
+    assert_eq!((&only["end"], &only["loss"]), (&"released".into(), &Value::Null));
+}
+
+/// Scripts take 75 to mean that another machine has the job.
+#[tokio::test]
+async fn a_full_store_is_no_busy_lock() {
+    if is_etcd() {
+        return;
+    }
+    let (_cluster, at) = member_with(&["--quota-backend-bytes=500000"]).await;
+    let value = "x".repeat(100_000);
+    let mut keys = 0..100;
+    while run(&at, &["put", &keys.next().expect("it fills").to_string(), &value])
+        .await
+        .status
+        .success()
+    {}
+    let refused = run(&at, &["lock", "job", "--once=1", "--wait=1s", "--", "true"]).await;
+    assert_eq!(code(&refused), Some(1));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("NOSPACE"));
 }
 
 #[tokio::test]

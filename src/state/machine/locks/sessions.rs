@@ -1,7 +1,8 @@
 //! Sessions: a lease whose client takes any number of places, and the commands that it sends.
 //!
 //! A *request* has an id and one place in each of several queues, all created at one revision. All queues are ordered
-//! by revision, so the oldest request is first in each of its queues, and requests cannot deadlock.
+//! by revision, so the oldest request is first in each of its queues, and requests cannot deadlock each other. A caller
+//! that makes a request while it holds another can still deadlock, also with one that waits and occupies its free names.
 //!
 //! Each command carries the *epoch* of its stream, and has no effect unless that is the stored one. So once a client
 //! has attached with a higher epoch, nothing that it sent earlier can still be applied.
