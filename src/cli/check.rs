@@ -1,11 +1,11 @@
 //! `check`: names the faults of a member's settings, files and certificates, and starts nothing.
 
-use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 
+use super::output::print_report;
 use holdfast_service::config::ServerArgs;
 use holdfast_service::server::check::examine;
 use holdfast_state::types::text::printable;
@@ -44,7 +44,6 @@ pub async fn run(options: Options) -> ExitCode {
     let mut text =
         String::from_iter(lines.map(|(kind, line)| format!("{kind}: {}\n", printable(line))));
     text.extend(found.is_empty().then_some("no fault found\n"));
-    // A closed output is not an error, because the exit code contains the result.
-    _ = io::stdout().write_all(text.as_bytes());
+    print_report(&text);
     if found.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::cluster::ClusterOptions;
 use super::download::download;
+use super::notice;
 use super::output::{OutputOptions, json_line};
 use super::table::aligned;
 use holdfast_member::backup::archive::Archive;
@@ -57,7 +58,7 @@ pub async fn run(options: Options) -> ExitCode {
     let mut comparison = match compare_sides(&options).await {
         Ok(comparison) => comparison,
         Err(why) => {
-            eprintln!("holdfast: {why}");
+            notice::print(why);
             return ExitCode::from(2);
         }
     };

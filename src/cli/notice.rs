@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
+use holdfast_client::internal::secrets::hide;
 use holdfast_state::types::text::printable;
 
 /// The maximum number of unwritten messages. Further ones are dropped.
@@ -24,9 +25,9 @@ enum Task {
 
 static WRITER: OnceLock<SyncSender<Task>> = OnceLock::new();
 
-/// Prints `holdfast: TEXT` as one line, without control characters.
+/// Prints `holdfast: TEXT` as one line, without control characters and secrets.
 pub fn print(text: impl Display) {
-    let line = format!("holdfast: {}\n", printable(&text.to_string()));
+    let line = format!("holdfast: {}\n", printable(&hide(&text.to_string())));
     _ = WRITER.get_or_init(start_writer).try_send(Task::Write(line));
 }
 

@@ -1,6 +1,9 @@
 //! Output formats: tables for people, JSON for programs.
 
+use std::io::{self, Write};
+
 use clap::{Args, ValueEnum};
+use holdfast_client::internal::secrets::hide;
 use serde::Serialize;
 
 use holdfast_state::types::text;
@@ -36,6 +39,12 @@ impl OutputOptions {
     pub fn is_table(&self) -> bool {
         self.write_out == Some(Format::Table)
     }
+}
+
+/// Prints the result of a check, which may repeat settings, without the secrets in them. A closed output is not an
+/// error, because the exit code contains the result.
+pub fn print_report(text: &str) {
+    _ = io::stdout().write_all(hide(text).as_bytes());
 }
 
 /// Formats `value` as one line of JSON.

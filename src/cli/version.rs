@@ -5,7 +5,6 @@
 //! member had applied when the command started. Then the cluster can continue without one of them.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -16,9 +15,9 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::cluster::ClusterOptions;
-use super::duration;
-use super::output::{OutputOptions, json_line};
+use super::output::{OutputOptions, json_line, print_report};
 use super::table::aligned;
+use super::{duration, notice};
 use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_rpc::pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
@@ -95,15 +94,14 @@ pub async fn run(options: Options) -> ExitCode {
     let members = match opened.collect::<Result<Vec<_>, ClientError>>() {
         Ok(members) => members,
         Err(error) => {
-            eprintln!("holdfast: {error}");
+            notice::print(error);
             return ExitCode::from(2);
         }
     };
     let limit = options.timeout.or(cluster.command_timeout).unwrap_or(DEFAULT_TIMEOUT);
     let report = build_report(&members, limit).await;
     let text = if options.output.is_json() { json_line(&report) } else { table(&report) };
-    // A closed output is not an error, because the exit code contains the result.
-    let _ = io::stdout().write_all(text.as_bytes());
+    print_report(&text);
     if report.ready || members.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

@@ -7,7 +7,6 @@ pub(super) mod by_etcd_api;
 mod failures;
 mod print;
 
-use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -17,8 +16,8 @@ use tonic::Code;
 
 use self::failures::FailedEndpoint;
 use super::cluster::ClusterOptions;
-use super::duration;
-use super::output::{OutputOptions, json_line};
+use super::output::{OutputOptions, json_line, print_report};
+use super::{duration, notice};
 use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
 use holdfast_rpc::pb::holdfastpb::{OverviewRequest, OverviewResponse};
 use holdfast_service::client::endpoints::within;
@@ -54,7 +53,7 @@ pub async fn run(options: Options) -> ExitCode {
     let overview = match collect(cluster, limit, now_unix_seconds).await {
         Ok(overview) => overview,
         Err(error) => {
-            eprintln!("holdfast: {error}");
+            notice::print(error);
             return ExitCode::from(2);
         }
     };
@@ -62,8 +61,7 @@ pub async fn run(options: Options) -> ExitCode {
         true => json_line(&print::json(&overview, now_unix_seconds)),
         false => print::text(&overview, now_unix_seconds),
     };
-    // A closed output is not an error, because the exit code contains the result.
-    let _ = io::stdout().write_all(text.as_bytes());
+    print_report(&text);
     if overview.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

@@ -5,6 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use futures::future::join_all;
+use holdfast_client::internal::secrets::has_secret;
 use holdfast_client::internal::{Channel, Login, Members, with_default_port};
 pub use holdfast_client::internal::{NO_USER, is_learner_error, is_retryable, root_cause, within};
 use http::{Request, Uri};
@@ -58,11 +59,10 @@ impl Endpoints {
         dial_timeout: Duration,
     ) -> Result<Endpoints, ClientError> {
         let (urls, dialer) = tls.open(endpoints)?;
-        let parse = |url: String| {
-            url.parse::<Uri>()
-                .map_err(|error| ClientError::Endpoint { url, reason: error.to_string() })
+        let parse = |(url, given): (String, &String)| {
+            parse_url(&url).map_err(|reason| ClientError::Endpoint { url: given.clone(), reason })
         };
-        let urls = urls.into_iter().map(parse).collect::<Result<_, _>>()?;
+        let urls = urls.into_iter().zip(endpoints).map(parse).collect::<Result<_, _>>()?;
         let connect = move |url: Uri, address| dialer.dial_at(&url, address, dial_timeout);
         Ok(Endpoints {
             members: Members::new(urls, dial_timeout, connect),
@@ -181,8 +181,19 @@ impl Endpoints {
     }
 }
 
+/// Refuses what would send a secret to the name server, such as a token, or `USER:PASSWORD`.
+fn parse_url(text: &str) -> Result<Uri, String> {
+    let url = text.parse::<Uri>().map_err(|error| error.to_string())?;
+    let has_only_host = address(&url).trim_end_matches(':') == url.host().unwrap_or_default();
+    if has_secret(text) && !text.contains('@') || url.port().is_none() && !has_only_host {
+        return Err("write HOST:PORT, perhaps after http:// or https://".to_owned());
+    }
+    Ok(url)
+}
+
+/// The host and the port, without a login.
 fn address(url: &Uri) -> &str {
-    url.authority().map_or("", |authority| authority.as_str())
+    url.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default()
 }
 
 /// Looks for the reason why a member does not answer calls.

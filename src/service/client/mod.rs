@@ -8,6 +8,7 @@ pub mod tls;
 
 use std::time::Duration;
 
+use holdfast_client::internal::secrets::shown_address;
 use tonic::Status;
 
 pub use self::cause::Cause;
@@ -19,14 +20,15 @@ pub const RETRY_PAUSE: Duration = holdfast_client::internal::Members::RETRY_PAUS
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    #[error("endpoint {0}: write http:// or https://")]
+    #[error("endpoint {}: write http:// or https://", shown_address(.0))]
     Scheme(String),
-    #[error("endpoint {url}: {reason}")]
+    #[error("endpoint {}: {reason}", shown_address(url))]
     Endpoint { url: String, reason: String },
     #[error("TLS: {0}")]
     Tls(#[from] TlsError),
+    /// The text omits the user, because that may be a password or a token without a name.
     #[error(
-        "no password for user {0}: give --password or --password-file, or set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
+        "no password for the user: give --password or --password-file, or set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
     )]
     NoPassword(String),
     #[error("{0}")]

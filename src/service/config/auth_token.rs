@@ -23,13 +23,15 @@ pub(super) fn parse(text: &str) -> Result<(Option<JwtOptions>, Vec<String>), Con
         None => return Ok((None, Vec::new())),
         Some("simple") => return Ok((None, parts.map(str::to_owned).collect())),
         Some("jwt") => {}
-        Some(other) => return Err(invalid(format!("{other:?} is not a token type"))),
+        // The name of the flag invites a secret, so no message repeats an unknown part.
+        Some(_) => return Err(invalid("it does not begin with a token type".to_owned())),
     }
     let (mut public_key, mut private_key, mut method) = (None, None, None);
     let (mut ttl, mut unknown) = (DEFAULT_TTL, Vec::new());
     for part in parts {
-        let (name, value) =
-            part.split_once('=').ok_or_else(|| invalid(format!("{part:?} is not NAME=VALUE")))?;
+        let (name, value) = part
+            .split_once('=')
+            .ok_or_else(|| invalid("an option is not NAME=VALUE".to_owned()))?;
         match name {
             // As in etcd, an empty value counts as not given.
             "pub-key" | "priv-key" | "sign-method" | "ttl" if value.is_empty() => {}
@@ -55,9 +57,12 @@ pub(super) fn parse(text: &str) -> Result<(Option<JwtOptions>, Vec<String>), Con
     Ok((Some(options), unknown))
 }
 
-/// A warning about an unknown option.
+/// A warning about an unknown option, without its value.
 pub(super) fn warning(unknown: &str) -> String {
-    format!("--{}: unknown option {unknown}", flag::AUTH_TOKEN)
+    // A secret in base64 ends with that sign.
+    let name = unknown.split_once('=').filter(|(_, value)| !value.trim_matches('=').is_empty());
+    let name = name.map_or("without a value", |(name, _)| name);
+    format!("--{}: unknown option {name}", flag::AUTH_TOKEN)
 }
 
 #[cfg(test)]
@@ -80,9 +85,9 @@ mod tests {
             ("jwt,sign-method=ES256", "pub-key or priv-key is missing"),
             ("jwt,sign-method=HS256,pub-key=/p", "priv-key is missing"),
             ("jwt,sign-method=RS1,priv-key=/k", "\"RS1\" is not a sign-method"),
-            ("jwt,priv-key", "\"priv-key\" is not NAME=VALUE"),
+            ("jwt,priv-key", "an option is not NAME=VALUE"),
             ("jwt,ttl=5,sign-method=ES256,priv-key=/k", "ttl=5 is not a duration"),
-            ("paseto", "\"paseto\" is not a token type"),
+            ("paseto", "it does not begin with a token type"),
         ] {
             let refused = parse(text).unwrap_err().to_string();
             assert!(refused.contains(problem) && refused.contains("PS512"), "{refused}");

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_client::internal::secrets::shown_address;
 use sha2::{Digest, Sha256};
 
 use super::args::flag;
-use super::urls::{advertised_url, split, without_user};
+use super::urls::{advertised_url, split};
 use super::{ConfigError, InitialClusterState};
 use holdfast_state::types::text::escaped;
 use holdfast_state::types::{ClusterId, MemberId};
@@ -51,7 +52,7 @@ pub(super) fn initial_cluster(
             Some((name, url)) if allows_empty_names || !name.trim().is_empty() => {
                 (name.trim(), url.trim())
             }
-            _ => return Err(ConfigError::NotAMember(without_user(item))),
+            _ => return Err(ConfigError::NotAMember(shown_address(item).into())),
         };
         let url = advertised_url(flag::INITIAL_CLUSTER, url)?;
         if let Some(owner) = owners.insert(url.clone(), name.to_owned()) {

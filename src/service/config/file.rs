@@ -13,6 +13,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use holdfast_client::internal::secrets::{is_evident_path, shown_path};
+
 use super::ConfigError;
 use super::args::{flag, flag_names, variable};
 use super::value::{switch, whole_number};
@@ -75,7 +77,7 @@ pub(super) struct ParsedFile {
 /// that would be missing.
 pub(super) fn read(path: &str) -> Result<ParsedFile, ConfigError> {
     let failed = |problem: String| ConfigError::File {
-        path: escaped(path.as_bytes()),
+        path: escaped(shown_path(Path::new(path)).as_bytes()),
         problem: escaped(problem.as_bytes()),
     };
     let mut bytes = Vec::new();
@@ -91,8 +93,11 @@ pub(super) fn read(path: &str) -> Result<ParsedFile, ConfigError> {
     if let Some(folder) = &mut parsed.folder {
         folder.extend(Path::new(path).parent());
         for (name, value) in &mut parsed.settings {
-            if ["_FILE", "_DIR"].iter().any(|end| name.to_string_lossy().ends_with(end)) {
-                *value = folder.join(&value).into();
+            let (name, joined) = (name.to_string_lossy(), folder.join(&value));
+            // With the folder before it, a password would pass for a path, and be shown in the error.
+            let is_path = is_evident_path(Path::new(value)) || joined.exists();
+            if name.ends_with("_DIR") || name.ends_with("_FILE") && is_path {
+                *value = joined.into();
             }
         }
     }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
+use holdfast_client::internal::secrets::shown_address;
 use url::Url;
 
 use super::ConfigError;
@@ -115,8 +116,11 @@ pub(super) fn listen_urls(
             Some(parsed) => parsed,
             None => parse(url).and_then(|parsed| parsed.to_listen()),
         };
-        let parsed =
-            parsed.map_err(|problem| ConfigError::Url { flag, url: without_user(url), problem })?;
+        let parsed = parsed.map_err(|problem| ConfigError::Url {
+            flag,
+            url: shown_address(url).into(),
+            problem,
+        })?;
         if parsed.address.is_fixed() && urls.contains(&parsed) {
             continue;
         }
@@ -156,7 +160,7 @@ pub(super) fn client_urls(
             Some(parsed) => parsed.map(|url| url.to_string()),
             None => parse(url).map(|url| url.to_string()),
         };
-        parsed.map_err(|problem| ConfigError::Url { flag, url: without_user(url), problem })
+        parsed.map_err(|problem| ConfigError::Url { flag, url: shown_address(url).into(), problem })
     })
 }
 
@@ -183,7 +187,7 @@ pub(super) fn advertised_url(flag: &'static str, url: &str) -> Result<String, Co
         Ok(parsed) => Ok(parsed.to_string()),
         Err(problem) => Err(problem),
     }
-    .map_err(|problem| ConfigError::Url { flag, url: without_user(url), problem })
+    .map_err(|problem| ConfigError::Url { flag, url: shown_address(url).into(), problem })
 }
 
 /// Whether a normalised URL requires TLS.
@@ -211,7 +215,7 @@ pub(super) fn origins(text: &str) -> Result<Origins, ConfigError> {
             is_web && url.path() == "/" && url.query().is_none() && url.fragment().is_none()
         });
         let origin = url.map(|url| url.origin().ascii_serialization());
-        origin.ok_or_else(|| ConfigError::NotAnOrigin(without_user(item)))
+        origin.ok_or_else(|| ConfigError::NotAnOrigin(shown_address(item).into()))
     });
     Ok(Origins::Listed(origins.collect::<Result<_, _>>()?))
 }
@@ -348,16 +352,6 @@ fn parse_host(host: &str) -> Result<Host, UrlError> {
     Ok(Host::Name(host.to_ascii_lowercase()))
 }
 
-/// Returns `url` without user name and password, for error messages.
-pub(super) fn without_user(url: &str) -> String {
-    match (url.find("//"), url.rfind('@')) {
-        (Some(slashes), Some(at)) if slashes < at => {
-            format!("{}...{}", &url[..slashes + 2], &url[at..])
-        }
-        _ => url.to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -482,6 +476,6 @@ mod tests {
     fn a_password_in_a_url_is_not_printed() {
         let error = advertised_url("advertise-client-urls", "http://me:hunter2@a:1").unwrap_err();
         let line = error.to_string();
-        assert!(!line.contains("hunter2") && line.contains("http://...@a:1"), "{line}");
+        assert!(!line.contains("hunter2") && line.contains("http://[not shown]@a:1"), "{line}");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
+use holdfast_client::internal::secrets::hide;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
@@ -90,6 +91,7 @@ impl Line {
     }
 
     fn add_text(&mut self, field: &Field, text: String) {
+        let text = hide(&text).into_owned();
         match field.name() {
             "message" => self.message = text,
             // Events from the `log` crate carry their source location as fields.

@@ -1,7 +1,9 @@
 //! PEM files: certificates, keys and revocation lists.
 
+use std::io;
 use std::path::Path;
 
+use holdfast_client::internal::secrets::is_evident_path;
 use holdfast_client::internal::trust::{CertificateInfo, RevocationList, Trust};
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -16,13 +18,20 @@ use holdfast_state::vfs::read_key_file;
 /// The tag of a DER sequence, which no PEM file begins with.
 const DER: u8 = 0x30;
 
-fn bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
-    read_key_file(path).map_err(|source| TlsError::File { path: path.to_owned(), source })
+fn bytes(path: &Path, kind: &str) -> Result<Vec<u8>, TlsError> {
+    read_key_file(path).map_err(|mut source| {
+        // The error will not show such a path, so only this tells the setting.
+        if !is_evident_path(path) {
+            source = io::Error::new(source.kind(), format!("{source}; it should have {kind}"));
+        }
+        TlsError::File { path: path.to_owned(), source }
+    })
 }
 
 /// Returns all items of one `kind` in a file, at least one.
 fn items<T: PemObject>(path: &Path, kind: &str) -> Result<Vec<T>, TlsError> {
-    parse(&bytes(path)?, kind).map_err(|problem| TlsError::Pem { path: path.to_owned(), problem })
+    parse(&bytes(path, kind)?, kind)
+        .map_err(|problem| TlsError::Pem { path: path.to_owned(), problem })
 }
 
 /// Reads PEM whatever has happened to its line breaks and its encoding. No damaged section is passed over.
@@ -109,7 +118,7 @@ pub fn trust(
 
 /// Loads revocation lists. Like etcd, accepts PEM or a single list in DER.
 fn revocations(path: &Path) -> Result<Vec<RevocationList>, TlsError> {
-    let plain = bytes(path)?;
+    let plain = bytes(path, "a revocation list")?;
     let encoded: Vec<CertificateRevocationListDer> = match plain.first() {
         Some(&DER) => vec![plain.into()],
         _ => items(path, "a revocation list")?,

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use holdfast_client::internal::secrets::shown_path;
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{self, CipherSuite, SupportedProtocolVersion};
@@ -104,7 +105,7 @@ pub fn cipher_suites() -> impl Iterator<Item = (String, CipherSuite)> {
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("{}: {source}", path.display())]
+    #[error("{}: {source}", shown_path(path))]
     File { path: PathBuf, source: std::io::Error },
     #[error("{}: {problem}", path.display())]
     Pem { path: PathBuf, problem: String },

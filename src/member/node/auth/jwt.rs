@@ -18,6 +18,7 @@ use aws_lc_rs::signature::{
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use holdfast_client::internal::secrets::shown_path;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::pem::{self, SectionKind};
@@ -106,7 +107,7 @@ impl JwtOptions {
 /// Why the JWT keys could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum JwtError {
-    #[error("--auth-token: {}: {source}", path.display())]
+    #[error("--auth-token: {}: {source}", shown_path(path))]
     File { path: PathBuf, source: std::io::Error },
     #[error("--auth-token: {} has no key for {method}: {hint}", path.display())]
     Key { path: PathBuf, method: Method, hint: &'static str },
