@@ -208,7 +208,7 @@ async fn waits_outlast(members: &[Running], outage: impl Future<Output = ()>) {
         (std::pin::pin!(futures::future::join_all(waits)), std::pin::pin!(others));
     tokio::select! {
         biased;
-        () = &mut others => _ = within("the waiters", waits).await,
+        () = &mut others => drop(within("the waiters", waits).await),
         _ = &mut waits => others.await,
     }
 }
