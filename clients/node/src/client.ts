@@ -9,6 +9,7 @@ import {
   onAbort,
   pauseUntil,
 } from "./clock.js";
+import { callSite, enclosingHolds, runUnder } from "./context.js";
 import {
   Closed,
   HoldfastError,
@@ -21,8 +22,17 @@ import {
 } from "./errors.js";
 import { type Attempt, bufferOf, type Guard, type Held, Hold, type Term } from "./hold.js";
 import { Lease } from "./lease.js";
-import type { Leader, Log, Notice, Outcome, Terms, Wish } from "./messages.js";
-import { duration, expect, type Options, resolveSettings, type Settings } from "./settings.js";
+import { LongWait } from "./long-wait.js";
+import type { Grant, Leader, Log, Notice, Outcome, Terms, Wish } from "./messages.js";
+import { describeNumber } from "./secrets.js";
+import {
+  duration,
+  expect,
+  expectTime,
+  type Options,
+  resolveSettings,
+  type Settings,
+} from "./settings.js";
 
 export interface CallOptions {
   /** Ends the wait, or tells the work to stop. The call then rejects with its reason. */
@@ -56,6 +66,11 @@ export interface OnceOptions extends CallOptions {
   retryPauseMs?: number;
 }
 
+export interface CloseOptions {
+  /** Work that runs under `lock`, `acquire` or `once` gets this long to finish. Default 0. */
+  drainMs?: number;
+}
+
 /** The work has succeeded, in this call if it `ran`, and that is recorded. */
 export type Done<T> = { ran: true; attempt: number; value: T } | { ran: false; attempt: number };
 
@@ -64,6 +79,15 @@ type Work<G, T> = (guard: G) => T | PromiseLike<T>;
 type Ending<T> = { isStopped: boolean; loss?: LockLost } & ({ value: T } | { error: unknown });
 
 type Wanted = Omit<Wish, "hold" | "memory">;
+
+/** The application's side of one call. */
+interface Origin {
+  signal?: AbortSignal;
+  /** The holds under which the call is made. */
+  outer: Hold[];
+  /** Only a call that is no standby has it, and warns of a long wait. */
+  site?: () => string | undefined;
+}
 
 const DEFAULT_ATTEMPTS = 3;
 const ASSUMED_WORK_MS = 3_600_000;
@@ -84,6 +108,10 @@ export class Client implements AsyncDisposable {
   readonly #holds = new Map<number, Hold>();
   /** One for each wait or hold. It resolves when that is over. */
   readonly #uses = new Set<Promise<unknown>>();
+  readonly #longWaits = new Map<number, LongWait>();
+  /** Aborts at the start of a close: waits fail, and leaders stop. */
+  readonly #draining = newController();
+  /** Aborts when the drain is over: all work stops. */
   readonly #closing = newController();
   #closed?: Promise<void>;
   #lastHold = 0;
@@ -96,7 +124,7 @@ export class Client implements AsyncDisposable {
     this.#log = (event, text) => queueMicrotask(() => onEvent(event, text));
     const onDeath = (error: HoldfastError) => {
       for (const hold of this.#holds.values()) hold.lose(error.message);
-      this.#closing.abort(error);
+      this.#stopAll(error);
     };
     this.#bridge = new Bridge(this.#settings, (notice) => this.#receive(notice), onDeath);
   }
@@ -121,7 +149,7 @@ export class Client implements AsyncDisposable {
   lock<T>(name: string, options: LockOptions, work: Work<Guard, T>): Promise<T>;
   async lock<T>(name: string, ...rest: Rest<LockOptions, Work<Guard, T>>): Promise<T> {
     const [options, work] = split(rest);
-    const hold = await this.#hold(termsOf(name, options), options);
+    const hold = await this.#take(name, options, callSite(Client.prototype.lock));
     const ending = await run(hold, work);
     await hold.release();
     return resultOf(hold, ending);
@@ -129,7 +157,7 @@ export class Client implements AsyncDisposable {
 
   /** Takes the lock `name`. It is renewed, and keeps the process alive, until it is released. */
   async acquire(name: string, options: LockOptions = {}): Promise<Held> {
-    return this.#hold(termsOf(name, options), options);
+    return this.#take(name, options, callSite(Client.prototype.acquire));
   }
 
   /**
@@ -143,15 +171,17 @@ export class Client implements AsyncDisposable {
   lead<T>(name: string, options: LeadOptions, work: Work<Term, T>): Promise<T>;
   async lead<T>(name: string, ...rest: Rest<LeadOptions, Work<Term, T>>): Promise<T> {
     const [{ value = "", signal }, work] = split(rest);
+    // A drain ends a campaign even inside a job.
+    const origin = { signal, outer: [] };
     for (;;) {
       let hold: Hold;
       try {
-        hold = await this.#hold({ name, value }, { signal });
+        hold = await this.#hold({ name, value }, Infinity, origin);
       } catch (error) {
         // A term can be lost before it begins, if the event loop is blocked.
         const passes = [LockLost, Refused, Unavailable].some((it) => error instanceof it);
         if (!passes || signal?.aborted) throw error;
-        await this.#pause(clock.now() + CAMPAIGN_PAUSE_MS, signal);
+        await this.#pause(clock.now() + CAMPAIGN_PAUSE_MS, origin);
         continue;
       }
       hold.asked.then(({ by }) => hold.stop(new LockLost(`${by} has asked for ${name}`)));
@@ -189,18 +219,20 @@ export class Client implements AsyncDisposable {
     const endAt = clock.now() + waitMs;
     const isPatient = options.waitMs !== undefined || pauseMs > 0;
     const fullStoreMs = isPatient ? Infinity : ASSUMED_OUTAGE_MS;
-    const enter = (leftMs: number) => this.#enter({ terms, waitMs: leftMs, fullStoreMs }, signal);
+    const origin = { signal, outer: enclosingHolds() };
+    const enter = (leftMs: number) => this.#enter({ terms, waitMs: leftMs, fullStoreMs }, origin);
 
     let turn = await enter(waitMs);
     while (turn instanceof Hold) {
       const hold = turn;
       const ending = await run(hold, work);
       const hasFailed = "error" in ending;
-      const keeps = hasFailed && !ending.isStopped && pauseMs > 0 && hold.attempt < attempts;
+      const mayRetry = !ending.isStopped && this.#admits(origin) && hold.attempt < attempts;
+      const keeps = hasFailed && pauseMs > 0 && mayRetry;
       let retries = false;
       try {
         if (!ending.loss) retries = (await this.#record(hold, ending, keeps, offerMs)) && keeps;
-        if (retries) await this.#pause(Math.min(clock.now() + pauseMs, endAt), signal);
+        if (retries) await this.#pause(Math.min(clock.now() + pauseMs, endAt), origin);
       } finally {
         await hold.release();
       }
@@ -228,13 +260,23 @@ export class Client implements AsyncDisposable {
   }
 
   /**
+   * Fails all waits and stops all leaders at once, but lets running jobs finish for up to `drainMs`,
+   * and then closes as `close()` does. Only the work of those jobs can take further locks.
+   */
+  close(options: CloseOptions): Promise<void>;
+  // TypeScript gives `close.bind(client)` the last signature, which must suit any listener.
+  /**
    * Fails all waits, tells all work to stop, and returns when all locks are released.
    *
    * Rejects with `StillHeld` if work outlasts the grace and the timeout. The client then keeps
    * renewing, and closes when the work has ended. Rejects with `Unavailable` if a lock is left to
    * its TTL.
    */
-  async close(): Promise<void> {
+  close(): Promise<void>;
+  async close(options?: CloseOptions): Promise<void> {
+    const drainMs = options?.drainMs ?? 0;
+    expectTime("drainMs", drainMs);
+    if (drainMs > 0) await this.#drain(clock.now() + drainMs);
     const { ttlMs, graceMs = ttlMs / 5, timeoutMs } = this.#settings;
     const endAt = clock.now() + graceMs + timeoutMs;
     this.#closed ??= this.#shutDown(graceMs + timeoutMs);
@@ -251,11 +293,31 @@ export class Client implements AsyncDisposable {
     return this.close();
   }
 
+  /** Returns when no work is left, at `endAt`, or when another call has closed the client. */
+  async #drain(endAt: number): Promise<void> {
+    this.#draining.abort(new Closed("the client is closed"));
+    const idle = newController();
+    const [over, forget] = anyOf(idle.signal, this.#closing.signal);
+    void this.#released().then(() => idle.abort());
+    await pauseUntil(clock, endAt, over);
+    forget();
+  }
+
+  /** Work can take further locks meanwhile. */
+  async #released(): Promise<void> {
+    for (const hold of this.#holds.values()) await hold.left;
+  }
+
+  #stopAll(reason: HoldfastError): void {
+    this.#draining.abort(reason);
+    this.#closing.abort(reason);
+  }
+
   async #shutDown(patienceMs: number): Promise<void> {
     const isAlive = !this.#closing.signal.aborted;
     // First, or a member would grant the locks that become free to this client's own waiters.
     const begun = this.#bridge.finish("beginClose", patienceMs);
-    this.#closing.abort(new Closed("the client is closed"));
+    this.#stopAll(new Closed("the client is closed"));
     try {
       await Promise.all([begun, ...this.#uses]);
       if (isAlive) await this.#bridge.call("drain", this.#settings.timeoutMs);
@@ -264,34 +326,53 @@ export class Client implements AsyncDisposable {
     }
   }
 
-  async #hold(terms: Terms, { signal, waitMs = Infinity }: LockOptions): Promise<Hold> {
-    // Only `once` has another result.
-    return (await this.#enter({ terms, waitMs }, signal)) as Hold;
+  #take(name: string, options: LockOptions, site: Origin["site"]): Promise<Hold> {
+    const { signal, waitMs = Infinity } = options;
+    return this.#hold(termsOf(name, options), waitMs, { signal, outer: enclosingHolds(), site });
   }
 
-  async #enter(wanted: Wanted, signal?: AbortSignal): Promise<Hold | { done: number }> {
-    const { waitMs } = wanted;
-    expect(typeof waitMs === "number" && waitMs >= 0, `waitMs must be 0 or more, not ${waitMs}`);
-    const [stop, forget] = anyOf(signal, this.#closing.signal);
-    const entered = this.#wait(wanted, stop);
-    const left = entered.then((it) => (it instanceof Hold ? it.left : undefined));
-    const use: Promise<unknown> = Promise.allSettled([left]).then(() => {
-      forget();
-      this.#uses.delete(use);
+  async #hold(terms: Terms, waitMs: number, origin: Origin): Promise<Hold> {
+    // Only `once` has another result.
+    return (await this.#enter({ terms, waitMs }, origin)) as Hold;
+  }
+
+  /** During a drain, only the calls of a running job may wait. */
+  #admits({ outer }: Origin): boolean {
+    const isOwn = (hold: Hold) => this.#holds.get(hold.number) === hold;
+    const isInJob = outer.some((it) => it.isJob && it.isWorking && isOwn(it));
+    return !(isInJob ? this.#closing : this.#draining).signal.aborted;
+  }
+
+  /** Returns the signal that ends a wait or pause, and a function that frees it. */
+  #endOfWait(origin: Origin): [AbortSignal, () => void] {
+    const refusal = newController();
+    const draining = this.#draining.signal;
+    const forgetDrain = onAbort(draining, () => {
+      if (!this.#admits(origin)) refusal.abort(draining.reason);
     });
+    const [stop, forgetStop] = anyOf(origin.signal, this.#closing.signal, refusal.signal);
+    function forget(): void {
+      forgetDrain();
+      forgetStop();
+    }
+    return [stop, forget];
+  }
+
+  async #enter(wanted: Wanted, origin: Origin): Promise<Hold | { done: number }> {
+    expectTime("waitMs", wanted.waitMs);
+    const [stop, forget] = this.#endOfWait(origin);
+    const entered = this.#wait(wanted, origin, stop).finally(forget);
+    const left = entered.then((it) => (it instanceof Hold ? it.left : undefined));
+    const use: Promise<unknown> = Promise.allSettled([left]).then(() => this.#uses.delete(use));
     this.#uses.add(use);
     return entered;
   }
 
-  async #wait(wanted: Wanted, stop: AbortSignal): Promise<Hold | { done: number }> {
+  async #wait(wanted: Wanted, origin: Origin, stop: AbortSignal): Promise<Hold | { done: number }> {
     stop.throwIfAborted();
     const number = ++this.#lastHold;
     const lease = new Lease();
-    const asking = this.#bridge.call("acquire", { ...wanted, hold: number, memory: lease.memory });
-    const forget = onAbort(stop, () => this.#bridge.finish("cancel", number));
-    const answer = await asking.finally(forget).catch((error) => {
-      throw stop.aborted ? stop.reason : error;
-    });
+    const answer = await this.#ask({ ...wanted, hold: number, memory: lease.memory }, origin, stop);
     if ("done" in answer) return answer;
 
     const { terms } = wanted;
@@ -299,11 +380,35 @@ export class Client implements AsyncDisposable {
     const parts = { bridge: this.#bridge, clock, number, terms, grant: answer, lease, onLoss };
     const hold = new Hold(parts);
     this.#holds.set(number, hold);
-    hold.left.then(() => this.#holds.delete(number));
-    onAbort(stop, () => hold.stop(stop.reason));
+    const [end, forget] = anyOf(
+      origin.signal,
+      (hold.isJob ? this.#closing : this.#draining).signal,
+    );
+    hold.left.then(() => {
+      forget();
+      this.#holds.delete(number);
+    });
+    onAbort(end, () => hold.stop(end.reason));
+    if (stop.aborted) hold.stop(stop.reason);
     if (!hold.signal.aborted) return hold;
     await hold.discard();
     throw hold.signal.reason;
+  }
+
+  async #ask(wish: Wish, origin: Origin, stop: AbortSignal): Promise<Grant | { done: number }> {
+    const asking = this.#bridge.call("acquire", wish);
+    const forget = onAbort(stop, () => this.#bridge.finish("cancel", wish.hold));
+    const { outer, site } = origin;
+    if (site) this.#longWaits.set(wish.hold, new LongWait(clock, this.#log, wish, outer, site));
+    try {
+      return await asking;
+    } catch (error) {
+      throw stop.aborted ? stop.reason : error;
+    } finally {
+      forget();
+      this.#longWaits.get(wish.hold)?.end();
+      this.#longWaits.delete(wish.hold);
+    }
   }
 
   /** Returns whether the result is recorded. Only an unrecorded success is an error of its own. */
@@ -337,8 +442,8 @@ export class Client implements AsyncDisposable {
   }
 
   /** A cancellation or a close ends it early, and then fails the next wait. */
-  async #pause(until: number, signal?: AbortSignal): Promise<void> {
-    const [stop, forget] = anyOf(signal, this.#closing.signal);
+  async #pause(until: number, origin: Origin): Promise<void> {
+    const [stop, forget] = this.#endOfWait(origin);
     await pauseUntil(clock, until, stop);
     forget();
   }
@@ -352,6 +457,7 @@ export class Client implements AsyncDisposable {
   #receive(notice: Notice): void {
     if (notice.kind === "event") this.#log(notice.event, notice.text);
     else if (notice.kind === "trouble") this.#trouble = notice.text;
+    else if (notice.kind === "busy") this.#longWaits.get(notice.hold)?.noteHolder(notice.holder);
     else if (notice.kind === "ended") this.#holds.get(notice.hold)?.check();
     else this.#holds.get(notice.hold)?.noteAsk(notice.ask);
   }
@@ -368,7 +474,7 @@ function split<O extends object, W>(rest: Rest<O, W>): [Partial<O>, W] {
 }
 
 function termsOf(name: string, { mode = "exclusive", limit, weight }: LockOptions): Terms {
-  expect(mode === "exclusive" || mode === "shared", `mode must be exclusive or shared: ${mode}`);
+  expect(mode === "exclusive" || mode === "shared", "mode must be exclusive or shared");
   // JSON would make null of other numbers, and so an exclusive lock of a semaphore.
   const isWhole = [limit, weight].every((it) => it === undefined || Number.isInteger(it));
   expect(isWhole, "limit and weight must be whole numbers");
@@ -379,7 +485,8 @@ function onceTermsOf(name: string, id: string, attempts: number, retention?: num
   // Without an id, the member would grant a plain lock.
   expect(typeof id === "string", "the id must be a string");
   const isCount = attempts === Infinity || (Number.isInteger(attempts) && attempts >= 1);
-  expect(isCount, `attempts must be a whole number from 1, or Infinity, not ${attempts}`);
+  const rule = "attempts must be a whole number from 1, or Infinity";
+  expect(isCount, `${rule}, not ${describeNumber(attempts)}`);
   const retentionMs = duration("retentionMs", retention);
   return {
     name,
@@ -392,7 +499,7 @@ function onceTermsOf(name: string, id: string, attempts: number, retention?: num
 async function run<T>(hold: Hold, work: Work<Hold, T>): Promise<Ending<T>> {
   let ending: { value: T } | { error: unknown };
   try {
-    ending = { value: await work(hold) };
+    ending = { value: await runUnder(hold, () => work(hold)) };
   } catch (error) {
     ending = { error };
   }

@@ -2,6 +2,7 @@
 
 import { setMaxListeners } from "node:events";
 import { uptime } from "node:os";
+import timers from "node:timers";
 
 export interface Clock {
   /** It is the same in all threads. */
@@ -13,9 +14,13 @@ export interface Clock {
 /** Timers stand still while the machine is suspended, so each looks at the clock this often. */
 const LOOK_MS = 500;
 
+// Leases follow real time, so the fake timers of an application's tests must not replace these.
+const { setTimeout, clearTimeout } = timers;
+const nanoseconds = process.hrtime.bigint;
+
 /** On Linux, only the uptime counts suspension. Elsewhere it may have whole seconds. */
 function now(): number {
-  return process.platform === "linux" ? uptime() * 1000 : Number(process.hrtime.bigint()) / 1e6;
+  return process.platform === "linux" ? uptime() * 1000 : Number(nanoseconds()) / 1e6;
 }
 
 function at(time: number, action: () => void): () => void {

@@ -1,4 +1,4 @@
-// The errors of the package. Match them by `instanceof`, or by `code` if a program has two copies.
+// The errors of the package. Match them by `instanceof` or by `code`.
 
 export class HoldfastError extends Error {
   readonly code: string = "other";
@@ -75,11 +75,31 @@ export class StillHeld extends HoldfastError {
   override readonly code = "held";
 }
 
-const TYPES = [
-  ...[Busy, LockLost, StaleToken, Unavailable, OutcomeUnknown, Unauthenticated, PermissionDenied],
-  ...[InvalidArgument, Refused, Unsupported, Exhausted, Unrecorded, Closed, StillHeld],
-];
-const BY_CODE = new Map<string, typeof HoldfastError>(TYPES.map((it) => [new it().code, it]));
+/** A minifier renames the classes, but not these keys. */
+const TYPES = {
+  ...{ HoldfastError, Busy, LockLost, StaleToken, Unavailable, OutcomeUnknown, Unauthenticated },
+  ...{ PermissionDenied, InvalidArgument, Refused, Unsupported, Exhausted, Unrecorded },
+  ...{ Closed, StillHeld },
+};
+const BY_CODE = new Map<unknown, typeof HoldfastError>();
+for (const [name, type] of Object.entries(TYPES)) {
+  Object.defineProperty(type, "name", { value: name });
+  BY_CODE.set(new type().code, type);
+}
+
+/** Marks the errors of all copies of the package, such as two bundles, or `import` and `require`. */
+const MARK = Symbol.for("holdfast-client.error");
+Object.defineProperty(HoldfastError.prototype, MARK, { value: true });
+Object.defineProperty(HoldfastError, Symbol.hasInstance, { value: hasInstance });
+
+/** An error of another copy counts as one of this copy's class with the same code. */
+function hasInstance(this: typeof HoldfastError, value: unknown): boolean {
+  if (typeof value !== "object" || value === null || !(MARK in value)) return false;
+  const inherits = (error: object) => Object.prototype.isPrototypeOf.call(this.prototype, error);
+  if (inherits(value)) return true;
+  const type = BY_CODE.get(Reflect.get(value, "code")) ?? HoldfastError;
+  return type === this || inherits(type.prototype);
+}
 
 /** Restores an error that has come from the worker. */
 export function errorOf(code: string, message: string): HoldfastError {

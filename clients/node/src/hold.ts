@@ -105,6 +105,15 @@ export class Hold implements Held, Term, Attempt {
     this.#watch();
   }
 
+  get isWorking(): boolean {
+    return !this.#hasEnded;
+  }
+
+  /** Whether a drain lets its work finish. Only a leader has a value. */
+  get isJob(): boolean {
+    return this.#parts.terms.value === undefined;
+  }
+
   /** Reads the clock, and stops the work if its time is over. */
   check(): void {
     const { clock, lease } = this.#parts;

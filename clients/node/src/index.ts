@@ -1,6 +1,8 @@
+/// <reference types="node" preserve="true" />
 export type {
   CallOptions,
   Client,
+  CloseOptions,
   Done,
   LeadOptions,
   LockOptions,

@@ -4,6 +4,7 @@ export type EventName =
   | "lost"
   | "disconnected"
   | "connected"
+  | "waiting"
   | "refused"
   | "crashed"
   | "unrecorded"
@@ -24,6 +25,12 @@ export interface Leader {
   value: string;
   token: number;
   owner: string;
+}
+
+/** The first holder of a lock that is busy. */
+export interface Holder {
+  owner: string;
+  token: number;
 }
 
 /** The fields of `/v1/locks/acquire` that are the same in each poll. */
@@ -103,6 +110,8 @@ export interface Call {
 export type Notice =
   | { kind: "event"; event: EventName; text: string }
   | { kind: "ended"; hold: number }
+  /** A poll of this wait has not got the lock. */
+  | { kind: "busy"; hold: number; holder?: Holder }
   | { kind: "asked"; hold: number; ask: Ask }
   /** The latest failure of a renewal, or nothing after a success. */
   | { kind: "trouble"; text?: string };

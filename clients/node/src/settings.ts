@@ -2,8 +2,10 @@
 
 import { hostname } from "node:os";
 import { resolve } from "node:path";
+import { listAuthorities } from "./authorities.js";
 import { InvalidArgument } from "./errors.js";
 import type { EventName } from "./messages.js";
+import { describeNumber, hasKnownSecret, isPath } from "./secrets.js";
 
 export interface Options {
   /** All members. Default `ETCDCTL_ENDPOINTS`, or else 127.0.0.1:2379. */
@@ -24,16 +26,24 @@ export interface Options {
   password?: string;
   /** Its first line is the password, which may change. Default `HOLDFAST_PASSWORD_FILE`. */
   passwordFile?: string;
-  /** A PEM file with the authorities to trust. Default `ETCDCTL_CACERT`, or else Node's. */
+  /** The path of a PEM file with the CAs to trust. Default `ETCDCTL_CACERT`, or the process's. */
   cacert?: string;
-  /** A PEM file with this client's certificate. Default `ETCDCTL_CERT`. */
+  /** The path of a PEM file with this client's certificate. Default `ETCDCTL_CERT`. */
   cert?: string;
-  /** A PEM file with its key. Default `ETCDCTL_KEY`. */
+  /** The path of a PEM file with its key. Default `ETCDCTL_KEY`. */
   key?: string;
   /** Prefers the first endpoint. Default: whether `HOLDFAST_ENDPOINT_ORDER` is `listed`. */
   listedOrder?: boolean;
   /** Receives losses and warnings. By default they go to `process.emitWarning`. */
   onEvent?: (event: EventName, text: string) => void;
+}
+
+/** A file that an option or a variable names. */
+export interface File {
+  /** It may be a secret in the wrong place, so no message may contain it. */
+  path: string;
+  /** Names the file in messages. */
+  label: string;
 }
 
 export interface Settings {
@@ -46,10 +56,12 @@ export interface Settings {
   timeoutMs: number;
   watchdogMs: number;
   owner: string;
-  login?: { user: string; password?: string; file?: string };
-  cacert?: string;
-  cert?: string;
-  key?: string;
+  login?: { user: string; password?: string; file?: File };
+  cacert?: File;
+  cert?: File;
+  key?: File;
+  /** What the process trusts, if TLS needs that and the worker would lack it. */
+  authorities?: string[];
 }
 
 type Variables = Record<string, string | undefined>;
@@ -62,18 +74,16 @@ const MAX_SECONDS = 2 ** 32 - 1;
 
 /** @throws {InvalidArgument} */
 export function resolveSettings(options: Options, variables: Variables): Settings {
-  const path = (given: string | undefined, variable: string) => {
-    const chosen = given ?? variables[variable];
-    return chosen ? resolve(chosen) : undefined;
-  };
-  const cacert = path(options.cacert, "ETCDCTL_CACERT");
-  const cert = path(options.cert, "ETCDCTL_CERT");
-  const key = path(options.key, "ETCDCTL_KEY");
+  const cacert = fileOf("cacert or ETCDCTL_CACERT", options.cacert ?? variables.ETCDCTL_CACERT);
+  const cert = fileOf("cert or ETCDCTL_CERT", options.cert ?? variables.ETCDCTL_CERT);
+  const key = fileOf("key or ETCDCTL_KEY", options.key ?? variables.ETCDCTL_KEY);
   expect(!cert === !key, "give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
   const forbidsPlain = /^(0|f|false)$/i.test(variables.ETCDCTL_INSECURE_TRANSPORT ?? "");
   const scheme = cacert || cert || forbidsPlain ? "https" : "http";
 
   const listed = options.endpoints ?? (variables.ETCDCTL_ENDPOINTS || "127.0.0.1");
+  const hasSecret = String(listed).includes("@") || hasKnownSecret(String(listed));
+  expect(!hasSecret, "an endpoint must not contain a login, key or token: give user and password");
   const texts = typeof listed === "string" ? listed.split(/[,\s]+/).filter(Boolean) : listed;
   const endpoints = [...new Set(texts.map((text) => originOf(text, scheme)))];
   expect(endpoints.length > 0, "give at least one endpoint, such as 127.0.0.1:2379");
@@ -82,9 +92,11 @@ export function resolveSettings(options: Options, variables: Variables): Setting
   expect(ttlMs % 1000 === 0, `ttlMs must be whole seconds in milliseconds, not ${ttlMs}`);
   const { graceMs, owner = `${hostname()}:${process.pid}` } = options;
   const isGrace = graceMs === undefined || (graceMs >= 0 && graceMs <= ttlMs / 2);
-  expect(isGrace, `graceMs must be from 0 to half of the TTL of ${ttlMs} ms, not ${graceMs}`);
+  const graceRule = `graceMs must be from 0 to half of the TTL of ${ttlMs} ms`;
+  expect(isGrace, `${graceRule}, not ${describeNumber(graceMs)}`);
   expect(Buffer.byteLength(owner) <= MAX_OWNER_BYTES, `owner exceeds ${MAX_OWNER_BYTES} bytes`);
   const keepsOrder = options.listedOrder ?? isListed(variables);
+  const trustsProcess = !cacert && endpoints.some((it) => it.startsWith("https:"));
   return {
     endpoints: keepsOrder ? endpoints : shuffled(endpoints),
     isListed: keepsOrder,
@@ -97,6 +109,7 @@ export function resolveSettings(options: Options, variables: Variables): Setting
     cacert,
     cert,
     key,
+    authorities: trustsProcess ? listAuthorities() : undefined,
   };
 }
 
@@ -107,16 +120,34 @@ export function expect(condition: boolean, message: string): asserts condition {
 /** Checks an optional time that must be more than 0. */
 export function duration(name: string, ms: number | undefined): number | undefined {
   const isValid = ms === undefined || (typeof ms === "number" && ms > 0 && ms <= MAX_SECONDS * 1e3);
-  expect(isValid, `${name} must be more than 0 ms and at most ${MAX_SECONDS} s, not ${ms}`);
+  const rule = `${name} must be a number, more than 0 ms and at most ${MAX_SECONDS} s`;
+  expect(isValid, `${rule}, not ${describeNumber(ms)}`);
   return ms;
 }
 
+/** Checks a time that may be 0 or infinite. */
+export function expectTime(name: string, ms: number): void {
+  const isValid = typeof ms === "number" && ms >= 0;
+  expect(isValid, `${name} must be a number from 0, not ${describeNumber(ms)}`);
+}
+
+/** `option` names the option and its variable. */
+function fileOf(option: string, given: string | undefined): File | undefined {
+  if (!given) return undefined;
+  expect(typeof given === "string", `${option} must be the path of a file, and not its content`);
+  const path = resolve(given);
+  const shown = isPath(given) ? path : "[not shown: give the path of a file, not its content]";
+  return { path, label: `${shown} (${option})` };
+}
+
 function originOf(text: string, scheme: string): string {
-  expect(!text.includes("@"), "an endpoint must not contain a login: give user and password");
-  const full = text.includes("://") ? text : `${scheme}://${text}`;
+  const hasScheme = text.includes("://");
+  const full = hasScheme ? text : `${scheme}://${text}`;
   const url = URL.canParse(full) ? new URL(full) : undefined;
   const isOrigin = url !== undefined && /^https?:$/.test(url.protocol) && url.pathname === "/";
-  expect(isOrigin, `the endpoint ${text} must be HOST:PORT, or that after http:// or https://`);
+  // Without a scheme, it could be NAME:PASSWORD.
+  const shown = hasScheme ? text : "[not shown]";
+  expect(isOrigin, `the endpoint ${shown} must be HOST:PORT, or that after http:// or https://`);
   // `URL` omits the ports 80 and 443.
   const port = /:(\d+)\/?$/.exec(full)?.[1] ?? DEFAULT_PORT;
   return `${url.protocol}//${url.hostname}:${port}`;
@@ -125,7 +156,7 @@ function originOf(text: string, scheme: string): string {
 function isListed(variables: Variables): boolean {
   const order = variables.HOLDFAST_ENDPOINT_ORDER || "random";
   const isKnown = order === "listed" || order === "random";
-  expect(isKnown, `HOLDFAST_ENDPOINT_ORDER is ${order}: write listed or random`);
+  expect(isKnown, "HOLDFAST_ENDPOINT_ORDER must be listed or random");
   return order === "listed";
 }
 
@@ -141,10 +172,12 @@ function loginOf(options: Options, variables: Variables): Settings["login"] {
   const attached = rest.join(":");
   const isGiven = options.password || options.passwordFile || (options.user && attached);
   const password = (isGiven ? options.password : variables.ETCDCTL_PASSWORD) || attached;
-  const file = isGiven ? options.passwordFile : variables.HOLDFAST_PASSWORD_FILE;
+  const path = isGiven ? options.passwordFile : variables.HOLDFAST_PASSWORD_FILE;
+  const file = fileOf("passwordFile or HOLDFAST_PASSWORD_FILE", path);
   const both = "passwordFile or HOLDFAST_PASSWORD_FILE is set beside a password: set only one";
   expect(!(file && password), both);
-  const neither = `the user ${user} needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE`;
+  // The user is not shown, because the variable may hold only the password.
+  const neither = "the user needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE";
   expect(Boolean(file || password), neither);
-  return file ? { user, file: resolve(file) } : { user, password };
+  return file ? { user, file } : { user, password };
 }

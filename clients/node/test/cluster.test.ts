@@ -132,12 +132,15 @@ test("a password that has never worked fails at once", async () => {
   await assert.rejects(world.during(0, world.service.connect()), { code: "unauthenticated" });
 });
 
-test("a refused password names its user and its file", async () => {
+test("a refused password names its file, but not the user", async () => {
   const text = "the user or the password is wrong: send a user and its password, or a bearer token";
-  const refusal = "the cluster refuses the user app or its password";
+  const refusal = "the cluster refuses the user or its password";
   for (const [login, message] of [
     [{ password: "old" }, refusal],
-    [{ passwordFile: "/password" }, `${refusal} in /password`],
+    [
+      { passwordFile: "/password" },
+      `${refusal} in /password (passwordFile or HOLDFAST_PASSWORD_FILE)`,
+    ],
   ] as const) {
     const world = new World({ user: "app", ...login });
     world.script = () => problem(401, "unauthenticated", text);

@@ -23,6 +23,8 @@ interface Command {
   retry_pause?: number;
   attempts?: number;
   unlimited?: boolean;
+  drain?: number;
+  then?: string;
   linger?: boolean;
   fail?: boolean;
   fail_until?: number;
@@ -50,7 +52,7 @@ class Call {
   constructor(readonly command: Command) {}
 
   work = async (guard: Guard & { id?: string; attempt?: number }): Promise<void> => {
-    const { id, linger, fail, fail_until = 0 } = this.command;
+    const { id, linger, then, fail, fail_until = 0 } = this.command;
     const { name, token, slot, floor, attempt = 0 } = guard;
     this.guard = guard;
     emit(id, "granted", { token, places: [{ name, slot, floor }], run: guard.id, attempt });
@@ -62,8 +64,12 @@ class Call {
     });
     await Promise.race([this.released.promise, cancelled.promise]);
     this.released = deferred();
-    forget();
-    emit(id, "stopped", { token });
+    try {
+      if (then && !guard.signal.aborted) await client.lock(then, () => {});
+    } finally {
+      forget();
+      emit(id, "stopped", { token });
+    }
     if (fail || attempt < fail_until) throw new Error("the work has failed");
   };
 
@@ -121,7 +127,7 @@ class Call {
       case "proclaim":
         return guard.proclaim(value);
       case "close":
-        return client.close();
+        return client.close({ drainMs: ms(command.drain) });
       default:
         throw new Error(`this driver lacks the command ${command.do}`);
     }

@@ -59,6 +59,44 @@ test("a client with the listed order, or behind proxies, stays where it is", asy
   }
 });
 
+test("writes stay with the member that serves them, while the renewals return", async () => {
+  const { world, held, first } = await settled();
+  const write = async () => {
+    await world.during(1_000, world.service.put("k", new Uint8Array(), held.hold));
+    return world.received("txn").at(-1)?.member;
+  };
+  assert.equal(await write(), first);
+  world.down.add(first);
+  const refuge = await write();
+  await restart(world, first);
+  for (let count = 0; count < 2 * 60; count++) assert.equal(await write(), refuge);
+  assert.equal(memberOf(world), first);
+});
+
+test("a name that has had only one address is not looked up", async () => {
+  const { world } = await settled("one");
+  await world.clock.advance(20 * MINUTE_MS);
+  assert.deepEqual(world.lookedUpAt, []);
+});
+
+test("look-ups become rare while the answer stays, and frequent when it changes", async () => {
+  const { world } = await settled("all");
+  /** A look-up waits for the next attempt to return, which is up to a minute later. */
+  async function expectIntervals(seconds: number[]): Promise<void> {
+    await world.clock.advance(30 * MINUTE_MS);
+    const times = world.lookedUpAt.splice(0);
+    for (const [index, least] of seconds.entries()) {
+      const lateMs = Number(times[index + 1]) - Number(times[index]) - least * 1_000;
+      assert.ok(lateMs >= 0 && lateMs < MINUTE_MS, `interval ${index} is ${lateMs} ms late`);
+    }
+  }
+  await expectIntervals([30, 60, 120, 240, 300, 300]);
+  world.names.set("all", MEMBERS.toReversed());
+  await expectIntervals([300, 300]);
+  world.names.set("all", [...MEMBERS, "::1"]);
+  await expectIntervals([15, 30, 60, 120, 240, 300]);
+});
+
 const FAULTS: Record<string, [mostAttempts: number, (world: World, member: string) => void]> = {
   silent: [9, (world, member) => world.silent.add(member)],
   slow: [9, (world, member) => world.delaysMs.set(member, 2_000)],

@@ -23,7 +23,7 @@ test("the order of the endpoints is random unless it is listed", () => {
 test("a password in an option overrides the variables", () => {
   const variables = { ETCDCTL_USER: "app", HOLDFAST_PASSWORD_FILE: "/file" };
   const login = (options: Options) => resolveSettings(options, variables).login;
-  assert.deepEqual(login({}), { user: "app", file: "/file" });
+  assert.deepEqual([login({})?.user, login({})?.file?.path], ["app", "/file"]);
   assert.deepEqual(login({ password: "given" }), { user: "app", password: "given" });
   assert.deepEqual(login({ user: "me:a:b" }), { user: "me", password: "a:b" });
 });

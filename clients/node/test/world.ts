@@ -7,7 +7,13 @@ import type { Notice, Service, Terms } from "../src/messages.js";
 import { type Options, resolveSettings } from "../src/settings.js";
 import { Passwords } from "../src/worker/passwords.js";
 import { createService } from "../src/worker/service.js";
-import { type Connection, NotSent, type Request, type Response } from "../src/worker/wire.js";
+import {
+  type Connection,
+  type Names,
+  NotSent,
+  type Request,
+  type Response,
+} from "../src/worker/wire.js";
 
 export const TTL_MS = 30_000;
 /** From the sending of a renewal until the work must stop: 95 % of the TTL, less the grace. */
@@ -77,6 +83,8 @@ export class World {
   readonly clusters = new Map<string, string>();
   /** The members behind each name that has several. Connections take turns at them. */
   readonly names = new Map<string, string[]>();
+  /** When a name was looked up without a new connection. */
+  readonly lookedUpAt: number[] = [];
   script: Script = () => undefined;
   readonly #received: Received[] = [];
   #lastHold = 0;
@@ -92,12 +100,23 @@ export class World {
       const { hostname } = new URL(endpoint);
       return this.names.get(hostname) ?? [hostname];
     };
-    const lookUp = async (endpoint: string) => addressesOf(endpoint);
+    const answers = new Map<string, string[]>();
+    const resolve = (endpoint: string) => {
+      answers.set(endpoint, addressesOf(endpoint));
+      return addressesOf(endpoint);
+    };
+    const names: Names = {
+      known: (endpoint) => answers.get(endpoint) ?? [],
+      lookUp: async (endpoint) => {
+        this.lookedUpAt.push(this.clock.now());
+        return resolve(endpoint);
+      },
+    };
     const dial = (endpoint: string, address?: string) => {
-      const all = addressesOf(endpoint);
+      const all = resolve(endpoint);
       return this.#dial(address ?? (all[this.dialed.length % all.length] as string));
     };
-    this.service = createService(settings, { clock: this.clock, dial, lookUp, login, notify });
+    this.service = createService(settings, { clock: this.clock, dial, names, login, notify });
   }
 
   static async connected(options?: Options): Promise<World> {

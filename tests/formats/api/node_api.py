@@ -16,10 +16,15 @@ COMMENT = re.compile(r"^ */\*\*.*?\*/\n", re.M | re.S)
 def facts(package: Path) -> Iterator[str]:
     """The package must be built."""
     manifest = json.loads((package / "package.json").read_text())
+    # A further condition leaves the others as they were.
+    if for_require := manifest["exports"].pop("require", None):
+        yield f"exports for require is {json.dumps(for_require)}"
     for setting in SETTINGS:
         yield f"{setting} is {json.dumps(manifest[setting])}"
     index = package / manifest["types"]
     for line in index.read_text().splitlines():
+        if line.startswith("/// <reference "):
+            continue
         export = EXPORT.fullmatch(line)
         assert export, f"this form of export is not understood: {line}"
         module = COMMENT.sub("", index.with_name(f"{export[3]}.d.ts").read_text())

@@ -47,7 +47,7 @@ export class Caller {
     network: Network,
     private readonly login?: Login,
   ) {
-    this.lane = new Lane(network, this, "calls");
+    this.lane = new Lane(network, "calls");
     this.#clock = network.clock;
     this.#home = network.home;
     this.#settings = network.settings;
@@ -141,11 +141,12 @@ export class Caller {
       passwords.noteRefused(password, this.#clock.now());
       error = verdict.error;
     }
-    // A member's text names no user, and advises a token, which this client cannot send.
+    // A member's text advises a token, which this client cannot send. The user is not shown, because
+    // it may be a password in the wrong place.
     if (error.message.includes("the password is wrong")) {
       const file = this.#settings.login?.file;
-      const source = file ? ` in ${file}` : "";
-      error = new Unauthenticated(`the cluster refuses the user ${user} or its password${source}`);
+      const source = file ? ` in ${file.label}` : "";
+      error = new Unauthenticated(`the cluster refuses the user or its password${source}`);
     }
     const mayRecover = passwords.mayRecover(this.#clock.now());
     return mayRecover ? { kind: "failure", text: error.message } : { kind: "refusal", error };

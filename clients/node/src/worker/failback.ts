@@ -1,5 +1,6 @@
-// Returns a lane to the client's preferred member. Without that, a few restarts would gather all
-// clients on one member, whose failure then costs locks.
+// Returns the renewals to the client's preferred member. Without that, a few restarts would gather
+// all clients on one member, whose failure then costs locks. Other calls do not return, because a
+// member that stalls now and then would leave the outcome of their writes unknown.
 //
 // The preferred member is the first of the shuffled endpoints, or one of a name's addresses. Fewer
 // than three may be proxies, which choose the member themselves.
@@ -7,6 +8,7 @@
 import { createHash } from "node:crypto";
 import { isIP } from "node:net";
 import { newController } from "../clock.js";
+import { Addresses } from "./addresses.js";
 import type { Caller } from "./caller.js";
 import type { Link, Network } from "./lane.js";
 import { LEAST_DIRECT_ADDRESSES, promptAnswer, timed } from "./timing.js";
@@ -22,6 +24,7 @@ const MAX_ATTEMPT_MS = 5_000;
 
 export class Failback {
   readonly #salt = String(Math.random());
+  readonly #addresses: Addresses;
   #pauseMs = PAUSE_MS.least;
   #movedAt = 0;
   #dueAt = Infinity;
@@ -30,7 +33,9 @@ export class Failback {
   constructor(
     private readonly network: Network,
     private readonly caller: Pick<Caller, "send">,
-  ) {}
+  ) {
+    this.#addresses = new Addresses(network, network.settings.endpoints[0] as string);
+  }
 
   /** The lane has a new link. */
   noteMove(): void {
@@ -60,13 +65,13 @@ export class Failback {
 
   /** Returns nothing if `present` leads there, or if no member is preferred. */
   async #dialPreferred(present: Link): Promise<Link | undefined> {
-    const { dial, lookUp, settings } = this.network;
+    const { dial, settings } = this.network;
     const endpoint = settings.endpoints[0] as string;
     let address: string | undefined;
     if (settings.endpoints.length < LEAST_DIRECT_ADDRESSES) {
       const used = present.connection.address ?? "";
       // The other family may be unreachable.
-      const addresses = (await lookUp(endpoint)).filter((it) => isIP(it) === isIP(used));
+      const addresses = (await this.#addresses.get()).filter((it) => isIP(it) === isIP(used));
       if (addresses.length < LEAST_DIRECT_ADDRESSES) return;
       address = addresses.reduce((one, other) =>
         this.#rank(one) < this.#rank(other) ? one : other,

@@ -8,10 +8,11 @@ import { createReadStream } from "node:fs";
 import { readFile, stat } from "node:fs/promises";
 import { buffer } from "node:stream/consumers";
 import { createSecureContext, type SecureContext } from "node:tls";
+import { getSystemErrorMap } from "node:util";
 import { systemClock as clock, isDoneBy, pauseUntil } from "../clock.js";
 import { InvalidArgument, messageOf } from "../errors.js";
 import type { Log } from "../messages.js";
-import type { Settings } from "../settings.js";
+import type { File, Settings } from "../settings.js";
 import type { Login } from "./caller.js";
 import { MAX_FILE_BYTES, Passwords, parsePassword } from "./passwords.js";
 
@@ -41,16 +42,26 @@ export function lastKnown<T>(load: () => Promise<T>): () => Promise<T> {
   };
 }
 
-export async function loadTrust({ cacert, cert, key }: Settings): Promise<SecureContext> {
+export async function loadTrust(settings: Settings): Promise<SecureContext> {
+  const files = [settings.cacert, settings.cert, settings.key];
+  const [ca, cert, key] = await Promise.all(files.map((it) => it && readPem(it)));
   try {
-    const files = await Promise.all([cacert, cert, key].map((it) => it && readFile(it, "utf8")));
     // Node ignores an authority that is not PEM.
-    if (files[0] !== undefined) new X509Certificate(files[0]);
-    const options = { ca: files[0], cert: files[1], key: files[2], allowPartialTrustChain: true };
+    if (ca !== undefined) new X509Certificate(ca);
+    // With partial chains, Node 20 uses a store that lacks NODE_EXTRA_CA_CERTS.
+    const options = { ca, cert, key, allowPartialTrustChain: ca !== undefined };
     return createSecureContext(options);
   } catch (error) {
-    const paths = [cacert, cert, key].filter(Boolean).join(", ");
-    throw new InvalidArgument(`${paths} must be readable, unencrypted PEM: ${messageOf(error)}`);
+    const labels = files.flatMap((it) => it?.label ?? []).join(", ");
+    throw new InvalidArgument(`${labels} must be unencrypted PEM: ${messageOf(error)}`);
+  }
+}
+
+async function readPem({ path, label }: File): Promise<string> {
+  try {
+    return await readFile(path, "utf8");
+  } catch (error) {
+    throw new InvalidArgument(`${label} must be a readable PEM file: ${faultOf(error)}`);
   }
 }
 
@@ -60,16 +71,16 @@ export async function loadLogin({ login, ttlMs }: Settings, log: Log): Promise<L
   const { user, password = "", file } = login;
   if (!file) return { user, passwords: new Passwords(password, 0, log) };
   try {
-    const isLasting = (await stat(file)).isFile() && !DESCRIPTORS.test(file);
+    const isLasting = (await stat(file.path)).isFile() && !DESCRIPTORS.test(file.path);
     const passwords = new Passwords(await readPassword(file), ttlMs, log);
     if (isLasting) void follow(file, passwords, log);
     return { user, passwords };
   } catch (error) {
-    throw new InvalidArgument(`the password file ${file}: ${messageOf(error)}`);
+    throw new InvalidArgument(`the password file ${file.label}: ${faultOf(error)}`);
   }
 }
 
-async function follow(file: string, passwords: Passwords, log: Log): Promise<never> {
+async function follow(file: File, passwords: Passwords, log: Log): Promise<never> {
   let reported: string | undefined;
   for (;;) {
     await pauseUntil(clock, clock.now() + PASSWORD_INTERVAL_MS);
@@ -77,13 +88,19 @@ async function follow(file: string, passwords: Passwords, log: Log): Promise<nev
       passwords.update(await readPassword(file));
       reported = undefined;
     } catch (error) {
-      const text = `the last password stays in use, because ${file} is faulty: ${messageOf(error)}`;
+      const text = `the last password stays in use, because ${file.label} is faulty: ${faultOf(error)}`;
       if (text !== reported) log("password_file", text);
       reported = text;
     }
   }
 }
 
-async function readPassword(file: string): Promise<string> {
-  return parsePassword(await buffer(createReadStream(file, { end: MAX_FILE_BYTES - 1 })));
+async function readPassword({ path }: File): Promise<string> {
+  return parsePassword(await buffer(createReadStream(path, { end: MAX_FILE_BYTES - 1 })));
+}
+
+/** Node's own messages contain the path. */
+function faultOf(error: unknown): string {
+  const { code, errno = 0 } = error as NodeJS.ErrnoException;
+  return getSystemErrorMap().get(errno)?.join(": ") ?? code ?? messageOf(error);
 }

@@ -1,20 +1,18 @@
 // Connections in HTTP/2, with or without TLS. A member and the proxies before it speak that on the
 // same port as gRPC, so the endpoints are those of all other clients.
 
-import type { LookupAddress } from "node:dns";
-import { lookup } from "node:dns/promises";
 import { once } from "node:events";
 import { type ClientHttp2Session, type ClientHttp2Stream, connect, constants } from "node:http2";
 import { connect as connectPlain, isIP, type LookupFunction, type Socket } from "node:net";
 import { connect as connectTls, type SecureContext } from "node:tls";
 import { deferred, newController, unlessAborted } from "../clock.js";
 import { messageOf } from "../errors.js";
-import { lastKnown } from "./files.js";
+import { Name } from "./name.js";
 import {
   type Body,
   type Connection,
   type Dial,
-  type LookUp,
+  type Names,
   NotSent,
   type Request,
   type Response,
@@ -31,28 +29,25 @@ const UNTRUSTED = /^(UNABLE_TO_(GET|VERIFY)|SELF_SIGNED|DEPTH_ZERO_SELF_SIGNED)/
 type Open = (signal: AbortSignal) => Promise<Socket>;
 
 interface Host {
-  resolve(): Promise<LookupAddress[]>;
+  name: Name;
   open(signal: AbortSignal, address?: string): Promise<Socket>;
 }
 
 export function dialer(
   endpoints: string[],
   trust: () => Promise<SecureContext>,
-): { dial: Dial; lookUp: LookUp } {
+): { dial: Dial; names: Names } {
   const hosts = new Map(endpoints.map((it) => [it, hostOf(it, trust)]));
   const host = (endpoint: string) => hosts.get(endpoint) as Host;
-  return {
-    dial: (endpoint, address) =>
-      new Pool(endpoint, (signal) => host(endpoint).open(signal, address)),
+  const known = (endpoint: string) => host(endpoint).name.known.map((it) => it.address);
+  async function lookUp(endpoint: string): Promise<string[]> {
     // A connection to that name reports the failure.
-    lookUp: (endpoint) =>
-      host(endpoint)
-        .resolve()
-        .then(
-          (all) => all.map((it) => it.address),
-          () => [],
-        ),
-  };
+    await Promise.allSettled([host(endpoint).name.resolve()]);
+    return known(endpoint);
+  }
+  const dial: Dial = (endpoint, address) =>
+    new Pool(endpoint, (signal) => host(endpoint).open(signal, address));
+  return { dial, names: { known, lookUp } };
 }
 
 /** Successive sockets begin with successive addresses of the host's name. */
@@ -60,10 +55,10 @@ function hostOf(endpoint: string, trust: () => Promise<SecureContext>): Host {
   const url = new URL(endpoint);
   const host = url.hostname.replace(/^\[|\]$/g, "");
   const port = Number(endpoint.slice(endpoint.lastIndexOf(":") + 1));
-  const resolve = lastKnown<LookupAddress[]>(() => lookup(host, { all: true }));
+  const name = new Name(host);
   let turn = Math.floor(Math.random() * 2 ** 16);
   const open: Host["open"] = async (signal, address) => {
-    const addresses = await resolve();
+    const addresses = await name.resolve();
     const secureContext = url.protocol === "https:" ? await trust() : undefined;
     signal.throwIfAborted();
     if (address)
@@ -87,16 +82,19 @@ function hostOf(endpoint: string, trust: () => Promise<SecureContext>): Host {
     }, TCP_CONNECT_MS * ordered.length);
     try {
       await once(socket, secureContext ? "secureConnect" : "connect", { signal });
+      name.isReachable = true;
       return socket.setNoDelay();
     } catch (error) {
       socket.destroy();
+      // Only a socket that could use all addresses shows that they are out of date.
+      if (!address && !signal.aborted) name.isReachable = false;
       if (!UNTRUSTED.test((error as NodeJS.ErrnoException).code ?? "")) throw error;
       throw new Error(`${messageOf(error)}: give the authority as cacert, or set ETCDCTL_CACERT`);
     } finally {
       clearTimeout(timer);
     }
   };
-  return { resolve, open };
+  return { name, open };
 }
 
 /** As many sessions with one endpoint as its open requests need. */

@@ -8,8 +8,7 @@ import { type Clock, type Deferred, deferred, unlessAborted } from "../clock.js"
 import { messageOf } from "../errors.js";
 import type { Log } from "../messages.js";
 import type { Settings } from "../settings.js";
-import type { Caller } from "./caller.js";
-import { Failback } from "./failback.js";
+import type { Failback } from "./failback.js";
 import type { Home } from "./home.js";
 import {
   ATTEMPT_MS,
@@ -24,7 +23,7 @@ import {
   clusterOf,
   type Dial,
   type Failure,
-  type LookUp,
+  type Names,
   QUESTION,
 } from "./wire.js";
 
@@ -44,7 +43,7 @@ export interface Network {
   settings: Pick<Settings, "endpoints" | "isListed" | "ttlMs" | "timeoutMs" | "login">;
   clock: Clock;
   dial: Dial;
-  lookUp: LookUp;
+  names: Names;
   home: Home;
   log: Log;
 }
@@ -59,7 +58,6 @@ export class Lane {
   /** The latest failure since a request was served. */
   failure?: Failure;
   readonly #network: Network;
-  readonly #failback: Failback;
   readonly #isDirect: boolean;
   /** The addresses in the order in which they are tried next. */
   readonly #turns: string[];
@@ -78,16 +76,15 @@ export class Lane {
 
   /**
    * `purpose` names its requests in the log. `deadline` returns when the first hold that depends on
-   * this lane ends.
+   * this lane ends. Without `failback`, it stays with a member for as long as that serves.
    */
   constructor(
     network: Network,
-    caller: Pick<Caller, "send">,
     private readonly purpose: string,
     private readonly deadline = () => Infinity,
+    private readonly failback?: Failback,
   ) {
     this.#network = network;
-    this.#failback = new Failback(network, caller);
     this.#turns = [...network.settings.endpoints];
     this.#isDirect = this.#turns.length >= LEAST_DIRECT_ADDRESSES;
   }
@@ -183,7 +180,7 @@ export class Lane {
 
   /** Requests on the present link continue to their end. */
   async #failBack(present: Link): Promise<void> {
-    const preferred = await this.#failback.attempt(present);
+    const preferred = await this.failback?.attempt(present);
     if (!preferred) return;
     this.#present?.connection.retire();
     this.#win(preferred);
@@ -245,7 +242,7 @@ export class Lane {
     for (const loser of this.#attempts) loser.stop.abort();
     this.#attempts.clear();
     this.#present = link;
-    this.#failback.noteMove();
+    this.failback?.noteMove();
     this.#kept.get(link.endpoint)?.retire();
     this.#kept.delete(link.endpoint);
     this.#attemptDue = 0;

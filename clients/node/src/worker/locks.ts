@@ -15,7 +15,7 @@ import {
   Unavailable,
 } from "../errors.js";
 import { Cause, Lease } from "../lease.js";
-import type { Grant, Log, Outcome, Parting, Terms, Wish } from "../messages.js";
+import type { Grant, Log, Notice, Outcome, Parting, Terms, Wish } from "../messages.js";
 import type { Settings } from "../settings.js";
 import type { Answer, Call, Caller } from "./caller.js";
 import type { Home } from "./home.js";
@@ -40,6 +40,7 @@ export interface Tools {
   caller: Caller;
   renewer: Renewer;
   log: Log;
+  notify(notice: Notice): void;
 }
 
 /** What ends one wait. */
@@ -75,7 +76,7 @@ export class Locks {
     try {
       for (;;) {
         const body = { ...terms, request_id: randomUUID() };
-        const answer = await this.#queue(body, limits);
+        const answer = await this.#queue(wish.hold, body, limits);
         if (answer) return this.#conclude(wish, answer);
       }
     } finally {
@@ -164,8 +165,8 @@ export class Locks {
   }
 
   /** Polls with one place. Returns the final answer, or nothing if the caller must queue again. */
-  async #queue(body: Terms, limits: Limits): Promise<Answer | undefined> {
-    const { clock, home, settings } = this.#tools;
+  async #queue(hold: number, body: Terms, limits: Limits): Promise<Answer | undefined> {
+    const { clock, home, notify, settings } = this.#tools;
     const { waitUntil, signal } = limits;
     const pollMs = Math.min(settings.ttlMs / 3, MAX_POLL_MS);
     const endAt = waitUntil + settings.timeoutMs;
@@ -194,6 +195,7 @@ export class Locks {
           if (this.#isFresh(answer)) return answer;
         } else if (answer.body.error !== "busy" || isLast) return answer;
         else if (answer.body.asked) break;
+        else notify({ kind: "busy", hold, holder: answer.body.holder ?? undefined });
       }
     } catch (error) {
       // These would refuse the withdrawal too.
@@ -247,7 +249,8 @@ export class Locks {
     if (error === "done") return { done: attempt };
     if (error === "exhausted") throw new Exhausted(message);
     if (error === "busy") {
-      throw new Busy(`the lock ${terms.name} is busy${holder ? `: ${holder.owner} holds it` : ""}`);
+      const cause = holder ? `: ${holder.owner} holds it with token ${holder.token}` : "";
+      throw new Busy(`the lock ${terms.name} is busy${cause}`);
     }
     if (answer.status !== 200) throw new InvalidArgument(message);
 

@@ -1,6 +1,7 @@
 // The worker thread. It makes all requests, so a blocked event loop delays no renewal or release.
 
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
+import { adoptAuthorities } from "../authorities.js";
 import { systemClock as clock } from "../clock.js";
 import { HoldfastError, messageOf } from "../errors.js";
 import type { Call, Log, Report, Service } from "../messages.js";
@@ -14,6 +15,7 @@ const notify = (report: Report) => port.postMessage(report);
 const log: Log = (event, text) => notify({ kind: "event", event, text });
 
 async function start(settings: Settings): Promise<Service> {
+  adoptAuthorities(settings.authorities);
   const trust = lastKnown(() => loadTrust(settings));
   if (settings.endpoints.some((it) => it.startsWith("https:"))) await trust();
   const login = await loadLogin(settings, log);

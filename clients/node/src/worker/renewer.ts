@@ -8,6 +8,7 @@ import { Cause, type Lease } from "../lease.js";
 import type { Notice, Terms } from "../messages.js";
 import type { Settings } from "../settings.js";
 import type { Caller } from "./caller.js";
+import { Failback } from "./failback.js";
 import { Lane, type Link, type Network } from "./lane.js";
 import { ATTEMPT_MS, MAX_HEDGED, renewalPatience, timed } from "./timing.js";
 import type { Failure, Granted } from "./wire.js";
@@ -64,7 +65,8 @@ export class Renewer {
     private readonly notify: (notice: Notice) => void,
   ) {
     this.#clock = network.clock;
-    this.#lane = new Lane(network, caller, "renewals", () => this.#firstDeadline());
+    const failback = new Failback(network, caller);
+    this.#lane = new Lane(network, "renewals", () => this.#firstDeadline(), failback);
   }
 
   /** The lease of `place` was last renewed at `renewedAt`. */

@@ -9,24 +9,24 @@ import { Home } from "./home.js";
 import { Keys } from "./keys.js";
 import { Locks } from "./locks.js";
 import { Renewer } from "./renewer.js";
-import { type Dial, GREETING, type LookUp } from "./wire.js";
+import { type Dial, GREETING, type Names } from "./wire.js";
 
 export interface World {
   clock: Clock;
   dial: Dial;
-  lookUp: LookUp;
+  names: Names;
   login?: Login;
   notify(notice: Notice): void;
 }
 
 export function createService(settings: Settings, world: World): Service {
-  const { clock, dial, lookUp, login, notify } = world;
+  const { clock, dial, names, login, notify } = world;
   const log: Log = (event, text) => notify({ kind: "event", event, text });
   const home = new Home(settings.endpoints.length, log);
-  const network = { settings, clock, dial, lookUp, home, log };
+  const network = { settings, clock, dial, names, home, log };
   const caller = new Caller(network, login);
   const renewer = new Renewer(network, settings, caller, notify);
-  const tools = { settings, clock, home, caller, renewer, log };
+  const tools = { settings, clock, home, caller, renewer, log, notify };
   const locks = new Locks(tools);
   const keys = new Keys(tools, locks);
   return {

@@ -9,7 +9,7 @@ import {
   Unauthenticated,
   Unsupported,
 } from "../errors.js";
-import type { Ask } from "../messages.js";
+import type { Ask, Holder } from "../messages.js";
 
 export interface Request {
   path: string;
@@ -34,7 +34,7 @@ export interface Body {
   reason?: string;
   attempt?: number;
   asked?: Ask | null;
-  holder?: { owner: string } | null;
+  holder?: Holder | null;
   holds?: (Granted | { error: string; message: string })[];
   responses?: {
     response_range?: { kvs?: { value?: string }[] };
@@ -68,8 +68,13 @@ export interface Connection {
 /** With an IP `address`, it uses no other one of the endpoint's name. */
 export type Dial = (endpoint: string, address?: string) => Connection;
 
-/** Returns the IP addresses of an endpoint's name, as far as they are known. It never rejects. */
-export type LookUp = (endpoint: string) => Promise<string[]>;
+/** The IP addresses of the endpoints' names. */
+export interface Names {
+  /** The answer of the latest look-up. */
+  known(endpoint: string): string[];
+  /** Asks again. It returns what is known if that fails or is slow. */
+  lookUp(endpoint: string): Promise<string[]>;
+}
 
 export class NotSent extends Error {}
 

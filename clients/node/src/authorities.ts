@@ -1,0 +1,25 @@
+// Gives the worker the authorities that the application's thread trusts.
+//
+// Node 20 has one set for the whole process. Later releases keep `--use-system-ca` and
+// `tls.setDefaultCACertificates` for each thread, and the worker starts without the flags.
+
+import tls from "node:tls";
+
+/** Node 22.19 has both. */
+const recent = tls as {
+  getCACertificates?(kind: "default" | "extra"): string[];
+  setDefaultCACertificates?(certificates: string[]): void;
+};
+
+/** Returns this thread's authorities in PEM, or nothing if each thread has them anyway. */
+export function listAuthorities(): string[] | undefined {
+  if (!recent.getCACertificates || !recent.setDefaultCACertificates) return undefined;
+  const all = recent.getCACertificates("default");
+  // With `--use-openssl-ca`, Node can list only those of NODE_EXTRA_CA_CERTS.
+  return all.join() === recent.getCACertificates("extra").join() ? undefined : all;
+}
+
+/** Makes this thread trust what `listAuthorities` has returned in another. */
+export function adoptAuthorities(authorities: string[] | undefined): void {
+  if (authorities) recent.setDefaultCACertificates?.(authorities);
+}

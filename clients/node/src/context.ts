@@ -1,0 +1,24 @@
+// What the client knows about the code that makes a call: its place in the source, and its locks.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import type { Hold } from "./hold.js";
+
+const enclosing = new AsyncLocalStorage<readonly Hold[]>();
+
+/** Runs `work`, so that the calls that it makes have `hold` among their enclosing holds. */
+export function runUnder<T>(hold: Hold, work: () => T): T {
+  return enclosing.run([...enclosingHolds(), hold], work);
+}
+
+/** The holds whose work makes the present call and has not ended, the outermost first. */
+export function enclosingHolds(): Hold[] {
+  return (enclosing.getStore() ?? []).filter((it) => it.isWorking);
+}
+
+/** Returns a function that names the code that has called `method`, as a stack trace does. */
+export function callSite(method: (...parameters: never[]) => unknown): () => string | undefined {
+  const trace: { stack?: unknown } = {};
+  Error.captureStackTrace(trace, method);
+  // Formatting costs most, and only a long wait needs it.
+  return () => /^\s+at (.+)/m.exec(String(trace.stack))?.[1];
+}
