@@ -11,8 +11,8 @@
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <!-- Debian's offline repository needs -Dsurefire.version=2.22.3, which Maven Central lacks. -->
-    <surefire.version>2.22.2</surefire.version>
+    <!-- Maven Central's 2.22.2 cannot read a module of Java 17. Debian's offline repository needs -Dsurefire.version=2.22.3. -->
+    <surefire.version>3.6.1</surefire.version>
   </properties>
 
   <dependencies>
@@ -33,21 +33,30 @@
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
         <version>3.10.1</version>
+        <executions>
+          <execution>
+            <id>default-testCompile</id>
+            <configuration>
+              <!-- Only the tests use java.logging, to collect the library's warnings. -->
+              <compilerArgs>
+                <arg>--add-modules=java.logging</arg>
+                <arg>--add-reads=holdfast.client=java.logging</arg>
+              </compilerArgs>
+            </configuration>
+          </execution>
+        </executions>
       </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
         <version>${surefire.version}</version>
+        <configuration>
+          <!-- Debian's Surefire does not open the module to JUnit by itself. -->
+          <argLine>--add-modules=java.logging --add-reads=holdfast.client=java.logging --add-opens=holdfast.client/holdfast.client=ALL-UNNAMED</argLine>
+        </configuration>
       </plugin>
       <plugin>
         <artifactId>maven-jar-plugin</artifactId>
         <version>3.3.0</version>
-        <configuration>
-          <archive>
-            <manifestEntries>
-              <Automatic-Module-Name>holdfast.client</Automatic-Module-Name>
-            </manifestEntries>
-          </archive>
-        </configuration>
       </plugin>
       <plugin>
         <artifactId>maven-install-plugin</artifactId>

@@ -8,14 +8,22 @@ from tempfile import TemporaryDirectory
 from xml.etree import ElementTree
 
 CLASS = re.compile(r"^public ([^\n]*?(?:class|interface)) ([\w.$]+)(.*?) \{\n(.*?)^\}", re.M | re.S)
-SETTINGS = ("groupId", "artifactId", "maven.compiler.release", "Automatic-Module-Name")
+SETTINGS = ("groupId", "artifactId", "maven.compiler.release")
+MODULE = re.compile(r"^module ([\w.]+) \{\n(.*?)^\}", re.M | re.S)
 
 
 def facts(package: Path) -> Iterator[str]:
     pom = ElementTree.parse(package / "pom.xml")
     for setting in SETTINGS:
         yield f"{setting} is {pom.findtext('.//{*}' + setting)}"
-    classes = CLASS.findall(describe(package))
+    described = describe(package)
+    if module := MODULE.search(described):
+        # Programs require it by the name that releases had in their manifest.
+        yield f"Automatic-Module-Name is {module[1]}"
+        yield from (f"module: {it}" for it in re.findall(r"exports [\w.]+", module[2]))
+    else:
+        yield f"Automatic-Module-Name is {pom.findtext('.//{*}Automatic-Module-Name')}"
+    classes = CLASS.findall(described)
     public = {name for _, name, _, _ in classes}
     for kind, name, supertypes, body in classes:
         # A type in an interface is public even if that interface is not.

@@ -78,14 +78,17 @@ final class Cluster {
     return isOutage ? Answer.of(Answer.UNDONE, refusal.message()) : refusal;
   }
 
-  /** A member's text names no user, and advises a token, which this client cannot send. */
+  /**
+   * A member's text advises a token, which this client cannot send. The user is not shown, because
+   * it may be a password in the wrong place.
+   */
   private Answer nameLogin(Answer refusal) {
     if (!refusal.json().text("message").contains("the password is wrong")) {
       return refusal;
     }
     Settings settings = context.settings();
     String source = settings.passwordFile == null ? "" : " in " + settings.passwordFile;
-    String message = "the cluster refuses the user " + settings.user + " or its password" + source;
+    String message = "the cluster refuses the user or its password" + source;
     var body = Map.of("error", "unauthenticated", "message", message);
     return Answer.of(refusal.status(), Json.write(body));
   }

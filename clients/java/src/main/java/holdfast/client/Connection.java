@@ -16,7 +16,10 @@ interface Connection {
     /** The same for one address of the endpoint's name, unless that is null. */
     Connection open(URI endpoint, InetAddress address);
 
-    /** The addresses of the endpoint's name, as far as they are known. */
+    /** The answer of the latest look-up of the endpoint's name. */
+    List<InetAddress> known(URI endpoint);
+
+    /** Asks again. It returns what is known if that fails or is slow. */
     List<InetAddress> lookUp(URI endpoint) throws InterruptedException;
   }
 

@@ -1,6 +1,5 @@
 package holdfast.client;
 
-import holdfast.client.HoldfastException.Closed;
 import holdfast.client.HoldfastException.StillHeld;
 import holdfast.client.HoldfastException.Unavailable;
 import java.util.List;
@@ -42,7 +41,7 @@ final class Core {
     clock = context.clock();
     threads = context.threads();
     cluster = new Cluster(context, name);
-    lane = new Lane(cluster, "calls", () -> Clock.NEVER);
+    lane = Lane.forCalls(cluster);
     calls = new Calls(cluster, lane);
     renewer = new Renewer(cluster, holds);
   }
@@ -80,7 +79,7 @@ final class Core {
   /** Work that a close has stopped can still read. */
   void requireRunning() {
     if (isOver()) {
-      holds.requireOpen();
+      throw Holds.closed();
     }
   }
 
@@ -116,14 +115,33 @@ final class Core {
     return ended;
   }
 
+  /**
+   * Begins a close that lets jobs finish. Returns when no work is left, at that time, or when
+   * another thread has closed the client.
+   */
+  void drain(double until) {
+    holds.drain();
+    // First, or a member would grant the locks that become free to this client's own waiters.
+    waits.forEach(Wait::hangUpIfRefused);
+    while (true) {
+      CountDownLatch change = holds.changed.next();
+      if (holds.isClosing() || holds.all().isEmpty() || clock.now() >= until) {
+        return;
+      }
+      // A thread has one interrupt, so stopping a leader would also stop the job that it has begun.
+      holds.all().stream().filter(it -> it.isLeader && !holds.hasJobInside(it)).forEach(Core::stop);
+      clock.awaitUninterruptibly(change, until);
+    }
+  }
+
   void close() {
     holds.close();
     // First, or a member would grant the locks that become free to this client's own waiters.
-    waits.forEach(Wait::hangUp);
-    holds.all().forEach(it -> it.stop(() -> new Closed("the client is closed")));
+    waits.forEach(Wait::hangUpIfRefused);
+    holds.all().forEach(Core::stop);
     lane.endPauseBy(Clock.LONG_AGO);
     double grace = settings.grace.orElse(cluster.timing.grantedTtl() / 5);
-    if (clock.awaitUninterruptibly(holds.drained, deadline() + grace)) {
+    if (clock.awaitUninterruptibly(holds.ended, deadline() + grace)) {
       return;
     }
     hasWaitedInVain = true;
@@ -133,6 +151,10 @@ final class Core {
           "the work under " + names + " has not returned, and keeps its lock until it does");
     }
     throw new Unavailable("no member has confirmed the releases: " + lane.trouble());
+  }
+
+  private static void stop(Hold hold) {
+    hold.stop(Holds::closed);
   }
 
   private void start() {
@@ -145,7 +167,7 @@ final class Core {
   }
 
   private boolean isOver() {
-    return holds.drained.getCount() == 0;
+    return holds.ended.getCount() == 0;
   }
 
   private void watchDeadlines() throws InterruptedException {

@@ -9,8 +9,6 @@ import java.io.IOException;
 import java.nio.ByteBuffer;
 import java.nio.CharBuffer;
 import java.nio.charset.Charset;
-import java.nio.file.Files;
-import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.util.Arrays;
 import java.util.stream.Stream;
@@ -40,12 +38,12 @@ final class Credentials {
   /** Reads the files for the first time, or throws {@link InvalidArgument}. */
   Credentials(Settings settings) {
     this.settings = settings;
-    Path file = settings.passwordFile;
-    followsPassword = file != null && isLasting(file);
+    GivenFile file = settings.passwordFile;
+    followsPassword = file != null && file.isLasting();
     followsPem =
         (settings.caCert != null || settings.cert != null)
             && Stream.of(settings.caCert, settings.cert, settings.key)
-                .allMatch(it -> it == null || isLasting(it));
+                .allMatch(it -> it == null || it.isLasting());
     passwords = new Passwords(file == null ? settings.password : readPassword(), file != null);
     readPem();
   }
@@ -114,19 +112,15 @@ final class Credentials {
 
   private String readPassword() {
     try {
-      return firstLine(read(settings.passwordFile, MAX_PASSWORD_BYTES));
+      return firstLine(settings.passwordFile.read(MAX_PASSWORD_BYTES));
     } catch (IOException fault) {
       throw new InvalidArgument("the password file " + settings.passwordFile, fault);
     }
   }
 
   private void readPem() {
+    byte[][] contents = {readPem(settings.caCert), readPem(settings.cert), readPem(settings.key)};
     try {
-      byte[][] contents = {
-        read(settings.caCert, MAX_PEM_BYTES),
-        read(settings.cert, MAX_PEM_BYTES),
-        read(settings.key, MAX_PEM_BYTES)
-      };
       if (!Arrays.deepEquals(contents, pem)) {
         tls = Pem.context(contents[0], contents[1], contents[2]);
         pem = contents;
@@ -137,17 +131,11 @@ final class Credentials {
     }
   }
 
-  private static byte[] read(Path path, int limit) throws IOException {
-    try (var file = path == null ? null : Files.newInputStream(path)) {
-      return file == null ? null : file.readNBytes(limit);
+  private static byte[] readPem(GivenFile file) {
+    try {
+      return file == null ? null : file.read(MAX_PEM_BYTES);
+    } catch (IOException fault) {
+      throw new InvalidArgument(file + " is not a readable PEM file", fault);
     }
-  }
-
-  /**
-   * A pipe can be read only once, and the number of a descriptor may later belong to another file.
-   */
-  private static boolean isLasting(Path path) {
-    return Files.isRegularFile(path)
-        && Stream.of("/dev/stdin", "/dev/fd", "/proc").noneMatch(path::startsWith);
   }
 }

@@ -18,8 +18,9 @@ import java.util.concurrent.TimeoutException;
 import java.util.function.Consumer;
 
 /**
- * Returns a lane to the client's preferred member. Without that, a few restarts would gather all
- * clients on one member, whose failure then costs locks.
+ * Returns the renewals to the client's preferred member. Without that, a few restarts would gather
+ * all clients on one member, whose failure then costs locks. Other calls do not return, because a
+ * member that stalls now and then would leave the outcome of their writes unknown.
  *
  * <p>The preferred member is the first of the shuffled endpoints, or one of a name's addresses.
  * Fewer than three may be proxies, which choose the member themselves.
@@ -48,6 +49,7 @@ final class Failback {
   private final Context context;
   private final Clock clock;
   private final Consumer<Connection> adopt;
+  private final Addresses addresses;
   private final long salt = ThreadLocalRandom.current().nextLong();
   private double pause = MIN_PAUSE;
   private double movedAt;
@@ -60,6 +62,7 @@ final class Failback {
     this.adopt = adopt;
     context = cluster.context;
     clock = context.clock();
+    addresses = new Addresses(context, context.settings().endpoints.get(0));
   }
 
   /** The lane has a new member. */
@@ -115,9 +118,7 @@ final class Failback {
     InetAddress used = present.address();
     // The other family may be unreachable.
     List<InetAddress> all =
-        context.dialer().lookUp(first).stream()
-            .filter(it -> it.getClass().isInstance(used))
-            .toList();
+        addresses.get().stream().filter(it -> it.getClass().isInstance(used)).toList();
     if (all.size() < Search.MIN_DIRECT_ADDRESSES) {
       return null;
     }

@@ -28,7 +28,7 @@ public sealed class Held implements AutoCloseable permits Attempt {
 
   /** The fencing token, and a leader's term. It is higher than that of every earlier holder. */
   public long token() {
-    return hold.grant.integer("token");
+    return hold.token();
   }
 
   /** It is below the limit of a semaphore, and distinct among its holders. */
@@ -86,7 +86,7 @@ public sealed class Held implements AutoCloseable permits Attempt {
    * must then use {@link #onLost} or {@link #check}.
    */
   public void detach() {
-    hold.detach();
+    hold.passOn();
   }
 
   /** Reads a key if the lock is held at that moment, and fails like {@link #put} otherwise. */

@@ -25,7 +25,7 @@ final class Hold {
   final Home home;
   final Lease lease;
   final boolean isShared;
-  private final boolean isLeader;
+  final boolean isLeader;
   private final boolean isOnce;
   private final CompletableFuture<Supplier<HoldfastException>> stopped = new CompletableFuture<>();
   private final CompletableFuture<Held.Ask> asked = new CompletableFuture<>();
@@ -41,6 +41,7 @@ final class Hold {
   private final Object interrupting = new Object();
 
   private volatile Thread thread = Thread.currentThread();
+  private volatile Thread caller = thread;
   private boolean isSignalled;
   private boolean ownsInterrupt;
 
@@ -118,6 +119,22 @@ final class Hold {
     asked.thenAccept(ask -> core.threads.execute(() -> callback.accept(ask)));
   }
 
+  long token() {
+    return grant.integer("token");
+  }
+
+  /** The thread that has acquired it, also after its work, or null if that has passed it on. */
+  Thread caller() {
+    return caller;
+  }
+
+  /** Its work continues on some other thread. */
+  void passOn() {
+    caller = null;
+    detach();
+    core.holds.changed.fire();
+  }
+
   /** Whether it was stopped before its work could begin. */
   boolean isUnused() {
     return isUnused;
@@ -137,7 +154,7 @@ final class Hold {
     Outcome<T> outcome = returned.settled();
     if (outcome == null) {
       // A future that is cancelled or times out ends before its task, so this work never ends.
-      detach();
+      passOn();
       throw new InvalidArgument(
           "work must wait for its tasks, and not return a future that is unfinished or"
               + " cancelled; as its task may still run, "
@@ -158,7 +175,7 @@ final class Hold {
   }
 
   /** Interrupts no thread from now on, and takes back an interrupt of the present one. */
-  void detach() {
+  private void detach() {
     Thread current = Thread.currentThread();
     synchronized (interrupting) {
       boolean takesBack = ownsInterrupt && current.equals(thread);

@@ -3,6 +3,7 @@ package holdfast.client;
 import holdfast.client.HoldfastException.LockLost;
 import holdfast.client.HoldfastException.Refused;
 import java.net.InetAddress;
+import java.time.Duration;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.ThreadLocalRandom;
@@ -92,7 +93,8 @@ public final class Holdfast implements AutoCloseable {
       } catch (LockLost yielded) {
         continue;
       } catch (Refused alarm) {
-        core.clock.sleep(core.clock.now() + PAUSE_AFTER_REFUSAL, core.holds::requireOpen);
+        core.clock.sleep(
+            core.clock.now() + PAUSE_AFTER_REFUSAL, () -> core.holds.requireAdmitted(true));
         continue;
       }
       Outcome<Void> outcome =
@@ -128,6 +130,23 @@ public final class Holdfast implements AutoCloseable {
    */
   @Override
   public void close() {
+    core.close();
+  }
+
+  /**
+   * Fails all waits and stops all leaders at once, but lets work that runs under a lock or {@link
+   * #once} finish for up to {@code drain}, and then does what {@link #close} does. Call this when
+   * the process shuts down, so that no job is repeated that could have finished.
+   *
+   * <p>Only the threads of those jobs can take further locks. A leader whose thread is inside such
+   * a job is stopped when the job has ended. {@link #close} on another thread ends the drain.
+   */
+  // An overload of close would make `executor.submit(client::close)` ambiguous.
+  public void closeAfter(Duration drain) {
+    Settings.require(!drain.isNegative(), "the drain must be 0 seconds or more");
+    if (!drain.isZero()) {
+      core.drain(core.clock.now() + Clock.seconds(drain));
+    }
     core.close();
   }
 }

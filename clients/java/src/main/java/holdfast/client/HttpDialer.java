@@ -15,12 +15,15 @@ import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.security.NoSuchAlgorithmException;
 import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.TimeoutException;
+import java.util.function.Predicate;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLHandshakeException;
@@ -66,13 +69,32 @@ final class HttpDialer implements Connection.Dialer {
   }
 
   @Override
+  public List<InetAddress> known(URI endpoint) {
+    return List.of(lastAddresses.getOrDefault(endpoint, new InetAddress[0]));
+  }
+
+  @Override
   public List<InetAddress> lookUp(URI endpoint) throws InterruptedException {
     try {
       refresh(endpoint);
     } catch (UnknownHostException reportedByConnections) {
       return List.of();
     }
-    return List.of(lastAddresses.get(endpoint));
+    return known(endpoint);
+  }
+
+  /**
+   * The order in which connections take turns. It begins in the family that the system prefers,
+   * because a firewall may drop the other, and has all addresses of that family first.
+   */
+  private List<InetAddress> ordered(List<InetAddress> all) {
+    Predicate<InetAddress> isPreferred = all.get(0).getClass()::isInstance;
+    var ordered = new ArrayList<>(all.stream().filter(isPreferred).toList());
+    if (ordered.size() >= Search.MIN_DIRECT_ADDRESSES) {
+      Collections.rotate(ordered, offset);
+    }
+    ordered.addAll(all.stream().filter(isPreferred.negate()).toList());
+    return ordered;
   }
 
   /** Returns false if the name cannot be looked up, so that its last addresses stay in use. */
@@ -206,16 +228,14 @@ final class HttpDialer implements Connection.Dialer {
      */
     private URI choose() throws UnknownHostException, URISyntaxException, InterruptedException {
       boolean isResolved = refresh(endpoint);
-      List<InetAddress> all = List.of(lastAddresses.get(endpoint));
+      List<InetAddress> all = known(endpoint);
+      List<InetAddress> ordered = ordered(all);
       if (address == null) {
-        int first =
-            all.size() < Search.MIN_DIRECT_ADDRESSES ? 0 : Math.floorMod(offset, all.size());
-        address =
-            all.get(
-                turns.compute(
-                    endpoint, (it, last) -> last == null ? first : (last + 1) % all.size()));
+        int turn =
+            turns.compute(endpoint, (it, last) -> last == null ? 0 : (last + 1) % all.size());
+        address = ordered.get(turn);
       } else {
-        turns.put(endpoint, all.indexOf(address));
+        turns.put(endpoint, ordered.indexOf(address));
       }
       if (isResolved && address.equals(all.get(0))) {
         return endpoint;

@@ -7,6 +7,7 @@ import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
@@ -32,7 +33,7 @@ final class Lane {
   private final List<URI> endpoints;
   private final DoubleSupplier stopAt;
   private final Search search;
-  private final Failback failback;
+  private final Optional<Failback> failback;
   private final Signal changed = new Signal();
   private final List<Link> links = new ArrayList<>();
   private final List<Exchange> probes = new ArrayList<>();
@@ -44,18 +45,28 @@ final class Lane {
   private boolean isDisconnected;
   private boolean isClosed;
 
-  /**
-   * The purpose names its requests in the log. The supplier returns the time at which the first
-   * work that depends on this lane must stop.
-   */
-  Lane(Cluster cluster, String purpose, DoubleSupplier stopAt) {
+  /** The purpose names its requests in the log. */
+  private Lane(Cluster cluster, String purpose, DoubleSupplier stopAt, boolean returns) {
     this.purpose = purpose;
     this.cluster = cluster;
     this.stopAt = stopAt;
     clock = cluster.context.clock();
     endpoints = cluster.context.settings().endpoints;
     search = new Search(endpoints.size());
-    failback = new Failback(cluster, this::adopt);
+    failback = returns ? Optional.of(new Failback(cluster, this::adopt)) : Optional.empty();
+  }
+
+  /** It stays with a member for as long as that serves. */
+  static Lane forCalls(Cluster cluster) {
+    return new Lane(cluster, "calls", () -> Clock.NEVER, false);
+  }
+
+  /**
+   * It returns to the preferred member. The supplier gives the time at which the first work that
+   * depends on this lane must stop.
+   */
+  static Lane forRenewals(Cluster cluster, DoubleSupplier stopAt) {
+    return new Lane(cluster, "renewals", stopAt, true);
   }
 
   /**
@@ -181,7 +192,7 @@ final class Lane {
       failed(link, answer.message());
     } else if (usableLink() == null) {
       links.add(link);
-      failback.moved();
+      failback.ifPresent(Failback::moved);
     }
   }
 
@@ -199,7 +210,7 @@ final class Lane {
     }
     // Further links only take the requests for which the first has no stream.
     if (links.indexOf(link) == 0) {
-      failback.served(link.address, link.connection, took);
+      failback.ifPresent(it -> it.served(link.address, link.connection, took));
     }
   }
 
@@ -212,7 +223,7 @@ final class Lane {
     dropLinks();
     links.add(new Link(0, preferred));
     search.returned();
-    failback.moved();
+    failback.ifPresent(Failback::moved);
     changed.fire();
   }
 

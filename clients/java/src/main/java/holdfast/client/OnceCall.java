@@ -78,7 +78,9 @@ final class OnceCall {
               true, hold.grant.integer("attempt"), Optional.ofNullable(outcome.<E>get()));
         }
         failed = outcome;
-        clock.sleep(Math.min(clock.now() + terms.retryPause, endsAt), core.holds::requireOpen);
+        clock.sleep(
+            Math.min(clock.now() + terms.retryPause, endsAt),
+            () -> core.holds.requireAdmitted(false));
       } finally {
         hold.release();
       }
@@ -123,6 +125,7 @@ final class OnceCall {
         failure instanceof Exception
             && !isStopped
             && terms.retryPause > 0
+            && core.holds.admits(Thread.currentThread(), false)
             && hold.grant.integer("attempt") < terms.attempts;
     var fields = new HashMap<String, Object>(Map.of("handle", hold.handle, "keep_lock", retries));
     fields.put("result", failure == null ? "succeeded" : "failed");
@@ -157,7 +160,7 @@ final class OnceCall {
         () -> {
           hold.requireHome();
           if (core.hasWaitedInVain() && clock.now() >= soon) {
-            core.holds.requireOpen();
+            throw Holds.closed();
           }
         };
     Threads.uninterruptibly(

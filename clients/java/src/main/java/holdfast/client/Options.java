@@ -23,6 +23,10 @@ public final class Options {
   Path cert;
   Path key;
 
+  /** Leaves all options at their defaults. */
+  @SuppressWarnings("PMD.UnnecessaryConstructor") // javac demands it of a module's API.
+  public Options() {}
+
   /** All members, as HOST:PORT or URLs. The default is ETCDCTL_ENDPOINTS, or 127.0.0.1:2379. */
   public Options endpoints(String... endpoints) {
     this.endpoints = endpoints == null ? null : List.of(endpoints);

@@ -41,7 +41,7 @@ final class Renewer {
     this.cluster = cluster;
     this.holds = holds;
     clock = cluster.context.clock();
-    lane = new Lane(cluster, "renewals", holds::firstStopAt);
+    lane = Lane.forRenewals(cluster, holds::firstStopAt);
   }
 
   void step() throws InterruptedException {

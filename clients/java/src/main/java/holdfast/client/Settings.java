@@ -47,11 +47,11 @@ final class Settings {
 
   final String password;
 
-  // The paths are null where they are not set.
-  final Path passwordFile;
-  final Path caCert;
-  final Path cert;
-  final Path key;
+  // The files are null where they are not set.
+  final GivenFile passwordFile;
+  final GivenFile caCert;
+  final GivenFile cert;
+  final GivenFile key;
 
   private final Map<String, String> variables;
 
@@ -88,17 +88,18 @@ final class Settings {
     passwordFile =
         user.isEmpty() || (isGiven && options.passwordFile == null)
             ? null
-            : path(options.passwordFile, "HOLDFAST_PASSWORD_FILE");
+            : file(options.passwordFile, "passwordFile", "HOLDFAST_PASSWORD_FILE");
     require(
         passwordFile == null || password.isEmpty(),
         "passwordFile or HOLDFAST_PASSWORD_FILE is set beside a password: set only one");
+    // The user is not shown, because the variable may hold only the password.
     require(
         user.isEmpty() || passwordFile != null || !password.isEmpty(),
-        "user " + user + " needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE");
+        "the user needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE");
 
-    caCert = path(options.caCert, "ETCDCTL_CACERT");
-    cert = path(options.cert, "ETCDCTL_CERT");
-    key = path(options.key, "ETCDCTL_KEY");
+    caCert = file(options.caCert, "caCert", "ETCDCTL_CACERT");
+    cert = file(options.cert, "cert", "ETCDCTL_CERT");
+    key = file(options.key, "key", "ETCDCTL_KEY");
     require(
         (cert == null) == (key == null),
         "give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
@@ -123,6 +124,9 @@ final class Settings {
         options.endpoints == null
             ? variable("ETCDCTL_ENDPOINTS")
             : String.join(",", options.endpoints);
+    require(
+        !listed.contains("@") && !Secrets.hasKnown(listed),
+        "an endpoint must not contain a login, key or token: give user and password");
     String transport = variable("ETCDCTL_INSECURE_TRANSPORT").toLowerCase(Locale.ROOT);
     boolean prefersTls =
         caCert != null || cert != null || List.of("0", "f", "false").contains(transport);
@@ -144,21 +148,24 @@ final class Settings {
     String order = variable("HOLDFAST_ENDPOINT_ORDER");
     require(
         List.of("", "listed", "random").contains(order),
-        "HOLDFAST_ENDPOINT_ORDER is " + order + ": write listed or random");
+        "HOLDFAST_ENDPOINT_ORDER must be listed or random");
     return "listed".equals(order);
   }
 
+  @SuppressWarnings("PMD.PreserveStackTrace") // The JDK's exception contains the text.
   private static URI endpoint(String text, String scheme) {
-    require(!text.contains("@"), "an endpoint must not contain a login: give user and password");
-    String advice = "endpoint " + text + " must be HOST:PORT, or that after http:// or https://";
+    boolean hasScheme = text.contains("://");
+    // Without a scheme, it could be NAME:PASSWORD.
+    String shown = hasScheme ? text : "[not shown]";
+    String advice = "endpoint " + shown + " must be HOST:PORT, or that after http:// or https://";
     try {
-      var url = new URI(text.contains("://") ? text : scheme + text);
+      var url = new URI(hasScheme ? text : scheme + text);
       require(List.of("http", "https").contains(url.getScheme()) && url.getHost() != null, advice);
       require(List.of("", "/").contains(url.getPath()) && url.getPort() <= 0xffff, advice);
       int port = url.getPort() < 0 ? DEFAULT_PORT : url.getPort();
       return new URI(url.getScheme(), null, url.getHost(), port, null, null, null);
     } catch (URISyntaxException malformed) {
-      throw new InvalidArgument(advice, malformed);
+      throw new InvalidArgument(advice + ": " + malformed.getReason());
     }
   }
 
@@ -166,11 +173,12 @@ final class Settings {
     return variables.getOrDefault(name, "");
   }
 
-  private Path path(Path given, String name) {
+  private GivenFile file(Path given, String option, String variable) {
+    String names = option + " or " + variable;
     if (given != null) {
-      return given.toAbsolutePath();
+      return new GivenFile(names, given);
     }
-    return variable(name).isEmpty() ? null : Path.of(variable(name)).toAbsolutePath();
+    return variable(variable).isEmpty() ? null : GivenFile.parse(names, variable(variable));
   }
 
   /** The file spares a lookup, which can take seconds. */

@@ -50,9 +50,9 @@ record Timing(double grantedTtl) {
    * @param lasted how long the search has lasted
    */
   static double hedgingDelay(double timeLeft, double lasted) {
-    double delay =
-        Double.isFinite(timeLeft) ? Math.max(timeLeft / 3, MIN_DELAY) : Math.max(lasted, PROMPT);
-    return Math.min(delay, MAX_DELAY);
+    return Double.isFinite(timeLeft)
+        ? Math.max(timeLeft / 3, MIN_DELAY)
+        : Math.min(Math.max(lasted, PROMPT), MAX_DELAY);
   }
 
   /** The pause after a round of failures. The jitter is from 0 to 1. */

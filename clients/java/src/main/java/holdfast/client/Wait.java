@@ -31,6 +31,8 @@ final class Wait implements Calls.Call {
   private final Map<String, Object> terms;
   private final String name;
   private final boolean isCandidate;
+  private final Thread caller = Thread.currentThread();
+  private final LongWait longWait;
   private final double endsAt;
   private final double patienceForSpace;
   private volatile Exchange latestPoll;
@@ -55,11 +57,12 @@ final class Wait implements Calls.Call {
     this.terms.put("request_id", UUID.randomUUID().toString());
     name = (String) terms.get("name");
     isCandidate = terms.containsKey("value");
+    longWait = new LongWait(core, name, endsAt, isCandidate || terms.containsKey("once"));
   }
 
   /** Throws {@link LockLost} if a candidate is asked to yield. */
   End run() throws InterruptedException {
-    core.holds.enter();
+    core.holds.enter(isCandidate);
     core.waits.add(this);
     boolean isHeld = false;
     boolean isCancelled = false;
@@ -80,10 +83,10 @@ final class Wait implements Calls.Call {
     }
   }
 
-  /** Ends the present poll. Any thread may call it. */
-  void hangUp() {
+  /** Ends the present poll if a close has ended this wait. Any thread may call it. */
+  void hangUpIfRefused() {
     Exchange poll = latestPoll;
-    if (poll != null) {
+    if (poll != null && !core.holds.admits(caller, isCandidate)) {
       poll.abort();
     }
   }
@@ -101,7 +104,8 @@ final class Wait implements Calls.Call {
 
   @Override
   public void check() {
-    core.holds.requireOpen();
+    core.holds.requireAdmitted(isCandidate);
+    longWait.warnIfDue();
   }
 
   @Override
@@ -109,9 +113,7 @@ final class Wait implements Calls.Call {
     polls++;
     mayHavePlace = true;
     latestPoll = exchange;
-    if (core.holds.isClosing()) {
-      hangUp();
-    }
+    hangUpIfRefused();
   }
 
   /** Removes the place, and a start of once that a member may have recorded for it. */
@@ -150,6 +152,8 @@ final class Wait implements Calls.Call {
         return new End(null, answer);
       } else if (isCandidate && answer.json().has("asked")) {
         throw new LockLost("the candidate for " + name + " was asked to yield");
+      } else {
+        longWait.noteBusy(answer.json());
       }
     }
   }

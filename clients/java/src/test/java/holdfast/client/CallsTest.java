@@ -33,18 +33,20 @@ class CallsTest extends Scene {
       Answer.of(400, "CommonName of client sending a request against gateway is ignored");
 
   @Test
-  void aRefusedPasswordNamesItsUserAndItsFile() throws Exception {
+  void aRefusedPasswordNamesItsFileButNotTheUser() throws Exception {
     String text =
         "the user or the password is wrong: send a user and its password, or a bearer token";
     when(Route.GREETING, request -> error(401, "unauthenticated", text));
-    String refusal = "the cluster refuses the user app or its password";
+    String refusal = "the cluster refuses the user or its password";
     options.user("app:hidden");
     assertEquals(refusal, assertThrows(Unauthenticated.class, this::connect).getMessage());
     Path file = Files.writeString(Files.createTempFile("password", ""), "hidden");
     try {
       options.user("app").passwordFile(file);
       var failure = assertThrows(Unauthenticated.class, this::connect);
-      assertEquals(refusal + " in " + file, failure.getMessage());
+      assertEquals(
+          refusal + " in " + file + " (passwordFile or HOLDFAST_PASSWORD_FILE)",
+          failure.getMessage());
     } finally {
       Files.delete(file);
     }

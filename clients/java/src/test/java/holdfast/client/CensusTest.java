@@ -51,6 +51,11 @@ class CensusTest {
           }
 
           @Override
+          public List<InetAddress> known(URI endpoint) {
+            return List.of();
+          }
+
+          @Override
           public List<InetAddress> lookUp(URI member) {
             return List.of();
           }

@@ -120,7 +120,7 @@ final class Driver {
         case "put" -> held.put(text("key"), text("value"));
         case "proclaim" -> held.proclaim(text("value"));
         case "progress" -> held.progress();
-        case "close" -> client.close();
+        case "close" -> close();
         default -> {
           return ask(held);
         }
@@ -144,6 +144,14 @@ final class Driver {
                 .orElse(fields("value", null, "token", null));
         default -> throw new IllegalArgumentException("unknown command " + command);
       };
+    }
+
+    private void close() {
+      if (command.has("drain")) {
+        client.closeAfter(duration("drain"));
+      } else {
+        client.close();
+      }
     }
 
     private Options options() {
@@ -193,6 +201,9 @@ final class Driver {
       held.onAsked(ask -> emit("asked", fields("by", ask.by(), "reason", ask.reason())));
       try {
         released.acquire();
+        if (command.has("then")) {
+          client.lock(text("then")).run(inner -> {});
+        }
       } catch (InterruptedException stop) {
         emit("cancelled", fields());
         if (isSet("linger")) {

@@ -4,11 +4,18 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 
 import java.io.IOException;
+import java.net.ConnectException;
 import java.net.InetAddress;
+import java.net.InetSocketAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
+import java.net.SocketAddress;
 import java.net.URI;
+import java.util.ArrayList;
+import java.util.HashSet;
+import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -67,7 +74,9 @@ class HttpDialerTest {
   @Test
   void onlyARequestWithoutAConnectionIsCertainlyUndone() throws Exception {
     Connection connection;
+    SocketAddress address;
     try (var member = listen()) {
+      address = member.getLocalSocketAddress();
       connection = dial(member);
       var call = Scene.start(() -> connection.send(Request.QUESTION, Map.of()));
       try (Socket socket = member.accept()) {
@@ -75,6 +84,9 @@ class HttpDialerTest {
       }
       assertEquals(Answer.BROKEN, call.result().get().status());
     }
+    // A child that this JVM has just started, such as Surefire's ps, keeps the listener open
+    // briefly.
+    Scene.eventually(() -> isRefused(address));
     assertEquals(Answer.UNDONE, connection.send(Request.QUESTION, Map.of()).status());
   }
 
@@ -94,6 +106,44 @@ class HttpDialerTest {
           assertEquals("home", call.result().get().cluster());
         }
       }
+    }
+  }
+
+  @Test
+  void connectionsTakeAllAddressesOfThePreferredFamilyFirst() throws Exception {
+    var all = new ArrayList<InetAddress>();
+    for (String address : List.of("127.0.0.1", "::1", "127.0.0.2", "::1", "127.0.0.3", "::1")) {
+      all.add(InetAddress.getByName(address));
+    }
+    var firsts = new HashSet<InetAddress>();
+    // This keeps a port on which nothing listens.
+    try (var unused = new Socket()) {
+      unused.bind(new InetSocketAddress(0));
+      var endpoint = URI.create("http://localhost:" + unused.getLocalPort());
+      for (int offset = -3; offset < 3; offset++) {
+        var dialer =
+            new HttpDialer(
+                host -> all.toArray(InetAddress[]::new), () -> null, new Threads(), offset);
+        var used = new ArrayList<InetAddress>();
+        for (int turn = 0; turn < 3; turn++) {
+          Connection connection = dialer.open(endpoint);
+          connection.send(Request.QUESTION, Map.of());
+          used.add(connection.address());
+          connection.close();
+        }
+        assertEquals(Set.of(all.get(0), all.get(2), all.get(4)), Set.copyOf(used));
+        firsts.add(used.get(0));
+      }
+    }
+    assertEquals(3, firsts.size());
+  }
+
+  private static boolean isRefused(SocketAddress address) {
+    try (var socket = new Socket()) {
+      socket.connect(address);
+      return false;
+    } catch (IOException failure) {
+      return failure instanceof ConnectException;
     }
   }
 

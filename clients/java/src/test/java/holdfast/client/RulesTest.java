@@ -169,6 +169,12 @@ class RulesTest {
   }
 
   @Test
+  void onlyTheHedgingDelayWithoutHoldsHasAnUpperLimit() {
+    assertEquals(15, Timing.hedgingDelay(45, 0));
+    assertEquals(10, Timing.hedgingDelay(Clock.NEVER, 45));
+  }
+
+  @Test
   void wrongOptionsAreRefusedWithoutShowingAPassword() {
     var wrong =
         List.of(

@@ -55,11 +55,15 @@ abstract class Scene {
           .timeout(Duration.ofSeconds(100));
   final List<Seen> seen = new CopyOnWriteArrayList<>();
   final List<String> events = new CopyOnWriteArrayList<>();
+  final List<String> texts = new CopyOnWriteArrayList<>();
   final Set<Connection> open = ConcurrentHashMap.newKeySet();
   volatile Script script = request -> null;
 
   /** The members behind each name, if it has several. The first is the usual one. */
   volatile List<InetAddress> addresses = List.of();
+
+  /** When a name was looked up without a new connection. */
+  final List<Double> lookedUpAt = new CopyOnWriteArrayList<>();
 
   Core core;
   private final Set<String> senders = ConcurrentHashMap.newKeySet();
@@ -73,6 +77,7 @@ abstract class Scene {
         new StreamHandler() {
           @Override
           public void publish(LogRecord event) {
+            texts.add(event.getMessage());
             logged(event.getLoggerName().substring(LOG.getName().length() + 1));
           }
         });
@@ -218,14 +223,24 @@ abstract class Scene {
   }
 
   private final class Members implements Connection.Dialer {
+    private volatile List<InetAddress> known = List.of();
+
     @Override
     public Connection open(URI endpoint, InetAddress address) {
-      return dial(endpoint, address == null && !addresses.isEmpty() ? addresses.get(0) : address);
+      known = addresses;
+      return dial(endpoint, address == null && !known.isEmpty() ? known.get(0) : address);
+    }
+
+    @Override
+    public List<InetAddress> known(URI endpoint) {
+      return known;
     }
 
     @Override
     public List<InetAddress> lookUp(URI endpoint) {
-      return addresses;
+      lookedUpAt.add(core.clock.now());
+      known = addresses;
+      return known;
     }
   }
 

@@ -62,15 +62,58 @@ class SpreadTest extends Scene {
   @Test
   void aClientFollowsTheAddressesOfItsName() throws Exception {
     var all = new ArrayList<InetAddress>();
-    for (String address : List.of("10.0.0.1", "10.0.1.1", "10.0.1.2", "10.0.1.3", "::1")) {
+    for (String address :
+        List.of("10.0.0.1", "10.0.0.2", "10.0.1.1", "10.0.1.2", "10.0.1.3", "::1")) {
       all.add(InetAddress.getByName(address));
     }
-    addresses = all.subList(0, 1);
+    addresses = all.subList(0, 2);
     options.endpoints("name").listedOrder(false);
     connect().lock("a").acquire();
-    addresses = all.subList(1, all.size());
+    addresses = all.subList(2, all.size());
     renewUntil(() -> member().startsWith("10.0.1."));
     assertNoReturn();
+  }
+
+  @Test
+  void aNameThatHasHadOnlyOneAddressIsNotLookedUp() throws Exception {
+    addresses = List.of(InetAddress.getByName("10.0.0.1"));
+    options.endpoints("name").listedOrder(false);
+    connect().lock("a").acquire();
+    assertNoReturn();
+    assertEquals(List.of(), lookedUpAt);
+  }
+
+  @Test
+  void lookUpsBecomeRareWhileTheAnswerStaysAndFrequentWhenItChanges() throws Exception {
+    List<InetAddress> all =
+        List.of(InetAddress.getByName("10.0.0.1"), InetAddress.getByName("10.0.0.2"));
+    addresses = all;
+    options.endpoints("name");
+    connect();
+    var name = new Addresses(core.cluster.context, core.settings.endpoints.get(0));
+    name.get();
+    expectIntervals(name, 15, 30, 60, 120, 240, 300);
+    addresses = List.of(all.get(1), all.get(0));
+    expectIntervals(name, 300, 300);
+    addresses = all.subList(0, 1);
+    expectIntervals(name, 300, 15, 30);
+  }
+
+  @Test
+  void writesStayWithTheMemberThatServesThemWhileTheRenewalsReturn() throws Exception {
+    options.listedOrder(false);
+    Held held = connect().lock("a").acquire();
+    String first = await(Route.GREETING).member();
+    when(it -> first.equals(it.member()) && it.route() != Route.QUESTION, request -> NO_LEADER);
+    held.put("k", "v");
+    renewUntil(() -> !first.equals(member()));
+    script = request -> null;
+    renewUntil(() -> first.equals(member()));
+    for (int write = 0; write < 20; write++) {
+      renewAfter(RENEWAL_DUE);
+      held.put("k", "v");
+    }
+    assertEquals(1, seen(Route.PUT).stream().filter(it -> first.equals(it.member())).count());
   }
 
   @Test
@@ -91,6 +134,19 @@ class SpreadTest extends Scene {
           double renewedAt = lease.stopAt() - STOP;
           return lease.renewAt(0) < renewedAt + RENEWAL_DUE / 2;
         });
+  }
+
+  /** The margin is for the real time that passes too. */
+  private void expectIntervals(Addresses name, int... intervals) throws InterruptedException {
+    for (int seconds : intervals) {
+      int before = lookedUpAt.size();
+      suspend(0.6 * seconds);
+      name.get();
+      assertEquals(before, lookedUpAt.size());
+      suspend(0.4 * seconds);
+      name.get();
+      assertEquals(before + 1, lookedUpAt.size());
+    }
   }
 
   private void failOnce() {

@@ -193,7 +193,7 @@ class UpkeepTest extends Scene {
   void aReleaseShortensABackoffThatAWaiterHasCaused() throws Exception {
     options.timeout(Duration.ofSeconds(4));
     connect();
-    var lane = new Lane(core.cluster, "calls", () -> Clock.NEVER);
+    var lane = Lane.forCalls(core.cluster);
     var calls = new Calls(core.cluster, lane);
     when(
         Route.ACQUIRE,

@@ -1,0 +1,4 @@
+/** An application that names only the library, as `.ci/java load` runs it. */
+module example {
+  requires holdfast.client;
+}

@@ -1,0 +1,6 @@
+/** Locks, semaphores, elections and jobs that run once, in a Holdfast cluster. */
+module holdfast.client {
+  requires java.net.http;
+
+  exports holdfast.client;
+}
