@@ -4,7 +4,9 @@ Its interrupts and threads are in its unit tests.
 """
 
 import os
+import re
 import shutil
+import subprocess
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -13,11 +15,11 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from cluster import Cluster
-from drivers import ROOT, THIN_CLIENTS, Driver, lock
-from inbox import eventually, in_some_round
+from drivers import ROOT, TARGET, THIN_CLIENTS, Driver, lock
+from inbox import PATIENCE, eventually, in_some_round
 from test_certificates import Certificate, authority
 from test_manual import blocks, run
-from thin import REAL_LOGIN, stop_leader_and_standby
+from thin import REAL_LOGIN, stop_worker_and_standby
 
 pytestmark = pytest.mark.skipif("java" not in THIN_CLIENTS, reason="needs the Java client")
 
@@ -41,6 +43,39 @@ APPLICATION = """<project>
     <plugin><artifactId>maven-surefire-plugin</artifactId><version>{surefire}</version></plugin>
   </plugins></build>
 </project>"""
+# What the guide's service leaves to its reader. A plain close would interrupt the sleep.
+JOBS = """
+class Jobs {
+  static String nextJob() { return System.getenv("JOB"); }
+  static void work(String id) throws InterruptedException {
+    var stopping = new java.util.concurrent.Semaphore(0);
+    Runtime.getRuntime().addShutdownHook(new Thread(stopping::release));
+    System.out.println("working");
+    stopping.acquire();
+    Thread.sleep(500);
+  }
+}
+"""
+KOTLIN = TARGET / "tools/kotlin/libexec/kotlin/bin"
+SPRING = [f"spring3-{it}" for it in ("core", "beans", "aop", "context", "expression")]
+SPRING += ["spring3-transaction", "spring3-jdbc", "aopalliance", "commons-logging", "h2"]
+
+
+def tool(*command: str | Path) -> None:
+    subprocess.run(command, env=os.environ | CHEAP_JVM, check=True)
+
+
+def guide_program(name: str) -> str:
+    (program,) = (it for it in blocks("java", GUIDE) if f"class {name} " in it)
+    return program
+
+
+@pytest.fixture(scope="module")
+def module(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The classes of the library."""
+    folder = tmp_path_factory.mktemp("module")
+    tool("javac", "-encoding", "UTF-8", "-d", folder, *(PACKAGE / "src/main").rglob("*.java"))
+    return folder
 
 
 def example_program(snippets: list[str]) -> str:
@@ -64,11 +99,12 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     install = (*maven, f"-Dsurefire.version={DEBIANS_SUREFIRE}", "install")
     assert "Failures: 0, Errors: 0" in run(single, source, *install, **CHEAP_JVM)
     run(single, source, "sh", "-c", *blocks("sh", GUIDE))
-    assert (source / "target/reference/holdfast/client/Holdfast.html").exists()
+    assert (source / "target/reference/holdfast.client/holdfast/client/Holdfast.html").exists()
     shutil.rmtree(source)
     (jar,) = repository.glob("holdfast/holdfast-client/*/*.jar")
     with ZipFile(jar) as archive:
-        assert {it.partition("/")[0] for it in archive.namelist()} == {"META-INF", "holdfast"}
+        tops = {it.partition("/")[0] for it in archive.namelist()}
+        assert tops == {"META-INF", "holdfast", "module-info.class"}
 
     application = tmp_path / "application"
     (code := application / "src/main/java").mkdir(parents=True)
@@ -76,18 +112,18 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     (application / "pom.xml").write_text(
         APPLICATION.format(dependency=dependency, surefire=DEBIANS_SUREFIRE)
     )
-    whole, service, test = (it for it in blocks("java", GUIDE) if it.startswith("import"))
-    snippets = [it for it in blocks("java", GUIDE) if not it.startswith("import")]
+    whole, service, test = map(guide_program, ("Example", "Service", "ExportTest"))
+    snippets = [it for it in blocks("java", GUIDE) if not it.startswith(("import", "package"))]
     (readme,) = blocks("java", PACKAGE / "README.md")
     (code / "Example.java").write_text(whole)
     (code / "All.java").write_text(example_program([*snippets, readme.replace("hf", "own")]))
-    (code / "Service.java").write_text(service)
+    (code / "Service.java").write_text(service + JOBS)
     (tests := application / "src/test/java").mkdir(parents=True)
     (tests / "ExportTest.java").write_text(test)
     report = run(single, application, *maven, "test", **CHEAP_JVM, **REAL_LOGIN)
     assert "Tests run: 1, Failures: 0, Errors: 0" in report
     classes = f"{jar}:{application}/target/classes"
-    stop_leader_and_standby(single, "java", "--class-path", classes, "Service")
+    stop_worker_and_standby(single, "java", "--class-path", classes, "Service")
 
     def run_all() -> None:
         single.etcdctl("del", "--prefix", "")
@@ -99,6 +135,54 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     in_some_round(run_all)
     keys = single.etcdctl("get", "--prefix", "--keys-only", "").split()
     assert [it for it in keys if ".once/" not in it] == ["checked/42", "paid/42"]
+
+
+@pytest.mark.manual
+def test_an_image_of_jlink_runs_the_guide_under_tls(tmp_path: Path, module: Path) -> None:
+    (tmp_path / "module-info.java").write_text("module example { requires holdfast.client; }")
+    (tmp_path / "Example.java").write_text(f"package example;\n{guide_program('Example')}")
+    classes, image = tmp_path / "classes", tmp_path / "image"
+    tool("javac", "--module-path", module, "-d", classes, *tmp_path.glob("*.java"))
+    (needed,) = re.findall(r"`--add-modules (\S+)`", GUIDE.read_text())
+    modules = ("--module-path", f"{module}:{classes}", "--add-modules", f"example,{needed}")
+    tool("jlink", *modules, "--output", image)
+    with Cluster(members=1, tls=True) as cluster:
+        command = (image / "bin/java", "--module", "example/example.Example")
+        in_some_round(lambda: run(cluster, tmp_path, *command, **CHEAP_JVM))
+        assert cluster.etcdctl("get", "--print-value-only", "checked/42").strip() == "yes"
+
+
+@pytest.mark.manual
+@pytest.mark.skipif(not KOTLIN.exists(), reason="needs Kotlin")
+def test_the_guide_runs_in_kotlin(tmp_path: Path, module: Path, single: Cluster) -> None:
+    (source := tmp_path / "Main.kt").write_text(*blocks("kotlin", GUIDE))
+    tool(KOTLIN / "kotlinc", "-jvm-target", "17", "-cp", module, "-d", tmp_path, source)
+    output = run(single, tmp_path, KOTLIN / "kotlin", "-cp", f"{module}:.", "MainKt", **CHEAP_JVM)
+    assert "closing 2030-01" in output
+    assert "leading " in output
+
+
+@pytest.mark.manual
+def test_the_guide_runs_in_spring(tmp_path: Path, module: Path, single: Cluster) -> None:
+    """Debian's Spring 4 schedules and closes. `spring/` stands in for Spring Boot."""
+    jars = [f"/usr/share/java/{it}.jar" for it in SPRING]
+    path = ":".join([str(module), str(tmp_path), *jars])
+    (source := tmp_path / "Billing.java").write_text(guide_program("Billing"))
+    stand_ins = Path(__file__).with_name("spring").glob("*.java")
+    tool("javac", "-proc:none", "--class-path", path, "-d", tmp_path, source, *stand_ins)
+    java = ("java", "--class-path", path, "billing.Billing")
+    held = single.connect("threads").hold(lock("billing/nightly"))
+    standby, worker = (single.spawn(*java, **CHEAP_JVM) for _ in range(2))
+    single.await_places("billing/nightly", 3)
+
+    standby.terminate()
+    assert standby.communicate(timeout=PATIENCE.get())[0] == ""
+    assert len(single.places("billing/nightly")) == 2
+    held.release().succeeds()
+    single.await_places("billing/nightly", 0)
+    worker.terminate()
+    assert worker.communicate(timeout=PATIENCE.get())[0] == "changed 1\n"
+    assert '"succeeded"' in single.etcdctl("get", "--prefix", "billing/nightly.once/")
 
 
 def test_every_address_of_a_name_is_tried_and_only_the_name_is_verified(tmp_path: Path) -> None:

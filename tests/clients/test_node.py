@@ -1,4 +1,7 @@
-"""The tarball of clients/node in a project outside the checkout, and what is particular to Node."""
+"""The tarball of clients/node in a project outside the checkout, and what is particular to Node.
+
+`.ci/node load` tries the ways to load it.
+"""
 
 import os
 import shutil
@@ -12,7 +15,7 @@ from cluster import Cluster
 from drivers import ROOT, TARGET, THIN_CLIENTS, Call, Driver, lock
 from inbox import PATIENCE, now
 from test_manual import blocks, run
-from thin import REAL_LOGIN, stop_leader_and_standby
+from thin import REAL_LOGIN, stop_worker_and_standby
 
 TOOLS = TARGET / "clients/node"
 GUIDE = ROOT / "docs/guide/node.md"
@@ -28,13 +31,23 @@ pytestmark = [
     pytest.mark.skipif("node" not in THIN_CLIENTS, reason="node is not chosen"),
 ]
 
-USES_THE_PACKAGE = """
-connect({ timeoutMs: 20_000 }).then((hf) => hf.lock("a", async () => {
-  const error = await hf.lock("a", { waitMs: 0 }, () => {}).catch((it) => it);
-  console.log(error.code, error instanceof Busy, new Unavailable().code, new LockLost().code);
-}));
+# What the guide's service leaves to its reader. Its listeners follow those of the service.
+JOBS = """
+function nextJob() { return String(process.env.JOB); }
+async function work(_id: string, signal: AbortSignal) {
+  const stopping = new Promise((done) => process.once("SIGTERM", done).once("SIGINT", done));
+  console.log("working");
+  await stopping;
+  signal.throwIfAborted();
+}
 """
-NAMES = "{ Busy, connect, LockLost, Unavailable }"
+# A question to the name server then lasts longer than the test waits.
+SILENT_NAMES = """
+ip link set lo up
+printf 'nameserver 127.0.0.1\noptions timeout:30 attempts:5\n' > resolv.conf
+mount --bind resolv.conf /etc/resolv.conf
+exec timeout --signal KILL "$1" "$2" silent_names.mjs
+"""
 
 
 def tool(folder: Path, *command: str | Path) -> str:
@@ -50,7 +63,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (command,) = blocks("sh", GUIDE)
     tool(folder, "sh", "-c", f"{command.replace('/path/to', str(packed)).strip()} --offline")
     assert [it.name for it in folder.glob("node_modules/[!.]*")] == ["holdfast-client"]
-    shutil.copy(Path(__file__).with_name("callers") / "traps.mjs", folder)
+    for name in ("traps.mjs", "silent_names.mjs"):
+        shutil.copy(Path(__file__).with_name("callers") / name, folder)
     return folder
 
 
@@ -61,16 +75,19 @@ def test_the_guide_runs_as_printed(single: Cluster, project: Path) -> None:
     examples = blocks("js", GUIDE, ROOT / "clients/node/README.md") + blocks("ts", GUIDE)
     files = [project / f"example-{number}.ts" for number in range(len(examples))]
     for file, code in zip(files, examples, strict=True):
-        file.write_text(code if code.startswith("import") else f"{start}{{\n{code}}}\n")
+        whole = code if code.startswith("import") else f"{start}{{\n{code}}}\n"
+        file.write_text(whole + JOBS if "nextJob" in code else whole)
     options = ["--strict", "--target", "es2022", "--module", "nodenext", "--skipLibCheck"]
+    # Most examples are JavaScript, where a caught error has no type.
+    options += ["--useUnknownInCatchVariables", "false"]
     types = ["--lib", "es2022,esnext.disposable", "--typeRoots", f"{TOOLS}/node_modules/@types"]
     tool(project, "tsc", *options, *types, "--types", "node", *files)
     programs = [file.with_suffix(".js") for file in files]
-    (service,) = (it for it in programs if "SIGTERM" in it.read_text())
+    (service,) = (it for it in programs if "nextJob" in it.read_text())
     (test,) = (it for it in programs if "node:test" in it.read_text())
-    stop_leader_and_standby(single, NODE, service)
     assert "pass 1" in run(single, project, NODE, test, **REAL_LOGIN)
     output = "".join(run(single, project, NODE, it) for it in programs if it not in (service, test))
+    assert "exporting\n" in output
     for line in ("in attempt 1", "billed here", "leader is 10.0.0.7:8080", "in slot 0", "token"):
         assert line in output
     stored = single.etcdctl("get", "--prefix", "--keys-only", "").split()
@@ -79,21 +96,13 @@ def test_the_guide_runs_as_printed(single: Cluster, project: Path) -> None:
         "paid/",
         "schedule",
     ]
+    stop_worker_and_standby(single, NODE, service)
 
 
-def test_import_require_and_bundles_have_the_same_errors(
-    single: Cluster, project: Path, tmp_path: Path
-) -> None:
-    programs = [project / "imports.mjs", project / "requires.cjs"]
-    programs[0].write_text(f'import {NAMES} from "holdfast-client";{USES_THE_PACKAGE}')
-    programs[1].write_text(f'const {NAMES} = require("holdfast-client");{USES_THE_PACKAGE}')
-    for kind, name in (("esm", "bundle.mjs"), ("cjs", "bundle.cjs")):
-        programs.append(tmp_path / name)
-        options = ["--bundle", "--minify", "--platform=node", f"--format={kind}"]
-        tool(project, "esbuild", programs[0], *options, f"--outfile={programs[-1]}")
-    commands = [[it] for it in programs] + [["--input-type=module", "-e", programs[0].read_text()]]
-    for command in commands:
-        assert "busy true unavailable lost" in run(single, project, NODE, *command)
+def test_a_silent_name_server_delays_no_exit(single: Cluster, project: Path) -> None:
+    isolated = ("unshare", "--map-root-user", "--net", "--mount", "--pid", "--fork")
+    command = ("sh", "-ec", SILENT_NAMES, "-", str(PATIENCE.get()), NODE)
+    assert run(single, project, *isolated, *command) == "closed\n"
 
 
 def test_the_clock_counts_suspension(project: Path) -> None:

@@ -1,5 +1,6 @@
 """Fixtures that give a module's tests to the thin clients, also tests that it has imported."""
 
+import signal
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -57,15 +58,21 @@ def client(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-def stop_leader_and_standby(members: cluster.Cluster, *service: str | Path) -> None:
-    """SIGTERM must end a guide's service without an error, and leave no place."""
-    command = ("sh", "-c", 'exec "$@" 2>&1', "-", *service)
-    leader = members.spawn(*command)
-    assert "scheduling\n" in leader.stdout
-    standby = members.spawn(*command)
-    members.await_places("scheduler", 2)
-    for process, remaining in ((standby, 1), (leader, 0)):
-        process.terminate()
-        process.wait(PATIENCE.get())
-        assert set(process.stdout) <= {"scheduling\n"}
-        assert len(members.places("scheduler")) == remaining
+def stop_worker_and_standby(members: cluster.Cluster, *service: str | Path) -> None:
+    """Both signals must end a guide's service without an error, and let its job finish.
+
+    The job has the id in `JOB`, prints `working`, and returns after its process has got the signal.
+    """
+    # A shell lets what it starts in the background ignore SIGINT.
+    command = ("sh", "-c", 'exec env --default-signal=INT "$@" 2>&1', "-", *service)
+    for stop in (signal.SIGTERM, signal.SIGINT):
+        worker = members.spawn(*command, JOB=stop.name)
+        assert worker.stdout
+        assert worker.stdout.readline() == "working\n"
+        standby = members.spawn(*command, JOB=stop.name)
+        members.await_places("billing/invoices", 2)
+        for process, remaining in ((standby, 1), (worker, 0)):
+            process.send_signal(stop)
+            assert process.communicate(timeout=PATIENCE.get())[0] == ""
+            assert len(members.places("billing/invoices")) == remaining
+        assert '"succeeded"' in members.etcdctl("get", f"billing/invoices.once/{stop.name}")
