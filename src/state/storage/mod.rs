@@ -35,6 +35,8 @@ pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX};
 pub use sled::Sled;
 pub use sled_files::state_bytes_read;
+#[cfg(test)]
+pub(crate) use sled_files::tests::low_keys;
 pub use writer::{FlushObserver, StateWriter, StorageFault, WriterOptions};
 
 /// Changes that become visible and durable together, or not at all.

@@ -1,5 +1,6 @@
 //! Tests of the machine as a whole.
 
+mod age;
 mod alarms;
 mod applied;
 mod auth;

@@ -6,7 +6,7 @@ use rand::{Rng, SeedableRng};
 use super::super::Memory;
 use super::super::StateDir;
 use super::super::sled_files::metadata;
-use super::super::sled_files::tests::pairs as pairs_in_files;
+use super::super::sled_files::tests::{low_keys, pairs as pairs_in_files};
 use super::*;
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
@@ -109,17 +109,13 @@ fn brief_keys() -> impl Iterator<Item = Batch> {
     })
 }
 
-fn leaves(dir: &Path) -> usize {
-    metadata::locations(&OsVfs, dir).unwrap().len()
-}
-
 #[test]
 fn removed_keys_leave_no_leaves() {
     let directory = tempfile::tempdir().unwrap();
     let mut sled = Sled::open(directory.path(), CACHE_BYTES).unwrap();
     brief_keys().for_each(|batch| sled.apply(batch).unwrap());
     drop(sled);
-    assert_eq!(leaves(directory.path()), 1);
+    assert_eq!(low_keys(directory.path()).len(), 1);
 }
 
 #[test]
@@ -144,13 +140,13 @@ fn a_state_with_the_empty_leaves_of_earlier_releases_is_copied_whole_and_once() 
         db.apply_batch(atomic).unwrap();
     }
     drop(db);
-    assert!(leaves(&aged) > 500);
+    assert!(low_keys(&aged).len() > 500);
 
     for _ in 0..2 {
         let engine = home.open().unwrap();
         assert_eq!(pairs(engine.as_ref(), b""), expected);
         engine.verify().unwrap();
-        assert!(!aged.exists() && leaves(&copy) < 10);
+        assert!(!aged.exists() && low_keys(&copy).len() < 10);
     }
 }
 

@@ -23,6 +23,12 @@ pub fn pairs(dir: &Path) -> io::Result<Pairs> {
     Ok(found)
 }
 
+/// The lowest key of each leaf.
+pub fn low_keys(dir: &Path) -> Vec<Bytes> {
+    let locations = metadata::locations(&OsVfs, dir).expect("read");
+    locations.into_iter().map(|(low_key, _)| low_key).collect()
+}
+
 /// A database with incompressible values of these lengths.
 fn database(lengths: &[usize]) -> (tempfile::TempDir, Pairs) {
     let mut random = StdRng::seed_from_u64(7);

@@ -41,7 +41,7 @@ macro_rules! kinds {
                 $($pattern => $name,)*
             }
         }
-        const $names: &[&str] = &[$($name),*];
+        pub const $names: &[&str] = &[$($name),*];
     };
 }
 

@@ -11,7 +11,7 @@
 //! `HOLDFAST_GOLDEN=record` writes the file of the current release from `histories.rs`, unless it exists.
 //! The file of a release is never written again.
 
-mod coverage;
+pub mod coverage;
 mod histories;
 mod later_commands;
 mod limits;
