@@ -16,6 +16,7 @@ use holdfast::config::{
 use holdfast::metrics::{memory_limit_bytes, return_expired_memory, use_huge_pages};
 use holdfast::server::{self, ServerError};
 use holdfast::{cli, telemetry};
+use holdfast_client::internal::secrets::hide;
 use rustix::fs::Mode;
 use rustix::process::umask;
 
@@ -96,13 +97,18 @@ enum Command {
 
 /// The command line. The server's flags are accepted without `server`, and shown in its help only.
 fn command_line() -> clap::Command {
-    let line = Arguments::command().mut_args(|flag| flag.hide(true));
+    let line = without_values_of_variables(Arguments::command().mut_args(|flag| flag.hide(true)));
     let commands = grouped_commands(&line);
     let title = line.get_styles().get_header();
     let template = format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{commands}{title}Options:{title:#}\n{{options}}{{after-help}}"
     );
     line.help_template(template)
+}
+
+/// Any variable may hold a secret by mistake, and people paste `--help` into reports.
+fn without_values_of_variables(line: clap::Command) -> clap::Command {
+    line.mut_args(|flag| flag.hide_env_values(true)).mut_subcommands(without_values_of_variables)
 }
 
 /// The commands as `--help` lists them. clap has headings only for flags.
@@ -333,7 +339,7 @@ fn test_member() -> ExitCode {
 }
 
 fn exit_with_error(reason: impl std::fmt::Display) -> ExitCode {
-    eprintln!("holdfast: {reason}");
+    eprintln!("holdfast: {}", hide(&reason.to_string()));
     ExitCode::from(2)
 }
 

@@ -3,7 +3,6 @@
 //! A linearizable read proves that a member is running, has a leader with a quorum, and has applied all entries that
 //! were committed when the read began. Then the member is asked whether anything prevents writes.
 
-use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -14,10 +13,10 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::cluster::ClusterOptions;
-use super::duration;
-use super::output::{OutputOptions, json_line};
+use super::output::{OutputOptions, json_line, print_report};
 use super::status::by_etcd_api;
 use super::table::aligned;
+use super::{duration, notice};
 use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_rpc::pb::etcdserverpb::{RangeRequest, StatusRequest};
@@ -66,7 +65,7 @@ pub async fn run(options: Options) -> ExitCode {
         match cluster.endpoints().into_iter().map(open).collect::<Result<Vec<_>, ClientError>>() {
             Ok(members) => members,
             Err(error) => {
-                eprintln!("holdfast: {error}");
+                notice::print(error);
                 return ExitCode::from(2);
             }
         };
@@ -79,8 +78,7 @@ pub async fn run(options: Options) -> ExitCode {
         (_, true) => table(&results),
         _ => results.iter().map(line).collect(),
     };
-    // A closed output is not an error, because the exit code contains the result.
-    let _ = io::stdout().write_all(text.as_bytes());
+    print_report(&text);
     let is_healthy = results.iter().all(|(_, result)| result.is_ok());
     if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -36,6 +36,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use holdfast_client::internal::secrets::hide;
 use tokio::runtime::{Builder, Runtime};
 
 use super::cluster::ClusterOptions;
@@ -263,7 +264,7 @@ pub fn run(options: &Options) -> ExitCode {
             if report.operations > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Err(error) => {
-            eprintln!("bench: {error}");
+            eprintln!("bench: {}", hide(&error.to_string()));
             ExitCode::FAILURE
         }
     }

@@ -6,6 +6,7 @@
 mod accounts;
 mod conventions;
 mod demo;
+mod drains;
 mod earlier;
 mod jobs;
 mod listings;
@@ -14,6 +15,7 @@ mod modes;
 mod once;
 mod outages;
 mod saves;
+mod secrets;
 mod terminal;
 mod transfers;
 mod usage;
