@@ -220,7 +220,7 @@ fn spawn_memory_thread() {
 }
 
 /// Keeps sled from running the program `sync`. It writes out all file systems of the machine, and hangs if one
-/// of them hangs. The state's own file system is synced when the state is opened (`storage/sled.rs`). A member
+/// of them hangs. The state's own files are synced when it is opened (`storage/sled.rs`). A member
 /// runs no other programs.
 fn hide_sync_program() {
     // SAFETY: no other threads exist yet. `/dev/null` is a file, so it cannot contain programs.
