@@ -24,13 +24,14 @@ use std::sync::Arc;
 
 use super::migration::{self, SLED_ALPHA_124};
 use super::sealed::Sealed;
+use super::sled::add_context_unless_damaged;
 use super::{Engine, Memory, Packed, Sled};
 use crate::metrics::return_unused_memory;
 use crate::mutant;
 use crate::types::Release;
 use crate::vfs::{OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durably, replace_file};
 
-const CURRENT: &str = "CURRENT";
+pub const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "state-";
 const SEALED: &str = "state-0";
 /// Some tools that copy a directory would omit it if it were empty.
@@ -184,9 +185,17 @@ impl StateDir {
         // The directory entries may not be durable yet, and the following steps rely on them.
         self.vfs.sync_dir(&self.root)?;
         self.remove(|name| name != current.name)?;
-        let engine = match self.needs_migration(&current)? {
-            true => self.migrate(&current)?,
-            false => self.engines.open(&path)?,
+        let copy = match current.format == self.engines.format() {
+            true => self.copy_if_worthwhile(&current)?,
+            false => Some(self.copy(&current)?),
+        };
+        let engine = match copy {
+            Some(copy) => {
+                let engine = self.activate(copy)?;
+                self.sweep()?;
+                engine
+            }
+            None => self.engines.open(&path)?,
         };
         if self.is_sealed()? {
             return Ok(packed(Sealed::open(engine, &self.root)));
@@ -203,26 +212,31 @@ impl StateDir {
         self.vfs.exists(&self.root.join(SEALED))
     }
 
-    fn needs_migration(&self, state: &Manifest) -> io::Result<bool> {
-        if state.format != self.engines.format() {
-            return Ok(true);
-        }
+    /// Copies `state` if that frees it of many empty pages. It is usable without that, so only its damage is an error.
+    fn copy_if_worthwhile(&self, state: &Manifest) -> io::Result<Option<StagedState>> {
         let dir = self.root.join(&state.name);
-        Ok(migration::reads(state.format) && migration::is_worth_copying(self.vfs.as_ref(), &dir)?)
+        let is_worthwhile = migration::reads(state.format)
+            && migration::is_worth_copying(self.vfs.as_ref(), &dir)
+                .map_err(|error| add_context_unless_damaged(&dir, error))?;
+        match is_worthwhile.then(|| self.copy(state)).transpose() {
+            Err(error) if error.kind() != io::ErrorKind::InvalidData => {
+                tracing::warn!(%error, "the state has many empty pages, and cannot be rewritten; the next start tries again");
+                Ok(None)
+            }
+            copied => copied,
+        }
     }
 
-    /// Copies the state `old` into new files of the current format, and makes the copy the current state.
-    fn migrate(&self, old: &Manifest) -> io::Result<Box<dyn Engine>> {
+    /// Copies the state `old` into new files of the current format.
+    fn copy(&self, old: &Manifest) -> io::Result<StagedState> {
         let (dir, format) = (self.root.join(&old.name), self.engines.format());
         let path = dir.display();
         tracing::info!(%path, from = old.format, to = format, "copying the state into new files, without its empty pages");
         let mut staged = self.stage_unpacked()?;
         migration::copy(self.vfs.as_ref(), &dir, staged.engine())?;
-        let engine = self.activate(staged)?;
-        self.sweep()?;
         return_unused_memory();
-        tracing::info!(to = format, "copied the state");
-        Ok(engine)
+        tracing::info!("copied the state");
+        Ok(staged)
     }
 
     /// Copies the current state of a member that has started before into `scratch`, which must not exist, and

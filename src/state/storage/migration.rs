@@ -27,12 +27,9 @@ pub fn reads(format: u32) -> bool {
 ///
 /// Releases before 0.8.0 never removed a leaf whose pairs had ended. Each costs memory and time whenever sled is opened.
 pub fn is_worth_copying(vfs: &dyn Vfs, dir: &Path) -> io::Result<bool> {
-    let mut reader = Reader::open(vfs, dir)?;
-    if !reader.is_mostly_empty()? {
-        return Ok(false);
-    }
+    let Some(bytes) = Reader::open(vfs, dir)?.bytes_if_mostly_empty()? else { return Ok(false) };
     // The copy must not take the last space from the log.
-    let needed_bytes = 2 * reader.size_bytes();
+    let needed_bytes = 2 * bytes + BATCH_BYTES as u64;
     let has_room = vfs.free_bytes(dir)? >= needed_bytes;
     if !has_room {
         tracing::warn!(

@@ -30,7 +30,7 @@ use std::io;
 
 pub use flat::FlatBatch;
 pub(crate) use flat::{DeferredPuts, PutVisitor};
-pub use home::{Engines, MemoryEngines, NextSledEngines, StagedState, StateDir, engines};
+pub use home::{CURRENT, Engines, MemoryEngines, NextSledEngines, StagedState, StateDir, engines};
 pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX};
 pub use sled::Sled;

@@ -173,7 +173,7 @@ fn add_context(path: &Path, error: io::Error) -> io::Error {
 }
 
 /// For our own checks of sled's files, which name the damaged file themselves.
-fn add_context_unless_damaged(path: &Path, error: io::Error) -> io::Error {
+pub(super) fn add_context_unless_damaged(path: &Path, error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::InvalidData { error } else { add_context(path, error) }
 }
 

@@ -28,8 +28,10 @@ use self::leaf::{Leaf, Location};
 use super::flushed;
 use crate::vfs::{REPLACE_MEMBER, Vfs};
 
-/// How many leaves [`Reader::is_mostly_empty`] examines.
+/// How many leaves [`Reader::bytes_if_mostly_empty`] examines.
 const SAMPLED_LEAVES: usize = 64;
+/// It does not read a larger leaf. An empty one has only two compressed keys.
+const MAX_EMPTY_LEAF_BYTES: u64 = 16 << 10;
 
 static LEAF_BYTES_READ: AtomicU64 = AtomicU64::new(0);
 
@@ -85,19 +87,20 @@ impl<'a> Reader<'a> {
         Ok(found)
     }
 
-    /// Whether there are many leaves, and most of them have no pair. It judges by an evenly spaced sample.
-    pub fn is_mostly_empty(&mut self) -> io::Result<bool> {
+    /// If there are many leaves and most have no pair, about how large the others are. It judges by an evenly spaced sample.
+    pub fn bytes_if_mostly_empty(&self) -> io::Result<Option<u64>> {
         let step = self.leaves.len().div_ceil(SAMPLED_LEAVES).max(1);
-        let mut empty = 0;
-        for position in (0..self.leaves.len()).step_by(step) {
-            empty += usize::from(self.leaf(position)?.pairs.is_empty());
+        let (mut empty, mut empty_bytes) = (0, 0);
+        for (position, (_, location)) in self.leaves.iter().enumerate().step_by(step) {
+            if location.slot_bytes <= MAX_EMPTY_LEAF_BYTES
+                && self.read_leaf(position)?.pairs.is_empty()
+            {
+                empty += 1;
+                empty_bytes += location.slot_bytes * step as u64;
+            }
         }
-        Ok(empty > SAMPLED_LEAVES / 2)
-    }
-
-    /// The size of all leaves on the disk.
-    pub fn size_bytes(&self) -> u64 {
-        self.leaves.iter().map(|(_, location)| location.slot_bytes).sum()
+        let all_bytes: u64 = self.leaves.iter().map(|(_, location)| location.slot_bytes).sum();
+        Ok((empty > SAMPLED_LEAVES / 2).then_some(all_bytes.saturating_sub(empty_bytes)))
     }
 
     fn leaf(&mut self, position: usize) -> io::Result<&Leaf> {

@@ -279,11 +279,10 @@ async fn a_member_syncs_only_its_own_files() {
     let openings = || count("durability_cookie");
     let first_openings = openings();
     let recording = std::fs::read_to_string(&file).expect("a recording");
-    let syncs_metadata = |line: &str| line.contains("fdatasync(") && line.contains("/metadata/");
-    assert!(
-        recording.lines().any(syncs_metadata),
-        "a start must sync what a killed member has left"
-    );
+    for own in ["/metadata/", "/CURRENT>", "/member.json>", ".log>"] {
+        let is_synced = recording.lines().any(|it| it.contains("fdatasync(") && it.contains(own));
+        assert!(is_synced, "a start must sync what a kill or a copy has left: {own}");
+    }
 
     let mut client = cluster.client(0).await;
     for _ in (0..500).take_while(|_| openings() == first_openings) {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log_dir::{self, has_segments};
 use super::new_data_dir::UNFINISHED_FILE;
+use holdfast_state::storage::CURRENT;
 use holdfast_state::types::{ClusterId, MemberId};
 use holdfast_state::vfs::{Lock, REPLACE_MEMBER, Vfs, create_dir_durably, replace_file};
 
@@ -179,6 +180,25 @@ impl DataDir {
             Some(identity) => DataDir::open(vfs, path, &identity),
             None => Err(DataDirError::NoMemberFile(path.to_owned())),
         }
+    }
+
+    /// Makes the files of a directory durable that an operator has just copied, before the member acknowledges anything on
+    /// top of them. The engine does the same for its own files.
+    pub(super) fn sync_files(&self) -> io::Result<()> {
+        let (vfs, log) = (self.vfs.as_ref(), self.log());
+        let mut files = vec![
+            self.path.join(MEMBER_FILE),
+            self.path.join(log_dir::ID_IN_DATA_DIR),
+            self.state().join(CURRENT),
+            log.join(log_dir::ID_IN_LOG_DIR),
+        ];
+        files.extend(log_dir::segments(vfs, &log)?.iter().map(|name| log.join(name)));
+        for file in files {
+            if vfs.exists(&file)? {
+                vfs.open(&file)?.sync()?;
+            }
+        }
+        Ok(())
     }
 
     /// Records that the log has been created. Call this before anything in the log is acknowledged.

@@ -37,5 +37,11 @@ pub fn read_id(vfs: &dyn Vfs, file: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 pub fn has_segments(vfs: &dyn Vfs, log: &Path) -> io::Result<bool> {
-    Ok(vfs.exists(log)? && vfs.list(log)?.iter().any(|name| name.ends_with(".log")))
+    Ok(!segments(vfs, log)?.is_empty())
+}
+
+/// The names of the log's own files. The directory need not exist.
+pub(super) fn segments(vfs: &dyn Vfs, log: &Path) -> io::Result<Vec<String>> {
+    let names = if vfs.exists(log)? { vfs.list(log)? } else { Vec::new() };
+    Ok(names.into_iter().filter(|name| name.ends_with(".log")).collect())
 }

@@ -23,6 +23,7 @@ use futures::TryStreamExt;
 use openraft::storage::RaftLogReader;
 
 use super::data_dir::{DataDir, DataDirError};
+use super::log_dir;
 use crate::node::{Member, membership};
 use holdfast_replication::raft::applier::{Applier, replay};
 use holdfast_replication::raft::log_store::{LogOptions, LogStore, WriterMode};
@@ -106,8 +107,7 @@ impl StoppedMember {
 fn open_log(dir: &Path) -> io::Result<LogStore> {
     let (dir, copy) = (&std::path::absolute(dir)?, MemVfs::default());
     copy.create_dir_all(dir)?;
-    // Other files are not part of the log.
-    for name in ReadOnlyVfs.list(dir)?.iter().filter(|name| name.ends_with(".log")) {
+    for name in log_dir::segments(&ReadOnlyVfs, dir)? {
         let path = dir.join(name);
         copy.create(&path)?.write_at(0, &fs::read(&path)?)?;
     }

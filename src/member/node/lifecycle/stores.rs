@@ -34,7 +34,7 @@ const LOG_CACHE_MEMORY_DIVISOR: u64 = 64;
 /// How often a start that still reads its files reports that.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A start has no time limit, because a slow disk cannot be told from one that hangs. The operator can see the difference.
+/// A start has no time limit, because a slow disk cannot be told from one that hangs.
 async fn report_progress() {
     let (began, read_before) = (tokio::time::Instant::now(), state_bytes_read());
     loop {
@@ -42,7 +42,7 @@ async fn report_progress() {
         tracing::info!(
             seconds = began.elapsed().as_secs(),
             state_bytes_read = state_bytes_read() - read_before,
-            "still loading the data directory; if the bytes read stop growing, check the disk"
+            "still loading the data directory"
         );
     }
 }
@@ -74,6 +74,9 @@ impl Stores {
         let simulated = home.is_simulated();
         let _progress =
             (!simulated).then(|| AbortOnDropHandle::new(tokio::spawn(report_progress())));
+        if !simulated {
+            data_dir.sync_files().map_err(StartError::Disk)?;
+        }
         let syncs = meters.log_sync.clone();
         let options = LogOptions {
             sync_observer: Some(Arc::new(move |took| syncs.observe(took))),

@@ -1,12 +1,14 @@
 //! Compares the engine with the one in memory, damages its files, and kills its process.
 
+use std::sync::Arc;
+
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::super::Memory;
-use super::super::StateDir;
 use super::super::sled_files::metadata;
 use super::super::sled_files::tests::{low_keys, pairs as pairs_in_files};
+use super::super::{Engines, StateDir, engines};
 use super::*;
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
@@ -118,6 +120,18 @@ fn removed_keys_leave_no_leaves() {
     assert_eq!(low_keys(directory.path()).len(), 1);
 }
 
+/// As on a disk whose quota has no room for a second state.
+struct OnlyFirstState;
+
+impl Engines for OnlyFirstState {
+    fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>> {
+        match dir.ends_with("state-1") {
+            true => engines(CACHE_BYTES).open(dir),
+            false => Err(io::ErrorKind::QuotaExceeded.into()),
+        }
+    }
+}
+
 #[test]
 fn a_state_with_the_empty_leaves_of_earlier_releases_is_copied_whole_and_once() {
     let directory = tempfile::tempdir().unwrap();
@@ -141,6 +155,10 @@ fn a_state_with_the_empty_leaves_of_earlier_releases_is_copied_whole_and_once() 
     }
     drop(db);
     assert!(low_keys(&aged).len() > 500);
+
+    let full =
+        StateDir::new(directory.path().to_owned(), Arc::new(OsVfs), Arc::new(OnlyFirstState));
+    assert_eq!(pairs(full.open().unwrap().as_ref(), b""), expected, "a failed copy is harmless");
 
     for _ in 0..2 {
         let engine = home.open().unwrap();
