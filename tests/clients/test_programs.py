@@ -70,6 +70,8 @@ PROGRAMS = [
     Program("redirected_file.sh", attempts=2, wrong_in="0.6.0"),
     Program("pipe.sh", attempts=2, calls=2, wrong_in="0.6.0"),
     Program("here_document.sh", attempts=2, calls=2, wrong_in="0.6.0"),
+    Program("process_substitution.sh", attempts=2, calls=2, wrong_in="0.6.0"),
+    Program("leaked_descriptors.sh", attempts=2, wrong_in="0.7.0"),
     Program("empty_pipe.sh", attempts=2),
     Program("log_filter.sh", attempts=2, logs="the accounts are locked", wrong_in="0.6.0"),
     stopped("trap.sh", logs="cleaned up"),
