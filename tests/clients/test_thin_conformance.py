@@ -3,6 +3,7 @@
 import pytest
 
 import test_abilities as abilities
+import test_misplaced_secrets as secrets
 import test_once as jobs
 import thin
 from cluster import Cluster
@@ -15,6 +16,7 @@ pytestmark = pytest.mark.xdist_group("thin")
 only_thin_clients, client = thin.only_thin_clients, thin.client
 cluster, name = abilities.cluster, abilities.name
 shared, drivers = jobs.shared, jobs.drivers
+secure = secrets.secure
 
 # Seconds. With this TTL, a holder receives news at least every 3 s.
 SHORT_TTL = 12
@@ -53,6 +55,9 @@ test_foreign_records = jobs.test_all_read_foreign_records_alike
 test_a_changed_record = jobs.test_a_result_replaces_a_record_that_has_changed_meanwhile
 test_the_command_shares_the_records = jobs.test_the_command_shares_the_records
 test_a_retention = jobs.test_a_retention_counts_from_the_end_of_the_attempt
+
+test_no_variable_shows_a_secret = secrets.test_no_variable_shows_a_secret
+test_a_missing_file_is_shown = secrets.test_the_path_of_a_missing_file_is_shown
 
 
 def leader_of(driver: Driver, name: str) -> tuple[str | None, int | None]:

@@ -24,3 +24,6 @@ test_a_wait_that_runs_out = waits.test_a_wait_that_runs_out_names_the_holder
 test_a_deadlock = waits.test_two_warnings_show_a_deadlock_and_standbys_log_none
 
 test_finished_work = finished.test_only_work_that_was_stopped_is_reported_as_lost
+test_a_close_in_an_outage = (
+    finished.test_a_close_in_an_outage_logs_the_missing_record_and_blames_no_work
+)

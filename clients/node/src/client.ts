@@ -108,6 +108,8 @@ export class Client implements AsyncDisposable {
   readonly #holds = new Map<number, Hold>();
   /** One for each wait or hold. It resolves when that is over. */
   readonly #uses = new Set<Promise<unknown>>();
+  /** The results of `once` that are neither recorded nor reported. */
+  readonly #offers = new Map<Hold, Outcome>();
   readonly #longWaits = new Map<number, LongWait>();
   /** Aborts at the start of a close: waits fail, and leaders stop. */
   readonly #draining = newController();
@@ -285,7 +287,12 @@ export class Client implements AsyncDisposable {
     if (isIdle || this.#holds.size === 0) return this.#closed;
     // No caller is left to receive the failure.
     this.#closed.catch((error) => this.#log("unreleased", messageOf(error)));
-    const names = [...this.#holds.values()].map((hold) => hold.name);
+    // The process may end before the worker gives these results up.
+    for (const [hold, outcome] of this.#offers) {
+      this.#reportUnrecorded(hold, outcome, "the close has waited in vain");
+    }
+    const names = [...this.#holds.values()].filter((it) => it.isWorking).map((it) => it.name);
+    if (names.length === 0) throw new Unavailable("no member has confirmed the end of all work");
     throw new StillHeld(`work still holds ${names.join(", ")}; the client closes when it ends`);
   }
 
@@ -428,17 +435,26 @@ export class Client implements AsyncDisposable {
         .replace(/\p{Cs}/gu, "");
     }
     if (keeps) outcome.keep_lock = true;
+    this.#offers.set(hold, outcome);
     try {
       await this.#bridge.call("record", hold.number, outcome, offerMs);
       return true;
     } catch (error) {
-      const text =
-        `the work has ${outcome.result}, but ${hold.name}.once/${hold.id} may not show that, ` +
-        `so another caller may repeat it: ${messageOf(error)}`;
-      this.#log("unrecorded", text);
+      const text = this.#reportUnrecorded(hold, outcome, messageOf(error));
       if (hasFailed) return false;
       throw new Unrecorded(text, { cause: error });
+    } finally {
+      this.#offers.delete(hold);
     }
+  }
+
+  /** Returns the text, and logs it once for each result. */
+  #reportUnrecorded(hold: Hold, { result }: Outcome, cause: string): string {
+    const text =
+      `the work has ${result}, but ${hold.name}.once/${hold.id} may not show that, ` +
+      `so another caller may repeat it: ${cause}`;
+    if (this.#offers.delete(hold)) this.#log("unrecorded", text);
+    return text;
   }
 
   /** A cancellation or a close ends it early, and then fails the next wait. */

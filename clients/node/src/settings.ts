@@ -145,8 +145,8 @@ function originOf(text: string, scheme: string): string {
   const full = hasScheme ? text : `${scheme}://${text}`;
   const url = URL.canParse(full) ? new URL(full) : undefined;
   const isOrigin = url !== undefined && /^https?:$/.test(url.protocol) && url.pathname === "/";
-  // Without a scheme, it could be NAME:PASSWORD.
-  const shown = hasScheme ? text : "[not shown]";
+  // Without a scheme, it could be NAME:PASSWORD. A query may have a token.
+  const shown = hasScheme ? text.replace(/[?#].*/s, "") : "[not shown]";
   expect(isOrigin, `the endpoint ${shown} must be HOST:PORT, or that after http:// or https://`);
   // `URL` omits the ports 80 and 443.
   const port = /:(\d+)\/?$/.exec(full)?.[1] ?? DEFAULT_PORT;

@@ -57,7 +57,7 @@ test("in place of a file", async () => {
 });
 
 test("in place of an endpoint, a user, a choice or a number", async () => {
-  for (const secret of NO_HOSTS) {
+  for (const secret of [...NO_HOSTS, `https://a/v3?token=${MARK}`]) {
     await assertHidden("endpoint", { endpoints: ["a", secret] });
     await assertHidden("endpoint", {}, { ETCDCTL_ENDPOINTS: secret });
   }

@@ -25,6 +25,9 @@ final class Core {
    */
   private static final double MIN_CONNECT_TIMEOUT = 20;
 
+  /** A log handler that blocks delays a failed close by no more than this. */
+  private static final double MAX_LOG_FLUSH = 1;
+
   final Settings settings;
   final Clock clock;
   final Threads threads;
@@ -32,6 +35,10 @@ final class Core {
   final Calls calls;
   final Holds holds = new Holds(this::end);
   final Set<Wait> waits = ConcurrentHashMap.newKeySet();
+
+  /** The calls whose result is neither recorded nor reported. */
+  final Set<OnceCall> offers = ConcurrentHashMap.newKeySet();
+
   final Renewer renewer;
   private final Lane lane;
   private volatile boolean hasWaitedInVain;
@@ -144,7 +151,10 @@ final class Core {
     if (clock.awaitUninterruptibly(holds.ended, deadline() + grace)) {
       return;
     }
+    // The process may end before these calls give up, and before their events are logged.
+    offers.forEach(it -> it.reportUnrecorded("the close has waited in vain"));
     hasWaitedInVain = true;
+    clock.awaitUninterruptibly(threads.logged(), clock.now() + MAX_LOG_FLUSH);
     List<String> names = holds.all().stream().filter(Hold::isWorking).map(it -> it.name).toList();
     if (!names.isEmpty()) {
       throw new StillHeld(

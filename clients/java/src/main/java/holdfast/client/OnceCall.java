@@ -90,6 +90,17 @@ final class OnceCall {
     }
   }
 
+  /** Returns the text, and logs it once for each result. Any thread may call it. */
+  String reportUnrecorded(String cause) {
+    String text =
+        "the result of %s %s may not be recorded, so it can run again: %s"
+            .formatted(terms.name, terms.id, cause);
+    if (core.offers.remove(this)) {
+      core.threads.warn("unrecorded", text);
+    }
+    return text;
+  }
+
   private Wait.End admit() throws InterruptedException {
     var fields = new HashMap<String, Object>(Map.of("name", terms.name, "once", terms.id));
     fields.put("attempts", terms.attempts == UNLIMITED ? "unlimited" : (Object) terms.attempts);
@@ -132,18 +143,18 @@ final class OnceCall {
     if (failure != null) {
       fields.put("detail", detail(failure));
     }
+    core.offers.add(this);
     try {
       offer(hold, new Request(Route.RELEASE, fields));
     } catch (HoldfastException refusal) {
-      String text =
-          "the result of %s %s may not be recorded, so it can run again: %s"
-              .formatted(terms.name, terms.id, refusal.getMessage());
-      core.threads.warn("unrecorded", text);
+      String text = reportUnrecorded(refusal.getMessage());
       if (failure == null) {
         throw (Unrecorded) new Unrecorded(text).initCause(refusal);
       }
       failure.addSuppressed(new Unrecorded(text));
       return false;
+    } finally {
+      core.offers.remove(this);
     }
     if (!retries) {
       hold.lease.release();

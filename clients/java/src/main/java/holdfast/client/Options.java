@@ -25,7 +25,9 @@ public final class Options {
 
   /** Leaves all options at their defaults. */
   @SuppressWarnings("PMD.UnnecessaryConstructor") // javac demands it of a module's API.
-  public Options() {}
+  public Options() {
+    // Null stands for each default.
+  }
 
   /** All members, as HOST:PORT or URLs. The default is ETCDCTL_ENDPOINTS, or 127.0.0.1:2379. */
   public Options endpoints(String... endpoints) {

@@ -155,8 +155,8 @@ final class Settings {
   @SuppressWarnings("PMD.PreserveStackTrace") // The JDK's exception contains the text.
   private static URI endpoint(String text, String scheme) {
     boolean hasScheme = text.contains("://");
-    // Without a scheme, it could be NAME:PASSWORD.
-    String shown = hasScheme ? text : "[not shown]";
+    // Without a scheme, it could be NAME:PASSWORD. A query may have a token.
+    String shown = hasScheme ? text.split("[?#]", 2)[0] : "[not shown]";
     String advice = "endpoint " + shown + " must be HOST:PORT, or that after http:// or https://";
     try {
       var url = new URI(hasScheme ? text : scheme + text);

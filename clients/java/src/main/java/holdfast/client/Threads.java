@@ -5,6 +5,7 @@ import static java.util.concurrent.TimeUnit.SECONDS;
 
 import java.lang.System.Logger.Level;
 import java.util.concurrent.ArrayBlockingQueue;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executor;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
@@ -70,8 +71,19 @@ final class Threads implements Executor {
 
   /** Logs on another thread, so that a handler cannot delay a renewal. */
   void warn(String event, String text) {
+    enqueue(() -> System.getLogger("holdfast.client." + event).log(Level.WARNING, text));
+  }
+
+  /** The latch opens when all earlier events are logged, unless their queue is full. */
+  CountDownLatch logged() {
+    var logged = new CountDownLatch(1);
+    enqueue(logged::countDown);
+    return logged;
+  }
+
+  private void enqueue(Runnable event) {
     try {
-      events.execute(() -> System.getLogger("holdfast.client." + event).log(Level.WARNING, text));
+      events.execute(event);
     } catch (OutOfMemoryError noThread) {
       // The event stays in the queue until a later one can start the thread.
     }

@@ -68,10 +68,8 @@ class LongWaitTest extends Scene {
     return client.lock("b").acquire();
   }
 
-  /** Events are logged in order, on another thread. */
-  private List<String> warningsSoFar() {
-    core.threads.warn("last", "");
-    eventually(() -> events.contains("last"));
+  private List<String> warningsSoFar() throws InterruptedException {
+    core.threads.logged().await();
     return texts.stream().filter(it -> it.startsWith("still waiting")).toList();
   }
 }

@@ -52,6 +52,7 @@ class SecretsTest {
 
   @Test
   void inPlaceOfAnEndpointAUserOrAChoice() {
+    assertHidden("endpoint", new Options().endpoints("https://a/v3?token=" + MARK), Map.of());
     for (String secret : NO_HOSTS) {
       assertHidden("endpoint", new Options().endpoints("a", secret), Map.of());
       assertHidden("endpoint", new Options(), Map.of("ETCDCTL_ENDPOINTS", secret));
