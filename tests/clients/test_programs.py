@@ -92,9 +92,12 @@ PROGRAMS = [
     Program("Pool.java", attempts=2),
     Program("FinishedFuture.java", attempts=2, calls=2, wrong_in="0.6.0"),
     stopped("ShutdownHook.java"),
+    Program("Service.java"),
     Program("listener.mjs", wrong_in="0.6.0"),
     Program("timeouts.mjs", attempts=3),
     stopped("shutdown.mjs"),
+    Program("service.mjs"),
+    Program("time_limit.mjs", attempts=2),
 ]
 
 

@@ -62,7 +62,7 @@ def own_holds() -> Callable[[], list[Ticket]]:
     def remaining() -> list[Ticket]:
         # A guard loses its keeper to a block, or to another thread that uses it.
         tickets = [it for it in acquired if it.keeper] + [it.ticket for it in blocks]
-        return [it for it in tickets if not it.is_over() and not it.error]
+        return [it for it in tickets if not it.is_over() and not it.has_ended()]
 
     return remaining
 
