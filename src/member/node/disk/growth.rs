@@ -29,8 +29,10 @@ const GRACES_PER_ELECTION_TIMEOUT: u32 = 4;
 
 /// The room of this member's disk, or less if no majority has as much.
 pub(in crate::node) fn shared_room(replica: &Replica) -> DiskSpace {
-    let is_majority_low =
-        replica.shared.is_majority_low.load(Ordering::Relaxed) && !mutant::is("low-majority-grows");
+    let mut is_majority_low = replica.shared.is_majority_low.load(Ordering::Relaxed);
+    if mutant::is("low-majority-grows") {
+        is_majority_low = false;
+    }
     replica.disk().room.min(if is_majority_low { DiskSpace::Low } else { DiskSpace::Enough })
 }
 
