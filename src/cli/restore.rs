@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use std::{fmt, fs, io};
 
 use clap::Args;
+use holdfast_client::internal::secrets::hide;
 
 use super::progress::Progress;
 use holdfast_member::backup::new_cluster::{
@@ -238,7 +239,7 @@ pub fn restore(options: Options) -> ExitCode {
             report_revisions(&restored, rebase, first);
             print_warnings(&restored, rebase, first);
             for warning in &config.warnings {
-                eprintln!("holdfast: {}", printable(warning));
+                eprintln!("holdfast: {}", printable(&hide(warning)));
             }
             if config.root_password_hash.is_some() && !options.empty {
                 eprintln!("{LOGIN_ADVICE}");
@@ -351,6 +352,6 @@ fn print_warnings(restored: &Restored, rebase: RestoreRebase, first: FirstRevisi
 }
 
 fn exit_with_error(reason: impl fmt::Display, code: ExitCode) -> ExitCode {
-    eprintln!("holdfast: {reason}");
+    eprintln!("holdfast: {}", hide(&reason.to_string()));
     code
 }
