@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 
 use clap::Args as _;
+use holdfast_client::internal::secrets::hide;
 
 use super::ConfigError;
 use super::discovery::DiscoveryArgs;
@@ -573,7 +574,8 @@ pub(super) fn variable(flag: &str) -> String {
 
 /// Formats an error of the command-line parser as one line. Not for help and version texts.
 pub fn one_line(error: &clap::Error) -> String {
-    let text = error.render().to_string();
+    // Before lines are dropped, because only its first line marks a key as one.
+    let text = hide(&error.render().to_string()).into_owned();
     let message: Vec<&str> = text
         .lines()
         .map(str::trim)

@@ -10,7 +10,7 @@ use holdfast_harness::ports::Port;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use crate::{LIMIT, is_etcd, member, program};
+use crate::{LIMIT, code, is_etcd, member, program, run};
 
 /// Each secret has this in each of its parts. A message might change its case.
 const MARK: &str = "s3cr3t";
@@ -208,6 +208,25 @@ async fn check_with(settings: &[(&str, &str)], way: usize) -> String {
     output_of(&words, &variables, &file).await
 }
 
+/// As a word of its own, a key looks like a flag.
+#[tokio::test]
+async fn the_parser_shows_no_key() {
+    let key =
+        "-----BEGIN OPENSSH PRIVATE KEY-----\nS3cr3t\nS3cr3t\n-----END OPENSSH PRIVATE KEY-----";
+    let mut findings = Findings::default();
+    for line in [
+        &["get", "a", "--key"][..],
+        &["lock", "a"],
+        &["--key-file"],
+        &["server", "--key-file"],
+        &[],
+    ] {
+        let words = Vec::from_iter(line.iter().chain([&key]).map(|it| (*it).to_owned()));
+        findings.note(&words, &output_of(&words, &[], "").await);
+    }
+    findings.assert_none();
+}
+
 #[tokio::test]
 async fn a_server_logs_no_secret() {
     let (folder, ports) =
@@ -228,6 +247,12 @@ async fn a_server_logs_no_secret() {
         let line = line.expect("it is text").expect("it runs");
         findings.note("--name", &line);
         if line.contains("ready to serve client requests") {
+            for words in [&["user", "add", "root:root"][..], &["auth", "enable"]] {
+                assert_eq!(code(&run(&client, words).await), Some(0));
+            }
+            let login = ["get", "key", "--user=app:S3cr3t", "--password=other"];
+            assert_eq!(code(&run(&client, &login).await), Some(1));
+        } else if line.contains("a login has failed") {
             return findings.assert_none();
         }
     }

@@ -63,8 +63,20 @@ pub fn shown_address(address: &str) -> Cow<'_, str> {
             let scheme = scheme.filter(|it| login.starts_with(it)).unwrap_or_default();
             hide(&format!("{scheme}{HIDDEN}@{host}")).into_owned().into()
         }
-        None => hide(address),
+        None => match address.rsplit_once(':') {
+            // A comma in a password cuts its URL there.
+            Some((user, port)) if user.contains("://") && is_no_port(port) => {
+                format!("{}:{HIDDEN}", hide(user)).into()
+            }
+            _ => hide(address),
+        },
     }
+}
+
+/// Whether the text after the last colon of a URL begins with neither a port nor the end of an IPv6 address.
+fn is_no_port(rest: &str) -> bool {
+    let port = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    !port.ends_with(']') && !port.bytes().all(|it| it.is_ascii_digit())
 }
 
 fn has_port(address: &str) -> bool {
@@ -115,7 +127,8 @@ fn bare_login_length(text: &str) -> Option<usize> {
 
 /// It ends at a quote too, so that a line of JSON stays valid.
 fn word(text: &str) -> &str {
-    text.split(|it: char| it.is_whitespace() || it == '"').next().unwrap_or_default()
+    let word = text.split(|it: char| it.is_whitespace() || it == '"').next();
+    word.unwrap_or_default().trim_end_matches('\\')
 }
 
 /// A block without an end takes the rest of the text.
@@ -226,11 +239,12 @@ mod tests {
         for path in ["/missing/ca", "./ca", "ca.crt", "src/missing", "Cargo.toml"] {
             assert_eq!(shown_path(Path::new(path)), path);
         }
-        for address in ["ftp://a", "a b:2379"] {
+        for address in ["ftp://a", "a b:2379", "http://[::1]", "http://a:65536/b"] {
             assert_eq!(shown_address(address), address);
         }
         assert_eq!(shown_address("app:sEcret@a:1"), "[not shown]@a:1");
         assert_eq!(shown_address("http://app:a sEcret@a:1"), "http://[not shown]@a:1");
+        assert_eq!(shown_address("http://app:sEcret"), "http://app:[not shown]");
         let passwords = ["sEcret", "app:sEcret", "sEc/ret", "p@ss.word"].map(str::to_owned);
         for secret in secrets().into_iter().chain(passwords) {
             assert_eq!(shown_path(Path::new(&secret)), HIDDEN_PATH);

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::internal::secrets::shown_path;
+use crate::internal::secrets::{is_evident_path, shown_path};
 
 /// Only so much of a file is read, because a wrong path may lead to a huge one. A member uses 72 bytes.
 const MAX_BYTES: usize = 64 << 10;
@@ -25,7 +25,10 @@ pub struct Password {
 impl Password {
     /// Reads the first line of a file. The error names the file, unless its path may be the password itself.
     pub fn from_file(path: &Path) -> Result<Password, String> {
-        let explain = |error| format!("{}: {error}", shown_path(path));
+        let explain = |error| match is_evident_path(path) {
+            true => format!("{}: {error}", path.display()),
+            false => format!("{}: {error}; it should have the password", shown_path(path)),
+        };
         // Links stay in the path, because a secret store may replace them.
         let absolute = std::path::absolute(path).map_err(explain)?;
         let is_lasting = path.is_file() && !DESCRIPTORS.iter().any(|it| absolute.starts_with(it));

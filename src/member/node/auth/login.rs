@@ -66,7 +66,9 @@ impl Attempt<'_> {
 
     /// Returns a function that logs the refusal.
     fn refusal_log(&self) -> impl FnOnce() + Send + use<> {
-        let user = printable(&shortened(self.name, MAX_SHOWN_CHARS));
+        // A client that has NAME:PASSWORD and a separate password sends all of the first as the name.
+        let name = self.name.split_once(':').map(|(name, _)| format!("{name}:[not shown]"));
+        let user = printable(&shortened(name.as_deref().unwrap_or(self.name), MAX_SHOWN_CHARS));
         let client = self.client.map(|address| address.to_string()).unwrap_or_default();
         move || {
             tracing::warn!(user, client, "a login has failed: the user or the password is wrong")
