@@ -17,7 +17,8 @@ use super::value::switch;
 use super::{ConfigError, ServerArgs, file};
 
 /// Variables of the commands, which often share a member's environment.
-const OF_COMMANDS: [&str; 2] = ["HOLDFAST_ENDPOINT_ORDER", "HOLDFAST_PASSWORD_FILE"];
+const OF_COMMANDS: [&str; 3] =
+    ["HOLDFAST_ENDPOINT_ORDER", "HOLDFAST_PASSWORD_FILE", "HOLDFAST_SNAPSHOT_NO_HISTORY"];
 /// Our image lists in this variable where the images of etcd keep their data. It has none of these folders, so one that
 /// exists was mounted. On a host they prove nothing, because etcd may be installed beside Holdfast.
 pub(crate) const ETCD_FOLDERS: &str = "HOLDFAST_ETCD_FOLDERS";
