@@ -417,10 +417,12 @@ pub(crate) fn urls(endpoints: &[String], default_scheme: &str) -> Result<Vec<Uri
     if endpoints.iter().any(|it| has_secret(it)) {
         return Err(invalid("an endpoint is a key or a token: write HOST:PORT"));
     }
-    endpoints.iter().map(|endpoint| url(endpoint, default_scheme)).collect()
+    let numbered = endpoints.iter().zip(1..);
+    numbered.map(|(endpoint, number)| url(endpoint, number, default_scheme)).collect()
 }
 
-fn url(endpoint: &str, default_scheme: &str) -> Result<Uri, Error> {
+/// An error names the endpoint's `number` in its list, because it may have to hide the endpoint.
+fn url(endpoint: &str, number: usize, default_scheme: &str) -> Result<Uri, Error> {
     let (scheme, address) = endpoint.split_once("://").unwrap_or((default_scheme, endpoint));
     let url = format!("{scheme}://{address}").parse::<Uri>().ok().filter(|url| {
         let is_host_only = url.host() == url.authority().map(|it| it.as_str());
@@ -431,7 +433,7 @@ fn url(endpoint: &str, default_scheme: &str) -> Result<Uri, Error> {
     url.ok_or_else(|| {
         let endpoint = shown_address(endpoint);
         invalid(format!(
-            "endpoint {endpoint:?}: write HOST:PORT, perhaps after http:// or https://"
+            "endpoint {endpoint:?}: write HOST:PORT, perhaps after http:// or https:// (number {number} of the list)"
         ))
     })
 }
@@ -480,8 +482,8 @@ mod tests {
 
     #[test]
     fn an_endpoint_is_a_host_and_a_port() {
-        assert_eq!(url("[::1]:2379", "https").unwrap(), "https://[::1]:2379/");
-        assert_eq!(url("http://a:1", "https").unwrap(), "http://a:1/");
+        assert_eq!(url("[::1]:2379", 1, "https").unwrap(), "https://[::1]:2379/");
+        assert_eq!(url("http://a:1", 1, "https").unwrap(), "http://a:1/");
         for wrong in ["", "unix://a:1", "a:port", "a:65536", ":1", "a b:1", "user:secret@a:1"] {
             let error = urls(&[wrong.to_owned()], "http").expect_err(wrong);
             assert!(!error.to_string().contains("secret"));

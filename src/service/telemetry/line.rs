@@ -91,7 +91,9 @@ impl Line {
     }
 
     fn add_text(&mut self, field: &Field, text: String) {
-        let text = hide(&text).into_owned();
+        // These are names that the cluster stores and lists anyway, whatever they look like.
+        let is_name = matches!(field.name(), "lock" | "key" | "first" | "last");
+        let text = if is_name { text } else { hide(&text).into_owned() };
         match field.name() {
             "message" => self.message = text,
             // Events from the `log` crate carry their source location as fields.

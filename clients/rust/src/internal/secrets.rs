@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::Path;
 
 const HIDDEN: &str = "[not shown]";
-const HIDDEN_PATH: &str = "[not shown: give the path of a file, not its content]";
+const HIDDEN_PATH: &str = "[not shown: a relative path that does not exist, or the content of a file instead of its path]";
 /// The shortest private key, one for Ed25519, has 64 characters of base64.
 const MIN_KEY_CHARS: usize = 60;
 /// How PEM and DER begin in base64.
@@ -16,8 +16,10 @@ const KEY_PREFIXES: [&str; 5] = ["LS0t", "MC", "ME", "MH", "MI"];
 const PATH_PREFIXES: [&str; 5] = ["/", "./", "../", "~/", "\\"];
 const EXTENSIONS: [&str; 11] =
     ["pem", "crt", "cer", "key", "txt", "yaml", "yml", "json", "conf", "env", "db"];
+/// The query of a URL is hidden if it has one of these. Any other may be part of a lock's name or a job's id.
+const SECRET_WORDS: [&str; 6] = ["auth", "key", "pass", "secret", "sig", "token"];
 
-/// Replaces each PEM block, key in base64, JWT, token of a member, and login or query of a URL.
+/// Replaces each PEM block, key in base64, JWT, token of a member, and login or secret query of a URL.
 pub fn hide(text: &str) -> Cow<'_, str> {
     let (mut shown, mut copied) = (String::new(), 0);
     for (at, _) in text.char_indices() {
@@ -89,7 +91,7 @@ fn secret_at(text: &str, at: usize) -> Option<Range<usize>> {
     if let Some(authority) = rest.strip_prefix("://") {
         return login_length(authority).map(|length| at + 3..at + 3 + length);
     }
-    if let Some(query) = rest.strip_prefix('?').map(word).filter(|it| it.contains('=')) {
+    if let Some(query) = rest.strip_prefix('?').map(word).filter(|it| is_secret_query(it)) {
         let is_in_url = before.rsplit([' ', '"']).next().is_some_and(|it| it.contains("://"));
         return is_in_url.then(|| at + 1..at + 1 + query.len());
     }
@@ -107,6 +109,12 @@ fn secret_at(text: &str, at: usize) -> Option<Range<usize>> {
             .or_else(|| token_length(rest))?
     };
     Some(at..at + length)
+}
+
+fn is_secret_query(query: &str) -> bool {
+    let mut names =
+        query.split('&').filter_map(|it| Some(it.split_once('=')?.0.to_ascii_lowercase()));
+    names.any(|name| SECRET_WORDS.iter().any(|word| name.contains(word)))
 }
 
 /// A password may contain any sign, so the login lasts until the last `@` before the end of the word or the next URL.
@@ -228,6 +236,7 @@ mod tests {
             "unix:///run/holdfast@a.sock and http://host/user@example and alice@laptop:4711",
             r#"{"endpoint":"http://a:1","error":"by me@b"}"#,
             &format!("{}.10.0.0.1.example:2379", &hash[..32]),
+            "holdfast runs feed 'https://shop.example/feed?day=1' --clear",
             "one of its PEM sections lacks the line -----BEGIN; copy the file again",
         ] {
             assert_eq!(hide(text), text);

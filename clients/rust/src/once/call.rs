@@ -47,7 +47,11 @@ impl Call {
 
     /// Waits until the id has succeeded, or the start of an attempt is recorded.
     pub async fn admit(&self) -> Result<Admission, Error> {
-        self.unless_drained(self.take_turn()).await?
+        if self.is_nested {
+            self.take_turn().await
+        } else {
+            self.unless_drained(self.take_turn()).await?
+        }
     }
 
     /// Drops `waiting` when a drain begins.
@@ -55,7 +59,7 @@ impl Call {
         let session = self.client.session()?;
         tokio::select! {
             biased;
-            () = session.draining(), if !self.is_nested => Err(Error::Closed),
+            () = session.draining() => Err(Error::Closed),
             output = waiting => Ok(output),
         }
     }
