@@ -22,7 +22,8 @@ NAME, TODAY = "billing/nightly", "2030-01-31"
 FLAGS = "--max-time 1h --retry-pause 1m"
 OUTAGE_SECONDS = 30
 SILENT_SUCCESS = (0, "")
-GUIDE = (ROOT / "docs/guide/shell.md").read_text()
+PAGE = (ROOT / "docs/guide/run-once.md").read_text()
+GUIDE = PAGE.split("\n## Schedule it with cron\n")[1].split("\n## ")[0]
 CRON_LINE = re.compile(r"^0 3 \* \* \* (.*)$", re.M)
 
 Process = subprocess.Popen[str]
@@ -57,12 +58,17 @@ class Machines:
     def tick(self, day: str = TODAY, flags: str = FLAGS, name: str = NAME) -> Process:
         (line,) = CRON_LINE.findall(GUIDE)
         assert "%" not in line
+        changes = {"/opt/billing/report": f"{self._folder}/report", FLAGS: flags, NAME: name}
+        return self._start(replaced(line, changes), day)
+
+    def check_age(self) -> Process:
+        (line,) = re.findall(r"^30 \* \* \* \* (.*)$", PAGE, re.M)
+        return self._start(line, TODAY)
+
+    def _start(self, line: str, day: str) -> Process:
         changes = {
             "/etc/billing.env": f"{self._folder}/env",
             "/usr/bin/holdfast": f"exec {PROGRAM}",
-            "/opt/billing/report": f"{self._folder}/report",
-            FLAGS: flags,
-            NAME: name,
         }
         bare = ["env", "-i", f"PATH={self._folder}:/usr/bin:/bin", f"DAY={day}"]
         return self.cluster.spawn(*bare, "sh", "-c", f"exec 2>&1; {replaced(line, changes)}")
@@ -100,6 +106,15 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 def test_the_readme_has_the_line_of_the_guide() -> None:
     (line,) = CRON_LINE.findall((ROOT / "README.md").read_text())
     assert CRON_LINE.findall(GUIDE) == [line]
+
+
+def test_the_check_sends_mail_until_the_job_has_succeeded(machines: Machines) -> None:
+    code, text = mail(machines.check_age())
+    assert code == 1
+    assert NAME in text
+    machines.let_finish()
+    assert mail(machines.tick()) == SILENT_SUCCESS
+    assert mail(machines.check_age()) == SILENT_SUCCESS
 
 
 def test_a_reserve_replaces_a_killed_worker_and_duplicates_are_silent(machines: Machines) -> None:

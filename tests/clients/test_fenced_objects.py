@@ -22,7 +22,7 @@ from test_manual import blocks
 
 pytestmark = [pytest.mark.manual, pytest.mark.xdist_group("fenced_objects")]
 
-(RECIPE,) = blocks("python", ROOT / "docs/guide/fencing.md")
+(RECIPE,) = [it for it in blocks("python", ROOT / "docs/guide/fencing.md") if "botocore" in it]
 OBJECT = {"Bucket": "bank", "Key": "alice.json"}
 RIGHTS = {"admin": ["Admin"], "app": ["Read:bank", "Write:bank", "List:bank"]}
 FORMER, SUCCESSOR = 1, 10

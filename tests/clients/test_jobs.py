@@ -82,7 +82,7 @@ def test_a_user_sees_only_the_records_that_it_may_read() -> None:
 
 
 def test_the_ages_in_the_manual_report_a_single_missed_period() -> None:
-    manual = (ROOT / "docs/operate/monitoring.md").read_text()
+    manual = (ROOT / "docs/guide/run-once.md").read_text()
     rules = (ROOT / "deploy/monitoring/alerts.yml").read_text()
     (delay,) = re.findall(r"alert: HoldfastJobMissed.*?for: (\d+)m", rules, re.S)
     for name, period in {"nightly": 24 * 60, "export": 60}.items():
@@ -92,9 +92,9 @@ def test_the_ages_in_the_manual_report_a_single_missed_period() -> None:
 
 
 def test_only_selected_jobs_have_metrics(tmp_path: Path) -> None:
-    manual = (ROOT / "docs/operate/monitoring.md").read_text()
-    (flag,) = re.findall("^--holdfast-metrics-jobs.*", manual, re.M)
-    with Cluster(flag, members=1) as cluster:
+    manual = (ROOT / "docs/guide/run-once.md").read_text()
+    (selected,) = re.findall("^holdfast-metrics-jobs: (.*)", manual, re.M)
+    with Cluster(f"--holdfast-metrics-jobs={selected}", members=1) as cluster:
 
         def series() -> dict[str, float]:
             with urlopen(f"{cluster.endpoints[0]}/metrics") as page:

@@ -192,9 +192,11 @@ def cron_command(line: str) -> list[str]:
 class Scheduled(Recipe):
     """The command, with the words and signals of its scheduler. Only paths and the name differ."""
 
-    def __init__(self, site: Site, folder: Path, page: str, language: str, heading: str) -> None:
-        self.page = page
-        super().__init__(site, folder, language, heading, f"billing/{page}-{language}")
+    page = "run-once"
+
+    def __init__(self, site: Site, folder: Path, language: str, heading: str) -> None:
+        name = f"billing/{heading.split()[-1].lower()}"
+        super().__init__(site, folder, language, heading, name)
 
     def _build(self, language: str, code: str) -> list[Any]:
         job = PYTHON.replace("RECIPE", 'work(os.environ["HOLDFAST_ONCE_ID"])')
@@ -323,10 +325,10 @@ def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
         recipes += [
             Scheduled(recipes[0].site, tmp_path, *where)
             for where in (
-                ("shell", "text", "Once per period"),
-                ("schedulers", "text", "Cron with a pipeline"),
-                ("schedulers", "ini", "A systemd timer"),
-                ("schedulers", "yaml", "A Kubernetes CronJob"),
+                ("text", "Schedule it with cron"),
+                ("text", "Cron with a pipeline"),
+                ("ini", "A systemd timer"),
+                ("yaml", "A Kubernetes CronJob"),
             )
         ]
         if python := sites.get("python"):
@@ -368,7 +370,7 @@ def test_a_job_outlasts_a_restart_of_every_caller(tmp_path: Path, language: str)
     schedulers = {"ini": "A systemd timer", "yaml": "A Kubernetes CronJob"}
     with Site() as site:
         recipe = (
-            Scheduled(site, tmp_path, "schedulers", language, schedulers[language])
+            Scheduled(site, tmp_path, language, schedulers[language])
             if language in schedulers
             else Recipe(site, tmp_path, language, "A cron job on many machines", "billing/nightly")
         )
@@ -390,7 +392,7 @@ def test_a_job_outlasts_a_restart_of_every_caller(tmp_path: Path, language: str)
 
 def test_a_failed_dump_keeps_the_last_good_one(tmp_path: Path) -> None:
     with Site() as site:
-        recipe = Scheduled(site, tmp_path, "schedulers", "text", "Cron with a pipeline")
+        recipe = Scheduled(site, tmp_path, "text", "Cron with a pipeline")
         (dump := recipe.folder / "dump.gz").write_bytes(b"good")
         stopped = recipe.call()
         recipe.await_work()
@@ -443,7 +445,7 @@ def test_a_migration_that_ends_in_an_outage_releases_its_lock_after_it(tmp_path:
 def test_a_boot_repeats_the_call_only_after_its_time(
     tmp_path: Path, hour: int, calls: bool
 ) -> None:
-    page = (ROOT / "docs/guide/schedulers.md").read_text()
+    page = (ROOT / "docs/guide/run-once.md").read_text().split("## Cron through reboots\n")[1]
     (tick,) = re.findall(r"^0 3 \* \* \* (.*)", page, re.M)
     (boot,) = re.findall("^@reboot (.*)", page, re.M)
     (tmp_path / "date").write_text(f'#!/bin/sh\nexec /bin/date -d "2030-01-31 {hour}:30" "$@"')
