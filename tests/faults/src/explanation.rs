@@ -18,29 +18,55 @@ const OF_QUEUES: &[&str] = &[
 const OF_LEASES: &[&str] = &["A lease ends neither early nor late, and its keys end with it."];
 const OF_JOBS: &[&str] = &["The jobs under one lock do not overlap."];
 
+/// A fault, or an incident among the users of `company`.
+pub struct Injection {
+    /// The time since the start of the run, with its unit.
+    pub at: String,
+    pub what: String,
+    /// What showed that it took effect.
+    pub evidence: Vec<String>,
+}
+
 /// Lists the faults in `events` with their evidence, and the rules for `workload`.
 pub fn text(workload: Workload, events: &[Event]) -> String {
     let mut lines = vec!["Faults, with the members counted from 0:".to_owned()];
-    let mut name = String::new();
-    for event in events {
-        match &event.kind {
-            EventKind::Injecting { fault, .. } => name = format!("{fault:?}"),
-            EventKind::Injected { description, .. } => {
-                lines.push(format!("{:>10}  {name}: {description}", seconds(event.at)));
-            }
-            EventKind::Confirmed { by } => lines.push(format!("{:10}  confirmed: {by}", "")),
-            EventKind::Incident { description } => {
-                lines.push(format!("{:>10}  {description}", seconds(event.at)));
-            }
-            _ => {}
-        }
+    for Injection { at, what, evidence } in injections(events) {
+        lines.push(format!("{at:>10}  {what}"));
+        lines.extend(evidence.iter().map(|evidence| format!("{:10}  {evidence}", "")));
     }
     lines.push("Rules checked:".to_owned());
-    lines.extend(rules(workload).iter().chain(OF_CLUSTER).map(|rule| format!("    {rule}")));
+    lines.extend(rules(workload).iter().map(|rule| format!("    {rule}")));
     lines.join("\n")
 }
 
-fn rules(workload: Workload) -> Vec<&'static str> {
+/// The faults and incidents in `events`, in the order of their start.
+pub fn injections(events: &[Event]) -> Vec<Injection> {
+    let mut injections: Vec<Injection> = Vec::new();
+    let mut name = String::new();
+    // An incident may lie between a fault and its evidence.
+    let mut last_fault: Option<usize> = None;
+    for event in events {
+        let new = |what| Injection { at: seconds(event.at), what, evidence: Vec::new() };
+        match &event.kind {
+            EventKind::Injecting { fault, .. } => name = format!("{fault:?}"),
+            EventKind::Injected { description, .. } => {
+                last_fault = Some(injections.len());
+                injections.push(new(format!("{name}: {description}")));
+            }
+            EventKind::Confirmed { by } => {
+                if let Some(at) = last_fault {
+                    injections[at].evidence.push(format!("confirmed: {by}"));
+                }
+            }
+            EventKind::Incident { description } => injections.push(new(description.clone())),
+            _ => {}
+        }
+    }
+    injections
+}
+
+/// The rules that a run of `workload` must keep.
+pub fn rules(workload: Workload) -> Vec<&'static str> {
     let groups: &[&[&str]] = match workload {
         Workload::Register => &[OF_KEYS, &["Reads are linearizable."]],
         Workload::Txn => &[OF_KEYS, &["The balances of all accounts keep their sum."]],
@@ -67,5 +93,5 @@ fn rules(workload: Workload) -> Vec<&'static str> {
             "Records, attempts and the history of losses agree with what the work did.",
         ]],
     };
-    groups.concat()
+    [&groups.concat(), OF_CLUSTER].concat()
 }

@@ -271,7 +271,7 @@ fn run_cell(
     if explain {
         let events: Vec<record::Event> = record::read(&out.join(NEMESIS))?;
         println!("{}", explanation::text(cell.workload, &events));
-        print(&Judgement { facts: Vec::new(), ..judgement.clone() });
+        print(&Judgement { facts: Vec::new(), counters: Vec::new(), ..judgement.clone() });
     } else {
         print(&judgement);
     }
@@ -313,8 +313,8 @@ fn write_report(dir: &Path, judgement: &Judgement) -> Result<(), String> {
     let lines: Vec<record::Line> = record::read(&dir.join(HISTORY))?;
     let events: Vec<record::Event> = record::read(&dir.join(NEMESIS))?;
     let path = dir.join(REPORT);
-    std::fs::write(&path, report::page(judgement, &lines, &events, &samples(dir)?))
-        .map_err(|e| format!("{}: {e}", path.display()))
+    let page = report::page(judgement, &lines, &events, &samples(dir)?)?;
+    std::fs::write(&path, page).map_err(|e| format!("{}: {e}", path.display()))
 }
 
 fn print(judgement: &Judgement) {
@@ -322,7 +322,7 @@ fn print(judgement: &Judgement) {
     println!(
         "{verdict} {cell}: {rate:.0}/s before the first of {faults} faults, {acknowledged} acknowledged, seed {seed}"
     );
-    for fact in &judgement.facts {
+    for fact in judgement.facts.iter().chain(&judgement.counters) {
         println!("    {fact}");
     }
     for reason in &judgement.invalid {

@@ -211,6 +211,15 @@ pub enum EventKind {
     Finished,
 }
 
+/// The parameters of the run that `events` record.
+pub fn setup(events: &[Event]) -> Result<&Setup, String> {
+    let setup = events.iter().find_map(|event| match &event.kind {
+        EventKind::Setup(setup) => Some(setup),
+        _ => None,
+    });
+    setup.ok_or_else(|| "the record has no setup line".to_owned())
+}
+
 /// Whether all members returned a hash with the same compaction revision. Other hashes differ legitimately.
 pub fn comparable(hashes: &[Option<KvHash>]) -> bool {
     let compacted = |hash: &Option<KvHash>| hash.map(|(_, compacted)| compacted);

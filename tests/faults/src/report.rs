@@ -1,6 +1,7 @@
-//! The report of a run: one self-contained HTML file with charts.
+//! The report of a run: one self-contained HTML file with the verdict, the rules, the faults and charts.
 
 mod resources;
+mod text;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write;
@@ -34,19 +35,32 @@ const COLOURS: [&str; 8] =
 const STYLE: &str = "body{font:14px/1.45 system-ui,sans-serif;margin:24px;max-width:1150px}\
     svg{display:block;margin:4px 0 22px}text{font-size:11px;fill:#444}h2{margin:18px 0 2px}\
     .fault{fill:#c0392b;opacity:.12}.axis{stroke:#bbb}table{border-collapse:collapse}\
-    td{padding:1px 12px 1px 0;vertical-align:top}.bad{color:#b00020}";
+    td{padding:1px 12px 1px 0;vertical-align:top}td:first-child{white-space:nowrap;text-align:right}\
+    ul,p{margin:4px 0}.bad{color:#b00020}";
 
 /// The whole page.
-pub fn page(judgement: &Judgement, lines: &[Line], events: &[Event], samples: &[Sample]) -> String {
+///
+/// # Errors
+///
+/// If the record has no setup.
+pub fn page(
+    judgement: &Judgement,
+    lines: &[Line],
+    events: &[Event],
+    samples: &[Sample],
+) -> Result<String, String> {
+    let setup = record::setup(events)?;
     let mut page = Page::new(events);
-    page.head(judgement);
-    page.latencies(lines);
+    page.verdict(judgement, setup);
+    page.rules(setup);
+    page.injections(events);
     page.rates(lines);
-    page.resources(samples);
     page.leaders(events);
     page.holds(lines);
-    page.events(events);
-    page.html
+    page.latencies(lines);
+    page.resources(samples);
+    page.footer(judgement);
+    Ok(page.html)
 }
 
 struct Page {
@@ -82,24 +96,6 @@ impl Page {
 
     fn x(&self, seconds: f64) -> f64 {
         MARGIN + seconds.clamp(0.0, self.seconds) / self.seconds * (WIDTH - MARGIN - 10.0)
-    }
-
-    fn head(&mut self, judgement: &Judgement) {
-        let title = escape_html(&format!("{} {}", judgement.verdict, judgement.cell));
-        let _ = write!(
-            self.html,
-            "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title>\
-             <style>{STYLE}</style><h1>{title}</h1><p>Seed {}; {:.0} operations a second before the \
-             first of {} faults; {} acknowledged in all.</p>",
-            judgement.seed, judgement.rate, judgement.faults, judgement.acknowledged
-        );
-        for (class, texts) in
-            [("bad", &judgement.violations), ("bad", &judgement.invalid), ("", &judgement.facts)]
-        {
-            for text in texts {
-                let _ = write!(self.html, "<p class=\"{class}\">{}</p>", escape_html(text));
-            }
-        }
     }
 
     /// Starts a chart with shaded faults and a time axis.
@@ -228,7 +224,10 @@ impl Page {
                 rows.entry(*by).or_default().push((seconds(event.at), *leader, *term));
             }
         }
-        self.begin_chart("The leader according to each member", ROW_HEIGHT * rows.len() as f64);
+        self.begin_chart(
+            "The Raft leader according to each member",
+            ROW_HEIGHT * rows.len() as f64,
+        );
         for (row, (member, changes)) in rows.into_iter().enumerate() {
             let y = 12.0 + ROW_HEIGHT * row as f64;
             self.label(y + ROW_HEIGHT / 2.0, &format!("m{member}"));
@@ -286,18 +285,6 @@ impl Page {
             }
         }
         self.end_chart();
-    }
-
-    fn events(&mut self, events: &[Event]) {
-        self.append("<h2>Events</h2><table>");
-        for event in
-            events.iter().filter(|event| !matches!(event.kind, EventKind::LeaderChanged { .. }))
-        {
-            let what = serde_json::to_string(&event.kind).expect("serializable");
-            let at = seconds(event.at);
-            let _ = write!(self.html, "<tr><td>{at:.2} s</td><td>{}</td></tr>", escape_html(&what));
-        }
-        self.append("</table></html>\n");
     }
 }
 

@@ -17,7 +17,9 @@ use serde::{Deserialize, Serialize};
 use crate::cell::{Setup, Workload};
 use crate::company::entries::{Entry, Period};
 use crate::company::rules;
-use crate::record::{Event, EventKind, Line, calls, changes, comparable, faults, millis, seen};
+use crate::record::{
+    Event, EventKind, Line, calls, changes, comparable, faults, millis, seen, setup,
+};
 use crate::resources::{Sample, Usage, growth, usages};
 use crate::workloads::{command, lease, libraries, member, once, txn};
 
@@ -38,6 +40,10 @@ const FAULTS_PER_TOLERATED_MISS: usize = 20;
 
 /// The minimum number of adds, updates and removals in a valid run of `check_membership`.
 const MIN_CHANGES: usize = 10;
+/// The minimum number of expired leases in a valid run of `check_leases`.
+const MIN_EXPIRIES: usize = 10;
+/// The minimum number of grants to waiters, and of observed leaders, in a valid run of `check_locks`.
+const MIN_HAND_OVERS: usize = 20;
 
 /// A kind of violation is listed with this many examples.
 const EXAMPLES: usize = 20;
@@ -99,8 +105,11 @@ pub struct Judgement {
     pub violations: Vec<String>,
     /// The reasons why the run is invalid.
     pub invalid: Vec<String>,
-    /// Statistics of the run.
+    /// What else was measured, as sentences.
     pub facts: Vec<String>,
+    /// The raw counters of the checkers. They are for debugging, so the report omits them.
+    #[serde(default)]
+    pub counters: Vec<String>,
     /// Acknowledged operations a second before the first fault.
     pub rate: f64,
     pub acknowledged: usize,
@@ -123,18 +132,14 @@ impl Judgement {
 ///
 /// If the record has no setup.
 pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Judgement, String> {
-    let setup = events.iter().find_map(|event| match &event.kind {
-        EventKind::Setup(setup) => Some(setup.clone()),
-        _ => None,
-    });
-    let setup = setup.ok_or("the record has no setup line")?;
     let mut judge = Judge {
-        setup,
+        setup: setup(events)?.clone(),
         lines,
         events,
         violations: Vec::new(),
         invalid: Vec::new(),
         facts: Vec::new(),
+        counters: Vec::new(),
     };
     let (rate, acknowledged) = judge.check_load();
     let faults = judge.check_faults();
@@ -142,7 +147,7 @@ pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Jud
     let resources = judge.check_resources(samples);
     judge.check_clients();
     judge.check_workload();
-    let Judge { setup, violations, invalid, facts, .. } = judge;
+    let Judge { setup, violations, invalid, facts, counters, .. } = judge;
     let violations = examples(violations);
     let verdict = Verdict::of(&violations, &invalid);
     let (cell, seed) = (setup.cell().to_string(), setup.seed);
@@ -153,6 +158,7 @@ pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Jud
         violations,
         invalid,
         facts,
+        counters,
         rate,
         acknowledged,
         faults,
@@ -167,6 +173,7 @@ struct Judge<'a> {
     violations: Vec<String>,
     invalid: Vec<String>,
     facts: Vec<String>,
+    counters: Vec<String>,
 }
 
 /// Keeps some violations of each kind and counts the rest. The kind is the first word.
@@ -223,13 +230,18 @@ impl Judge<'_> {
             _ => 0.0,
         };
         let rate = if time > 0.0 { in_baseline as f64 / time } else { 0.0 };
-        let minimum = self.setup.least_acknowledged;
-        if acknowledged < minimum {
+        self.require(self.setup.least_acknowledged, acknowledged, "operations were acknowledged");
+        (rate, acknowledged)
+    }
+
+    /// Makes the run invalid if the clients have done too little for a checker to find a defect.
+    fn require(&mut self, minimum: usize, count: usize, what: &str) {
+        if count < minimum {
             self.invalid.push(format!(
-                "{acknowledged} operations were acknowledged, at least {minimum} are required"
+                "the machine was probably too busy: only {count} {what}, and the test needs \
+                 {minimum}; stop other load and run it again"
             ));
         }
-        (rate, acknowledged)
     }
 
     /// Checks that the clients still worked when the last fault began. If an earlier one had cost them their logins for
@@ -409,7 +421,7 @@ impl Judge<'_> {
     /// Adds the result of a check to the judgement, and returns its summary.
     fn report<S: fmt::Debug>(&mut self, (summary, violations): (S, Vec<Violation>)) -> S {
         self.violations.extend(violations.iter().map(ToString::to_string));
-        self.facts.push(format!("{summary:?}"));
+        self.counters.push(format!("{summary:?}"));
         summary
     }
 
@@ -444,7 +456,7 @@ impl Judge<'_> {
             rules::check(&Vec::from_iter(entries), &Vec::from_iter(outages), &self.repairs());
         self.violations.extend(violations);
         self.invalid.extend(summary.shortcomings());
-        self.facts.push(format!("{summary:?}"));
+        self.counters.push(format!("{summary:?}"));
     }
 
     /// The start and the end of each fault that leaves no healthy majority. Availability is checked during all others.
@@ -477,7 +489,7 @@ impl Judge<'_> {
         let (summary, violations) = once::check(&Vec::from_iter(callers), &changes);
         self.violations.extend(violations);
         self.invalid.extend(summary.shortcomings());
-        self.facts.push(format!("{summary:?}"));
+        self.counters.push(format!("{summary:?}"));
     }
 
     fn check_tenures(&mut self) {
@@ -517,7 +529,7 @@ impl Judge<'_> {
         let end = finished.map(|event| since_origin(event.at)).unwrap_or_default();
         let (summary, violations) = command::check(jobs, &self.outages(), end, ttl);
         self.violations.extend(violations);
-        self.facts.push(format!("{summary:?}, disturbed: {disturbances:?}"));
+        self.counters.push(format!("{summary:?}, disturbed: {disturbances:?}"));
         if summary.names < command::NAMES && self.setup.workload == Workload::Command {
             self.invalid.push(format!("only {} names had a job", summary.names));
         }
@@ -560,7 +572,7 @@ impl Judge<'_> {
             return;
         }
         match recorded.check() {
-            Ok(summary) => self.facts.push(format!("{summary:?}, up to {}", recorded.last)),
+            Ok(summary) => self.counters.push(format!("{summary:?}, up to {}", recorded.last)),
             Err(violation) => self.violations.push(violation),
         }
     }
@@ -578,9 +590,7 @@ impl Judge<'_> {
         let changes = changes(self.lines, lease::PREFIX);
         let (summary, violations) = holdfast_rules::check(&History::new(calls, &changes), &clock);
         let expired = self.report((summary.leases, violations)).expired;
-        if expired < 10 {
-            self.invalid.push(format!("only {expired} leases expired"));
-        }
+        self.require(MIN_EXPIRIES, expired, "leases expired");
     }
 
     fn check_membership(&mut self, calls: &[Call]) {
@@ -592,11 +602,9 @@ impl Judge<'_> {
         };
         match membership::check(calls, assumptions) {
             Ok(summary) => {
-                let minimum = summary.adds.min(summary.updates).min(summary.removals);
-                if minimum < MIN_CHANGES {
-                    self.invalid.push(format!("{minimum} adds, updates or removals"));
-                }
-                self.facts.push(format!("{summary:?}"));
+                let rarest = summary.adds.min(summary.updates).min(summary.removals);
+                self.require(MIN_CHANGES, rarest, "members were added, updated or removed");
+                self.counters.push(format!("{summary:?}"));
             }
             Err(found) => self.violations.extend(found),
         }
@@ -606,15 +614,11 @@ impl Judge<'_> {
         let changes = changes(self.lines, holders::PREFIX);
         let summary =
             self.report(holders::Recorded { calls, changes, clock: self.clock() }.check());
-        if summary.waiters.waited < 20 {
-            self.invalid.push(format!("only {} grants waited", summary.waiters.waited));
-        }
+        self.require(MIN_HAND_OVERS, summary.waiters.waited, "grants followed a wait");
         if self.setup.workload == Workload::Election {
             let observed =
                 self.lines.iter().filter(|line| matches!(line, Line::Uncounted(_))).count();
-            if observed < 20 {
-                self.invalid.push(format!("the observers received only {observed} leaders"));
-            }
+            self.require(MIN_HAND_OVERS, observed, "leaders were reported to observers");
         }
         if self.setup.workload == Workload::Session {
             let missing = summary.sessions.missing();

@@ -141,10 +141,33 @@ fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
         .map(|(_, line)| line.clone())
         .collect();
     let judgement = judge(&few, &good, &[]).expect("a record");
-    assert!(
-        judgement.invalid.iter().any(|reason| reason.contains("were acknowledged")),
-        "{judgement:?}"
-    );
+    let reason = "too busy: only 125 operations were acknowledged, and the test needs 250";
+    assert!(judgement.invalid.iter().any(|it| it.contains(reason)), "{judgement:?}");
+}
+
+#[test]
+fn the_report_opens_with_the_verdict_the_rules_and_the_faults_and_dumps_no_value() {
+    let (lines, mut events) = good();
+    let description = "SIGKILL to <0>".to_owned();
+    events[3].kind = EventKind::Injected { targets: vec![0], description };
+    events[5].kind = EventKind::Confirmed { by: "it has exited".to_owned() };
+    let incident = EventKind::Incident { description: "a flood".to_owned() };
+    events.insert(4, event(5500, incident));
+    let judgement = judge(&lines, &events, &[]).expect("a record");
+    let page = crate::report::page(&judgement, &lines, &events, &[]).expect("a record");
+
+    let parts = [
+        "<h1>PASSED",
+        "Reads are linearizable.",
+        "Kill: SIGKILL to &lt;0&gt;",
+        "confirmed: it has exited",
+        "a flood",
+        "<svg",
+    ];
+    assert!(parts.map(|part| page.find(part).expect(part)).is_sorted(), "{page}");
+    let (_, body) = page.split_once("</style>").expect("the page has a style");
+    assert!(judgement.counters.concat().contains('{'), "{judgement:?}");
+    assert!(!body.contains('{'), "{body}");
 }
 
 #[test]
@@ -247,7 +270,8 @@ fn too_few_membership_changes_make_a_run_invalid() {
         |member, request| call(member, 1000, request, Response::Members { list: Vec::new() });
     let mut lines: Vec<Line> = (0..3).map(|m| call(m, Request::FinalMembers)).collect();
     let judgement = judge(&lines, &events, &[]).expect("it is a record");
-    assert_eq!(judgement.invalid, ["0 adds, updates or removals"]);
+    let [reason] = &judgement.invalid[..] else { panic!("{judgement:?}") };
+    assert!(reason.contains("only 0 members were added, updated or removed"), "{reason}");
     lines.push(call(0, Request::PromoteMember { id: 7 }));
     assert_eq!(verdict(&lines, &events), Verdict::Violated);
 }

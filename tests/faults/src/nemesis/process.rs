@@ -80,7 +80,7 @@ impl Nemesis<'_> {
     pub(super) fn confirm_paused(&self, targets: &[usize]) -> Result<String, String> {
         let states: Vec<_> = targets.iter().map(|m| (*m, self.members.state(*m))).collect();
         match states.iter().all(|(_, state)| *state == Some('T')) {
-            true => Ok(format!("process states {states:?}")),
+            true => Ok(format!("the kernel reports {targets:?} as stopped")),
             false => Err(format!("process states {states:?}")),
         }
     }
