@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use super::ServerError;
-use crate::config::{Config, ETCD_FOLDERS};
+use crate::config::{Config, ETCD_FOLDERS, InitialClusterState};
 use holdfast_member::node::StartError;
 
 /// Where a member of etcd has its keys, below its data directory.
@@ -22,15 +22,18 @@ const MAX_EMPTY_LEVELS: usize = 3;
 ///
 /// # Errors
 ///
-/// If the member `is_new`, and data of etcd may be in or beside its data directory, or in such a folder.
+/// If the member `is_new`, and data of etcd may be in or beside its data directory. Also if it would found a
+/// cluster while they may be in such a folder.
 pub(super) fn check(config: &Config, is_new: bool) -> Result<Vec<String>, ServerError> {
     if is_new && let Some((file, wanted)) = etcd_file(config) {
         return Err(ServerError::EtcdData { file, wanted });
     }
+    // A member that joins receives the data of its cluster.
+    let founds = is_new && config.initial_cluster_state == InitialClusterState::New;
     let data_dir = config.data_dir.display();
     let mut warnings = Vec::new();
     for folder in unused_folders(config) {
-        if is_new && !is_empty(&folder, MAX_EMPTY_LEVELS) {
+        if founds && !is_empty(&folder, MAX_EMPTY_LEVELS) {
             return Err(refusal(&folder, &config.data_dir));
         }
         warnings.push(format!(

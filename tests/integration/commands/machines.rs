@@ -134,6 +134,11 @@ async fn a_first_start_in_the_image_refuses_an_unused_volume_of_etcd() {
         refused migrate.md
         "$holdfast" check --data-dir data 2>&1 | grep migrate.md
 
+        # A member that joins a cluster does not begin empty.
+        ETCD_INITIAL_CLUSTER_STATE=existing "$holdfast" check --data-dir data > log 2>&1 || true
+        grep 'warning: .* is mounted' log
+        if grep migrate.md log; then exit 1; fi
+
         # A member that uses the volume has nothing to report.
         ln -s bitnami/etcd link
         start --data-dir link/own
