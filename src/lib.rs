@@ -5,10 +5,9 @@
 //! shows how they fit together.
 
 pub mod cli;
-mod former_paths;
-mod released_paths;
+mod compat;
 
-pub use released_paths::{
+pub use compat::released_paths::{
     api, backup, clock, concurrency, config, dial, machine, metrics, node, pb, raft, server,
     storage, telemetry, tls, types, vfs, watch,
 };

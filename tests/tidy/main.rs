@@ -1,5 +1,6 @@
 //! Keeps `src/` as `docs/internals/architecture.md` describes it: which module may name which, where a
-//! dependency may be named at all, and how a file opens and ends. Documents refer only to files and headings that exist.
+//! dependency may be named at all, and how a file opens and ends. Documents refer only to files and headings that
+//! exist, and the manual links each source file that it names.
 //!
 //! The checks read text. They look at code without its comments and strings, and most of them leave
 //! tests out. If one prevents a better design, change both together.
@@ -80,7 +81,7 @@ const CONFINED: [Confined; 4] = [
             "service/server/discovery.rs",
             "state/status.rs",
             "replication/budget/status.rs",
-            "released_paths.rs",
+            "compat/released_paths.rs",
         ],
         reason: "the public protobuf types stop at api, which turns them into checked types",
     },
@@ -89,7 +90,7 @@ const CONFINED: [Confined; 4] = [
         places: &[
             "cli/",
             "rpc/",
-            "released_paths.rs",
+            "compat/released_paths.rs",
             "state/status.rs",
             "replication/budget/status.rs",
             "replication/raft/",
@@ -193,6 +194,46 @@ fn documents_refer_to_files_and_headings_that_exist() {
         }
     }
     report(found);
+}
+
+#[test]
+fn the_manual_links_the_source_files_that_it_names() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut documents = vec![root.join("README.md")];
+    collect_files(&root.join("docs"), &mut documents);
+    documents.retain(|file| file.extension().is_some_and(|it| it == "md"));
+    let mut found = Vec::new();
+    for document in &documents {
+        let name = document.strip_prefix(root).unwrap().display();
+        for path in unlinked_sources(&fs::read_to_string(document).unwrap()) {
+            found.push(format!("{name}: write {path} as a link to that file"));
+        }
+    }
+    report(found);
+}
+
+/// The paths of source files that `document` has as inline code, but not as the text of a link.
+///
+/// A bare name in another language than Rust, such as `app.py`, is a file of the reader.
+fn unlinked_sources(document: &str) -> Vec<String> {
+    let is_source = |code: &str| match code.rsplit_once('.') {
+        _ if code.contains([' ', '*']) || code.starts_with('/') => false,
+        Some((_, "rs")) => true,
+        Some((stem, "go" | "java" | "js" | "proto" | "py" | "sh" | "ts")) => stem.contains('/'),
+        _ => false,
+    };
+    let text = without_code_blocks(document);
+    let parts: Vec<&str> = text.split('`').skip(1).collect();
+    // Each pair is a piece of code and the text that follows it.
+    let unlinked = parts.chunks_exact(2).filter(|pair| !pair[1].starts_with("]("));
+    unlinked.map(|pair| pair[0].to_owned()).filter(|code| is_source(code)).collect()
+}
+
+#[test]
+fn a_path_to_a_source_file_is_found_unless_it_is_a_link() {
+    let document =
+        "[`a.rs`](../a.rs), `b.rs`, `app.py`, `python c/d.py`, `e/f.proto`.\n```\n`g.rs`\n```";
+    assert_eq!(unlinked_sources(document), ["b.rs", "e/f.proto"]);
 }
 
 /// What links may name behind `#`, as GitHub derives it from headings.

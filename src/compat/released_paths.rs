@@ -8,7 +8,7 @@ pub mod api {
     };
 
     #[doc(hidden)]
-    pub use crate::former_paths::api::*;
+    pub use crate::compat::former_paths::api::*;
 
     pub mod etcd {
 
@@ -128,7 +128,7 @@ pub mod api {
     pub mod http {
 
         #[doc(hidden)]
-        pub use crate::former_paths::http::*;
+        pub use crate::compat::former_paths::http::*;
 
         pub mod cors {
             pub use holdfast_service::api::http::cors::{Origins, allow};
@@ -142,7 +142,7 @@ pub mod api {
     pub mod metrics {
 
         #[doc(hidden)]
-        pub use crate::former_paths::metrics::*;
+        pub use crate::compat::former_paths::metrics::*;
 
         pub mod calls {
             pub use holdfast_service::api::metrics::calls::{
@@ -231,7 +231,7 @@ pub mod concurrency {
     pub use holdfast_member::concurrency::QueueServices;
 
     #[doc(hidden)]
-    pub use crate::former_paths::concurrency::*;
+    pub use crate::compat::former_paths::concurrency::*;
 
     pub mod call {
         pub use holdfast_member::concurrency::call::{
@@ -313,7 +313,7 @@ pub mod machine {
     };
 
     #[doc(hidden)]
-    pub use crate::former_paths::machine::*;
+    pub use crate::compat::former_paths::machine::*;
 
     pub mod schema {
         pub use holdfast_state::machine::schema::{
@@ -381,7 +381,7 @@ pub mod raft {
         };
 
         #[doc(hidden)]
-        pub use crate::former_paths::applier::*;
+        pub use crate::compat::former_paths::applier::*;
     }
 
     pub mod apply_times {
