@@ -29,7 +29,6 @@ measure the rest:
 
 import argparse
 import os
-import re
 import signal
 import sys
 import tempfile
@@ -43,14 +42,13 @@ import fleet
 import go
 import million
 import network
+import pages
 import rates
 import rivals
 import secure
 import steady
 import thin
 from members import ROOT, touch_memory
-
-PAGE = ROOT / "docs/reference/performance.md"
 
 
 def parser_for(tables: Iterable[str]) -> argparse.ArgumentParser:
@@ -87,15 +85,10 @@ def parser_for(tables: Iterable[str]) -> argparse.ArgumentParser:
         help="arguments of `holdfast bench`, for the tables case and threads; repeatable",
     )
     option("--secure", action="store_true", help="run --case with TLS and logins")
-    option("--only", nargs="+", choices=tables, help="these tables, instead of those of the page")
-    option("--write", action="store_true", help="also write the tables of --only to the page")
-    option("--page", type=Path, default=PAGE, help="the page whose tables are rewritten")
+    option("--only", nargs="+", choices=tables, help="these tables, instead of those of the pages")
+    option("--write", action="store_true", help="also write the tables of --only to the pages")
+    option("--page", type=Path, help="rewrite this page, instead of the two of the repository")
     return parser
-
-
-def rewrite(page: Path, name: str, lines: list[str]) -> None:
-    start, mark, rest = page.read_text().partition(f"<!-- {name} -->\n")
-    page.write_text(start + mark + "\n".join([*lines, rest[rest.index("<!-- end -->") :]]))
 
 
 def is_off_members_disk(folder: Path) -> bool:
@@ -139,14 +132,16 @@ def main() -> None:
     setup = rates.Setup(
         *programs, others, options.spread, options.seconds, options.rounds, options.skip_etcd
     )
-    on_page = [it for it in re.findall("<!-- (.*) -->", options.page.read_text()) if it in tables]
-    names = options.only or (["case", "threads"] if options.case else on_page)
+    targets = [options.page] if options.page else pages.PAGES
+    places = {name for page in targets for name in pages.tables_on(page)}
+    placed = [name for name in tables if name in places]
+    names = options.only or (["case", "threads"] if options.case else placed)
     writes = options.write or not (options.only or options.case)
-    plot = (options.page.parent if writes else Path()) / "latency.svg"
-    if writes and (missing := set(names) - set(on_page)):
-        parser.error(f"{options.page} has no place for {', '.join(missing)}")
+    plot = (targets[0].parent if writes else Path()) / "latency.svg"
+    if writes and (missing := set(names) - places):
+        parser.error(f"no page has a place for {', '.join(missing)}")
     if options.skip_etcd and (writes or not others):
-        parser.error("--skip-etcd needs --against, and cannot write the page")
+        parser.error("--skip-etcd needs --against, and cannot write the pages")
     if "outliers" in names and not is_off_members_disk(options.backups):
         parser.error("--backups must be a folder on another file system than the members' TMPDIR")
     for name in names:
@@ -158,7 +153,8 @@ def main() -> None:
         print(flush=True)
         print(f"{name} took {time.monotonic() - began:.0f} s", file=sys.stderr)
         if writes:
-            rewrite(options.page, name, lines)
+            for page in targets:
+                pages.rewrite(page, name, "\n".join(lines))
 
 
 # Ends the members too.
