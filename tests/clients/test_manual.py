@@ -19,8 +19,8 @@ from inbox import eventually
 PAGES = [ROOT / "README.md", *ROOT.glob("clients/*/README.md"), *ROOT.glob("docs/guide/*.md")]
 # Such an example runs for ever, so its `work` ends the process.
 ENDLESS = re.compile(r"\.(lead|observe|shards|watch|view)\(", re.I)
-# test_deployments.py and test_frameworks.py run these.
-RUN_ELSEWHERE = re.compile(r"next_job|nextJob|django")
+# test_deployments.py, test_frameworks.py and test_fenced_leader.py run these.
+RUN_ELSEWHERE = re.compile(r"next_job|nextJob|django|psycopg")
 TUTORIAL = ROOT / "docs/guide/tutorial.md"
 SOURCE = {"PYTHONPATH": str(ROOT / "clients/python/src")}
 
@@ -134,7 +134,13 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("page", "shown"), [("shell", "exit code 0"), ("http", '"revision"'), ("http", "reporting")]
+    ("page", "shown"),
+    [
+        ("shell", "exit code 0"),
+        ("run-once", "succeeded"),
+        ("http", '"revision"'),
+        ("http", "reporting"),
+    ],
 )
 def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> None:
     script = "".join(blocks("sh", ROOT / f"docs/guide/{page}.md"))
