@@ -4,10 +4,22 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type { Hold } from "./hold.js";
 
 const enclosing = new AsyncLocalStorage<readonly Hold[]>();
+let runningJobs = 0;
 
-/** Runs `work`, so that the calls that it makes have `hold` among their enclosing holds. */
-export function runUnder<T>(hold: Hold, work: () => T): T {
-  return enclosing.run([...enclosingHolds(), hold], work);
+/**
+ * Runs `work`, so that the calls that a job makes have `hold` among their enclosing holds.
+ *
+ * Before Node 24, an enabled storage slows every promise of the process. So it is disabled between
+ * jobs, and leaders, whose work lasts, do not use it.
+ */
+export async function runUnder<T>(hold: Hold, work: () => T | PromiseLike<T>): Promise<T> {
+  if (!hold.isJob) return work();
+  runningJobs++;
+  try {
+    return await enclosing.run([...enclosingHolds(), hold], work);
+  } finally {
+    if (--runningJobs === 0) enclosing.disable();
+  }
 }
 
 /** The holds whose work makes the present call and has not ended, the outermost first. */
