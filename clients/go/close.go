@@ -80,11 +80,6 @@ func (s *session) hasRunningJob() bool {
 	return false
 }
 
-// timeInClose is less than Close waits, so that what a recorder gives up is logged before the process ends.
-func (c *Client) timeInClose() time.Duration {
-	return c.session.grace() + c.config.Timeout/2
-}
-
 func (c *Client) shutDown() error {
 	s := c.session
 	defer s.events.flush()
@@ -123,6 +118,10 @@ func (c *Client) shutDown() error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	// The process may end before the recorders give these results up.
+	for _, held := range s.holds {
+		held.reportUnrecorded(err)
+	}
 	for _, held := range s.holds {
 		if !held.hasReturned {
 			return fmt.Errorf("%w: %q stays taken until its work returns", ErrStillHeld, held.name())

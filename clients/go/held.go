@@ -45,6 +45,8 @@ type Held struct {
 	granted, released, yielded bool
 	// For a Once: whether its work is yet to begin, and whether it has returned.
 	isStarting, hasReturned bool
+	// offeredKey is the record for which a Once offers a result, until that is recorded or logged.
+	offeredKey string
 	// err is why the wait has failed or the hold has ended, other than by its release.
 	err error
 	// cause is that of ctx, from the moment at which its end is decided.

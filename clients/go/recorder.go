@@ -65,8 +65,9 @@ func (r *recorder) outlastStop() (context.Context, context.CancelFunc) {
 	lasting, cancel := context.WithCancelCause(context.WithoutCancel(r.held.ctx))
 	unregister := context.AfterFunc(r.held.ctx, func() {
 		defer cancel(ErrUnavailable)
-		if !errors.Is(r.held.Err(), ErrLost) {
-			r.idle(lasting, deadlineIn(maxTakeBack), r.held.lock.client.timeInClose())
+		if c := r.held.lock.client; !errors.Is(r.held.Err(), ErrLost) {
+			// A closing client must not wait in vain for this.
+			r.idle(lasting, deadlineIn(maxTakeBack), c.session.grace()+c.config.Timeout/2)
 		}
 	})
 	return lasting, func() {
@@ -115,7 +116,7 @@ func (r *recorder) attempt(ctx context.Context, wait time.Duration, work func() 
 			return
 		}
 		if failure := r.finish(ctx, wait, err); failure != nil {
-			r.events.report(slog.LevelError, "unrecorded", "cannot record a result", "key", r.ledger.Key, "error", failure)
+			r.held.endOffer(failure)
 			if err == nil {
 				// The cause is not wrapped, because callers take ErrUnavailable to mean that no work has run.
 				err = fmt.Errorf("%w: its record %q is not confirmed: %v", ErrUnrecorded, r.ledger.Key, failure)
@@ -130,13 +131,15 @@ func (r *recorder) finish(ctx context.Context, wait time.Duration, failure error
 	firstLease := r.ledger.Lease
 	r.ledger.Finish(failure, time.Now())
 	r.hasResult = true
+	r.held.beginOffer(r.ledger.Key)
 	// However short the wait is, a result outlasts what a start does: an outage of a TTL, and then an alarm.
 	deadline := deadlineIn(max(wait, r.ledger.TTL+refusalTime))
 	ctx, giveUp := context.WithCancel(ctx)
 	defer giveUp()
 	go func() {
 		defer giveUp()
-		r.idle(ctx, deadline, r.held.lock.client.timeInClose())
+		c := r.held.lock.client
+		r.idle(ctx, deadline, c.session.grace()+c.config.Timeout)
 	}()
 	if err := r.settle(ctx, ctx, deadline); errors.Is(err, context.Canceled) {
 		return cmp.Or(r.trouble, ErrUnavailable)
@@ -144,8 +147,35 @@ func (r *recorder) finish(ctx context.Context, wait time.Duration, failure error
 		return err
 	}
 	r.isRecorded = true
+	r.held.endOffer(nil)
 	r.revoke(ctx, firstLease)
 	return nil
+}
+
+func (h *Held) beginOffer(key string) {
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	h.offeredKey = key
+}
+
+// endOffer logs a failure, unless a close has done so.
+func (h *Held) endOffer(failure error) {
+	s := h.lock.client.session
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if failure != nil {
+		h.reportUnrecorded(failure)
+	}
+	h.offeredKey = ""
+}
+
+// reportUnrecorded logs the result that is being offered, once. It needs mu.
+func (h *Held) reportUnrecorded(cause error) {
+	if h.offeredKey != "" {
+		h.lock.client.session.events.report(slog.LevelError, "unrecorded", "cannot record a result", "key", h.offeredKey, "error", cause)
+		h.offeredKey = ""
+	}
 }
 
 // revoke ends a lease that no record has. 0 is none.

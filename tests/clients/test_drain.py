@@ -136,6 +136,23 @@ def test_the_locks_that_a_job_requests_proceed(
     assert record(rival, name)["state"] == "succeeded"
 
 
+def test_a_failure_inside_a_job_begins_no_further_attempt(
+    member: Cluster, rival: Driver, client: str, name: str
+) -> None:
+    if client == "rust":
+        pytest.skip("its driver lacks then_once")
+    driver, early, late = member.connect(client), f"{name}-early", f"{name}-late"
+    pausing = driver.hold(lock(f"{name}-pausing"), then_once=early).release()
+    eventually("it pauses", lambda: (record(rival, early) or {}).get("state") == "failed")
+    failing = driver.hold(lock(name), then_once=late)
+    closing = begin_drain(driver, name)
+    pausing.fails("other", "closed")
+    failing.release().fails("other", "closed")
+    closing.succeeds()
+    for nested in (early, late):
+        assert (record(rival, nested)["state"], record(rival, nested)["attempt"]) == ("failed", 1)
+
+
 def test_a_drain_without_jobs_ends_at_once(member: Cluster, client: str, name: str) -> None:
     driver = member.connect(client)
     leader = driver.start("lead", name=name, value="leader")

@@ -10,6 +10,10 @@ from test_once import once, working
 # Seconds. The client gives its holds up after 9 s at most, and their leases last 10 s longer.
 TTL = 20
 GRACE = 10
+LONG_TTL = 60
+# A close waits for the sum of these two.
+SHORT_GRACE = 1
+TIMEOUT = 5
 
 
 def losses(cluster: Cluster, name: str) -> list[str]:
@@ -47,10 +51,14 @@ def test_a_close_in_an_outage_logs_the_missing_record_and_blames_no_work(
     single: Cluster, client: str
 ) -> None:
     proxy = single.proxy(single.endpoints[0])
-    driver = single.connect(client, [proxy], timeout=5)
+    driver = single.launch(client, [proxy])
+    driver.run("connect", ttl=LONG_TTL, grace=SHORT_GRACE, timeout=TIMEOUT, owner=client)
     job = working(once(driver, "1", "job"))
     proxy.cut()
-    job.release().next("stopped")
+    ended = job.release().next("stopped")
     closed = driver.start("close").next("done")
     assert closed.get("error") != "held"
-    assert driver.log.next("unrecorded")["at"] <= closed["at"]
+    reported = driver.log.next("unrecorded")
+    assert reported["at"] <= closed["at"]
+    # A result that is given up early would repeat its job. A client may keep a second for the log.
+    assert reported["at"] - ended["at"] >= SHORT_GRACE + TIMEOUT - 1

@@ -8,6 +8,7 @@ import trustme
 
 from cluster import Cluster
 from drivers import Driver, lock
+from test_once import once, working
 
 pytestmark = pytest.mark.xdist_group("secrets")
 
@@ -67,3 +68,21 @@ def test_no_variable_shows_a_secret(secure: Cluster, client: str, kind: str) -> 
 
 def test_the_path_of_a_missing_file_is_shown(secure: Cluster, client: str) -> None:
     assert "/missing/ca.pem" in failure(secure.launch(client, ETCDCTL_CACERT="/missing/ca.pem"))
+
+
+def test_a_hidden_path_may_be_a_typo(secure: Cluster, client: str) -> None:
+    driver = secure.launch(client, ETCDCTL_USER="app", HOLDFAST_PASSWORD_FILE="secrets/password")
+    assert "relative path that does not exist" in failure(driver)
+
+
+def test_a_hidden_endpoint_has_its_position(secure: Cluster, client: str) -> None:
+    driver = secure.launch(client, ETCDCTL_ENDPOINTS="127.0.0.1:1,127.0.0.1:23790o,127.0.0.1:2")
+    assert "number 2 of the list" in failure(driver)
+
+
+def test_names_and_ids_that_resemble_secrets_are_shown(single: Cluster, client: str) -> None:
+    driver = single.connect(client)
+    for text in ("https://app@shop.invalid/orders?page=2", f"{'9f' * 16}.2", SECRETS["token"]):
+        working(once(driver, text, text, attempts=1, fail=True)).release().fails("other")
+        message = once(driver, text, text, attempts=1).fails("exhausted")["message"]
+        assert message.count(text) == 2, message

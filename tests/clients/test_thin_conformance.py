@@ -58,6 +58,9 @@ test_a_retention = jobs.test_a_retention_counts_from_the_end_of_the_attempt
 
 test_no_variable_shows_a_secret = secrets.test_no_variable_shows_a_secret
 test_a_missing_file_is_shown = secrets.test_the_path_of_a_missing_file_is_shown
+test_a_hidden_path = secrets.test_a_hidden_path_may_be_a_typo
+test_a_hidden_endpoint = secrets.test_a_hidden_endpoint_has_its_position
+test_names_are_shown = secrets.test_names_and_ids_that_resemble_secrets_are_shown
 
 
 def leader_of(driver: Driver, name: str) -> tuple[str | None, int | None]:

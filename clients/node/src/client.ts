@@ -221,27 +221,29 @@ export class Client implements AsyncDisposable {
     const endAt = clock.now() + waitMs;
     const isPatient = options.waitMs !== undefined || pauseMs > 0;
     const fullStoreMs = isPatient ? Infinity : ASSUMED_OUTAGE_MS;
-    const origin = { signal, outer: enclosingHolds() };
-    const enter = (leftMs: number) => this.#enter({ terms, waitMs: leftMs, fullStoreMs }, origin);
+    const enter = (leftMs: number, origin: Origin) =>
+      this.#enter({ terms, waitMs: leftMs, fullStoreMs }, origin);
+    // A drain ends the retries even inside a job.
+    const retry = { signal, outer: [] };
 
-    let turn = await enter(waitMs);
+    let turn = await enter(waitMs, { signal, outer: enclosingHolds() });
     while (turn instanceof Hold) {
       const hold = turn;
       const ending = await run(hold, work);
       const hasFailed = "error" in ending;
-      const mayRetry = !ending.isStopped && this.#admits(origin) && hold.attempt < attempts;
+      const mayRetry = !ending.isStopped && this.#admits(retry) && hold.attempt < attempts;
       const keeps = hasFailed && pauseMs > 0 && mayRetry;
       let retries = false;
       try {
         if (!ending.loss) retries = (await this.#record(hold, ending, keeps, offerMs)) && keeps;
-        if (retries) await this.#pause(Math.min(clock.now() + pauseMs, endAt), origin);
+        if (retries) await this.#pause(Math.min(clock.now() + pauseMs, endAt), retry);
       } finally {
         await hold.release();
       }
       if (!hasFailed || !retries || clock.now() >= endAt) {
         return { ran: true, attempt: hold.attempt, value: resultOf(hold, ending) };
       }
-      turn = await enter(Math.max(endAt - clock.now(), 0)).catch((error) => {
+      turn = await enter(Math.max(endAt - clock.now(), 0), retry).catch((error) => {
         // Callers take the error of a wait to mean that no work has run.
         throw error instanceof HoldfastError && !(error instanceof Closed) ? ending.error : error;
       });

@@ -85,7 +85,7 @@ export function resolveSettings(options: Options, variables: Variables): Setting
   const hasSecret = String(listed).includes("@") || hasKnownSecret(String(listed));
   expect(!hasSecret, "an endpoint must not contain a login, key or token: give user and password");
   const texts = typeof listed === "string" ? listed.split(/[,\s]+/).filter(Boolean) : listed;
-  const endpoints = [...new Set(texts.map((text) => originOf(text, scheme)))];
+  const endpoints = [...new Set(texts.map((text, index) => originOf(text, index + 1, scheme)))];
   expect(endpoints.length > 0, "give at least one endpoint, such as 127.0.0.1:2379");
 
   const ttlMs = duration("ttlMs", options.ttlMs) ?? DEFAULT_TTL_MS;
@@ -131,23 +131,27 @@ export function expectTime(name: string, ms: number): void {
   expect(isValid, `${name} must be a number from 0, not ${describeNumber(ms)}`);
 }
 
+const HIDDEN_PATH =
+  "[not shown: a relative path that does not exist, or the content of a file instead of its path]";
+
 /** `option` names the option and its variable. */
 function fileOf(option: string, given: string | undefined): File | undefined {
   if (!given) return undefined;
   expect(typeof given === "string", `${option} must be the path of a file, and not its content`);
   const path = resolve(given);
-  const shown = isPath(given) ? path : "[not shown: give the path of a file, not its content]";
+  const shown = isPath(given) ? path : HIDDEN_PATH;
   return { path, label: `${shown} (${option})` };
 }
 
-function originOf(text: string, scheme: string): string {
+function originOf(text: string, position: number, scheme: string): string {
   const hasScheme = text.includes("://");
   const full = hasScheme ? text : `${scheme}://${text}`;
   const url = URL.canParse(full) ? new URL(full) : undefined;
   const isOrigin = url !== undefined && /^https?:$/.test(url.protocol) && url.pathname === "/";
   // Without a scheme, it could be NAME:PASSWORD. A query may have a token.
   const shown = hasScheme ? text.replace(/[?#].*/s, "") : "[not shown]";
-  expect(isOrigin, `the endpoint ${shown} must be HOST:PORT, or that after http:// or https://`);
+  const advice = `the endpoint ${shown} must be HOST:PORT, or that after http:// or https://`;
+  expect(isOrigin, `${advice} (number ${position} of the list)`);
   // `URL` omits the ports 80 and 443.
   const port = /:(\d+)\/?$/.exec(full)?.[1] ?? DEFAULT_PORT;
   return `${url.protocol}//${url.hostname}:${port}`;

@@ -26,6 +26,7 @@ interface Command {
   drain?: number;
   then?: string;
   linger?: boolean;
+  then_once?: string;
   fail?: boolean;
   fail_until?: number;
 }
@@ -52,7 +53,7 @@ class Call {
   constructor(readonly command: Command) {}
 
   work = async (guard: Guard & { id?: string; attempt?: number }): Promise<void> => {
-    const { id, linger, then, fail, fail_until = 0 } = this.command;
+    const { id, linger, then, then_once, fail, fail_until = 0 } = this.command;
     const { name, token, slot, floor, attempt = 0 } = guard;
     this.guard = guard;
     emit(id, "granted", { token, places: [{ name, slot, floor }], run: guard.id, attempt });
@@ -66,6 +67,10 @@ class Call {
     this.released = deferred();
     try {
       if (then && !guard.signal.aborted) await client.lock(then, () => {});
+      if (then_once && !guard.signal.aborted) {
+        const failing = () => Promise.reject(new Error("the work has failed"));
+        await client.once(then_once, "1", { retryPauseMs: 600_000 }, failing);
+      }
     } finally {
       forget();
       emit(id, "stopped", { token });

@@ -26,6 +26,7 @@ Result = dict[str, Any] | None
 
 #: The suite runs on busy machines.
 TIMEOUT_SECONDS = 30
+NESTED_PAUSE = 600
 ERRORS: dict[type[BaseException], str] = {
     holdfast.Busy: "busy",
     holdfast.StaleToken: "stale",
@@ -43,6 +44,14 @@ ERRORS: dict[type[BaseException], str] = {
     holdfast.Unrecorded: "unrecorded",
 }
 printing = threading.Lock()
+
+
+def fail(_: object) -> None:
+    raise ValueError("the work has failed")
+
+
+async def fail_async(attempt: object) -> None:
+    fail(attempt)
 
 
 class Call:
@@ -363,6 +372,8 @@ class Threads(Driver):
             if guard.valid:
                 if "then" in call.command:
                     self.client.lock(call.command["then"]).acquire().release()
+                if "then_once" in call.command:
+                    self.client.once(call.command["then_once"], "1", fail, retry_pause=NESTED_PAUSE)
                 return True
             call.emit("cancelled", **shard)
             if call.command.get("linger"):
@@ -455,6 +466,8 @@ class Asyncio(Driver):
                     await released.wait()
                 if "then" in call.command:
                     (await self.client.lock(call.command["then"]).acquire()).release()
+                if name := call.command.get("then_once"):
+                    await self.client.once(name, "1", fail_async, retry_pause=NESTED_PAUSE)
             except asyncio.CancelledError:
                 call.emit("cancelled", **shard)
                 while call.command.get("linger") and not released.is_set():

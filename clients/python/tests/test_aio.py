@@ -250,3 +250,27 @@ async def test_only_its_own_task_cannot_wait_for_a_block(member: Member, hf: aio
         with pytest.raises(RuntimeError, match="reentrant"):
             await token("a")
         assert await asyncio.create_task(token("a")) > held.token
+
+
+@connected
+async def test_the_guard_of_the_closing_task_lasts_until_the_jobs_have_ended(
+    member: Member, hf: aio.Client
+) -> None:
+    async def job() -> None:
+        async with hf.lock("job"):
+            has_begun.set()
+            await asyncio.wait([refused])
+            assert instance.valid
+            assert pb.Leave(instance.token) not in member.rest()
+
+    async def newcomer() -> None:
+        for name in ("busy", "free"):
+            with pytest.raises(holdfast.Closed):
+                await hf.lock(name).acquire()
+
+    instance, has_begun = await hf.lock("instance").acquire(), asyncio.Event()
+    refused, running = asyncio.create_task(newcomer()), asyncio.create_task(job())
+    await has_begun.wait()
+    await hf.close(drain=10 * PATIENCE)
+    await asyncio.gather(refused, running)
+    assert not instance.valid

@@ -291,3 +291,33 @@ def test_in_a_drain_a_guard_makes_its_thread_a_job_until_another_uses_it(
             hf.lock("next").acquire()
         outer.release()
         closing.result()
+
+
+def test_in_a_drain_a_job_takes_locks_while_another_thread_watches_its_guard(
+    hf: holdfast.Client,
+) -> None:
+    with ThreadPoolExecutor() as pool:
+        outer = hf.lock("outer").acquire()
+        assert pool.submit(lambda: outer.valid).result()
+        waiter = pool.submit(hf.lock("busy").acquire)
+        closing = pool.submit(hf.close, drain=PATIENCE)
+        assert isinstance(waiter.exception(), holdfast.Closed)
+        hf.lock("inner").acquire().release()
+        outer.release()
+        closing.result()
+
+
+def test_close_keeps_a_guard_that_another_thread_watches(hf: holdfast.Client) -> None:
+    def watch() -> None:
+        assert held.valid
+        has_read.set()
+        assert not held.sleep(PATIENCE)
+        with pytest.raises(holdfast.LockLost, match="closed"):
+            held.release()
+
+    held, has_read = hf.lock("a").acquire(), threading.Event()
+    with ThreadPoolExecutor() as pool:
+        watching = pool.submit(watch)
+        assert has_read.wait(PATIENCE)
+        hf.close()
+        watching.result()

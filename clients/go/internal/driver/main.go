@@ -30,6 +30,7 @@ type command struct {
 	Do, ID, Hold                    string
 	Name, Member, Owner, Key, Value string
 	Then                            string
+	ThenOnce                        string `json:"then_once"`
 	TTL, Grace, Watchdog, Seconds   float64
 	Wait                            *float64
 	Timeout, Drain                  float64
@@ -335,6 +336,10 @@ func (d *driver) work(ctx context.Context, c *call, shard any, h *holdfast.Held)
 		case <-c.release:
 			if c.Then != "" && err == nil {
 				return hf.Lock(c.Then).Do(ctx, func(context.Context, *holdfast.Held) error { return nil })
+			}
+			if c.ThenOnce != "" && err == nil {
+				fail := func(context.Context, *holdfast.Attempt) error { return errors.New("the work has failed") }
+				_, err = hf.Once(c.ThenOnce, "1").RetryPause(10*time.Minute).Do(ctx, fail)
 			}
 			return err
 		}

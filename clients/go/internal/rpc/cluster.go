@@ -102,8 +102,8 @@ func (c *Cluster) SetEndpoints(endpoints []string) error {
 		return errors.New("give at least one endpoint")
 	}
 	var members []*url.URL
-	for _, endpoint := range endpoints {
-		member, err := parseEndpoint(endpoint, c.options.TLS)
+	for index, endpoint := range endpoints {
+		member, err := parseEndpoint(endpoint, index+1, c.options.TLS)
 		if err == nil && member.Scheme == "https" {
 			_, err = c.options.TLS.config(member.Hostname())
 		}

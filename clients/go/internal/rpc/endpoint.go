@@ -78,12 +78,12 @@ func hasLongKeys(chain []*x509.Certificate) bool {
 
 // IsMalformed reports whether an endpoint would be refused.
 func IsMalformed(endpoint string) bool {
-	_, err := parseEndpoint(endpoint, TLS{})
+	_, err := parseEndpoint(endpoint, 1, TLS{})
 	return err != nil
 }
 
 // parseEndpoint returns the URL of a member. As in etcdctl, any TLS setting makes https the default scheme.
-func parseEndpoint(endpoint string, settings TLS) (*url.URL, error) {
+func parseEndpoint(endpoint string, position int, settings TLS) (*url.URL, error) {
 	endpoint = strings.TrimSpace(endpoint)
 	if strings.Contains(endpoint, "@") {
 		return nil, errors.New("an endpoint must not contain a login: set the user and the password instead")
@@ -98,7 +98,8 @@ func parseEndpoint(endpoint string, settings TLS) (*url.URL, error) {
 			full = "https://" + endpoint
 		}
 	}
-	malformed := fmt.Errorf("the endpoint %s is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", secret.ShownURL(endpoint))
+	malformed := fmt.Errorf("the endpoint %s is not HOST:PORT, http://HOST:PORT or https://HOST:PORT (number %d of the list)",
+		secret.ShownURL(endpoint), position)
 	parsed, err := url.Parse(strings.TrimSuffix(full, "/"))
 	if err != nil || parsed.Scheme != "http" && parsed.Scheme != "https" {
 		return nil, malformed

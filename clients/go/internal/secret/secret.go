@@ -37,7 +37,7 @@ func ShownPath(text string) string {
 	if IsPath(text) {
 		return strconv.Quote(text)
 	}
-	return "[not shown: give the path of a file, not its content]"
+	return "[not shown: a relative path that does not exist, or the content of a file instead of its path]"
 }
 
 // ShownURL returns a malformed endpoint without its query. Without a scheme, it may be NAME:PASSWORD.

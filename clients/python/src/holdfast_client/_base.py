@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar, Unpack
 from . import _clock, _jobs, _redirect
 from ._engine import Engine, Job, engines
 from ._errors import Closed, StillHeld
+from ._events import FLUSH_SECONDS
 from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
 from ._keys import Fences, Keys
 from ._loop import Routine
@@ -192,11 +193,16 @@ class BaseClient(KeyJobs, Generic[L]):
         engine, drain = self._engine(), seconds("drain", drain)
         for ticket in _tickets(engine):
             if ticket.keeper is caller:
-                ticket.release()
+                ticket.is_keeper_closing = True
         engine.drain(drain)
         yield Wait(engine.stopped.changes, engine.stopped.is_settled, drain)
         limit = engine.grace() + CLOSE_SECONDS
         yield Wait(engine.finished.changes, engine.finished.is_settled, limit)
+        if not engine.finished.is_done:
+            # The process may end before the recorders give these results up.
+            for ticket in _tickets(engine):
+                ticket.report_unrecorded("the close has waited in vain")
+            yield Wait(engine.events.changes, engine.events.has_logged_all, FLUSH_SECONDS)
         _check_closed(engine)
 
 

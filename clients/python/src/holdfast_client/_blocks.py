@@ -60,8 +60,10 @@ def own_holds() -> Callable[[], list[Ticket]]:
     acquired, blocks = _acquired.get(), _enclosing.get()
 
     def remaining() -> list[Ticket]:
-        # A guard loses its keeper to a block, or to another thread that uses it.
-        tickets = [it for it in acquired if it.keeper] + [it.ticket for it in blocks]
+        # A guard loses its keeper to a block, or to another thread that works under it. The tasks
+        # of a keeper that closes have inherited its guards, which must not admit new jobs.
+        kept = [it for it in acquired if it.keeper and not it.is_keeper_closing]
+        tickets = kept + [it.ticket for it in blocks]
         return [it for it in tickets if not it.is_over() and not it.has_ended()]
 
     return remaining

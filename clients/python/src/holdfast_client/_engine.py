@@ -91,6 +91,9 @@ class Pending:
     def meet_close(self) -> None:
         """Ends a request or a hold unless it may continue during a drain."""
 
+    def meet_stop(self) -> None:
+        """Called when the drain is over, before the remaining work is told to stop."""
+
     def is_running_job(self) -> bool:
         """Whether a drain waits for this."""
         return False
@@ -213,7 +216,7 @@ class Engine:
 
     def drain(self, seconds: float) -> None:
         """Ends all but the running jobs, and shuts down after those or after `seconds`."""
-        if not seconds or not self._running.locked():
+        if not seconds or self.stopped.is_done or not self._running.locked():
             self.shut_down()
             return
         self.is_closing, deadline = True, _clock.now() + seconds
@@ -222,6 +225,8 @@ class Engine:
     def shut_down(self) -> None:
         """Tells all work to stop, and begins to close. `finished` is resolved at the end."""
         self.is_closing = True
+        for pending in self.pending.copy().values():
+            pending.meet_stop()
         self.stopped.resolve(None)
         self.post(partial(self.session.step, steps.Shutdown()))
         self.post_call(self._end_streams)

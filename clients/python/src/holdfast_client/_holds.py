@@ -98,6 +98,10 @@ class Ticket(Pending):
         self.thread = threading.current_thread()
         #: The thread or task that has the guard outside a `with` block.
         self.keeper: object = None
+        #: Whether the keeper has called `close`, and whether another thread has read `valid`.
+        self.is_keeper_closing = self.is_watched = False
+        #: The key of the record for which `once` offers a result, until that is recorded or logged.
+        self.offered_key = ""
         #: A weak reference that dies when its `with` statement has ended, if that is known.
         self.statement: Callable[[], object] | None = None
         #: The threads of `to_thread` that work under it. The release waits for them.
@@ -141,7 +145,16 @@ class Ticket(Pending):
         return bool(self.queued_token) or self.is_answered()
 
     def is_running_job(self) -> bool:
-        return bool(self.token) and self.spec.role is Role.LOCK and not self.has_left()
+        is_held = bool(self.token) and not self.has_left()
+        return is_held and self.spec.role is Role.LOCK and not self._is_left_to_close()
+
+    def _is_left_to_close(self) -> bool:
+        """Whether the close releases it. That waits for the drain, whose jobs may rely on it."""
+        return self.is_keeper_closing and bool(self.keeper) and not self.is_watched
+
+    def meet_stop(self) -> None:
+        if self._is_left_to_close():
+            self.release()
 
     def meet_close(self) -> None:
         if self.spec.role is Role.LOCK and is_inside_job(self.engine, self.enclosing()):
@@ -166,6 +179,12 @@ class Ticket(Pending):
         name = to_text(self.spec.wants[0].name)
         text = text or f"{event} {machine.describe(self.spec.wants)} with token {self.token}"
         self.engine.events.emit(level, event, text, lock=name, token=self.token)
+
+    def report_unrecorded(self, cause: str) -> None:
+        if key := self.offered_key:
+            text = f"cannot record the result of {key!r}: {cause}"
+            self.engine.events.emit(logging.ERROR, "unrecorded", text, key=key)
+            self.offered_key = ""
 
     def has_ended(self) -> bool:
         """Reads the clock, so the answer is right even if the engine's thread has not run."""
@@ -236,8 +255,13 @@ class Ticket(Pending):
             return False
         return getattr(self.error, "cause", None) not in (Cause.RELEASED, Cause.FORKED)
 
+    def note_read(self) -> None:
+        """A guard that another thread watches is not released by its keeper's `close`."""
+        if threading.current_thread() is not self.thread:
+            self.is_watched = True
+
     def note_use(self) -> None:
-        """A guard that another thread uses is not released by its first thread's `close`."""
+        """A guard under which another thread works no longer belongs to its first thread."""
         if self.keeper and threading.current_thread() is not self.thread:
             self.keeper = None
 
@@ -330,7 +354,7 @@ class Guard(KeyJobs):
     @property
     def valid(self) -> bool:
         """Whether the work may continue. It reads the clock. Once false, it stays false."""
-        self._ticket.note_use()
+        self._ticket.note_read()
         return not self._ticket.has_ended()
 
     @property

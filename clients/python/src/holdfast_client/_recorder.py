@@ -110,16 +110,13 @@ class Recorder:
         self._is_abandoned = True
         if self._ledger.start is None:
             return
-        limit = min(_TAKE_BACK_SECONDS, self._time_in_close())
+        # A closing client must not wait in vain for this.
+        limit = min(_TAKE_BACK_SECONDS, self._engine.grace() + CLOSE_SECONDS / 2)
         try:
             await self._engine.calls.loop.within(limit, self._undo(settling), self._trouble)
         except HoldfastError as error:
             what = "an attempt without work may stay counted in the record"
             self._log(logging.WARNING, "unrecorded", what, error)
-
-    def _time_in_close(self) -> float:
-        """Less than a close waits, so that the warning is logged before the process ends."""
-        return self._engine.grace() + CLOSE_SECONDS / 2
 
     async def _undo(self, settling: Job[Any]) -> None:
         loop = self._engine.calls.loop
@@ -160,18 +157,20 @@ class Recorder:
         """Records the result. `wait` is the whole wait of the call, which counts again from now."""
         self._guard = _ResultGuard(self._ticket, self._guard._client)
         first_lease = self._ledger.lease
+        self._ticket.offered_key = to_text(self._key)
         try:
             self._ledger.finish(failure, _now_ms())
             # A result outlasts at least what a start does: an outage of a TTL, and then an alarm.
             await self._offer(max(wait, self._ledger.terms.ttl_seconds + _REFUSAL_SECONDS))
+            self._ticket.offered_key = ""
             if first_lease:
                 await self._revoke(first_lease)
         except HoldfastError as error:
-            self._log(logging.ERROR, "unrecorded", "cannot record the result", error)
+            self._ticket.report_unrecorded(str(error))
             raise
 
     async def _offer(self, limit: float) -> None:
-        """Tries for `limit` seconds, but gives up before a closing client does."""
+        """Tries for `limit` seconds, but only as long as a closing client waits for its work."""
         engine, deadline = self._engine, _clock.now() + limit
         refusals = Refusals(engine.events, self._key, deadline)
         task = Task(engine.calls.loop, self._settle(HoldfastError, refusals))
@@ -179,7 +178,7 @@ class Recorder:
             while not await engine.calls.loop.until(task.ended, task.is_done, CHECK_SECONDS):
                 self._ticket.progress()
                 if engine.stopped.is_done:
-                    deadline = min(deadline, _clock.now() + self._time_in_close())
+                    deadline = min(deadline, _clock.now() + engine.grace() + CLOSE_SECONDS)
                 if _clock.now() >= deadline:
                     raise self._trouble
             task.result()

@@ -72,7 +72,7 @@ def exempt(settings: Settings, present: Redirect | None) -> Exemption | None:
     for text in ",".join(redirect.replaced for redirect in redirects).split(","):
         # An empty or invalid entry names no cluster.
         with suppress(InvalidArgument):
-            named.append(to_endpoint(text.strip(), tls=False))
+            named.append(to_endpoint(text.strip(), position=1, tls=False))
     # Ports are compared, because loopback has several names.
     real_ports = {endpoint.port for endpoint in named if _is_loopback(endpoint)}
     if all(_is_loopback(it) and it.port not in real_ports for it in settings.endpoints):

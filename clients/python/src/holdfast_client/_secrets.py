@@ -13,6 +13,9 @@ _KNOWN_SECRET = re.compile(
 _PATH = re.compile(
     r"^(\.{0,2}/|~/|\\|[A-Za-z]:[\\/])|\.(pem|crt|cer|key|txt|ya?ml|json|conf|env|db)$"
 )
+_HIDDEN_PATH = (
+    "[not shown: a relative path that does not exist, or the content of a file instead of its path]"
+)
 
 
 def has_known_secret(text: str) -> bool:
@@ -25,7 +28,7 @@ def shown_path(given: str | os.PathLike[str]) -> str:
     is_plausible = bool(_PATH.search(text)) or os.path.isdir(os.path.dirname(text))
     if os.path.exists(text) or (is_plausible and text.isprintable() and not has_known_secret(text)):
         return repr(text)
-    return "[not shown: give the path of a file, not its content]"
+    return _HIDDEN_PATH
 
 
 def shown_url(text: str) -> str:

@@ -115,7 +115,8 @@ class Settings:
 
     def with_endpoints(self, endpoints: str | Sequence[str]) -> "Settings":
         texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        parsed = tuple(to_endpoint(it.strip(), self.prefers_tls) for it in texts if it.strip())
+        listed = enumerate((it.strip() for it in texts if it.strip()), start=1)
+        parsed = tuple(to_endpoint(it, position, self.prefers_tls) for position, it in listed)
         if not parsed:
             raise InvalidArgument("give at least one endpoint, such as 127.0.0.1:2379")
         if any(endpoint.tls for endpoint in parsed):
@@ -287,7 +288,7 @@ def to_text(name: bytes) -> str:
     return name.decode(errors="surrogateescape")
 
 
-def to_endpoint(text: str, tls: bool) -> Endpoint:
+def to_endpoint(text: str, position: int, tls: bool) -> Endpoint:
     if "@" in text:
         raise InvalidArgument("an endpoint must not contain a login: give user and password")
     if _secrets.has_known_secret(text):
@@ -299,5 +300,5 @@ def to_endpoint(text: str, tls: bool) -> Endpoint:
             return Endpoint(address, url.scheme == "https")
     except ValueError:
         pass
-    shown = _secrets.shown_url(text)
-    raise InvalidArgument(f"endpoint {shown} must be HOST:PORT, or that after http:// or https://")
+    shown, rule = _secrets.shown_url(text), "must be HOST:PORT, or that after http:// or https://"
+    raise InvalidArgument(f"endpoint {shown} {rule} (number {position} of the list)")

@@ -643,9 +643,10 @@ class Client(BaseClient[Lock], _Keys):
         raise `Closed`. A further `close()` ends the drain. Call it from a thread without such
         work, which could not continue meanwhile. A signal handler must start one.
 
-        It releases what this thread has from `acquire()`. Other holds stay until their work has
-        returned, for which this waits `grace` and five seconds. Then it raises `StillHeld`, and
-        the rest happens in the background. The end of the interpreter closes a client too.
+        After the drain, it releases what this thread has from `acquire()`. Other holds stay until
+        their work has returned, for which this waits `grace` and five seconds. Then it raises
+        `StillHeld`, and the rest happens in the background. The end of the interpreter closes a
+        client too.
         """
         for step in self._close(threading.current_thread(), drain):
             block(*step)

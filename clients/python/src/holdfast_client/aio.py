@@ -631,9 +631,9 @@ class Client(BaseClient[Lock], _Keys):
         and can still take locks. Waits, terms, shards and groups end at once, and other requests
         raise `Closed`. A further `close()` ends the drain. Call it outside such work.
 
-        It releases what this task has from `acquire()`. Other holds stay until their work has
-        returned, for which this waits `grace` and five seconds. Then it raises `StillHeld`, and
-        the rest happens in the background, as it does if this is cancelled.
+        After the drain, it releases what this task has from `acquire()`. Other holds stay until
+        their work has returned, for which this waits `grace` and five seconds. Then it raises
+        `StillHeld`, and the rest happens in the background, as it does if this is cancelled.
         """
         for step in self._close(_current_task(), drain):
             await _wait(*step)

@@ -15,7 +15,9 @@ import java.util.stream.Stream;
  * its label appears in messages. The JDK's exceptions contain the path, and never become causes.
  */
 final class GivenFile {
-  private static final String NOT_SHOWN = "[not shown: give the path of a file, not its content]";
+  private static final String NOT_SHOWN =
+      "[not shown: a relative path that does not exist, or the content of a file"
+          + " instead of its path]";
 
   private final Path path;
   private final String label;

@@ -69,6 +69,17 @@ final class Holds {
     }
   }
 
+  /** A drain ends the retries even inside a job. */
+  synchronized boolean allowsRetry() {
+    return !isDraining && !isClosing;
+  }
+
+  void requireRetryAllowed() {
+    if (!allowsRetry()) {
+      throw closed();
+    }
+  }
+
   static Closed closed() {
     return new Closed("the client is closed");
   }

@@ -79,8 +79,7 @@ final class OnceCall {
         }
         failed = outcome;
         clock.sleep(
-            Math.min(clock.now() + terms.retryPause, endsAt),
-            () -> core.holds.requireAdmitted(false));
+            Math.min(clock.now() + terms.retryPause, endsAt), core.holds::requireRetryAllowed);
       } finally {
         hold.release();
       }
@@ -136,7 +135,7 @@ final class OnceCall {
         failure instanceof Exception
             && !isStopped
             && terms.retryPause > 0
-            && core.holds.admits(Thread.currentThread(), false)
+            && core.holds.allowsRetry()
             && hold.grant.integer("attempt") < terms.attempts;
     var fields = new HashMap<String, Object>(Map.of("handle", hold.handle, "keep_lock", retries));
     fields.put("result", failure == null ? "succeeded" : "failed");

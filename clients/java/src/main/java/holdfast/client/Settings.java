@@ -134,7 +134,7 @@ final class Settings {
     for (String text :
         (options.endpoints == null && listed.isEmpty() ? DEFAULT_ENDPOINT : listed).split(",")) {
       if (!text.isBlank()) {
-        found.add(endpoint(text.strip(), prefersTls ? "https://" : "http://"));
+        found.add(endpoint(text.strip(), found.size() + 1, prefersTls ? "https://" : "http://"));
       }
     }
     require(!found.isEmpty(), "give at least one endpoint, such as " + DEFAULT_ENDPOINT);
@@ -153,11 +153,12 @@ final class Settings {
   }
 
   @SuppressWarnings("PMD.PreserveStackTrace") // The JDK's exception contains the text.
-  private static URI endpoint(String text, String scheme) {
+  private static URI endpoint(String text, int position, String scheme) {
     boolean hasScheme = text.contains("://");
     // Without a scheme, it could be NAME:PASSWORD. A query may have a token.
     String shown = hasScheme ? text.split("[?#]", 2)[0] : "[not shown]";
-    String advice = "endpoint " + shown + " must be HOST:PORT, or that after http:// or https://";
+    String rule = " must be HOST:PORT, or that after http:// or https://";
+    String advice = "endpoint " + shown + rule + " (number " + position + " of the list)";
     try {
       var url = new URI(hasScheme ? text : scheme + text);
       require(List.of("http", "https").contains(url.getScheme()) && url.getHost() != null, advice);

@@ -204,6 +204,13 @@ final class Driver {
         if (command.has("then")) {
           client.lock(text("then")).run(inner -> {});
         }
+        if (command.has("then_once")) {
+          Once nested = client.once(text("then_once"), "1").retryPause(Duration.ofMinutes(10));
+          nested.run(
+              inner -> {
+                throw new IllegalStateException("the work has failed");
+              });
+        }
       } catch (InterruptedException stop) {
         emit("cancelled", fields());
         if (isSet("linger")) {
