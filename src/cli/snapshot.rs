@@ -210,21 +210,15 @@ async fn save_cluster(
     let target_error = |error: io::Error| options.target_error(error);
     let mut endpoints = options.cluster.open().map_err(|error| error.to_string())?;
     let reserve = options.reserve(&File::open(scratch.path()).map_err(target_error)?);
-    let backup = Some(Backup { history: options.history(), reserve });
-    let mut downloaded = download_as(&mut endpoints, &scratch.draft(), backup).await;
-    for _ in 0..MAX_ROOM_ATTEMPTS {
-        let Err(DownloadError::NoRoom { shortage, cluster: Some(cluster) }) = &downloaded else {
-            break;
-        };
-        let has_room = options.keep.is_some()
-            && make_room(&options.file, cluster, shortage.missing_bytes)
-                .await
-                .map_err(target_error)?;
-        if !has_room {
-            break;
-        }
-        downloaded = download_as(&mut endpoints, &scratch.draft(), backup).await;
+    let mut downloaded = None;
+    if reserve.is_some() && options.keep.is_some() {
+        let ample = download_beside(Some(Reserve::AMPLE), options, &mut endpoints, scratch).await?;
+        downloaded = Some(ample).filter(|it| !matches!(it, Err(DownloadError::NoRoom { .. })));
     }
+    let downloaded = match downloaded {
+        Some(downloaded) => downloaded,
+        None => download_beside(reserve, options, &mut endpoints, scratch).await?,
+    };
     let revision =
         downloaded.map_err(|error| match error {
             DownloadError::NoRoom { .. } => {
@@ -252,6 +246,30 @@ async fn save_cluster(
         ));
     }
     Ok(Source::Cluster(summary, endpoints))
+}
+
+/// Downloads a snapshot that leaves `reserve` free, and with `--keep` removes old files for that. The outer error is
+/// that of a removal.
+async fn download_beside(
+    reserve: Option<Reserve>,
+    options: &SaveOptions,
+    endpoints: &mut Endpoints,
+    scratch: &ScratchDir,
+) -> Result<Result<i64, DownloadError>, String> {
+    let backup = Some(Backup { history: options.history(), reserve });
+    let mut downloaded = download_as(endpoints, &scratch.draft(), backup).await;
+    let attempts = if options.keep.is_some() { MAX_ROOM_ATTEMPTS } else { 0 };
+    for _ in 0..attempts {
+        let Err(DownloadError::NoRoom { shortage, cluster: Some(cluster) }) = &downloaded else {
+            break;
+        };
+        let has_room = make_room(&options.file, cluster, shortage.missing_bytes).await;
+        if !has_room.map_err(|error| options.target_error(error))? {
+            break;
+        }
+        downloaded = download_as(endpoints, &scratch.draft(), backup).await;
+    }
+    Ok(downloaded)
 }
 
 /// Reports that the backup is stored. Earlier releases and learners have counted it when they sent it.

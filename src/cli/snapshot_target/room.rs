@@ -6,7 +6,7 @@
 
 use std::fs::File;
 
-use holdfast_member::node::{FULL_BYTES, LOW_BYTES};
+use holdfast_member::node::{COMPACT_BELOW_BYTES, FULL_BYTES, LOW_BYTES};
 use holdfast_state::types::text::byte_size;
 
 /// The free space that a save leaves on one file system.
@@ -24,6 +24,10 @@ pub struct Shortage {
 }
 
 impl Reserve {
+    /// What a member needs to work without any shortage. Regular saves give up old files for it, because they would
+    /// otherwise pass one mark after the other, with the help of the member's own writes.
+    pub const AMPLE: Reserve = Reserve { bytes: COMPACT_BELOW_BYTES };
+
     /// For the file system of `file`, as it is now. `None` if that does not report its free space.
     pub fn of(file: &File) -> Option<Reserve> {
         free_bytes(file).map(Reserve::below)

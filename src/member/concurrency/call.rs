@@ -516,7 +516,7 @@ impl Task {
     /// deletes the key. Otherwise only withdraws its claim on the key, because another call with the same lease may
     /// depend on the key. A server-created lease then ends with the key, unless other keys are attached to it.
     ///
-    /// When this member stops or sends its waiters away, a key with the client's own lease stays, so that the client can retry on
+    /// During shutdown and out of service, a key with the client's own lease stays, so that the client can retry on
     /// another member without losing its place.
     async fn undo(&mut self) {
         if mutant::is("cancelled-waiter-stays") {
@@ -526,7 +526,7 @@ impl Task {
         if mutant::is("stopping-member-leaves") {
             is_stopping = false;
         }
-        let is_sent_away = is_stopping || *self.node.watch_left_behind().borrow();
+        let is_sent_away = is_stopping || self.node.is_out_of_service();
         let left = self.share.take().map(ClaimRef::end).unwrap_or_default();
         match self.session.filter(|_| !self.session_revealed) {
             Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,

@@ -78,7 +78,7 @@ pub(crate) use auth::SessionLogin;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
-pub use disk::space::{DiskSpace, DiskState, FULL_BYTES, LOW_BYTES};
+pub use disk::space::{COMPACT_BELOW_BYTES, DiskSpace, DiskState, FULL_BYTES, LOW_BYTES};
 pub use drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
 pub use holdfast_state::memory::policy::{data_memory_limit, process_memory_limit};
 pub use holdfast_state::memory::store_size::NEARLY_FULL_PERCENT;

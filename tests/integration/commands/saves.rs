@@ -180,7 +180,7 @@ async fn only_a_save_without_history_has_the_size_of_the_live_data() {
 #[ignore = "needs root"]
 async fn a_save_leaves_the_room_of_a_member_and_gives_up_only_older_files_for_it() {
     let (_cluster, at) = filled().await;
-    // Two files fit above the 256 MiB, and three do not.
+    // Two files fit above 256 MiB, and three do not. At the end, the same holds for the ample 320 MiB.
     let script = format!(
         r#"set -ex; mount -t tmpfs -o size=259m none "$1"; cd "$1"
         save() {{ "$0" snapshot save --endpoints {at} "$@"; }}
@@ -193,7 +193,10 @@ async fn a_save_leaves_the_room_of_a_member_and_gives_up_only_older_files_for_it
         head -c 1200k /dev/zero > foreign
         save --keep 14 daily/ && exit 9
         test "$(ls daily)" = "$kept"
-        save --use-all-space plain.db"#
+        save --use-all-space plain.db
+        rm plain.db foreign; mount -o remount,size=323m "$1"
+        for day in 1 2; do save --keep 14 daily/; done
+        test "$(ls daily | wc -l)" = 2"#
     );
     let (dir, mut command) = (TempDir::new().unwrap(), Command::new("unshare"));
     command
@@ -205,5 +208,5 @@ async fn a_save_leaves_the_room_of_a_member_and_gives_up_only_older_files_for_it
     assert_eq!(code(&output), Some(0));
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(errors.matches("256 MiB must stay free").count(), 3, "{errors}");
-    assert_eq!(errors.matches("warning: removed").count(), 2, "{errors}");
+    assert_eq!(errors.matches("warning: removed").count(), 3, "{errors}");
 }

@@ -73,6 +73,16 @@ fn draw_conditions(rng: &mut StdRng, members: usize) -> Vec<Condition> {
     conditions
 }
 
+/// Whether the store may grow. `None` if that depends on how long a member has been absent.
+fn has_room(conditions: &[Condition]) -> Option<bool> {
+    let count = |condition| conditions.iter().filter(|it| **it == condition).count();
+    let is_majority = |members| members > conditions.len() / 2;
+    if is_majority(count(Condition::Sound)) {
+        return Some(true);
+    }
+    (!is_majority(conditions.len() - count(Condition::Low))).then_some(false)
+}
+
 impl Run {
     pub(super) fn run_disks(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
         let record = self.cluster.record.clone();
@@ -95,8 +105,7 @@ impl Run {
         if !disks::has_holder_ended(&record) {
             unmet.push("the dead holder's lease ends".to_owned());
         }
-        let sound = conditions.iter().filter(|it| **it == Condition::Sound).count();
-        let has_room = sound > conditions.len() / 2;
+        let has_room = has_room(&conditions);
         for member in (0..conditions.len()).filter(|it| conditions[*it].must_serve()) {
             let demands = demands.clone();
             self.spawn_client(sim, &format!("user-m{member}"), move |client| {

@@ -106,7 +106,12 @@ pub async fn wait_in_watch(mut client: Client, member: usize, demands: Rc<Demand
 }
 
 /// Uses a member whose disk is at worst low. `has_room`: the disk of some member is sound.
-pub async fn use_member(mut client: Client, member: usize, has_room: bool, demands: Rc<Demands>) {
+pub async fn use_member(
+    mut client: Client,
+    member: usize,
+    has_room: Option<bool>,
+    demands: Rc<Demands>,
+) {
     let stays = async {
         let before = term(member).await;
         tokio::time::sleep(QUIET_TIME).await;
@@ -117,6 +122,7 @@ pub async fn use_member(mut client: Client, member: usize, has_room: bool, deman
     client.switch_to(member);
     demands.make(format!("m{member} grants a free lock"), take_free_lock(&mut client)).await;
 
+    let Some(has_room) = has_room else { return };
     client.switch_to(member);
     let obeys_room = async {
         let response = put(&mut client, "growth".to_owned(), 0).await;

@@ -60,16 +60,19 @@ impl Compactor {
         }
         let (now, DiskState { room, free_bytes }) =
             (self.replica.clock.monotonic(), self.replica.disk());
+        // A low disk still admits locks, whose history would fill it.
+        let size = self.store_size();
+        if room < DiskSpace::Enough
+            && let Some(target_bytes) = size.easing(size.used_bytes, KEPT_HISTORY_BYTES)
+        {
+            return self.compact_to(target_bytes, "disk").await;
+        }
         if shortage.is_some_and(|known| now < known.next_check) {
             return Ok(());
         }
         let missing_bytes = COMPACT_BELOW_BYTES.saturating_sub(free_bytes);
-        let size = self.store_size();
-        let relieving = size.relieving(missing_bytes, self.replica.writer.size_bytes());
-        // A low disk still admits locks, whose history would fill it.
-        let easing =
-            size.easing(size.used_bytes, KEPT_HISTORY_BYTES).filter(|_| room < DiskSpace::Enough);
-        if let Some(target_bytes) = relieving.or(easing) {
+        if let Some(target_bytes) = size.relieving(missing_bytes, self.replica.writer.size_bytes())
+        {
             let limit_bytes = target_bytes / NEARLY_FULL_PERCENT * 100;
             *shortage = Some(DiskShortage { limit_bytes, next_check: now + RELIEF_PAUSE });
             return self.compact_to(target_bytes, "disk").await;

@@ -19,16 +19,14 @@ use std::sync::Arc;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, future};
-use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::stall::StallCheck;
 use crate::node::leadership::Leadership;
+use crate::node::membership::service::Progress;
 use crate::node::replica::Replica;
 use crate::node::until_true;
-use holdfast_replication::raft::frame;
-use holdfast_rpc::pb::holdfastpb::MemberReport;
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::mutant;
 use holdfast_state::types::{CHANGE, MemberId};
@@ -101,17 +99,9 @@ impl DiskGuard {
         }
         let voters = self.replica.other_voters().into_iter();
         let reports: FuturesUnordered<_> =
-            voters.map(|(id, _)| self.report_of(MemberId(id))).collect();
-        let is_ahead = |report: MemberReport| report.leader_id != 0 && report.applied_index > index;
+            voters.map(|(id, _)| Progress::of(&self.replica, MemberId(id))).collect();
+        let is_ahead = |report: Progress| report.leader_id != 0 && report.applied_index > index;
         reports.any(|report| future::ready(report.is_some_and(is_ahead))).await
-    }
-
-    /// `None` if `member` does not answer.
-    async fn report_of(&self, member: MemberId) -> Option<MemberReport> {
-        let mut client = self.replica.links_to(member)?.reports();
-        let answer = client.report(frame::encode(&()).ok()?).await.ok()?;
-        let encoded: Vec<u8> = frame::decode(answer.get_ref()).ok()?;
-        MemberReport::decode(&encoded[..]).ok()
     }
 
     fn update_service(&self, is_left_behind: bool) {

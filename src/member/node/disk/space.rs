@@ -36,7 +36,7 @@ const MARGIN_BYTES: u64 = 32 << 20;
 /// Below this, a member that never compacts refuses locks too, so that the present holders keep theirs.
 pub(super) const LAST_LOCK_BYTES: u64 = FULL_BYTES + MARGIN_BYTES;
 /// Below this, history is compacted if that makes the room, before writes would be refused.
-pub(in crate::node) const COMPACT_BELOW_BYTES: u64 = LOW_BYTES + 2 * MARGIN_BYTES;
+pub const COMPACT_BELOW_BYTES: u64 = LOW_BYTES + 2 * MARGIN_BYTES;
 
 /// How often the free space is checked. In this time a member writes far less than the difference between the
 /// limits.

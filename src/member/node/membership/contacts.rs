@@ -45,6 +45,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(250);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer that has never answered is reported after this time, because members do not start at the same moment.
 const START_GRACE: Duration = Duration::from_secs(5);
+/// A member with room still counts for this long after it has stalled or stopped, so that a restart refuses no write.
+const ROOM_GRACE: Duration = Duration::from_secs(15);
 
 /// The results of the pings.
 #[derive(Default)]
@@ -58,6 +60,8 @@ pub struct Contacts {
     other_incarnations: Mutex<BTreeMap<MemberId, Incarnation>>,
     /// The last rank of each member.
     ranks: Mutex<BTreeMap<MemberId, Rank>>,
+    /// When each member was last seen with room on its disk, on the monotonic clock.
+    had_room_at: Mutex<BTreeMap<MemberId, Duration>>,
 }
 
 impl Contacts {
@@ -83,6 +87,7 @@ impl Contacts {
         since.retain(|known, _| members.contains(known));
         report_at.retain(|known, _| members.contains(known));
         locked(&self.ranks).retain(|known, _| members.contains(known));
+        locked(&self.had_room_at).retain(|known, _| members.contains(known));
         let is_news = |(member, result): &&(MemberId, Result<(), Status>)| {
             let answered = since.get(member).map(Option::is_some);
             if answered != Some(result.is_ok()) {
@@ -102,6 +107,18 @@ impl Contacts {
     fn rank(&self, member: MemberId) -> Option<Rank> {
         self.since(member)?;
         locked(&self.ranks).get(&member).copied()
+    }
+
+    /// As [`Contacts::rank`], but a member that had room until a moment before `now` keeps it, unless it is low.
+    fn lasting_rank(&self, member: MemberId, now: Duration) -> Option<Rank> {
+        let (rank, mut had_room_at) = (self.rank(member), locked(&self.had_room_at));
+        match rank {
+            Some(rank) if rank.has_room() => _ = had_room_at.insert(member, now),
+            Some(rank) if rank.is_low() => _ = had_room_at.remove(&member),
+            _ => {}
+        }
+        let had_room = had_room_at.get(&member).is_some_and(|at| now < *at + ROOM_GRACE);
+        if had_room { Some(Rank::Best) } else { rank }
     }
 
     /// Whether any member did not answer the last time.
@@ -189,9 +206,11 @@ impl Pinger {
     }
 
     fn update_majority(&self) {
-        let me = self.replica.identity.member_id;
+        let (me, now) = (self.replica.identity.member_id, self.replica.clock.monotonic());
+        // A stall of this member is no lack of room either.
+        let own = Rank::of(false, self.replica.disk().room, false);
         let rank =
-            |voter| if voter == me { Some(self.disk_rank()) } else { self.contacts.rank(voter) };
+            |voter| if voter == me { Some(own) } else { self.contacts.lasting_rank(voter, now) };
         let ranks = Vec::from_iter(self.replica.voters_in_log().into_iter().map(rank));
         self.replica.shared.is_majority_low.store(is_majority_low(&ranks), Ordering::Relaxed);
     }
@@ -339,6 +358,20 @@ mod tests {
         assert!(is_majority_low(&[room, low, None]) && is_majority_low(&[room, low, unfit]));
         assert!(is_majority_low(&[room, room, low, low]));
         assert!(!is_majority_low(&[room, None, unfit]), "an outage is no lack of space");
+    }
+
+    #[test]
+    fn a_member_with_room_counts_during_a_short_absence() {
+        let (contacts, member, at) = (Contacts::default(), MemberId(1), Duration::from_secs);
+        contacts.record(&[member], &[(member, Ok(()))], at(0));
+        let has_room = |rank, now| {
+            locked(&contacts.ranks).insert(member, rank);
+            contacts.lasting_rank(member, now).is_some_and(Rank::has_room)
+        };
+        assert!(has_room(Rank::Best, at(0)) && has_room(Rank::Unfit, at(1)));
+        assert!(!has_room(Rank::Unfit, ROOM_GRACE));
+        assert!(has_room(Rank::Best, at(20)) && !has_room(Rank::Low, at(21)));
+        assert!(!has_room(Rank::Unfit, at(22)));
     }
 
     #[test]

@@ -1,15 +1,19 @@
 //! The membership calls that this member answers: for other members, and for new members that want to join.
+//! Also the part of another member's report that this crate reads.
 
 use std::sync::Arc;
 
+use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::joining::Introduction;
 use crate::node::Change;
 use crate::node::Node;
 use crate::node::leadership::rank::Rank;
+use crate::node::replica::Replica;
 use holdfast_replication::raft::{frame, links};
 use holdfast_rpc::pb::peer::{Frame, introduction_server, membership_server};
+use holdfast_state::types::MemberId;
 
 pub struct MembersService {
     pub node: Arc<Node>,
@@ -75,5 +79,25 @@ impl introduction_server::Introduction for IntroductionService {
         let (cluster, members) = (self.node.identity().cluster_id, self.node.members());
         let voters = self.node.voters_in_log();
         frame::encode(&Introduction { cluster, at, members, voters }).map(Response::new)
+    }
+}
+
+/// Two fields of `holdfast.v1.MemberReport`.
+#[derive(Message)]
+pub(in crate::node) struct Progress {
+    /// Zero: it has no leader.
+    #[prost(uint64, tag = "2")]
+    pub leader_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub applied_index: u64,
+}
+
+impl Progress {
+    /// `None` if `member` does not answer.
+    pub async fn of(replica: &Replica, member: MemberId) -> Option<Progress> {
+        let mut client = replica.links_to(member)?.reports();
+        let answer = client.report(frame::encode(&()).ok()?).await.ok()?;
+        let encoded: Vec<u8> = frame::decode(answer.get_ref()).ok()?;
+        Progress::decode(&encoded[..]).ok()
     }
 }

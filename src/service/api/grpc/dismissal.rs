@@ -41,13 +41,9 @@ const ALWAYS_SERVED: [&str; 12] = [
     "/grpc.health.v1.Health/Watch",
 ];
 
-/// The calls that wait for a turn. If one fails, its place stays, and a caller that does not repeat it blocks the others.
-const WAITING: [&str; 4] = [
-    "/v3lockpb.Lock/Lock",
-    "/v3electionpb.Election/Campaign",
-    "/holdfast.v1.Locks/Acquire",
-    "/holdfast.v1.Elections/Campaign",
-];
+/// etcd's calls that wait for a turn. If one fails, its place stays, and its caller does not repeat it. Our own calls end
+/// whenever the member is leaderless, and their callers do.
+const WAITING: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
 
 /// The error for a new call, if it must go to another member.
 pub(super) fn refusal(node: &Node, path: &str, headers: &HeaderMap) -> Option<Status> {
