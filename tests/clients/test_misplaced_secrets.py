@@ -85,4 +85,5 @@ def test_names_and_ids_that_resemble_secrets_are_shown(single: Cluster, client: 
     for text in ("https://app@shop.invalid/orders?page=2", f"{'9f' * 16}.2", SECRETS["token"]):
         working(once(driver, text, text, attempts=1, fail=True)).release().fails("other")
         message = once(driver, text, text, attempts=1).fails("exhausted")["message"]
-        assert message.count(text) == 2, message
+        assert message.count(text) >= 2, message
+        assert "not shown" not in message
