@@ -17,7 +17,7 @@ fn every_runbook_for_a_restore_waits_for_the_longest_ttl() {
         ("docs/operate/production.md", "## Restore"),
         ("docs/operate/migrate.md", "## Switch"),
         ("docs/operate/migrate.md", "## Return"),
-        ("docs/recovery.md", "## Kubernetes"),
+        ("docs/operate/kubernetes.md", "## Restore"),
         ("docs/recovery.md", "## Lost majority"),
         ("deploy/helm/holdfast/templates/NOTES.txt", "restore.enabled"),
     ] {

@@ -79,6 +79,8 @@ fn the_readme_leads_to_a_lock() {
     assert!(page.take("Call it over gRPC").starts_with("grpcurl "));
 
     drop(single);
+    // `tests/integration/commands/demo.rs` runs it.
+    page.skip("Watch it in the web UI", "cargo run -- demo");
     // `tests/e2e/packages` runs it.
     page.skip("Three members in containers", "deploy/trial");
     // The stage `faults` runs it.
