@@ -122,7 +122,7 @@ async fn open(options: &Options, side: &str) -> Result<Archive, String> {
     }
     let mut endpoints = options.cluster.open_only(&urls).map_err(|error| error.to_string())?;
     let scratch = ScratchDir::temporary().map_err(|error| error.to_string())?;
-    download(&mut endpoints, &scratch.draft(), false).await.map_err(|error| error.to_string())?;
+    download(&mut endpoints, &scratch.draft(), None).await.map_err(|error| error.to_string())?;
     // The open file stays readable after its name was removed.
     open(&scratch.draft())
 }

@@ -57,23 +57,13 @@ pub enum DownloadError {
     NoRoom { shortage: Shortage, cluster: Option<String> },
 }
 
-/// As [`download_as`], with the history and without a check of the free space.
-pub async fn download(
-    endpoints: &mut Endpoints,
-    path: &Path,
-    is_backup: bool,
-) -> Result<i64, DownloadError> {
-    let backup = is_backup.then_some(Backup { history: History::Kept, reserve: None });
-    download_as(endpoints, path, backup).await
-}
-
 /// Writes a snapshot to the file `path`, in a private directory. The file is durable on return. Returns the revision
 /// that the cluster had before.
 ///
 /// # Errors
 ///
 /// If no member with a leader sends a complete snapshot, or a `backup` does not fit. The file may then contain a part of it.
-pub async fn download_as(
+pub async fn download(
     endpoints: &mut Endpoints,
     path: &Path,
     backup: Option<Backup>,

@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::cluster::ClusterOptions;
-use super::download::{Backup, DownloadError, download_as};
+use super::download::{Backup, DownloadError, download};
 use super::notice;
 use super::output::{OutputOptions, json_line};
 use super::snapshot_target::room::Reserve;
@@ -257,7 +257,7 @@ async fn download_beside(
     scratch: &ScratchDir,
 ) -> Result<Result<i64, DownloadError>, String> {
     let backup = Some(Backup { history: options.history(), reserve });
-    let mut downloaded = download_as(endpoints, &scratch.draft(), backup).await;
+    let mut downloaded = download(endpoints, &scratch.draft(), backup).await;
     let attempts = if options.keep.is_some() { MAX_ROOM_ATTEMPTS } else { 0 };
     for _ in 0..attempts {
         let Err(DownloadError::NoRoom { shortage, cluster: Some(cluster) }) = &downloaded else {
@@ -267,7 +267,7 @@ async fn download_beside(
         if !has_room.map_err(|error| options.target_error(error))? {
             break;
         }
-        downloaded = download_as(endpoints, &scratch.draft(), backup).await;
+        downloaded = download(endpoints, &scratch.draft(), backup).await;
     }
     Ok(downloaded)
 }

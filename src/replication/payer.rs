@@ -1,6 +1,6 @@
 //! Who is charged for a client's work: its time in [`crate::fair`], and all that it occupies in [`crate::budget`].
 //!
-//! A connection belongs to the payer of its latest call. `docs/internals/sharing.md` describes both modules.
+//! A connection belongs to the payer of its latest call. `src/replication/fair/README.md` describes both modules.
 
 use std::fmt;
 use std::sync::Arc;

@@ -52,7 +52,7 @@ class Cluster:
         return self.call("holdfast.v1.Upgrade/Support").get("cluster_version", 0) >= 2
 
     def do(self, action: str, **fields: object) -> Json:
-        """One request to the harness; see docs/internals/suites.md."""
+        """One request to the harness; see tests/support/harness/README.md."""
         assert self._harness.stdin and self._harness.stdout
         print(json.dumps({"do": action, **fields}), file=self._harness.stdin, flush=True)
         reply: Json = json.loads(self._harness.stdout.readline())

@@ -14,7 +14,7 @@
 //! halves.
 //!
 //! An account belongs to a user ([`tenancy`]). The [`ledger`] sums what each user keeps open, [`shares`] refuses the new
-//! work of the largest, and [`eviction`] closes its connections. `docs/internals/sharing.md` explains the design.
+//! work of the largest, and [`eviction`] closes its connections. `src/replication/fair/README.md` explains the design.
 //!
 //! Invariants:
 //!

@@ -2,7 +2,7 @@
 //!
 //! All work for a client belongs to the [`Flow`] of its connection, and needs a [`Permit`] for a [`Resource`]. While a
 //! resource is used up, each [`Payer`] gets an equal part of it, and each flow an equal part of its payer's.
-//! Consensus and apply belong to no flow, and so never wait here. `docs/internals/sharing.md` gives an overview.
+//! Consensus and apply belong to no flow, and so never wait here. `src/replication/fair/README.md` gives an overview.
 //!
 //! | module | |
 //! | --- | --- |

@@ -4,7 +4,7 @@
 //! effect depends on: ids are chosen, and the time is in the [`CommandEntry`]. So applying it gives the same
 //! answer on every member.
 //!
-//! The order of enum variants is part of the stored format (`docs/internals/formats.md`): append variants, never
+//! The order of enum variants is part of the stored format (`src/state/README.md`): append variants, never
 //! reorder them.
 
 use bytes::Bytes;

@@ -25,7 +25,7 @@ const (
 	Failed    State = "failed"
 )
 
-// A Record describes the latest attempt. docs/reference/once.md in the repository defines it.
+// A Record describes the latest attempt. tests/clients/once.md in the repository defines it.
 type Record struct {
 	State     State  `json:"state"`
 	Attempt   uint32 `json:"attempt"`

@@ -5,7 +5,7 @@
 
 A step stays the same until its answer is reported, so the caller can repeat it after any doubt.
 Each write compares the record's revision. If that fails, a read shows whether an earlier copy of
-the same write was applied. docs/reference/once.md defines the record.
+the same write was applied. tests/clients/once.md defines the record.
 """
 
 import json

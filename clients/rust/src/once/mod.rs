@@ -7,7 +7,7 @@
 //!
 //! `record.rs` has the format and the pure rules, and `store.rs` the reads and writes. `patience.rs`, `start.rs` and
 //! `turn.rs` have the steps, which `holdfast lock --once` shares. `call.rs` puts them around a future.
-//! `docs/reference/once.md` is the contract with the other libraries.
+//! `tests/clients/once.md` is the contract with the other libraries.
 
 mod call;
 pub(crate) mod patience;

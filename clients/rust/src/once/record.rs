@@ -28,7 +28,7 @@ const ASSUMED_OUTAGE: Duration = Duration::from_secs(60);
 
 /// What a caller asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]
+#[allow(missing_docs, reason = "it is internal, and tests/clients/once.md describes its parts")]
 pub struct Plan {
     pub name: String,
     pub id: String,
@@ -40,7 +40,7 @@ pub struct Plan {
 
 /// What a holder does about the record that it has read.
 #[derive(Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]
+#[allow(missing_docs, reason = "it is internal, and tests/clients/once.md describes its parts")]
 pub enum Decision {
     Skip(Record),
     Start { attempt: u32 },
@@ -149,7 +149,7 @@ pub fn job_of(key: &[u8]) -> Option<&[u8]> {
 
 /// The latest attempt at an id. Times are in Unix milliseconds, by the clock of its owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]
+#[allow(missing_docs, reason = "it is internal, and tests/clients/once.md describes its parts")]
 pub struct Record {
     pub state: State,
     pub attempt: u32,
@@ -168,7 +168,7 @@ pub struct Record {
 /// How far an attempt has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[allow(missing_docs, reason = "it is internal, and docs/reference/once.md describes its parts")]
+#[allow(missing_docs, reason = "it is internal, and tests/clients/once.md describes its parts")]
 pub enum State {
     Started,
     Succeeded,

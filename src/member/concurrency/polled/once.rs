@@ -1,4 +1,4 @@
-//! Keeps the record of `once` for a caller that polls, by the rules of `docs/reference/once.md`.
+//! Keeps the record of `once` for a caller that polls, by the rules of `tests/clients/once.md`.
 //!
 //! No member remembers anything between two calls. The record has the token of its attempt, so a repeated call finds
 //! its own start or result. The caller brings all else as a [`Run`], and the ids of the record's leases are hashes of

@@ -2,7 +2,7 @@
 //!
 //! It reads one JSON request a line from standard input, and prints one line in reply: the state of the cluster, or
 //! `{"error": TEXT}`. When its input ends, or at SIGTERM, SIGINT or SIGHUP, it kills all members and removes their
-//! files. `docs/internals/suites.md` describes requests and replies.
+//! files. `tests/support/harness/README.md` describes requests and replies.
 
 // Real processes, in real time.
 #![allow(clippy::disallowed_methods)]
