@@ -139,8 +139,6 @@ def test_the_locks_that_a_job_requests_proceed(
 def test_a_failure_inside_a_job_begins_no_further_attempt(
     member: Cluster, rival: Driver, client: str, name: str
 ) -> None:
-    if client == "rust":
-        pytest.skip("its driver lacks then_once")
     driver, early, late = member.connect(client), f"{name}-early", f"{name}-late"
     pausing = driver.hold(lock(f"{name}-pausing"), then_once=early).release()
     eventually("it pauses", lambda: (record(rival, early) or {}).get("state") == "failed")

@@ -31,6 +31,7 @@ struct Command {
     wait: Option<f64>,
     linger: bool,
     then: Option<String>,
+    then_once: Option<String>,
     run: String,
     attempts: Option<u32>,
     retention: Option<f64>,
@@ -394,11 +395,15 @@ impl Work {
                 () = self.call.release.notified() => break,
             }
         }
-        let nested = match &self.call.command.then {
-            Some(name) => {
-                CLIENT.get().expect("connect comes first").lock(name).run(async |_| ()).await
+        let nested = match &self.call.command {
+            Command { then: Some(name), .. } => hf().lock(name).run(async |_| ()).await,
+            Command { then_once: Some(name), .. } => {
+                let once = hf().once(name, "1").retry_pause(Duration::from_secs(600));
+                // The scenarios accept `closed` in place of the work's own error.
+                let ended = once.run(async |_| Err::<(), _>("the nested work has failed")).await;
+                ended.and(Err(Error::Closed))
             }
-            None => Ok(()),
+            _ => Ok(()),
         };
         self.is_running = false;
         nested
