@@ -65,6 +65,10 @@ class Machines:
         (line,) = re.findall(r"^30 \* \* \* \* (.*)$", PAGE, re.M)
         return self._start(line, TODAY)
 
+    def monitor(self, age: str = "26h", name: str = NAME) -> Process:
+        (line,) = re.findall(r"```sh\n(.* --max-age .*)\n```", PAGE)
+        return self._start(replaced(line, {"26h": age, NAME: name}), TODAY)
+
     def _start(self, line: str, day: str) -> Process:
         changes = {
             "/etc/billing.env": f"{self._folder}/env",
@@ -115,6 +119,19 @@ def test_the_check_sends_mail_until_the_job_has_succeeded(machines: Machines) ->
     machines.let_finish()
     assert mail(machines.tick()) == SILENT_SUCCESS
     assert mail(machines.check_age()) == SILENT_SUCCESS
+
+
+def test_the_check_for_monitoring_works_with_the_login_of_the_job(machines: Machines) -> None:
+    assert mail(machines.monitor())[0] == 1
+    machines.let_finish()
+    assert mail(machines.tick()) == SILENT_SUCCESS
+    code, text = mail(machines.monitor())
+    assert code == 0
+    assert "succeeded" in text
+    eventually("the success is too old", lambda: mail(machines.monitor(age="1s"))[0] == 1)
+    code, text = mail(machines.monitor(name="nightly"))
+    assert code == 1
+    assert "permission denied" in text
 
 
 def test_a_reserve_replaces_a_killed_worker_and_duplicates_are_silent(machines: Machines) -> None:

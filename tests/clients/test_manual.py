@@ -137,7 +137,6 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
     ("page", "shown"),
     [
         ("shell", "exit code 0"),
-        ("run-once", "succeeded"),
         ("http", '"revision"'),
         ("http", "reporting"),
     ],
@@ -145,6 +144,12 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
 def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> None:
     script = "".join(blocks("sh", ROOT / f"docs/guide/{page}.md"))
     assert shown in run(single, tmp_path, "bash", "-euc", script, HOST=single.endpoints[0])
+
+
+def test_the_first_call_of_a_job_reports(single: Cluster, tmp_path: Path) -> None:
+    # test_cron.py runs the second block, which needs the job's login.
+    trial, _ = blocks("sh", ROOT / "docs/guide/run-once.md")
+    assert "reporting" in run(single, tmp_path, "bash", "-euc", trial)
 
 
 def test_the_lines_for_curl_fail_unless_the_work_is_done(single: Cluster) -> None:
