@@ -74,9 +74,6 @@ impl Stores {
         let simulated = home.is_simulated();
         let _progress =
             (!simulated).then(|| AbortOnDropHandle::new(tokio::spawn(report_progress())));
-        if !simulated {
-            data_dir.sync_files().map_err(StartError::Disk)?;
-        }
         let syncs = meters.log_sync.clone();
         let options = LogOptions {
             sync_observer: Some(Arc::new(move |took| syncs.observe(took))),
@@ -120,6 +117,9 @@ impl Stores {
         };
         let (engine, loaded) = opened.map_err(StartError::Engine)?;
         let (machine, state) = loaded?;
+        if !simulated {
+            data_dir.sync_files().map_err(StartError::Disk)?;
+        }
         log.reconcile(state.applied).await.map_err(StartError::Log)?;
         let applied_index = state.applied.map_or(0, |applied| applied.index);
         let flushes = meters.state_flush.clone();
