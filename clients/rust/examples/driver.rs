@@ -395,6 +395,7 @@ impl Work {
                 () = self.call.release.notified() => break,
             }
         }
+        let hf = || CLIENT.get().expect("connect comes first");
         let nested = match &self.call.command {
             Command { then: Some(name), .. } => hf().lock(name).run(async |_| ()).await,
             Command { then_once: Some(name), .. } => {
