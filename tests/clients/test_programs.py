@@ -58,7 +58,7 @@ class Program:
     has_outage: bool = False
     # A text that must reach its file `log`.
     logs: str = ""
-    # The release that gives a wrong result. With "-old", it does so only with the old packages.
+    # The releases that give a wrong result. With "-old", one does so only with the old packages.
     wrong_in: str = ""
 
 
@@ -83,7 +83,8 @@ PROGRAMS = [
     Program("thread_pool.py"),
     stopped("asyncio_shutdown.py"),
     stopped("closed_service.py"),
-    Program("outage.py", has_outage=True, wrong_in="0.7.0"),
+    # Python's library of 0.5.0 gives up the result with the lock.
+    Program("outage.py", has_outage=True, wrong_in="0.5.0 0.7.0"),
     stopped("exit_handler.py", wrong_in="0.5.0"),
     Program("timeouts.go", attempts=2, calls=2),
     Program("listener.go"),
@@ -180,7 +181,7 @@ def test_the_record_agrees_with_the_effect(
         require(code != 0 or (record["attempt"] == program.attempts and not is_stopped), seen)
         return code == 0
 
-    is_wrong = program.wrong_in in (release, f"{release}-{age}")
+    is_wrong = not {release, f"{release}-{age}"}.isdisjoint(program.wrong_in.split())
     with Bank() as bank, pytest.raises(WrongResultError) if is_wrong else nullcontext():
         calls = program.calls if pause else program.attempts
         faults = {"is_stopped": program.is_stopped, "has_outage": program.has_outage}
