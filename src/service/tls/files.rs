@@ -20,7 +20,7 @@ const DER: u8 = 0x30;
 
 fn bytes(path: &Path, kind: &str) -> Result<Vec<u8>, TlsError> {
     read_key_file(path).map_err(|mut source| {
-        // The error will not show such a path, so only this tells the setting.
+        // The error will not show such a path, so only this names the setting.
         if !is_evident_path(path) {
             source = io::Error::new(source.kind(), format!("{source}; it should have {kind}"));
         }

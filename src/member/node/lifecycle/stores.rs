@@ -34,7 +34,7 @@ const LOG_CACHE_MEMORY_DIVISOR: u64 = 64;
 /// How often a start that still reads its files reports that.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A start has no time limit, because a slow disk cannot be told from one that hangs.
+/// A start has no time limit, because no timeout distinguishes a slow disk from one that hangs.
 async fn report_progress() {
     let (began, read_before) = (tokio::time::Instant::now(), state_bytes_read());
     loop {

@@ -12,7 +12,7 @@ pub(super) const NO_LEADER: &str =
 pub(super) const DISK_LOW: &str = "its disk is nearly full, so it refuses writes";
 const FOLLOWER_DISK_LOW: &str =
     "its disk is nearly full: make room, because a full member serves no client";
-/// A report does not tell a full disk from a low one, but a full member never has a leader.
+/// A report does not distinguish a full disk from a low one, but a full member never has a leader.
 const LEADERLESS_DISK_LOW: &str =
     "its disk is full, or close to it: make room, because a full member serves no client";
 const MAJORITY_DISK_LOW: &str =
