@@ -25,6 +25,7 @@ use std::sync::Arc;
 use super::migration::{self, SLED_ALPHA_124};
 use super::sealed::Sealed;
 use super::sled::add_context_unless_damaged;
+use super::sled_files::truncate_leaves;
 use super::{Engine, Memory, Packed, Sled};
 use crate::metrics::return_unused_memory;
 use crate::mutant;
@@ -135,6 +136,8 @@ impl Drop for StagedState {
     fn drop(&mut self) {
         if let Some(engine) = self.engine.take() {
             drop(engine);
+            // After an error, such as a full disk, sled's files stay open. So removing them would free no space.
+            let _ = truncate_leaves(self.vfs.as_ref(), &self.path);
             // A directory that cannot be removed now is removed at the next start.
             let _ = self.vfs.remove_dir_all(&self.path);
         }

@@ -123,6 +123,12 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// Frees the disk space of all leaves in `dir`, even while their files are open. This destroys the database.
+pub fn truncate_leaves(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+    let slabs = dir.join(leaf::DIRECTORY);
+    vfs.list(&slabs)?.iter().try_for_each(|name| vfs.open(&slabs.join(name))?.set_len(0))
+}
+
 /// `InvalidData` with the location of the damage and what to do.
 pub(super) fn damaged(file: &Path, offset: u64, what: &str) -> io::Error {
     let text = format!("{}: damaged at offset {offset}: {what}; {REPLACE_MEMBER}", file.display());

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::storage::Batch;
+use crate::storage::sled_files::tests::{Pairs, pairs};
 use crate::vfs::{MemVfs, Operation, Survival};
 
 #[test]
@@ -143,18 +144,6 @@ fn an_error_at_any_operation_leaves_the_old_state_or_the_new() {
     assert!(errors > 200, "{errors}");
 }
 
-type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
-
-fn pairs(engine: &dyn Engine) -> Pairs {
-    let mut found = Vec::new();
-    let mut collect = |key: &[u8], value: &[u8]| {
-        found.push((key.to_vec(), value.to_vec()));
-        true
-    };
-    engine.scan(b"", &mut collect).expect("scanned");
-    found
-}
-
 /// A state in the files of the released engine. Its history is in blocks, and some records were removed.
 fn released_state(root: &Path) -> Pairs {
     let mut engine = StateDir::on_disk(root.to_owned(), 1 << 20).open().expect("a new state");
@@ -168,7 +157,7 @@ fn released_state(root: &Path) -> Pairs {
     let garbage = (2..600).step_by(7).map(record).collect();
     engine.apply(Batch { garbage, ..Batch::default() }).expect("removed");
     engine.flush().expect("flushed");
-    pairs(engine.as_ref())
+    pairs(engine.as_ref(), b"")
 }
 
 #[test]
@@ -182,15 +171,15 @@ fn a_state_in_another_engines_files_is_migrated_whole_and_once() {
     let next = StateDir::new(root.clone(), Arc::new(OsVfs), next);
 
     let copy = next.open_copy(&directory.path().join("copy")).expect("a copy");
-    assert!(pairs(copy.as_ref()) == written);
-    assert!(pairs(released.open().expect("the state is unchanged").as_ref()) == written);
+    assert!(pairs(copy.as_ref(), b"") == written);
+    assert!(pairs(released.open().expect("the state is unchanged").as_ref(), b"") == written);
     for _ in 0..2 {
         let engine = next.open().expect("migrated");
-        assert!(pairs(engine.as_ref()) == written);
+        assert!(pairs(engine.as_ref(), b"") == written);
         assert_eq!(next.directories().expect("listed"), ["state-2"]);
     }
     let copy = next.open_copy(&directory.path().join("next copy")).expect("a copy");
-    assert!(pairs(copy.as_ref()) == written);
+    assert!(pairs(copy.as_ref(), b"") == written);
     for refused in [released.open().map(drop), released.check_present()] {
         let error = refused.expect_err("a later format").to_string();
         assert!(error.contains("start release 0."), "{error}");
@@ -214,9 +203,9 @@ fn a_state_that_the_first_release_wrote_is_migrated_whole() {
     let released = StateDir::on_disk(copy("released"), 1 << 20).open().expect("opened as it is");
     let next = Arc::new(NextSledEngines { cache_bytes: 1 << 20 });
     let next = StateDir::new(copy("next"), Arc::new(OsVfs), next).open().expect("migrated");
-    let expected = pairs(released.as_ref());
+    let expected = pairs(released.as_ref(), b"");
     assert!(expected.len() > 100, "{}", expected.len());
-    assert!(pairs(next.as_ref()) == expected);
+    assert!(pairs(next.as_ref(), b"") == expected);
 }
 
 #[test]
@@ -302,7 +291,7 @@ fn a_power_cut_at_any_operation_of_a_migration_loses_nothing() {
             let left = left.after_power_cut(survival);
             let engine = home(&left).open();
             let engine = engine.unwrap_or_else(|error| panic!("{cut}, {survival:?}: {error}"));
-            assert!(pairs(engine.as_ref()) == written, "cut at {cut}, {survival:?}");
+            assert!(pairs(engine.as_ref(), b"") == written, "cut at {cut}, {survival:?}");
             assert_eq!(home(&left).directories().expect("listed").len(), 1);
         }
     }

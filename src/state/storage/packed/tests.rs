@@ -4,19 +4,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
+use crate::storage::sled_files::tests::{Pairs, pairs};
 use crate::storage::{Memory, PutVisitor};
-
-type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
-
-fn pairs(engine: &dyn Engine, prefix: &[u8]) -> Pairs {
-    let mut found = Vec::new();
-    let mut collect = |key: &[u8], value: &[u8]| {
-        found.push((key.to_vec(), value.to_vec()));
-        true
-    };
-    engine.scan(prefix, &mut collect).unwrap();
-    found
-}
 
 fn key(main: i64) -> Vec<u8> {
     record_key(Revision::new(main, 0)).into()

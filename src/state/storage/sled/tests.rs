@@ -7,23 +7,11 @@ use rand::{Rng, SeedableRng};
 
 use super::super::Memory;
 use super::super::sled_files::metadata;
-use super::super::sled_files::tests::{low_keys, pairs as pairs_in_files};
+use super::super::sled_files::tests::{Pairs, low_keys, pairs, pairs_in_files};
 use super::super::{Engines, StateDir, engines};
 use super::*;
 
-type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
-
 const CACHE_BYTES: usize = 1 << 20;
-
-fn pairs(engine: &dyn Engine, prefix: &[u8]) -> Pairs {
-    let mut found = Vec::new();
-    let mut collect = |key: &[u8], value: &[u8]| {
-        found.push((key.to_vec(), value.to_vec()));
-        true
-    };
-    engine.scan(prefix, &mut collect).unwrap();
-    found
-}
 
 /// Changes a few thousand keys with three prefixes. Some keys are prefixes of others.
 fn random_batch(random: &mut StdRng) -> Batch {
@@ -166,6 +154,21 @@ fn a_state_with_the_empty_leaves_of_earlier_releases_is_copied_whole_and_once() 
         engine.verify().unwrap();
         assert!(!aged.exists() && low_keys(&copy).len() < 10);
     }
+}
+
+/// Otherwise a copy that fills the disk would keep the member from starting with its current state.
+#[test]
+fn a_discarded_state_frees_its_space_although_its_files_stay_open() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut staged = StateDir::on_disk(directory.path().to_owned(), CACHE_BYTES).stage().unwrap();
+    staged.engine().flush().unwrap();
+    // As the handle that is leaked after a failed flush.
+    let slabs = fs::read_dir(directory.path().join("state-1/slabs")).unwrap();
+    let open = Vec::from_iter(slabs.map(|entry| File::open(entry.unwrap().path()).unwrap()));
+    let bytes = || open.iter().map(|file| file.metadata().unwrap().len()).sum::<u64>();
+    assert!(bytes() > 0);
+    drop(staged);
+    assert_eq!(bytes(), 0);
 }
 
 #[test]

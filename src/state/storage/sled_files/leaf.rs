@@ -17,6 +17,8 @@ use super::damaged;
 use super::fields::Fields;
 use crate::vfs::Vfs;
 
+pub const DIRECTORY: &str = "slabs";
+
 /// The position of a leaf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
@@ -36,7 +38,7 @@ impl Location {
     }
 
     pub fn file(&self, dir: &Path) -> PathBuf {
-        dir.join("slabs").join(self.slot_bytes.to_string())
+        dir.join(DIRECTORY).join(self.slot_bytes.to_string())
     }
 
     pub fn offset(&self) -> u64 {

@@ -11,10 +11,20 @@ use crate::fuzz::mutations_in;
 use crate::storage::{Batch, Engine, Sled};
 use crate::vfs::{OsVfs, ReadOnlyVfs};
 
-type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+
+pub fn pairs(engine: &dyn Engine, prefix: &[u8]) -> Pairs {
+    let mut found = Vec::new();
+    let mut collect = |key: &[u8], value: &[u8]| {
+        found.push((key.to_vec(), value.to_vec()));
+        true
+    };
+    engine.scan(prefix, &mut collect).unwrap();
+    found
+}
 
 /// Reads all pairs from the files without sled.
-pub fn pairs(dir: &Path) -> io::Result<Pairs> {
+pub fn pairs_in_files(dir: &Path) -> io::Result<Pairs> {
     let mut found = Vec::new();
     Reader::open(&ReadOnlyVfs, dir)?.scan(b"", &mut |key, value| {
         found.push((key.to_vec(), value.to_vec()));
@@ -50,7 +60,7 @@ fn database(lengths: &[usize]) -> (tempfile::TempDir, Pairs) {
 fn leaves_of_every_size_are_read() {
     for length in [0, 9, 150, 3_000, 70_000, 100_000, 140_000, 180_000, 400_000, 3_000_000] {
         let (directory, written) = database(&[length]);
-        let found = pairs(directory.path()).expect("read");
+        let found = pairs_in_files(directory.path()).expect("read");
         assert!(found == written, "a value of {length} bytes");
     }
 }
@@ -60,7 +70,7 @@ fn leaves_of_every_size_are_read() {
 fn the_files_of_the_first_release_are_read() {
     let state =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/data/state-0.1.0/state-1");
-    let found = pairs(&state).expect("read");
+    let found = pairs_in_files(&state).expect("read");
     let mut checksum = crc32fast::Hasher::new();
     found.iter().flat_map(|(key, value)| [key, value]).for_each(|bytes| checksum.update(bytes));
     assert_eq!((found.len(), checksum.finalize()), (49, 0x1137_5812));
@@ -77,7 +87,7 @@ fn each_sled_file_has_a_slot_size() {
 
 #[test]
 fn a_database_without_a_flush_is_empty() {
-    assert_eq!(pairs(tempfile::tempdir().expect("made").path()).expect("read"), []);
+    assert_eq!(pairs_in_files(tempfile::tempdir().expect("made").path()).expect("read"), []);
 }
 
 #[test]
