@@ -154,8 +154,8 @@ fn base64_length(text: &str) -> usize {
 /// Includes the further lines of the key, whatever has become of their breaks.
 fn key_length(text: &str) -> Option<usize> {
     KEY_PREFIXES.iter().find(|it| text.starts_with(**it))?;
-    let mut line = base64_length(text);
-    // A name or a path in capitals is no key.
+    // A name or a path with hyphens or in capitals is no key.
+    let mut line = base64_length(text.split('-').next()?);
     let is_mixed = text[..line].contains(|it: char| it.is_ascii_lowercase());
     let mut length = (line >= MIN_KEY_CHARS && is_mixed).then_some(line)?;
     let breaks = ["\r\n", "\n", "\\r\\n", "\\n", "??", "?", " "];
@@ -163,6 +163,10 @@ fn key_length(text: &str) -> Option<usize> {
         && let Some(next) = breaks.iter().find_map(|it| text[length..].strip_prefix(it))
     {
         line = base64_length(next);
+        // The message continues here, perhaps with "not".
+        if next[..line].bytes().all(|it| it.is_ascii_lowercase()) {
+            break;
+        }
         length = text.len() - next.len() + line;
     }
     Some(length)
@@ -220,6 +224,10 @@ mod tests {
             hide("\"http://a:1/?token=sEcret\" or?a=b"),
             "\"http://a:1/?[not shown]\" or?a=b"
         );
+        assert_eq!(
+            hide(&format!("MI{} not acquired", "aB".repeat(31))),
+            "[not shown] not acquired"
+        );
         assert_eq!(hide("cut: -----BEGIN PRIVATE KEY-----\nsEcret"), "cut: [not shown]");
         assert_eq!(
             hide("http://a:1,https://app:p@s/s@b:2,http://token@c: refused by me@d"),
@@ -232,6 +240,7 @@ mod tests {
         let hash = "0123456789abcdef".repeat(4);
         for text in [
             &format!("lock \"MIGRATION/{}\" is busy", "A_".repeat(40)),
+            "MIGRATION/tenant-550e8400-e29b-41d4-a716-446655440000/add-index not acquired",
             &format!("image/{hash}.1 and cs_test_{}", "a1B2".repeat(15)),
             "unix:///run/holdfast@a.sock and http://host/user@example and alice@laptop:4711",
             r#"{"endpoint":"http://a:1","error":"by me@b"}"#,
