@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 /// Devices that no reader can use up.
 const ENDLESS_DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom"];
 
-/// The numbers that a portable shell script can redirect, as in `3< <(...)`.
-const SHELL_NUMBERS: RangeInclusive<RawFd> = 3..=9;
+/// The numbers that shells use: a script redirects up to 9, `{fd}<` counts up from 10, and bash's `<(...)` down from 63.
+const SHELL_NUMBERS: RangeInclusive<RawFd> = 3..=63;
 /// The paths by which bash and zsh pass `<(...)`.
 const DESCRIPTOR_FOLDERS: [&str; 2] = ["/dev/fd/", "/proc/self/fd/"];
 
@@ -216,6 +216,15 @@ mod tests {
         let Some(mark) = mark_of(&file) else { return true };
         file.read_exact(&mut vec![0; read_bytes]).expect("it has them");
         Source { number: 0, file, mark }.is_repeatable()
+    }
+
+    #[test]
+    fn an_open_pipe_is_input_at_every_number_that_a_shell_chooses() {
+        let is_leaked = |number| {
+            let (reader, _writer) = std::io::pipe().expect("a pipe");
+            Source { number, file: OwnedFd::from(reader).into(), mark: Mark::Open }.is_leaked(&[])
+        };
+        assert_eq!([3, 10, 63, 106].map(is_leaked), [false, false, false, true]);
     }
 
     #[test]
