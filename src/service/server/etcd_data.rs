@@ -50,7 +50,8 @@ fn refusal(folder: &Path, data_dir: &Path) -> ServerError {
     let text = format!(
         "{folder} is mounted and may have the data of etcd, but this member would create an empty cluster in \
          {data_dir}: migrate the data with `holdfast snapshot save` while etcd runs, and `holdfast restore` into a \
-         volume at {data_dir} (docs/operate/migrate.md); to begin without them, remove that mount"
+         volume at {data_dir} (docs/operate/migrate.md); to begin without them, or if this member replaces one of a \
+         running cluster, only remove that mount"
     );
     StartError::Disk(io::Error::other(text)).into()
 }

@@ -132,6 +132,8 @@ async fn a_first_start_in_the_image_refuses_an_unused_volume_of_etcd() {
         chmod 700 bitnami/etcd/data
         touch bitnami/etcd/data/file
         refused migrate.md
+        # Under Compose, a replacement has the flags of a founder, and must not be restored.
+        grep 'replaces one of a running cluster' log
         "$holdfast" check --data-dir data 2>&1 | grep migrate.md
 
         # A member that joins a cluster does not begin empty.
