@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::MemoryGuard;
+use crate::node::compaction::when_full::DiskShortage;
 use crate::node::{Failure, locked};
 use holdfast_state::clock::time_to_aligned_tick;
 use holdfast_state::machine::{
@@ -173,7 +174,7 @@ impl MemoryGuard {
 
     /// Warns, compacts and clears the alarm when each is due. Runs as long as the member.
     pub(in crate::node) async fn run_space_check(self: Arc<Self>) {
-        let (mut absent_since, mut shortage) = (BTreeMap::new(), None);
+        let (mut absent_since, mut shortage) = (BTreeMap::new(), DiskShortage::default());
         loop {
             tokio::time::sleep(time_to_aligned_tick(self.replica.clock.as_ref(), INTERVAL)).await;
             // Alarm CORRUPT refuses compactions.
