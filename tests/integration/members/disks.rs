@@ -172,10 +172,12 @@ async fn a_member_that_keeps_all_history_refuses_locks_before_its_disk_is_full()
         cluster_of(1, &flags, async |it| it.vfs = Arc::new(StallingVfs(disk.clone()))).await;
     let member = &members[0];
     leave(member, &disk, DiskSpace::Low).await;
-    tokio::join!(grant(member, 1), grant(member, 2));
+    grant(member, 1).await;
     let key = lock(member, 1).await.unwrap();
     *disk.free_bytes.lock().unwrap() = Some(150 << 20);
     seen("less space", || (member.node().disk().free_bytes == 150 << 20).then_some(())).await;
+    // A result with a retention needs a lease.
+    grant(member, 2).await;
     assert!(lock(member, 2).await.unwrap_err().message().ends_with("database space exceeded"));
     assert_eq!(member.node().lease_renew(LeaseId(1)).await, Ok(Some(600)));
     unlock(member, key).await;

@@ -6,7 +6,8 @@
 //!
 //! Locks go last: a low disk still accepts all that it takes to get a lock, and to finish the work under it. It begins no
 //! job that runs once, because that job would run again if the disk were full before its result.
-//! Compactions free what those locks take. A member that keeps all history refuses them before its disk is full.
+//! Compactions free what those locks take. A member that keeps all history refuses new ones before its disk is
+//! full, but still accepts results.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -36,31 +37,29 @@ pub(in crate::node) fn shared_room(replica: &Replica) -> DiskSpace {
     replica.disk().room.min(if is_majority_low { DiskSpace::Low } else { DiskSpace::Enough })
 }
 
-/// The room by which this member admits commands. `compacts`: whether it frees history by itself.
-pub(in crate::node) fn usable_room(
-    replica: &Replica,
-    compacts: impl FnOnce() -> bool,
-) -> DiskSpace {
-    match shared_room(replica) {
-        DiskSpace::Low if replica.disk().free_bytes < LAST_LOCK_BYTES && !compacts() => {
-            DiskSpace::Full
-        }
-        room => room,
-    }
+/// Whether this member grants locks while disks are low. `compacts`: whether it frees their history by itself.
+pub(in crate::node) fn grants_locks(replica: &Replica, compacts: impl FnOnce() -> bool) -> bool {
+    replica.disk().free_bytes >= LAST_LOCK_BYTES || compacts()
 }
 
-/// Whether a leader with this much `room` accepts `command`.
-pub(in crate::node) fn fits(room: DiskSpace, command: &Command) -> bool {
+/// Whether a leader with this much `room` accepts `command`. Calls `grants_locks` only if that is low.
+pub(in crate::node) fn fits(
+    room: DiskSpace,
+    command: &Command,
+    grants_locks: impl FnOnce() -> bool,
+) -> bool {
     if room == DiskSpace::Enough || command.growth_bytes() == 0 {
         return true;
     }
     if mutant::is("low-disk-refuses-locks") {
         return false;
     }
-    room == DiskSpace::Low && command.growth_bytes() <= MAX_LOCK_BYTES && serves_lock(command)
+    room == DiskSpace::Low
+        && command.growth_bytes() <= MAX_LOCK_BYTES
+        && serves_lock(command, grants_locks())
 }
 
-fn serves_lock(command: &Command) -> bool {
+fn serves_lock(command: &Command, grants_locks: bool) -> bool {
     let (fenced, shared) = match command {
         // etcd's locks need a lease, and so does a result with a retention.
         Command::LeaseGrant { .. } => return true,
@@ -68,10 +67,11 @@ fn serves_lock(command: &Command) -> bool {
         // Every write that joins a queue has this form.
         Command::WriteFrom(from) => (&from.write, &[][..]),
         Command::FencedShared { shared, write } => (&write.write, &shared[..]),
-        other => return other.may_use_reserve(),
+        other => return grants_locks && other.may_use_reserve(),
     };
     let is_allowed = |put: &Put| {
-        is_place(put) || fenced.fences.iter().chain(shared).any(|fence| ends_attempt(put, fence))
+        (grants_locks && is_place(put))
+            || fenced.fences.iter().chain(shared).any(|fence| ends_attempt(put, fence))
     };
     match &fenced.write {
         KvWrite::Put(put) => is_allowed(put),
@@ -146,6 +146,10 @@ mod tests {
     use holdfast_state::machine::Fenced;
     use holdfast_state::types::LeaseId;
 
+    fn fits(room: DiskSpace, command: &Command) -> bool {
+        super::fits(room, command, || true)
+    }
+
     /// A transaction of the holder of `job` with the token 7, whose puts have the lease 0x4d.
     fn write(pairs: &[(&str, &str)]) -> Command {
         let put = |(key, value): &(&str, &str)| {
@@ -180,5 +184,13 @@ mod tests {
         assert!(takes("job.once/day", "started", 6), "an unused start is taken back");
         assert!(!takes("job.once/day", "started", 7));
         assert!(!takes("other.once/day", "succeeded", 7));
+    }
+
+    #[test]
+    fn a_member_that_grants_no_more_locks_still_takes_results() {
+        let takes = |command: &Command| super::fits(DiskSpace::Low, command, || false);
+        let result = r#"{"state":"succeeded","attempt":1,"owner":"a","token":7,"started_ms":1}"#;
+        assert!(takes(&write(&[("job.once/day", result)])));
+        assert!(!takes(&write(&[("lock/4d", "")])));
     }
 }

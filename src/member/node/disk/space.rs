@@ -33,7 +33,7 @@ pub const LOW_BYTES: u64 = 256 << 20;
 pub const FULL_BYTES: u64 = 128 << 20;
 /// Hysteresis: the extra space needed to leave the low or full state, so that the state does not flap.
 const MARGIN_BYTES: u64 = 32 << 20;
-/// Below this, a member that never compacts refuses locks too, so that the present holders keep theirs.
+/// Below this, a member that never compacts refuses new locks too, so that the present holders keep theirs.
 pub(super) const LAST_LOCK_BYTES: u64 = FULL_BYTES + MARGIN_BYTES;
 /// Below this, history is compacted if that makes the room, before writes would be refused.
 pub const COMPACT_BELOW_BYTES: u64 = LOW_BYTES + 2 * MARGIN_BYTES;

@@ -121,8 +121,9 @@ impl Proposer {
     }
 
     fn fits_disks(&self, command: &Command) -> bool {
-        let room = growth::usable_room(&self.replica, || self.memory_guard.compacts());
-        growth::fits(room, command) || self.memory_guard.needs_no_space(command)
+        let grants_locks = || growth::grants_locks(&self.replica, || self.memory_guard.compacts());
+        growth::fits(growth::shared_room(&self.replica), command, grants_locks)
+            || self.memory_guard.needs_no_space(command)
     }
 
     async fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {
