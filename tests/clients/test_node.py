@@ -44,9 +44,9 @@ async function work(_id: string, signal: AbortSignal) {
 # A question to the name server then lasts longer than the test waits.
 SILENT_NAMES = """
 ip link set lo up
-printf 'nameserver 127.0.0.1\noptions timeout:30 attempts:5\n' > resolv.conf
+printf 'nameserver 127.0.0.1\nsearch test\noptions timeout:30 attempts:5\n' > resolv.conf
 mount --bind resolv.conf /etc/resolv.conf
-exec timeout --signal KILL "$1" "$2" silent_names.mjs
+exec timeout --signal KILL "$1" "$2" silent_names.mjs "$3"
 """
 
 
@@ -99,9 +99,12 @@ def test_the_guide_runs_as_printed(single: Cluster, project: Path) -> None:
     stop_worker_and_standby(single, NODE, service)
 
 
-def test_a_silent_name_server_delays_no_exit(single: Cluster, project: Path) -> None:
+@pytest.mark.parametrize("host", ["member.test", "member"])
+def test_a_silent_name_server_delays_no_exit_and_prevents_no_lookup(
+    single: Cluster, project: Path, host: str
+) -> None:
     isolated = ("unshare", "--map-root-user", "--net", "--mount", "--pid", "--fork")
-    command = ("sh", "-ec", SILENT_NAMES, "-", str(PATIENCE.get()), NODE)
+    command = ("sh", "-ec", SILENT_NAMES, "-", str(PATIENCE.get()), NODE, host)
     assert run(single, project, *isolated, *command) == "closed\n"
 
 
