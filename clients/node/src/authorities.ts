@@ -19,6 +19,14 @@ export function listAuthorities(): string[] | undefined {
   return all.join() === recent.getCACertificates("extra").join() ? undefined : all;
 }
 
+/**
+ * Whether an intermediate authority of the process can be trusted without its root. For that, Node
+ * 20 uses a store that lacks the authorities of NODE_EXTRA_CA_CERTS.
+ */
+export function allowsPartialChains(extraFile: string | undefined): boolean {
+  return !extraFile || recent.getCACertificates !== undefined;
+}
+
 /** Makes this thread trust what `listAuthorities` has returned in another. */
 export function adoptAuthorities(authorities: string[] | undefined): void {
   if (authorities) recent.setDefaultCACertificates?.(authorities);

@@ -2,7 +2,7 @@
 
 import { hostname } from "node:os";
 import { resolve } from "node:path";
-import { listAuthorities } from "./authorities.js";
+import { allowsPartialChains, listAuthorities } from "./authorities.js";
 import { InvalidArgument } from "./errors.js";
 import type { EventName } from "./messages.js";
 import { describeNumber, hasKnownSecret, isPath } from "./secrets.js";
@@ -62,6 +62,8 @@ export interface Settings {
   key?: File;
   /** What the process trusts, if TLS needs that and the worker would lack it. */
   authorities?: string[];
+  /** Whether a trusted authority need not be a root. */
+  allowsPartialChains: boolean;
 }
 
 type Variables = Record<string, string | undefined>;
@@ -110,6 +112,7 @@ export function resolveSettings(options: Options, variables: Variables): Setting
     cert,
     key,
     authorities: trustsProcess ? listAuthorities() : undefined,
+    allowsPartialChains: !trustsProcess || allowsPartialChains(variables.NODE_EXTRA_CA_CERTS),
   };
 }
 

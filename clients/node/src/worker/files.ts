@@ -48,8 +48,7 @@ export async function loadTrust(settings: Settings): Promise<SecureContext> {
   try {
     // Node ignores an authority that is not PEM.
     if (ca !== undefined) new X509Certificate(ca);
-    // With partial chains, Node 20 uses a store that lacks NODE_EXTRA_CA_CERTS.
-    const options = { ca, cert, key, allowPartialTrustChain: ca !== undefined };
+    const options = { ca, cert, key, allowPartialTrustChain: settings.allowsPartialChains };
     return createSecureContext(options);
   } catch (error) {
     const labels = files.flatMap((it) => it?.label ?? []).join(", ");

@@ -1,4 +1,4 @@
-// Without `cacert`, the package trusts exactly what the process trusts.
+// Without `cacert`, the package trusts the authorities that the process trusts.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -10,14 +10,24 @@ import { after, test } from "node:test";
 import { createServer } from "node:tls";
 import { NODES, run, startMember, write } from "./project.js";
 
-const CA = resolve("member.crt");
+const [CA, INTERMEDIATE] = [resolve("root.crt"), resolve("intermediate.crt")];
 const member = new URL(await startMember());
-await run([
-  ...["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-noenc"],
-  ...["-subj", "/CN=member", "-addext", "subjectAltName=IP:127.0.0.1"],
-  ...["-keyout", "member.key", "-out", CA],
-]);
-const identity = { cert: readFileSync(CA), key: readFileSync("member.key") };
+
+/** Returns the certificate in PEM. */
+async function issue(name: string, issuer?: string): Promise<string> {
+  await run([
+    ...["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"],
+    ...["-subj", `/CN=${name}`, "-addext", "subjectAltName=IP:127.0.0.1"],
+    ...(issuer ? ["-CA", `${issuer}.crt`, "-CAkey", `${issuer}.key`] : []),
+    ...["-noenc", "-keyout", `${name}.key`, "-out", `${name}.crt`],
+  ]);
+  return readFileSync(`${name}.crt`, "utf8");
+}
+
+await issue("root");
+const chain = await issue("intermediate", "root");
+const cert = (await issue("member", "intermediate")) + chain;
+const identity = { cert, key: readFileSync("member.key") };
 const proxy = createServer({ ...identity, ALPNProtocols: ["h2"] }, (socket) => {
   // A connection may end in any way.
   pipeline(socket, connect(Number(member.port), member.hostname), socket, () => {});
@@ -61,6 +71,14 @@ for (const [age, node] of Object.entries(NODES)) {
       assert.equal(trusted, "true\ntrue");
     });
   }
+
+  test(`on the ${age} Node, the package needs no root above a trusted authority`, async () => {
+    const variables = { SSL_CERT_FILE: INTERMEDIATE, TIMEOUT: "20000" };
+    assert.match(await run([node, "--use-openssl-ca", program], variables), /\ntrue$/);
+    if (age === "oldest") return;
+    const extra = { NODE_EXTRA_CA_CERTS: INTERMEDIATE, TIMEOUT: "20000" };
+    assert.match(await run([node, program], extra), /\ntrue$/);
+  });
 
   test(`the ${age} Node trusts no other authority`, async () => {
     assert.equal(await run([node, program], { TIMEOUT: "1000" }), "false\nfalse");
