@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"holdfast.invalid/holdfast/internal/rpc"
 )
 
 func TestASecretInAnotherSettingIsNotShown(t *testing.T) {
@@ -31,6 +33,12 @@ func TestASecretInAnotherSettingIsNotShown(t *testing.T) {
 				t.Error(text)
 			}
 		}
+	}
+}
+
+func TestAHostIsNotTakenForAToken(t *testing.T) {
+	if rpc.IsMalformed("surveyJobs.prod.invalid:2379") {
+		t.Error("the endpoint is refused")
 	}
 }
 

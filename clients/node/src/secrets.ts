@@ -9,7 +9,7 @@ const KNOWN_SECRETS = [
   // PEM or DER in base64.
   /(?<![A-Za-z0-9+/])(?=[A-Za-z0-9+/]{60})(LS0t|M[IHCE])/,
   // A JSON Web Token.
-  /eyJ[\w-]+\.[\w-]+\./,
+  /\beyJ[\w-]+\.[\w-]+\./,
   // A login in a URL.
   /:\/\/.*@/,
 ];

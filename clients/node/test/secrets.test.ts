@@ -72,6 +72,10 @@ test("in place of an endpoint, a user, a choice or a number", async () => {
   }
 });
 
+test("a host is not taken for a token", () => {
+  assert.ok(resolveSettings({ endpoints: "surveyJobs.prod.invalid:2379" }, {}));
+});
+
 test("what is evidently a path, an address or a number is shown", async () => {
   for (const cacert of ["/missing/ca", "./missing", "missing/ca.pem", "src/missing"]) {
     assert.match(await failureOf({ cacert }), /missing.*no such file/);

@@ -101,6 +101,10 @@ def test_a_secret_in_another_option_is_not_shown(secret: str) -> None:
     assert "hunter2" not in repr(resolve("http://a:1", {"cacert": secret}, {}))
 
 
+def test_a_host_is_not_taken_for_a_token() -> None:
+    assert resolve("surveyJobs.prod.invalid:2379", {}, {}).endpoints
+
+
 @pytest.mark.parametrize(
     ("host", "kind", "name", "matches"),
     [

@@ -16,7 +16,7 @@ import (
 
 var (
 	// known matches PEM, PEM or DER in base64, a JWT, and a login in a URL.
-	known = regexp.MustCompile(`-----BEGIN|\b(LS0t[\w+/]{56}|M[IHCE][\w+/]{58})|eyJ[\w-]*\.[\w-]+\.|://.*@`)
+	known = regexp.MustCompile(`-----BEGIN|\b(LS0t[\w+/]{56}|M[IHCE][\w+/]{58})|\beyJ[\w-]*\.[\w-]+\.|://.*@`)
 	path  = regexp.MustCompile(`^(\.{0,2}/|~/|\\|[A-Za-z]:[\\/])|\.(pem|crt|cer|key|txt|ya?ml|json|conf|env|db)$`)
 )
 

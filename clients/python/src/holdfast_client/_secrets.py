@@ -8,7 +8,7 @@ import re
 
 #: PEM, PEM or DER in base64, a JWT, and a login in a URL.
 _KNOWN_SECRET = re.compile(
-    r"-----BEGIN|\b(LS0t[\w+/]{56}|M[IHCE][\w+/]{58})|eyJ[\w-]*\.[\w-]+\.|://.*@"
+    r"-----BEGIN|\b(LS0t[\w+/]{56}|M[IHCE][\w+/]{58})|\beyJ[\w-]*\.[\w-]+\.|://.*@"
 )
 _PATH = re.compile(
     r"^(\.{0,2}/|~/|\\|[A-Za-z]:[\\/])|\.(pem|crt|cer|key|txt|ya?ml|json|conf|env|db)$"

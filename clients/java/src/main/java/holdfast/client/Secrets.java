@@ -16,7 +16,7 @@ final class Secrets {
               // PEM or DER in base64.
               "(?<![A-Za-z0-9+/])(?=[A-Za-z0-9+/]{60})(LS0t|M[IHCE])",
               // A JSON Web Token.
-              "eyJ[\\w-]+\\.[\\w-]+\\.",
+              "\\beyJ[\\w-]+\\.[\\w-]+\\.",
               // A login in a URL. A Path keeps only one of its slashes.
               "\\w:/.*@"));
 

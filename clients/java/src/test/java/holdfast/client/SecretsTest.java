@@ -74,6 +74,12 @@ class SecretsTest {
     assertTrue(trace(new Options().endpoints("unix://a"), Map.of()).contains("unix://a"));
   }
 
+  @Test
+  void aHostIsNotTakenForAToken() {
+    var options = new Options().endpoints("surveyJobs.prod.invalid:2379");
+    assertFalse(new Settings(options, Map.of()).endpoints.isEmpty());
+  }
+
   private static List<String> secrets() {
     return Stream.concat(NO_HOSTS.stream(), Stream.of(MARK, MARK.repeat(2000))).toList();
   }
