@@ -40,7 +40,9 @@ def test_a_wait_that_runs_out_names_the_holder(
         (driver.acquire(semaphore(f"{name}-permits", 2), wait=WAIT), permit),
     ]
     for call, holder in calls:
-        assert names_holder(call.fails("busy")["message"], holder)
+        message = call.fails("busy")["message"]
+        assert name in message
+        assert names_holder(message, holder)
 
 
 @on_shared_member

@@ -88,11 +88,15 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
       return new StaleToken(message);
     }
     return switch (json.text("error")) {
-      case "busy" -> new Busy(message + holder());
       case "exhausted" -> new Exhausted(message);
       case "lost" -> new LockLost(message);
       default -> new InvalidArgument(message);
     };
+  }
+
+  /** The exception for the error "busy", whose text does not name the lock. */
+  Busy toBusy(String name) {
+    return new Busy("\"" + name + "\": " + message() + holder());
   }
 
   /** Returns the body of a success, or throws the error. */

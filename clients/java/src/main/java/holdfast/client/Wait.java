@@ -17,11 +17,11 @@ final class Wait implements Calls.Call {
   /** An outage delays a cancelled wait by no more than this, or the timeout. */
   private static final double MAX_WITHDRAWAL = 5;
 
-  /** The hold, or else the answer that has ended the wait. */
-  record End(Hold hold, Answer answer) {
+  /** The hold, or else the answer that has ended the wait for the lock of that name. */
+  record End(String name, Hold hold, Answer answer) {
     Hold holdOrThrow() {
       if (hold == null) {
-        throw answer.toException();
+        throw answer.is("busy") ? answer.toBusy(name) : answer.toException();
       }
       return hold;
     }
@@ -144,12 +144,12 @@ final class Wait implements Calls.Call {
         // The next poll renews a grant that was long on its way.
         if (hold.lease.isFresh(core.clock.now())) {
           hold.begin();
-          return new End(hold, answer);
+          return new End(name, hold, answer);
         }
       } else if (!answer.is("busy") || !keepsPlace) {
         boolean isFirstRefused = polls == 1 && answer.status() < 500;
         mayHavePlace = answer.status() != 409 && !isFirstRefused;
-        return new End(null, answer);
+        return new End(name, null, answer);
       } else if (isCandidate && answer.json().has("asked")) {
         throw new LockLost("the candidate for " + name + " was asked to yield");
       } else {
