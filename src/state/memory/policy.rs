@@ -155,7 +155,7 @@ pub struct Decision {
     pub snapshot_bytes: u64,
     /// The memory that the engine may take for one batch. It writes a larger one in steps.
     pub batch_bytes: u64,
-    /// Whether the engine must empty its cache after such a step, and after a start.
+    /// Whether the engine must empty its cache after such a step.
     pub empties_cache: bool,
 }
 

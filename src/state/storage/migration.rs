@@ -54,11 +54,72 @@ pub fn copy(vfs: &dyn Vfs, dir: &Path, to: &mut dyn Engine) -> io::Result<()> {
         batch_bytes += key.len() + value.len() + PAIR_OVERHEAD_BYTES;
         if batch_bytes >= BATCH_BYTES {
             batch_bytes = 0;
-            written = to.write_batch(&mut batch).and_then(|()| to.flush());
+            written = to
+                .write_batch(&mut batch)
+                .and_then(|()| to.flush())
+                .and_then(|()| to.relieve_memory());
         }
         written.is_ok()
     })?;
     written?;
     to.write_batch(&mut batch)?;
     to.flush()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Memory, Sled};
+    use super::*;
+    use crate::vfs::OsVfs;
+
+    /// Keeps what it has written in memory until it is relieved.
+    #[derive(Default)]
+    struct Caching {
+        memory: Memory,
+        cached_bytes: usize,
+    }
+
+    impl Engine for Caching {
+        fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
+            self.cached_bytes += batch.len_bytes();
+            self.memory.write_batch(batch)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            self.memory.flush()
+        }
+
+        fn relieve_memory(&mut self) -> io::Result<()> {
+            self.cached_bytes = 0;
+            Ok(())
+        }
+
+        fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+            self.memory.get(key)
+        }
+
+        fn scan(
+            &self,
+            prefix: &[u8],
+            visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+        ) -> io::Result<()> {
+            self.memory.scan(prefix, visit)
+        }
+
+        fn size_bytes(&self) -> u64 {
+            0
+        }
+    }
+
+    #[test]
+    fn a_copy_lets_the_engine_empty_its_cache_between_batches() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut batch = Batch::default();
+        batch.put("first", vec![0; BATCH_BYTES]);
+        batch.put("last", "small");
+        Sled::open(directory.path(), 1 << 20).unwrap().apply(batch).unwrap();
+        let mut to = Caching::default();
+        copy(&OsVfs, directory.path(), &mut to).unwrap();
+        assert_eq!(to.cached_bytes, "last".len() + "small".len());
+    }
 }
