@@ -184,8 +184,10 @@ impl Endpoints {
 /// Refuses what would send a secret to the name server, such as a token, or `USER:PASSWORD`.
 fn parse_url(text: &str) -> Result<Uri, String> {
     let url = text.parse::<Uri>().map_err(|error| error.to_string())?;
-    let has_only_host = address(&url).trim_end_matches(':') == url.host().unwrap_or_default();
-    if has_secret(text) && !text.contains('@') || url.port().is_none() && !has_only_host {
+    // A number that is too large is a mistyped port, which must not keep a command from using its other endpoints.
+    let after_host = address(&url).strip_prefix(url.host().unwrap_or_default()).unwrap_or_default();
+    let is_port = after_host.trim_start_matches(':').bytes().all(|it| it.is_ascii_digit());
+    if has_secret(text) && !text.contains('@') || !is_port {
         return Err("write HOST:PORT, perhaps after http:// or https://".to_owned());
     }
     Ok(url)
@@ -292,5 +294,13 @@ mod tests {
         endpoints.rotate();
         assert_eq!(endpoints.current(), 0);
         assert!(open(&["unix://a:1".into()]).is_err());
+    }
+
+    #[test]
+    fn a_mistyped_port_is_accepted_but_a_password_is_not() {
+        for url in ["http://a", "http://a:2379", "http://a:223790", "http://[::1]:223790"] {
+            assert!(parse_url(url).is_ok(), "{url}");
+        }
+        assert!(parse_url("http://app:S3cr3t").is_err());
     }
 }
