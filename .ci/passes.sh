@@ -1,4 +1,4 @@
-# The record of the stages that have passed, from which the long tiers resume. Sourced by .ci/run, in its checkout.
+# The record of the stages that have passed, which a later run omits. Sourced by .ci/run, in its checkout.
 #
 # A pass holds for the same inputs, compiler and settings. Its file has the lines that the stage has left out.
 # shellcheck shell=bash disable=SC2154 # stages.sh sets `inputs`.
@@ -29,7 +29,7 @@ program_hash() {
     {
         rustc --version
         git ls-files --stage -- '*Cargo.*' .cargo build.rs proto src clients/rust/src \
-            'deploy/build-*' deploy/training-cluster.sh tests/assertions.toml
+            'deploy/build-*' 'deploy/train*' tests/assertions.toml
         declare -f build_asserting build_shipped
     } | sha256sum | cut -c 1-16
 }

@@ -113,7 +113,11 @@ tool_cargo_deny() { exists cargo-deny || conda cargo-deny cargo-deny=0.19.0; }
 # Fails where the RustSec database cannot be downloaded.
 tool_advisories() { tool_cargo_deny && timeout 300 cargo deny fetch db; }
 tool_sanitizers() { compgen -G "$(rustc --print target-libdir)/librustc-*_rt.tsan.a" > /dev/null; }
-tool_llvm_tools() { [ -x "$(rustc --print target-libdir)/../bin/llvm-profdata" ] || rustup component add llvm-tools; }
+# The llvm-profdata of the compiler's LLVM.
+tool_profdata() {
+    (source deploy/packaging.sh && find_profdata > /dev/null) && return
+    conda llvm "llvm-tools=$(rustc --version --verbose | sed -n 's/^LLVM version: //p')" || rustup component add llvm-tools
+}
 tool_nextest() { exists cargo-nextest || conda nextest cargo-nextest=0.9.132; }
 tool_shellcheck() { conda shell shellcheck=0.11 go-shfmt=3.13; }
 tool_actionlint() { conda actionlint actionlint=1.7; }
@@ -262,7 +266,7 @@ tool_optimized() {
     tool_cc || return 1
     rm -rf "$folder"
     mkdir -p "$folder"
-    "build_$kind"
+    "build_$kind" || return 1
     echo "$present" > "$folder/sources"
 }
 
@@ -288,10 +292,11 @@ build_asserting() {
     must cp "$CARGO_TARGET_DIR/quick/holdfast" "$HOLDFAST_DYNAMIC_BIN"
 }
 
-# What deploy/package builds and packs. Without llvm-tools, that is the static program of `--release`.
+# What deploy/package builds and packs.
 build_shipped() {
-    has "profile-guided optimization" llvm_tools || true
-    must env -u HOLDFAST_BIN deploy/build-profiled
+    local PATH=$PATH
+    has "the shipped program" profdata curl || return 1
+    must deploy/build-profiled
     must strip --strip-all -o "$HOLDFAST_BIN" target/static/holdfast
     must cargo build --locked --release --package holdfast --bin holdfast
     must cp "$CARGO_TARGET_DIR/release/holdfast" "$HOLDFAST_DYNAMIC_BIN"

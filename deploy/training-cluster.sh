@@ -1,7 +1,6 @@
-# Sourced by build-profiled. It starts tests/support/harness, which removes all members when the script ends.
-# Reads HOLDFAST_BIN, and HARNESS_BIN, without which cargo builds the harness. Sets holdfast_bin.
-
-holdfast_bin=${HOLDFAST_BIN:?set HOLDFAST_BIN to the holdfast binary}
+# Sourced by deploy/train. It starts tests/support/harness, which removes all members when the script ends.
+# Reads HARNESS_BIN, without which cargo builds the harness.
+# shellcheck shell=bash disable=SC2034 # The caller reads the variables.
 
 coproc HARNESS {
     [ -z "${HARNESS_BIN:-}" ] || exec "$HARNESS_BIN"
@@ -26,10 +25,11 @@ harness() {
 
 reply_list() { sed -n "s/.*\"$1\":\[\([^]]*\)\].*/\1/p" <<<"$reply" | tr -d '"' | tr , '\n'; }
 
+# reply_field NAME: a number or a text of the reply.
+reply_field() { sed -nE "s/.*\"$1\":\"?([^\",}]*).*/\1/p" <<< "$reply"; }
+
 # start_cluster PROGRAM [FIELDS]: three members that serve. Also sets endpoints, their client URLs with commas.
 start_cluster() {
-    local program
-    program=$(realpath "$(command -v "$1" || echo "$1")")
-    harness start "\"members\": 3, \"program\": \"$program\"${2:+, $2}"
+    harness start "\"members\": 3, \"program\": \"$1\"${2:+, $2}"
     endpoints=${clients[0]},${clients[1]},${clients[2]}
 }
