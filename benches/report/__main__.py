@@ -1,6 +1,8 @@
 """Measures Holdfast against etcd and others, and prints tables in Markdown.
 
-    cargo build --release && python3 benches/report --etcd /usr/bin/etcd
+    deploy/build-profiled && cargo build --release && python3 benches/report --etcd /usr/bin/etcd
+
+It measures the program that the packages contain. Only the table without-profile uses the other.
 
 Needs Linux, protoc, 8 GiB of free memory, 12,000 open files, and an etcdctl beside etcd. The tables
 about Redis, ZooKeeper and Go need those programs too.
@@ -8,10 +10,12 @@ about Redis, ZooKeeper and Go need those programs too.
 Small differences between builds need many short rounds:
 
     python3 benches/report --etcd /usr/bin/etcd --skip-etcd --against before /tmp/holdfast-before \\
-        --only case --case 'put --clients 1' --rounds 30 --seconds 1
+        --holdfast target/release/holdfast --only case --case 'put --clients 1' \\
+        --rounds 30 --seconds 1
 
 This also prints a 95 % confidence interval of the median CPU ratio. It covers the noise between
 rounds, but not that between two starts of a cluster. To see that, compare a build with itself.
+The tables failover and rare-work also compare with the builds of --against.
 
 `benches/report counts` shows still smaller ones, because it counts instructions instead of time.
 `benches/report fleet --help` describes the benchmarks of many client processes. These commands
@@ -39,10 +43,12 @@ from pathlib import Path
 import costs
 import failover
 import fleet
+import floor
 import go
 import million
 import network
 import pages
+import rare_work
 import rates
 import rivals
 import secure
@@ -57,11 +63,14 @@ def parser_for(tables: Iterable[str]) -> argparse.ArgumentParser:
     )
     option = parser.add_argument
     option("--etcd", type=Path, required=True, help="the etcd to compare with")
+    option("--holdfast", type=Path, default=ROOT / "target/static/holdfast", help="what to measure")
     option(
-        "--holdfast", type=Path, default=ROOT / "target/release/holdfast", help="what to measure"
+        "--without-profile",
+        type=Path,
+        default=ROOT / "target/release/holdfast",
+        help="the program of the table without-profile",
     )
     option("--generator", type=Path, help="another program for `holdfast bench`")
-    option("--package", type=Path, help="also compare with the program of deploy/build-profiled")
     option(
         "--against",
         nargs=2,
@@ -98,6 +107,8 @@ def is_off_members_disk(folder: Path) -> bool:
 def main() -> None:
     tables: dict[str, Callable[[], Iterable[str]]] = {
         "secure-fleet": lambda: secure.fleet(setup),
+        "without-profile": lambda: secure.without_profile(setup, options.without_profile),
+        "floor": lambda: floor.commits(setup),
         "sessions": lambda: rates.compare(setup, rates.LOCKS),
         "latency": lambda: rates.latency_by_rate(setup, plot),
         "steady": lambda: steady.minutes(setup, options.minutes),
@@ -113,6 +124,7 @@ def main() -> None:
         "thin": lambda: thin.holds(setup, options.holds, options.ttl),
         "idle": lambda: costs.idle(setup),
         "restart": lambda: costs.restart(setup, locks),
+        "rare-work": lambda: rare_work.compare(setup, locks),
         "go": lambda: go.cycles(setup),
         "case": lambda: rates.compare(setup, [rates.single(it, it) for it in cases], start),
         "threads": lambda: (line for it in cases for line in costs.threads(setup, it, start)),
@@ -123,7 +135,6 @@ def main() -> None:
     start: rates.Start = secure.started if options.secure else rates.started
     locks = options.sessions * million.LOCKS_EACH
     others = {title: Path(program) for title, program in options.against}
-    others |= {"the package": options.package} if options.package else {}
     generator = options.generator or options.holdfast
     programs = (options.holdfast, generator, options.etcd, options.etcd.with_name("etcdctl"))
     for program in (*programs, *others.values()):
@@ -142,6 +153,10 @@ def main() -> None:
         parser.error(f"no page has a place for {', '.join(missing)}")
     if options.skip_etcd and (writes or not others):
         parser.error("--skip-etcd needs --against, and cannot write the pages")
+    if "without-profile" in names and not os.access(options.without_profile, os.X_OK):
+        parser.error(f"{options.without_profile} is not a program: run `cargo build --release`")
+    if "rare-work" in names and not others:
+        parser.error("the table rare-work needs --against")
     if "outliers" in names and not is_off_members_disk(options.backups):
         parser.error("--backups must be a folder on another file system than the members' TMPDIR")
     for name in names:

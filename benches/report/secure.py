@@ -8,7 +8,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from members import QUOTA, Cluster, free_ports, running
-from rates import Case, Setup, compare
+from paired import EVIDENCE_TITLES, head, row
+from rates import Case, Setup, cells, compare, measure
 
 PREFIX = "bench/"
 # Logins precede the measurement. At the default cost they could take a minute in each round.
@@ -92,3 +93,14 @@ def started(program: Path, setup: Setup) -> Iterator[Cluster]:
 
 def fleet(setup: Setup) -> Iterator[str]:
     return compare(replace(setup, is_spread=True), CASES, started)
+
+
+def without_profile(setup: Setup, program: Path) -> Iterator[str]:
+    """The last case, for the program that `cargo install` makes."""
+    case = CASES[-1]
+    ((title, arguments),) = case.rows.items()
+    with started(setup.holdfast, setup) as packaged, started(program, setup) as installed:
+        results = measure(replace(setup, is_spread=True), case, None, [packaged, installed])
+    rates = "op/s, the packages / `cargo install`"
+    yield head("case", rates, "ratio", "CPU µs", "ratio", *EVIDENCE_TITLES)
+    yield row(title, *cells(case, results[packaged, arguments], results[installed, arguments]))
