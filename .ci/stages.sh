@@ -124,14 +124,15 @@ stage change lint 4 code "format, lints and types of all languages, and the lice
 stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
-    # benches/report builds this file without cargo.
-    rustfmt --edition 2024 --check benches/report/stepped_clock.rs
+    # benches/report builds these files without cargo.
+    rustfmt --edition 2024 --check benches/report/{floor,stepped_clock}.rs
+    clippy-driver --edition 2024 --emit metadata --out-dir "$run" -D warnings benches/report/floor.rs
     clippy-driver --edition 2024 --crate-type cdylib --emit metadata --out-dir "$run" -D warnings benches/report/stepped_clock.rs
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
         local -a scripts=(.ci/{run,test-run,*.sh,as-stranger,etcd,java,node,platforms,released-drivers,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
-        scripts+=(deploy/{image-context,package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
+        scripts+=(deploy/{build-profiled,train,image-context,package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
         scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})
         scripts+=(tests/clients/programs/*.sh deploy/{trial,trial-context} tests/e2e/packages/trial-from-source tests/faults/run)
         shellcheck --external-sources "${scripts[@]}"
@@ -157,7 +158,7 @@ stage_lint() {
     "${clippy[@]}" --test '*' -- -D warnings
 }
 
-stage change test 8 code "cargo test as on the machine of a new user, and the unit tests that it omits"
+stage change test 8 manual "cargo test as on the machine of a new user, and the unit tests that it omits"
 stage_test() {
     needs cc
     local -a test=(cargo test --locked) omitted=(--package=holdfast-{service,client}) long
@@ -193,7 +194,7 @@ stage_upgrade() {
     e2e 'test(/^upgrade::.*the_latest_release/)'
 }
 
-stage change clients 5 code "the libraries against a scripted server, and with the command under a killed leader"
+stage change clients 5 manual "the libraries against a scripted server, and with the command under a killed leader"
 stage_clients() {
     needs debug
     conformance unit
@@ -244,7 +245,7 @@ stage_more_clients() {
     .ci/clients -m 'not (quick or manual or alone)'
 }
 
-stage full more-seeds 12 rust "seeds 1 to ${SIM_SEEDS:=10} of the simulation"
+stage full more-seeds 12 rust "all known seeds of the simulation, and seeds 1 to ${SIM_SEEDS:=10}"
 stage_more_seeds() {
     needs cc
     HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
@@ -390,6 +391,7 @@ stage_shipped_e2e() {
 stage release shipped-packages 60 blocks "the same as containers with that program, and the trial from source"
 stage_shipped_packages() {
     stage_containers
+    dpkg-deb --fsys-tarfile target/packages/holdfast_*.deb | tar --extract --to-stdout ./usr/bin/holdfast | cmp - "$HOLDFAST_BIN"
     tests/e2e/packages/trial-from-source
 }
 

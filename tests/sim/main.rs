@@ -27,6 +27,7 @@
 //! cargo test --test sim -- --only-disks    the same for `--disks`
 //!
 //! HOLDFAST_SIM_SEEDS=N   runs N seeds, and those of the file `corpus`   [default: two short runs]
+//! HOLDFAST_SIM_SEEDS=0   runs only the seeds of `corpus` that have found a defect of the product
 //! HOLDFAST_SIM_FIRST=N   the first of them                             [default: 1]
 //! ```
 
@@ -62,6 +63,8 @@ use crate::cluster::Scenario;
 const CHILD_ENV: &str = "HOLDFAST_SIM_CHILD";
 /// Seeds that found defects, one per line with a description.
 const CORPUS: &str = include_str!("corpus");
+/// Ends a line of the corpus whose seed has found a false alarm of the simulation itself.
+const FALSE_ALARM: &str = ": no violation";
 /// Seeds that are multiples of this run twice and must produce the same trace.
 const REPLAY_EVERY: u64 = 10;
 /// These of every 20 seeds also run [`Scenario::Leases`], one for each of its faults.
@@ -105,6 +108,8 @@ fn main() -> ExitCode {
         seeds.map(Run::Liveness).collect()
     } else if has_flag("--only-disks") {
         seeds.map(Run::Disks).collect()
+    } else if count == Some(0) {
+        corpus_lines().filter(|line| !line.ends_with(FALSE_ALARM)).map(corpus_run).collect()
     } else if count.is_some() {
         all_runs(seeds)
     } else {
@@ -114,12 +119,17 @@ fn main() -> ExitCode {
     report(&runs)
 }
 
+fn corpus_lines() -> impl Iterator<Item = &'static str> {
+    CORPUS.lines().filter(|line| !line.starts_with('#'))
+}
+
+fn corpus_run(line: &str) -> Run {
+    Run::parse(line.split_whitespace()).expect("a line of the corpus begins with a run")
+}
+
 /// The corpus and the runs of these seeds. Many are those of sessions or of callers over HTTP.
 fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     let every = |step: u64| seeds.clone().filter(move |seed| seed.is_multiple_of(step));
-    let corpus = CORPUS.lines().filter(|line| !line.starts_with('#')).map(|line| {
-        Run::parse(line.split_whitespace()).expect("a line of the corpus begins with a run")
-    });
     let mut runs: Vec<Run> = seeds.clone().map(Run::Faults).collect();
     runs.extend(seeds.clone().map(Run::Liveness));
     runs.extend(seeds.clone().filter(|seed| LEASE_SEEDS.contains(&(seed % 20))).map(Run::Leases));
@@ -136,7 +146,7 @@ fn all_runs(seeds: Range<u64>) -> Vec<Run> {
     runs.extend(seeds.clone().step_by(3).map(Run::Thin));
     runs.extend(seeds.clone().step_by(5).map(Run::Memory));
     runs.extend(every(DISKS_EVERY).map(Run::Disks));
-    runs.extend(corpus);
+    runs.extend(corpus_lines().map(corpus_run));
     // The corpus may have some of the same seeds.
     runs.sort_unstable();
     runs.dedup();
