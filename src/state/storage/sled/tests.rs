@@ -7,7 +7,7 @@ use rand::{Rng, SeedableRng};
 
 use super::super::Memory;
 use super::super::sled_files::metadata;
-use super::super::sled_files::tests::{Pairs, low_keys, pairs, pairs_in_files};
+use super::super::sled_files::tests::{Pairs, collect, low_keys, pairs, pairs_in_files};
 use super::super::{Engines, StateDir, engines};
 use super::*;
 
@@ -298,13 +298,7 @@ fn files_below(dir: &Path) -> Vec<std::path::PathBuf> {
 
 /// Opens and reads everything, like a member that starts.
 fn open_and_read(dir: &Path) -> io::Result<Pairs> {
-    let sled = Sled::open(dir, CACHE_BYTES)?;
-    let mut found = Vec::new();
-    sled.scan(b"", &mut |key, value| {
-        found.push((key.to_vec(), value.to_vec()));
-        true
-    })?;
-    Ok(found)
+    collect(|visit| Sled::open(dir, CACHE_BYTES)?.scan(b"", visit))
 }
 
 #[test]

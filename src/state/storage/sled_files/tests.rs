@@ -13,24 +13,25 @@ use crate::vfs::{OsVfs, ReadOnlyVfs};
 
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-pub fn pairs(engine: &dyn Engine, prefix: &[u8]) -> Pairs {
+/// The pairs that `scan` visits.
+pub fn collect(
+    scan: impl FnOnce(&mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()>,
+) -> io::Result<Pairs> {
     let mut found = Vec::new();
-    let mut collect = |key: &[u8], value: &[u8]| {
-        found.push((key.to_vec(), value.to_vec()));
-        true
-    };
-    engine.scan(prefix, &mut collect).unwrap();
-    found
-}
-
-/// Reads all pairs from the files without sled.
-pub fn pairs_in_files(dir: &Path) -> io::Result<Pairs> {
-    let mut found = Vec::new();
-    Reader::open(&ReadOnlyVfs, dir)?.scan(b"", &mut |key, value| {
+    scan(&mut |key, value| {
         found.push((key.to_vec(), value.to_vec()));
         true
     })?;
     Ok(found)
+}
+
+pub fn pairs(engine: &dyn Engine, prefix: &[u8]) -> Pairs {
+    collect(|visit| engine.scan(prefix, visit)).unwrap()
+}
+
+/// Reads all pairs from the files without sled.
+pub fn pairs_in_files(dir: &Path) -> io::Result<Pairs> {
+    collect(|visit| Reader::open(&ReadOnlyVfs, dir)?.scan(b"", visit))
 }
 
 /// The lowest key of each leaf.
