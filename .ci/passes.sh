@@ -1,7 +1,7 @@
 # The record of the stages that have passed, which a later run omits. Sourced by .ci/run, in its checkout.
 #
 # A pass holds for the same inputs, compiler and settings. Its file has the lines that the stage has left out.
-# shellcheck shell=bash disable=SC2154 # stages.sh sets `inputs`.
+# shellcheck shell=bash disable=SC2154 # stages.sh sets `stages`, `tiers` and `inputs`.
 
 # inputs_hash KIND: a hash of the compiler's version and of these files:
 #
@@ -50,4 +50,12 @@ record_pass() {
     [ "${inputs[$1]}" != outside ] || return 0
     mkdir -p "$CARGO_TARGET_DIR/passed"
     sed -n '/^left out: /p' "$2" > "$(pass_of "$1")"
+}
+
+# forget_passes TIER: removes those of its stages, whatever their inputs were.
+forget_passes() {
+    local name
+    for name in "${stages[@]}"; do
+        [ "${tiers[$name]}" != "$1" ] || rm -f "$CARGO_TARGET_DIR/passed/$name"-????????????????-????????
+    done
 }

@@ -120,7 +120,7 @@ mutants() {
     tests/mutants/run "$@"
 }
 
-stage change lint 4 code "format, lints and types of all languages, and the licences of dependencies"
+stage change lint 4 manual "format, lints and types of all languages, and the licences of dependencies"
 stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
@@ -237,7 +237,7 @@ stage_manual() {
     conformance -m manual
 }
 
-stage full more-clients 6 code "the libraries against real members, proxies and releases"
+stage full more-clients 6 manual "the libraries against real members, proxies and releases"
 stage_more_clients() {
     needs postgres postgres_drivers proxies node java curl namespaces optimized
     has "the libraries of the releases" releases || true

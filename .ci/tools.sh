@@ -116,7 +116,7 @@ tool_sanitizers() { compgen -G "$(rustc --print target-libdir)/librustc-*_rt.tsa
 # The llvm-profdata of the compiler's LLVM.
 tool_profdata() {
     (source deploy/packaging.sh && find_profdata > /dev/null) && return
-    conda llvm "llvm-tools=$(rustc --version --verbose | sed -n 's/^LLVM version: //p')" || rustup component add llvm-tools
+    rustup component add llvm-tools || conda llvm "llvm-tools=$(source deploy/packaging.sh && compilers_llvm)"
 }
 tool_nextest() { exists cargo-nextest || conda nextest cargo-nextest=0.9.132; }
 tool_shellcheck() { conda shell shellcheck=0.11 go-shfmt=3.13; }
@@ -266,7 +266,9 @@ tool_optimized() {
     tool_cc || return 1
     rm -rf "$folder"
     mkdir -p "$folder"
-    "build_$kind" || return 1
+    # Each build makes another shipped program, for which no earlier pass holds.
+    [ "$kind" != shipped ] || forget_passes release
+    "build_$kind"
     echo "$present" > "$folder/sources"
 }
 
@@ -295,7 +297,8 @@ build_asserting() {
 # What deploy/package builds and packs.
 build_shipped() {
     local PATH=$PATH
-    has "the shipped program" profdata curl || return 1
+    # Skipping the stages that need it would let a release pass untested.
+    must has "the shipped program" profdata curl
     must deploy/build-profiled
     must strip --strip-all -o "$HOLDFAST_BIN" target/static/holdfast
     must cargo build --locked --release --package holdfast --bin holdfast
