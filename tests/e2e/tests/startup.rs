@@ -98,8 +98,10 @@ async fn wrong_flags_are_refused() {
     let cluster = Cluster::prepare(1, &[]);
     for (flag, value, culprit) in [
         ("--no-such-flag", "1", "no-such-flag"),
-        ("--listen-client-urls", "not a url", "not a url"),
-        ("--listen-peer-urls", "http://127.0.0.1:port", "127.0.0.1:port"),
+        ("--listen-client-urls", "ftp://127.0.0.1:2379", "ftp://127.0.0.1:2379"),
+        // What is not evidently an address may be a password, so the flag is named instead.
+        ("--listen-client-urls", "not a url", "--listen-client-urls: \"[not shown]\""),
+        ("--listen-peer-urls", "http://127.0.0.1:port", "--listen-peer-urls: \"http://127.0.0.1:["),
         ("--election-timeout", "soon", "soon"),
         ("--initial-cluster-state", "perhaps", "perhaps"),
     ] {
