@@ -36,7 +36,9 @@ impl<'a> Pods<'a> {
         let pods = Pods { namespace, name, id, dir: TempDir::new().expect("a directory") };
         let image = pods.dir.path().join("image");
         run(Command::new(repository("deploy/image-context")).arg(&image));
-        for file in ["holdfast", "ca-certificates.crt"] {
+        // etcd's own etcdctl is mounted here. Through the image's link it would cover the program.
+        fs::remove_file(image.join("bin/etcdctl")).expect("removed");
+        for file in ["holdfast", "bin/etcdctl", "ca-certificates.crt"] {
             fs::write(image.join(file), "").expect("written");
         }
         run(docker(&["build", "--quiet", "--tag", &pods.id]).arg(image));
