@@ -22,7 +22,7 @@ import pytest
 from bank import Bank
 from cluster import Cluster
 from drivers import LANGUAGES, THIN_CLIENTS
-from inbox import PATIENCE
+from inbox import PATIENCE, eventually
 from installations import TODAY, Installation
 from postgres import postgres, query
 from test_finished_work import losses
@@ -191,4 +191,7 @@ def test_the_record_agrees_with_the_effect(
         if program.has_outage:
             require(not losses(shared, job), "the history calls a finished job lost")
         if program.logs:
-            require(program.logs in (tmp_path / "log").read_text(), "the log is incomplete")
+            log = tmp_path / "log"
+            # A filter may outlive its command, and all calls together may take less time than it.
+            eventually("the log is written", lambda: log.exists() and log.read_text())
+            require(program.logs in log.read_text(), "the log is incomplete")
