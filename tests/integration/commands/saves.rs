@@ -181,10 +181,7 @@ async fn only_a_save_without_history_has_the_size_of_the_live_data() {
 async fn a_save_leaves_the_room_of_a_member_and_gives_up_only_older_files_for_it() {
     let (_cluster, at) = filled().await;
     // Two files fit above 256 MiB, and three do not. At the end, the same holds for the ample 320 MiB.
-    let script = format!(
-        r#"set -ex; mount -t tmpfs -o size=259m none "$1"; cd "$1"
-        save() {{ "$0" snapshot save --endpoints {at} "$@"; }}
-        for day in 1 2 3 4; do save --keep 14 daily/; done
+    let with_removals = r#"for day in 1 2 3 4; do save --keep 14 daily/; done
         test "$(ls daily | wc -l)" = 2
         save plain.db && exit 9
         save - > piped.db && exit 9
@@ -196,7 +193,19 @@ async fn a_save_leaves_the_room_of_a_member_and_gives_up_only_older_files_for_it
         save --use-all-space plain.db
         rm plain.db foreign; mount -o remount,size=323m "$1"
         for day in 1 2; do save --keep 14 daily/; done
-        test "$(ls daily | wc -l)" = 2"#
+        test "$(ls daily | wc -l)" = 2"#;
+    // etcd does not name its cluster before the download, so no file is known to be an older one of it.
+    let without_removals = r#"for day in 1 2; do save --keep 14 daily/; done
+        kept=$(ls daily)
+        save --keep 14 daily/ && exit 9
+        test "$(ls daily)" = "$kept"
+        save --use-all-space --keep 14 daily/"#;
+    let (steps, refusals, removals) =
+        if is_etcd() { (without_removals, 1, 0) } else { (with_removals, 3, 3) };
+    let script = format!(
+        r#"set -ex; mount -t tmpfs -o size=259m none "$1"; cd "$1"
+        save() {{ "$0" snapshot save --endpoints {at} "$@"; }}
+        {steps}"#
     );
     let (dir, mut command) = (TempDir::new().unwrap(), Command::new("unshare"));
     command
@@ -207,6 +216,6 @@ async fn a_save_leaves_the_room_of_a_member_and_gives_up_only_older_files_for_it
     let output = tokio::time::timeout(LIMIT, command.output()).await.expect("it ends").unwrap();
     assert_eq!(code(&output), Some(0));
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(errors.matches("256 MiB must stay free").count(), 3, "{errors}");
-    assert_eq!(errors.matches("warning: removed").count(), 3, "{errors}");
+    assert_eq!(errors.matches("256 MiB must stay free").count(), refusals, "{errors}");
+    assert_eq!(errors.matches("warning: removed").count(), removals, "{errors}");
 }
