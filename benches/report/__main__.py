@@ -1,8 +1,9 @@
 """Measures Holdfast against etcd and others, and prints tables in Markdown.
 
-    deploy/build-profiled && cargo build --release && python3 benches/report --etcd /usr/bin/etcd
+    deploy/build-profiled && cargo build --release
+    python3 benches/report --etcd /usr/bin/etcd --holdfast target/static/holdfast
 
-It measures the program that the packages contain. Only the table without-profile uses the other.
+The pages show the program that the packages contain. Only the table without-profile uses the other.
 
 Needs Linux, protoc, 8 GiB of free memory, 12,000 open files, and an etcdctl beside etcd. The tables
 about Redis, ZooKeeper and Go need those programs too.
@@ -10,8 +11,7 @@ about Redis, ZooKeeper and Go need those programs too.
 Small differences between builds need many short rounds:
 
     python3 benches/report --etcd /usr/bin/etcd --skip-etcd --against before /tmp/holdfast-before \\
-        --holdfast target/release/holdfast --only case --case 'put --clients 1' \\
-        --rounds 30 --seconds 1
+        --only case --case 'put --clients 1' --rounds 30 --seconds 1
 
 This also prints a 95 % confidence interval of the median CPU ratio. It covers the noise between
 rounds, but not that between two starts of a cluster. To see that, compare a build with itself.
@@ -63,14 +63,11 @@ def parser_for(tables: Iterable[str]) -> argparse.ArgumentParser:
     )
     option = parser.add_argument
     option("--etcd", type=Path, required=True, help="the etcd to compare with")
-    option("--holdfast", type=Path, default=ROOT / "target/static/holdfast", help="what to measure")
-    option(
-        "--without-profile",
-        type=Path,
-        default=ROOT / "target/release/holdfast",
-        help="the program of the table without-profile",
-    )
+    release = ROOT / "target/release/holdfast"
+    option("--holdfast", type=Path, default=release, help="what to measure")
+    option("--without-profile", type=Path, default=release, help="for the table of that name")
     option("--generator", type=Path, help="another program for `holdfast bench`")
+    option("--package", type=Path, help="also compare with the program of deploy/build-profiled")
     option(
         "--against",
         nargs=2,
@@ -135,6 +132,7 @@ def main() -> None:
     start: rates.Start = secure.started if options.secure else rates.started
     locks = options.sessions * million.LOCKS_EACH
     others = {title: Path(program) for title, program in options.against}
+    others |= {"the package": options.package} if options.package else {}
     generator = options.generator or options.holdfast
     programs = (options.holdfast, generator, options.etcd, options.etcd.with_name("etcdctl"))
     for program in (*programs, *others.values()):
