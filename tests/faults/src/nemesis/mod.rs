@@ -449,12 +449,12 @@ impl<'a> Nemesis<'a> {
             return (0, vec![None; self.members.size()]);
         };
         let revision = response.header().map_or(0, |h| h.revision());
-        let mut hashes = Vec::new();
-        for member in 0..self.members.size() {
+        // All at once, because the workload `watch` compacts in less time than five connections in a row can take.
+        let hashes = (0..self.members.size()).map(|member| async move {
             let hash = self.read_hash(member, revision);
-            hashes.push(tokio::time::timeout(RECOVERY_TIMEOUT / 5, hash).await.ok().flatten());
-        }
-        (revision, hashes)
+            tokio::time::timeout(RECOVERY_TIMEOUT / 5, hash).await.ok().flatten()
+        });
+        (revision, futures::future::join_all(hashes).await)
     }
 
     async fn read_hash(&self, member: usize, revision: i64) -> Option<KvHash> {
