@@ -177,6 +177,9 @@ pub enum EventKind {
     Damaged {
         files: Vec<String>,
         refused: bool,
+        /// The member ran a release instead of the program under test.
+        #[serde(default)]
+        released: bool,
     },
     /// Something has happened among the users of `company`. The description has the evidence.
     Incident {

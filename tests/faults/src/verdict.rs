@@ -331,7 +331,8 @@ impl Judge<'_> {
                     cut += members;
                     lost += members_with_loss;
                 }
-                EventKind::Damaged { files, refused: was_refused } => {
+                // A release proves nothing about our checks, and those before 0.7.0 accept a damaged state.
+                EventKind::Damaged { files, refused: was_refused, released: false } => {
                     let is_checked =
                         |file: &String| CHECKSUMMED_FILES.iter().any(|part| file.contains(part));
                     checked += usize::from(files.iter().any(is_checked));

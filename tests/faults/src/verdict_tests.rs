@@ -225,8 +225,21 @@ fn faults_without_effect_make_a_run_invalid() {
     let cut = |lost| EventKind::PowerLost { members: 1, lost };
     assert_eq!(with(&[cut(0), cut(0)]), Verdict::Invalid);
     assert_eq!(with(&[cut(0), cut(1)]), Verdict::Passed);
-    let damaged =
-        |file: &str, refused| EventKind::Damaged { files: vec![file.to_owned()], refused };
+    let damaged = |file: &str, refused| EventKind::Damaged {
+        files: vec![file.to_owned()],
+        refused,
+        released: false,
+    };
+    let of_release = |refused| EventKind::Damaged {
+        files: vec!["m2/data/state/state-1/slabs/384".to_owned()],
+        refused,
+        released: true,
+    };
+    assert_eq!(with(&[of_release(false)]), Verdict::Passed);
+    assert_eq!(
+        with(&[damaged("m1/data/state/CURRENT", false), of_release(true)]),
+        Verdict::Invalid
+    );
     assert_eq!(with(&[damaged("m1/data/log/1-2.log", false)]), Verdict::Invalid);
     assert_eq!(
         with(&[damaged("m1/data/state/CURRENT", false), damaged("m1/data/state/CURRENT", true)]),

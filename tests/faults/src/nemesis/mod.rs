@@ -23,7 +23,7 @@
 //! | `power-cut`, `power-cut-all` | refused connections; at least one cut in the run lost an unsynced write |
 //! | `member` | the new member lists itself as a voter with another id |
 //! | `clock-jump` | `date` shows the offset under the member's clock settings |
-//! | `corruption` | if checksummed files were damaged, a member refused to start at least once in the run |
+//! | `corruption` | if checksummed files of the program under test were damaged, it refused to start at least once in the run |
 //! | `snapshot` | the follower has another state directory afterwards |
 
 mod clock;

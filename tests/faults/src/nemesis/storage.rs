@@ -162,7 +162,8 @@ impl Nemesis<'_> {
     /// because a single corruption may hit unused bytes.
     pub(super) fn confirm_corrupted(&mut self, member: usize, files: &[String]) -> String {
         let refused = self.members.exit_status(member).is_some();
-        self.log.record(EventKind::Damaged { files: files.to_vec(), refused });
+        let released = self.members.program(member) != Path::new(&self.setup.binary);
+        self.log.record(EventKind::Damaged { files: files.to_vec(), refused, released });
         if !refused {
             return "the process runs".to_owned();
         }
