@@ -81,7 +81,7 @@ func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.A
 	var used atomic.Bool
 	once := func(context.Context, string, string) (net.Conn, error) {
 		if used.Swap(true) {
-			return nil, errSpent
+			return newSpentSocket(), nil
 		}
 		return socket, nil
 	}

@@ -30,7 +30,6 @@ func TestAllCallsEndWhenTheyAreCancelledAsTheirConnectionBreaks(t *testing.T) {
 	defer server.Close()
 	member := &url.URL{Scheme: "http", Host: server.Listener.Addr().String()}
 	cluster := &Cluster{closed: t.Context(), options: Options{DialTimeout: time.Minute}}
-	breaks := 0
 	for range rounds {
 		conn, err := cluster.open(t.Context(), member, []netip.AddrPort{netip.MustParseAddrPort(member.Host)})
 		if err != nil {
@@ -47,26 +46,93 @@ func TestAllCallsEndWhenTheyAreCancelledAsTheirConnectionBreaks(t *testing.T) {
 			select {
 			case <-arrived:
 			case <-ctx.Done():
-				// Rarely, net/http has not yet listed its connection for the second call, which is then not sent.
+				t.Fatalf("a call has failed before the break: %v", <-failures)
 			}
 		}
 		socket := <-accepted
-		// If the calls are cancelled before the break, no caller of net/http can avoid its race.
-		if ctx.Err() == nil {
-			breaks++
-			socket.Close()
-		}
+		socket.Close()
 		for range calls {
 			if <-failures == nil {
 				t.Error("a call has succeeded without an answer")
 			}
 		}
 		cancel()
-		socket.Close()
 		conn.retire()
 	}
-	if breaks < rounds/2 {
-		t.Errorf("only %d connections had all their calls", breaks)
+}
+
+// busyConn returns a connection with one unanswered call, to a server that takes so many calls at once.
+func busyConn(t *testing.T, scheme string, maxCalls int) *conn {
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/grpc")
+		if r.URL.Path == "/hang" {
+			w.(http.Flusher).Flush()
+			<-r.Context().Done()
+		}
+		w.Header().Set("Grpc-Status", "0")
+	}))
+	server.Config.HTTP2 = &http.HTTP2Config{MaxConcurrentStreams: maxCalls}
+	options := Options{DialTimeout: time.Minute}
+	if scheme == "https" {
+		server.EnableHTTP2 = true
+		server.StartTLS()
+		options.TLS.Base = server.Client().Transport.(*http.Transport).TLSClientConfig
+	} else {
+		server.Config.Protocols = new(http.Protocols)
+		server.Config.Protocols.SetUnencryptedHTTP2(true)
+		server.Start()
+	}
+	t.Cleanup(server.Close)
+	member := &url.URL{Scheme: scheme, Host: server.Listener.Addr().String()}
+	cluster := &Cluster{closed: t.Context(), options: options}
+	conn, err := cluster.open(t.Context(), member, []netip.AddrPort{netip.MustParseAddrPort(member.Host)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	accepted, ended := make(chan struct{}), make(chan *Error, 1)
+	go func() {
+		_, failure := conn.run(t.Context(), exchange{method: "/hang", body: framed(nil), accepted: func() { close(accepted) }}, "")
+		ended <- failure
+	}()
+	select {
+	case <-accepted:
+	case failure := <-ended:
+		t.Fatalf("the first call has ended with %v", failure)
+	}
+	return conn
+}
+
+func TestAConnectionThatIsNotListedYetTakesCalls(t *testing.T) {
+	for _, scheme := range []string{"http", "https"} {
+		t.Run(scheme, func(t *testing.T) {
+			conn := busyConn(t, scheme, 100)
+			// The first round may precede the listing.
+			for range 3 {
+				// This takes a connection off the list of net/http, and leaves it open while it has a call.
+				conn.transport.CloseIdleConnections()
+				if _, failure := conn.unary(t.Context(), "/answer", nil); failure != nil {
+					t.Fatal(failure)
+				}
+			}
+			if !conn.usable() {
+				t.Error("the connection is given up")
+			}
+		})
+	}
+}
+
+func TestAFullConnectionIsSpentAndSendsNothing(t *testing.T) {
+	for _, scheme := range []string{"http", "https"} {
+		t.Run(scheme, func(t *testing.T) {
+			conn := busyConn(t, scheme, 1)
+			_, failure := conn.unary(t.Context(), "/answer", nil)
+			if failure == nil || failure.Cause != errSpent || !failure.NoEffect {
+				t.Fatalf("the call has ended with %#v", failure)
+			}
+			if conn.usable() {
+				t.Error("the connection is still in use")
+			}
+		})
 	}
 }
 

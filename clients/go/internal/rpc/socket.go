@@ -45,3 +45,18 @@ func (s *watchedSocket) requestContext(ctx context.Context) (context.Context, co
 		cancel()
 	}
 }
+
+// A spentSocket answers each further dial of net/http, and leads nowhere.
+//
+// net/http lists a connection only after it has started the first call, so a quick second call may dial although the
+// connection is sound. An error would fail that call. With a socket, net/http looks again and discards it if the
+// connection takes calls. Otherwise it writes the preface of HTTP/2, and the call fails with errSpent.
+type spentSocket struct{ net.Conn }
+
+func newSpentSocket() spentSocket {
+	near, far := net.Pipe()
+	far.Close()
+	return spentSocket{near}
+}
+
+func (spentSocket) Write([]byte) (int, error) { return 0, errSpent }
