@@ -51,6 +51,8 @@ func (s *watchedSocket) requestContext(ctx context.Context) (context.Context, co
 // net/http lists a connection only after it has started the first call, so a quick second call may dial although the
 // connection is sound. An error would fail that call. With a socket, net/http looks again and discards it if the
 // connection takes calls. Otherwise it writes the preface of HTTP/2, and the call fails with errSpent.
+//
+// No call may begin while the first one still dials: net/http could prefer this socket, and send neither.
 type spentSocket struct{ net.Conn }
 
 func newSpentSocket() spentSocket {
