@@ -108,6 +108,8 @@ def test_a_lookup_that_fails_or_hangs_changes_only_the_text(slow_scene: Scene) -
     assert "unknown" in unanswered.fails("busy")["message"]
 
 
+# Without a free processor, a thousand threads pass the GIL on for longer than a lookup may take.
+@pytest.mark.alone
 @pytest.mark.parametrize("names", [1, 1000])
 def test_a_thousand_waits_cost_a_few_reads(slow_scene: Scene, names: int) -> None:
     began = now()
