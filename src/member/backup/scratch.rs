@@ -49,9 +49,22 @@ impl ScratchDir {
     }
 
     /// A directory in the system's directory for temporary files. The error names that.
+    ///
+    /// If that is a tmpfs, a snapshot in it would take its size in memory. Unless `TMPDIR` is set, `/var/tmp` is then
+    /// tried first.
     pub fn temporary() -> io::Result<ScratchDir> {
-        let dir = std::env::temp_dir();
-        ScratchDir::beside(&dir.join("holdfast-snapshot")).map_err(|error| {
+        let on_disk = std::env::var_os("TMPDIR").is_none().then_some(Path::new("/var/tmp"));
+        ScratchDir::temporary_in(&std::env::temp_dir(), on_disk)
+    }
+
+    fn temporary_in(dir: &Path, on_disk: Option<&Path>) -> io::Result<ScratchDir> {
+        let create_in = |dir: &Path| ScratchDir::beside(&dir.join("holdfast-snapshot"));
+        if is_in_memory(dir)
+            && let Some(Ok(scratch)) = on_disk.map(create_in)
+        {
+            return Ok(scratch);
+        }
+        create_in(dir).map_err(|error| {
             let reason = format!("no temporary file in {}: {error}; set TMPDIR", dir.display());
             io::Error::new(error.kind(), reason)
         })
@@ -83,6 +96,12 @@ impl Drop for ScratchDir {
         // If this fails, the next save removes the directory.
         let _ = fs::remove_dir_all(&self.path);
     }
+}
+
+fn is_in_memory(dir: &Path) -> bool {
+    /// Linux's number for this type of file system.
+    const TMPFS_MAGIC: i128 = 0x0102_1994;
+    rustix::fs::statfs(dir).is_ok_and(|it| i128::from(it.f_type) == TMPFS_MAGIC)
 }
 
 /// Removes `path` if it is left from a save that was killed.
@@ -150,5 +169,17 @@ mod tests {
         drop(running);
         fs::create_dir_all(left.join("foreign")).unwrap();
         assert!(ScratchDir::beside(&file).unwrap().path != left && left.join("foreign").exists());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_temporary_file_is_in_a_tmpfs_only_if_no_other_directory_takes_it() {
+        let (tmpfs, other) =
+            (tempfile::tempdir_in("/dev/shm").unwrap(), tempfile::tempdir().unwrap());
+        let (tmpfs, other) = (tmpfs.path(), other.path());
+        let chosen = |on_disk: Option<&Path>| ScratchDir::temporary_in(tmpfs, on_disk).unwrap();
+        assert!(chosen(Some(other)).path.starts_with(other));
+        assert!(chosen(Some(&other.join("missing"))).path.starts_with(tmpfs));
+        assert!(chosen(None).path.starts_with(tmpfs));
     }
 }
