@@ -19,10 +19,11 @@ use super::output::{OutputOptions, json_line};
 use super::snapshot_target::room::Reserve;
 use super::snapshot_target::{Target, make_room};
 use holdfast_member::backup::offline;
-use holdfast_member::backup::restore::{Contents, check, inspect};
+use holdfast_member::backup::restore::{Contents, inspect};
 use holdfast_member::backup::save::History;
 use holdfast_member::backup::scratch::ScratchDir;
 use holdfast_member::backup::summary::StateSummary;
+use holdfast_member::backup::verify::{Totals, verify};
 use holdfast_rpc::pb::holdfastpb::NoteBackupRequest;
 use holdfast_rpc::pb::holdfastpb::journal_client::JournalClient;
 use holdfast_service::client::ClientError;
@@ -163,7 +164,7 @@ pub async fn run(options: Options) -> ExitCode {
 
 /// What a draft holds.
 enum Source<'a> {
-    Cluster(StateSummary, Endpoints),
+    Cluster(Totals, Endpoints),
     StoppedMember(&'a Path, offline::Saved),
 }
 
@@ -236,16 +237,18 @@ async fn save_cluster(
             }
             error => error.to_string(),
         })?;
-    let summary = check(&scratch.draft()).map_err(|error| error.to_string())?;
-    if summary.revision < revision {
+    let totals = verify(&scratch.draft()).map_err(|error| {
+        format!("the snapshot from {} is not saved: {error}", endpoints.address())
+    })?;
+    if totals.revision < revision {
         return Err(format!(
             "{} has sent revision {} of a cluster that is at {revision}; if it is a load balancer, name the members \
              in --endpoints",
             endpoints.address(),
-            summary.revision
+            totals.revision
         ));
     }
-    Ok(Source::Cluster(summary, endpoints))
+    Ok(Source::Cluster(totals, endpoints))
 }
 
 /// Downloads a snapshot that leaves `reserve` free, and with `--keep` removes old files for that. The outer error is
@@ -292,7 +295,7 @@ async fn confirm(mut endpoints: Endpoints) {
 
 fn report(source: &Source, file: &str, is_json: bool) -> String {
     match *source {
-        Source::Cluster(StateSummary { revision, keys, leases, .. }, _) => match is_json {
+        Source::Cluster(Totals { revision, keys, leases }, _) => match is_json {
             true => json_line(&SavedCluster { file, revision, total_key: keys, leases }),
             false => format!("saved {file}: {keys} keys, {leases} leases, revision {revision}\n"),
         },

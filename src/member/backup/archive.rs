@@ -47,13 +47,20 @@ enum Format {
     Etcd(Box<EtcdFile<File>>),
 }
 
-impl Archive {
-    /// Opens `path` and checks its hash, unless `check_hash` is false.
-    ///
-    /// # Errors
-    ///
-    /// If the file is damaged or has an unknown format.
-    pub fn open(path: &Path, check_hash: bool) -> Result<Archive, ArchiveError> {
+/// A file whose hash is checked, and whose state is not read yet.
+pub(super) struct HashedFile {
+    pub file: File,
+    /// The size without the trailing hash.
+    pub content_bytes: u64,
+    pub has_hash: bool,
+    /// Only a file in the format of release 0.1 begins with its header.
+    pub header: Option<Header>,
+    content_hash: [u8; HASH_BYTES],
+}
+
+impl HashedFile {
+    /// With `check_hash`, refuses a hash that does not match. A file in etcd's format may have none.
+    pub fn open(path: &Path, check_hash: bool) -> Result<HashedFile, ArchiveError> {
         let mut file = super::unpack::open(path)?;
         // etcd locks its db. Other errors mean a file system without locks, on which etcd cannot run.
         if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
@@ -62,34 +69,46 @@ impl Archive {
         let bytes = file.metadata()?.len();
         let mut magic = Vec::new();
         (&mut file).take(MAGIC.len() as u64).read_to_end(&mut magic)?;
-        file.rewind()?;
+        let mut header = None;
         if magic == MAGIC {
             // With `check_hash`, this refuses a file that has no hash.
-            let header = Reader::new(&mut file, check_hash)?.header().clone();
-            let content_bytes =
-                if may_have_hash(bytes) { bytes - HASH_BYTES as u64 } else { bytes };
-            let (content_hash, stored_hash) = hash(&mut file, content_bytes)?;
-            if check_hash && content_hash != stored_hash {
-                // The block checksums may locate the damage, which gives a better error.
-                read_snapshot(&mut file, check_hash, |_| Ok::<(), ArchiveError>(()))?;
-                return Err(ArchiveError::WrongHash);
-            }
-            let format = Format::Snapshot { file, header };
-            return Ok(Archive { format, hash_checked: check_hash, content_hash });
+            header = Some(Reader::new(&mut file, check_hash)?.header().clone());
         }
         let has_hash = may_have_hash(bytes);
         let content_bytes = if has_hash { bytes - HASH_BYTES as u64 } else { bytes };
         let (content_hash, stored_hash) = hash(&mut file, content_bytes)?;
-        let hash_checked = has_hash && check_hash;
-        if hash_checked && stored_hash != content_hash {
+        if has_hash && check_hash && stored_hash != content_hash {
+            if header.is_some() {
+                // The block checksums may locate the damage, which gives a better error.
+                read_snapshot(&mut file, check_hash, |_| Ok::<(), ArchiveError>(()))?;
+            }
             return Err(ArchiveError::WrongHash);
         }
-        let file = EtcdFile::open(file, content_bytes)?;
-        // Only the db of an etcd member comes without a hash.
-        if check_hash && !has_hash && !file.is_member_db() {
-            return Err(ArchiveError::MissingHash);
-        }
-        Ok(Archive { format: Format::Etcd(Box::new(file)), hash_checked, content_hash })
+        Ok(HashedFile { file, content_bytes, has_hash, header, content_hash })
+    }
+}
+
+impl Archive {
+    /// Opens `path` and checks its hash, unless `check_hash` is false.
+    ///
+    /// # Errors
+    ///
+    /// If the file is damaged or has an unknown format.
+    pub fn open(path: &Path, check_hash: bool) -> Result<Archive, ArchiveError> {
+        let HashedFile { file, content_bytes, has_hash, header, content_hash } =
+            HashedFile::open(path, check_hash)?;
+        let format = match header {
+            Some(header) => Format::Snapshot { file, header },
+            None => {
+                let file = EtcdFile::open(file, content_bytes)?;
+                // Only the db of an etcd member comes without a hash.
+                if check_hash && !has_hash && !file.is_member_db() {
+                    return Err(ArchiveError::MissingHash);
+                }
+                Format::Etcd(Box::new(file))
+            }
+        };
+        Ok(Archive { format, hash_checked: has_hash && check_hash, content_hash })
     }
 
     pub fn header(&self) -> &Header {
@@ -100,16 +119,12 @@ impl Archive {
     }
 
     /// What all snapshots of one cluster have in common: its id and its incarnation. etcd's files have neither.
+    ///
+    /// # Errors
+    ///
+    /// If the hash of the file is wrong or missing, or its tables are damaged.
     pub fn origin(path: &Path) -> Result<(String, Option<Vec<u8>>), ArchiveError> {
-        use holdfast_state::machine::schema::{RECORD_PREFIX, member_key};
-        let (mut archive, mut incarnation) = (Archive::open(path, true)?, None);
-        let read = archive.read(|(key, value)| {
-            if key == member_key(holdfast_state::types::MemberId(0)) {
-                incarnation = Some(value);
-            }
-            if key.first() == Some(&RECORD_PREFIX) { Err(None) } else { Ok(()) }
-        });
-        read.err().flatten().map_or(Ok((archive.header().cluster_id.clone(), incarnation)), Err)
+        super::verify::origin(path)
     }
 
     pub fn content_hash(&self) -> &[u8; HASH_BYTES] {
@@ -174,7 +189,7 @@ impl<E> From<EtcdError> for EarlyExit<E> {
     }
 }
 
-fn read_snapshot<E: From<ArchiveError>>(
+pub(super) fn read_snapshot<E: From<ArchiveError>>(
     file: &mut File,
     check_hash: bool,
     mut visit: impl FnMut(Pair) -> Result<(), E>,

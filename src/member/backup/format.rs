@@ -197,12 +197,18 @@ pub fn encode_pairs(pairs: &[Pair], to: &mut Vec<u8>) {
 
 /// The inverse of [`encode_pairs`]; `None` for other bytes.
 pub fn decode_pairs(payload: &[u8]) -> Option<Vec<Pair>> {
+    let pairs = split_pairs(payload)?.into_iter();
+    Some(pairs.map(|(key, value)| (key.to_vec(), value.to_vec())).collect())
+}
+
+/// As [`decode_pairs`], without copies.
+pub(super) fn split_pairs(payload: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let mut pairs = Vec::new();
     let mut rest = payload;
     while !rest.is_empty() {
         let (key, after_key) = split_part(rest)?;
         let (value, after_value) = split_part(after_key)?;
-        pairs.push((key.to_vec(), value.to_vec()));
+        pairs.push((key, value));
         rest = after_value;
     }
     Some(pairs)

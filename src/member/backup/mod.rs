@@ -7,7 +7,7 @@
 //!
 //! Clusters write files in etcd's format ([`etcd`], [`bolt`]), so that etcd's tools work on them. Files of release 0.1,
 //! and of clusters that still have members of it, are in a format of their own ([`format`], [`reader`]). An
-//! [`archive::Archive`] reads all of them as the pairs of a state.
+//! [`archive::Archive`] reads all of them as the pairs of a state, and [`verify`] checks a download in little memory.
 
 pub mod archive;
 pub mod bolt;
@@ -17,6 +17,7 @@ pub mod empty;
 pub mod etcd;
 pub mod force_new_cluster;
 pub mod format;
+mod key_count;
 pub mod new_cluster;
 pub mod offline;
 pub mod reader;
@@ -25,6 +26,7 @@ pub mod save;
 pub mod scratch;
 pub mod summary;
 mod unpack;
+pub mod verify;
 
 #[cfg(test)]
 mod tests;

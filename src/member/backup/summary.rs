@@ -1,6 +1,6 @@
 //! Summarizes a state while it is copied, and checks that a member can start with it.
 //!
-//! A state may be larger than memory. So keys are counted by their hashes, and only the data of
+//! The values and the history may be larger than memory. So keys are counted by their hashes, and only the data of
 //! leases, locks and users is kept and loaded as a member would load it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};

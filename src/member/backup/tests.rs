@@ -1,9 +1,11 @@
 //! Files made, read, and turned into data directories, on a real disk.
 
 mod damage;
+mod heap;
 mod history;
 mod revisions;
 mod sessions;
+mod verification;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -599,6 +601,16 @@ fn a_comparison_names_what_differs_and_nothing_else() {
     assert_eq!(kinds, [("keys", 2), ("leases", 1)]);
 }
 
+/// Sets the newer meta page as bbolt leaves it after its first transaction.
+fn mark_as_changed_by_etcd(bytes: &mut [u8]) {
+    let meta = 4_096 + 16;
+    bytes[meta + 48] = 2;
+    let checksum = bytes[meta..meta + 56].iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    });
+    bytes[meta + 56..meta + 64].copy_from_slice(&checksum.to_le_bytes());
+}
+
 #[test]
 fn a_file_that_etcd_has_changed_is_read_as_an_etcd_file() {
     let mut scene = Fixture::new();
@@ -606,13 +618,7 @@ fn a_file_that_etcd_has_changed_is_read_as_an_etcd_file() {
     let own = scene.file(&bytes);
     assert!(!Archive::open(&own, true).expect("whole").is_from_etcd());
     assert_eq!(check(&own).expect("whole").locks, 1);
-    // The newer meta as bbolt leaves it after its first transaction.
-    let meta = 4_096 + 16;
-    bytes[meta + 48] = 2;
-    let checksum = bytes[meta..meta + 56].iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    bytes[meta + 56..meta + 64].copy_from_slice(&checksum.to_le_bytes());
+    mark_as_changed_by_etcd(&mut bytes);
     let changed = scene.file(&bytes[..bytes.len() - HASH_BYTES]);
     assert!(Archive::open(&changed, true).expect("whole").is_from_etcd());
     assert_eq!(compared(&own, &changed, true).differences, [], "etcd has all of it, too");

@@ -10,6 +10,8 @@ use holdfast::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_harness::Cluster;
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
 use crate::outages::behind_peer_proxies;
@@ -78,6 +80,77 @@ async fn a_target_that_takes_no_bytes_is_a_failure() {
     let status =
         command.current_dir(dir.path()).stdout(File::create("/dev/full").unwrap()).status().await;
     assert_eq!(status.unwrap().code(), Some(1));
+}
+
+/// Forwards connections to `at`, and changes bits in the value of [`filled`] on their way back. Returns its address.
+async fn damaging_proxy(at: String) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        loop {
+            let (mut requests, mut to_client) = listener.accept().await.unwrap().0.into_split();
+            let (mut responses, mut to_member) =
+                TcpStream::connect(&at).await.unwrap().into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut requests, &mut to_member).await });
+            tokio::spawn(async move {
+                let mut buffer = vec![0; 1 << 16];
+                while let Ok(length @ 1..) = responses.read(&mut buffer).await {
+                    if let Some(run) = buffer[..length].chunks_mut(64).find(|it| *it == [7; 64]) {
+                        run[32] ^= 1;
+                    }
+                    to_client.write_all(&buffer[..length]).await?;
+                }
+                std::io::Result::Ok(())
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_damaged_download_reaches_no_target_and_removes_no_backup() {
+    let (_cluster, at) = filled().await;
+    let dir = TempDir::new().unwrap();
+    assert_eq!(code(&save(&at, dir.path(), &["."]).await), Some(0));
+    let (kept, damaging) = (names(dir.path()), damaging_proxy(at).await);
+    for arguments in [&[kept[0].as_str()][..], &["--keep=1", "."], &["-"]] {
+        let refused = save(&damaging, dir.path(), arguments).await;
+        assert_eq!((code(&refused), refused.stdout.len()), (Some(1), 0), "{arguments:?}");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("damaged"), "{arguments:?}");
+        assert_eq!(names(dir.path()), kept);
+        assert_has_the_key(&dir.path().join(&kept[0])).await;
+    }
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn the_memory_of_a_save_does_not_grow_with_the_leased_keys() {
+    use holdfast::pb::etcdserverpb::LeaseGrantRequest;
+    use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
+
+    let (cluster, at) = filled().await;
+    let peak_kib = async || {
+        let mut command = holdfast(&at, &["snapshot", "save", "-"]);
+        let mut child = command.stdout(std::process::Stdio::piped()).spawn().unwrap();
+        // The file is verified before its first byte arrives, and the full pipe keeps the process alive.
+        let first_byte = child.stdout.as_mut().unwrap().read_u8();
+        tokio::time::timeout(LIMIT, first_byte).await.expect("it writes").unwrap();
+        let status = fs::read_to_string(format!("/proc/{}/status", child.id().unwrap())).unwrap();
+        assert!(child.wait_with_output().await.unwrap().status.success());
+        let peak = status.split("VmHWM:").nth(1).and_then(|rest| rest.split_whitespace().next());
+        peak.unwrap().parse::<u64>().unwrap()
+    };
+    let small_kib = peak_kib().await;
+    let grant = LeaseGrantRequest { id: 1, ttl: 600 };
+    LeaseClient::new(cluster.channel(0)).lease_grant(grant).await.expect("a lease");
+    for number in 0..128 {
+        let put =
+            PutRequest { key: vec![number; 256 << 10].into(), lease: 1, ..Default::default() };
+        KvClient::new(cluster.channel(0)).put(put).await.expect("a put");
+    }
+    // The keys take 32 MiB, and several times that in a state machine. Buffers of the connection take up to 12 MiB.
+    let large_kib = peak_kib().await;
+    assert!(large_kib < small_kib + (40 << 10), "{small_kib} KiB have become {large_kib} KiB");
 }
 
 #[tokio::test]

@@ -2,9 +2,13 @@
 //!
 //! The file is untrusted, and pages have no checksum. Each page is read at most once, so a cycle is
 //! detected. The pairs of a page must fit into it side by side, so no more is read than the file holds.
+//!
+//! One page with its overflow is in memory at a time, and one bit for each page of the file: 32 KiB for a GiB.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
+
+use bytes::Bytes;
 
 use super::{
     BRANCH, BUCKET_HEADER_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, MAGIC, META, META_BYTES,
@@ -41,14 +45,14 @@ pub struct Bolt<R> {
 enum Bucket {
     Tree(u64),
     /// An inline leaf, and the number of the page that contains it.
-    Inline(Vec<u8>, u64),
+    Inline(Bytes, u64),
 }
 
 /// A key-value pair in a leaf page.
 struct Element<'a> {
     is_bucket: bool,
     key: &'a [u8],
-    value: &'a [u8],
+    value: Bytes,
 }
 
 impl<R: Read + Seek> Bolt<R> {
@@ -76,7 +80,7 @@ impl<R: Read + Seek> Bolt<R> {
             if !element.is_bucket {
                 return Err(damaged(page, "a pair is outside of all buckets"));
             }
-            match buckets.insert(element.key.to_vec(), parse_bucket(page, element.value)?) {
+            match buckets.insert(element.key.to_vec(), parse_bucket(page, &element.value)?) {
                 Some(_) => Err(damaged(page, "two buckets have the same name")),
                 None => Ok(()),
             }
@@ -109,6 +113,15 @@ impl<R: Read + Seek> Bolt<R> {
         &mut self,
         name: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.read_bucket_shared(name, |key, value| visit(key, &value))
+    }
+
+    /// As [`Bolt::read_bucket`], with values that share the memory of their page, and so are decoded without a copy.
+    pub(in crate::backup) fn read_bucket_shared<E: From<BoltError>>(
+        &mut self,
+        name: &[u8],
+        mut visit: impl FnMut(&[u8], Bytes) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut last_key: Option<Vec<u8>> = None;
         let mut visit = |page, Element { is_bucket, key, value }: Element<'_>| {
@@ -162,11 +175,12 @@ impl<R: Read + Seek> Bolt<R> {
     }
 
     /// Reads a page with its overflow pages. Fails if any of them was read before.
-    fn read_page(&mut self, number: u64) -> Result<Vec<u8>, BoltError> {
+    fn read_page(&mut self, number: u64) -> Result<Bytes, BoltError> {
         self.mark_visited(number)?;
         let start = number * self.page_bytes;
         let mut page = vec![0; usize::try_from(self.page_bytes).map_err(io::Error::other)?];
-        self.read_at(start, &mut page)?;
+        self.file.seek(SeekFrom::Start(start))?;
+        self.file.read_exact(&mut page)?;
         if u64_at(&page, 0) != number {
             return Err(damaged(number, "its header has a different page number"));
         }
@@ -180,8 +194,8 @@ impl<R: Read + Seek> Bolt<R> {
         let first_bytes = page.len();
         let length = usize::try_from((overflow + 1) * self.page_bytes).map_err(io::Error::other)?;
         page.resize(length, 0);
-        self.read_at(start + self.page_bytes, &mut page[first_bytes..])?;
-        Ok(page)
+        self.file.read_exact(&mut page[first_bytes..])?;
+        Ok(page.into())
     }
 
     fn mark_visited(&mut self, number: u64) -> Result<(), BoltError> {
@@ -194,11 +208,6 @@ impl<R: Read + Seek> Bolt<R> {
         }
         self.visited[word] |= bit;
         Ok(())
-    }
-
-    fn read_at(&mut self, at: u64, bytes: &mut [u8]) -> io::Result<()> {
-        self.file.seek(SeekFrom::Start(at))?;
-        self.file.read_exact(bytes)
     }
 }
 
@@ -258,14 +267,14 @@ fn parse_bucket(page: u64, value: &[u8]) -> Result<Bucket, BoltError> {
         0 if value.len() < BUCKET_HEADER_BYTES + PAGE_HEADER_BYTES => {
             Err(damaged(page, "a bucket without a page"))
         }
-        0 => Ok(Bucket::Inline(value[BUCKET_HEADER_BYTES..].to_vec(), page)),
+        0 => Ok(Bucket::Inline(Bytes::copy_from_slice(&value[BUCKET_HEADER_BYTES..]), page)),
         root => Ok(Bucket::Tree(root)),
     }
 }
 
 fn read_leaf<E: From<BoltError>>(
     number: u64,
-    page: &[u8],
+    page: &Bytes,
     visit: &mut impl FnMut(u64, Element<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut used_bytes = PAGE_HEADER_BYTES;
@@ -283,7 +292,7 @@ fn read_leaf<E: From<BoltError>>(
         if used_bytes > page.len() {
             return Err(damaged(number, "its pairs overlap").into());
         }
-        visit(number, Element { is_bucket, key, value })?;
+        visit(number, Element { is_bucket, key, value: page.slice_ref(value) })?;
     }
     Ok(())
 }

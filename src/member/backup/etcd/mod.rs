@@ -20,6 +20,10 @@ mod writer;
 use bytes::Bytes;
 use prost::Message;
 
+pub(super) use reader::{
+    Change, Layer, Metadata, is_from_holdfast, read_changes, read_etcd_buckets,
+    read_holdfast_buckets,
+};
 pub use reader::{EtcdError, EtcdFile};
 pub use writer::{Encoder, file_bytes};
 
