@@ -1,5 +1,6 @@
 //! Files in etcd's format that are cut or damaged, and sound ones with unusual content.
 
+use super::etcd_files::{leaf, read_etcd};
 use super::*;
 use crate::backup::bolt::Writer;
 use crate::backup::summary::Summarizer;

@@ -2,6 +2,7 @@
 
 use sha2::{Digest, Sha256};
 
+use super::etcd_files::mark_as_changed_by_etcd;
 use super::heap::peak_bytes;
 use super::*;
 use crate::backup::verify::{Totals, verify};
