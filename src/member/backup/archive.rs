@@ -80,7 +80,7 @@ impl HashedFile {
         if has_hash && check_hash && stored_hash != content_hash {
             if header.is_some() {
                 // The block checksums may locate the damage, which gives a better error.
-                read_snapshot(&mut file, check_hash, |_| Ok::<(), ArchiveError>(()))?;
+                read_snapshot(&mut file, check_hash, |_, _| Ok::<(), ArchiveError>(()))?;
             }
             return Err(ArchiveError::WrongHash);
         }
@@ -159,7 +159,9 @@ impl Archive {
         mut visit: impl FnMut(Pair) -> Result<(), E>,
     ) -> Result<(), E> {
         match &mut self.format {
-            Format::Snapshot { file, .. } => read_snapshot(file, false, visit),
+            Format::Snapshot { file, .. } => {
+                read_snapshot(file, false, |key, value| visit((key.to_vec(), value.to_vec())))
+            }
             Format::Etcd(file) => {
                 let read = file.read(|pair| visit(pair).map_err(EarlyExit::Visit));
                 read.map_err(|stop| match stop {
@@ -192,11 +194,13 @@ impl<E> From<EtcdError> for EarlyExit<E> {
 pub(super) fn read_snapshot<E: From<ArchiveError>>(
     file: &mut File,
     check_hash: bool,
-    mut visit: impl FnMut(Pair) -> Result<(), E>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut reader = Reader::new(file, check_hash).map_err(ArchiveError::from)?;
-    while let Some(block) = reader.next_block().map_err(ArchiveError::from)? {
-        block.into_iter().try_for_each(&mut visit)?;
+    let mut visit_all =
+        |pairs: &[(&[u8], &[u8])]| pairs.iter().try_for_each(|(key, value)| visit(key, value));
+    while let Some(visited) = reader.with_next_block(&mut visit_all).map_err(ArchiveError::from)? {
+        visited?;
     }
     reader.finish().map_err(ArchiveError::from)?;
     Ok(())

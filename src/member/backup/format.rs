@@ -214,6 +214,19 @@ pub(super) fn split_pairs(payload: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     Some(pairs)
 }
 
+/// The key of the record that is stored as `value`, and whether it is a tombstone. `None` for other bytes.
+///
+/// The state machine's decoder would copy the record, which can take 32 MiB. This knows only the one form that records
+/// have at cluster version 0, which cannot change.
+pub(super) fn record_head(value: &[u8]) -> Option<(&[u8], bool)> {
+    const RECORD_FORMAT: u8 = 1;
+    let body = value.strip_prefix(&[RECORD_FORMAT])?;
+    let (fields, used_bytes) =
+        bincode::serde::borrow_decode_from_slice(body, bincode::config::standard()).ok()?;
+    let (key, _value, _create_revision, version, _lease): (&[u8], &[u8], i64, i64, i64) = fields;
+    (used_bytes == body.len()).then_some((key, version == 0))
+}
+
 fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)

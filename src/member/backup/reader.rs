@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::format::{
     BLOCK_HEADER_BYTES, FORMAT, HASH_BYTES, HEAD_BYTES, Header, MAGIC, MAX_BLOCK_BYTES,
-    MAX_HEADER_BYTES, block_checksum, decode_pairs, head_checksum, may_have_hash,
+    MAX_HEADER_BYTES, block_checksum, head_checksum, may_have_hash, split_pairs,
 };
 use holdfast_state::machine::Pair;
 
@@ -108,6 +108,16 @@ impl<R: Read + Seek> Reader<R> {
     ///
     /// If the file is damaged, with the offset. The reader must not be used afterwards.
     pub fn next_block(&mut self) -> Result<Option<Vec<Pair>>, ReadError> {
+        self.with_next_block(|pairs| {
+            pairs.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+        })
+    }
+
+    /// As [`Reader::next_block`], but lends the pairs to `visit` and returns its result.
+    pub(super) fn with_next_block<T>(
+        &mut self,
+        visit: impl FnOnce(&[(&[u8], &[u8])]) -> T,
+    ) -> Result<Option<T>, ReadError> {
         if self.done {
             return Ok(None);
         }
@@ -129,10 +139,10 @@ impl<R: Read + Seek> Reader<R> {
             self.check_end(at, &payload)?;
             return Ok(None);
         }
-        let pairs = decode_pairs(&payload)
+        let pairs = split_pairs(&payload)
             .ok_or_else(|| damaged(at, "a block is not made of pairs".to_owned()))?;
         self.pairs += pairs.len() as u64;
-        Ok(Some(pairs))
+        Ok(Some(visit(&pairs)))
     }
 
     /// Compares the hash, once all blocks were read. Returns the SHA-256 of the content.
@@ -220,6 +230,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 mod tests {
     use std::io::Cursor;
 
+    use super::super::format::decode_pairs;
     use super::super::format::tests::{encode, example};
     use super::*;
     use holdfast_state::fuzz::mutations;

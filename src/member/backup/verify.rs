@@ -14,7 +14,7 @@ use std::path::Path;
 use super::archive::{ArchiveError, HashedFile, read_snapshot};
 use super::bolt::{Bolt, BoltError};
 use super::etcd::{self, Change, EtcdError, Layer, Metadata};
-use super::format::Header;
+use super::format::{Header, record_head};
 use super::key_count::{self, MAX_HASHES, Pass};
 use holdfast_state::machine::{Fault, Pair, StatePart, schema};
 use holdfast_state::types::MemberId;
@@ -82,9 +82,9 @@ impl Tables {
     fn read(file: &mut HashedFile) -> Result<Tables, Failure> {
         let mut totals = TableTotals::default();
         if let Some(header) = file.header.clone() {
-            read_snapshot(&mut file.file, false, |(key, value)| match is_record(&key) {
+            read_snapshot(&mut file.file, false, |key, value| match is_record(key) {
                 true => Ok(()),
-                false => totals.add(Layer::Base, &key, &value),
+                false => totals.add(Layer::Base, key, value),
             })?;
             return Ok(Tables { writer: Writer::Holdfast(header), totals });
         }
@@ -143,9 +143,15 @@ impl TableTotals {
 fn read_records(file: &mut HashedFile, pass: &mut Pass) -> Result<i64, Failure> {
     let mut newest = 0;
     if file.header.is_some() {
-        read_snapshot(&mut file.file, false, |pair| {
-            if is_record(&pair.0)
-                && let StatePart::Record(record) = StatePart::decode(&pair)?
+        read_snapshot(&mut file.file, false, |key, value| {
+            if let Some(revision) = schema::record_revision(key)
+                && let Some((key, is_tombstone)) = record_head(value)
+            {
+                newest = revision.main;
+                pass.add(key, is_tombstone);
+            } else if is_record(key)
+                // This names the damage, or reads a later form.
+                && let StatePart::Record(record) = StatePart::decode(&(key.to_vec(), value.to_vec()))?
             {
                 newest = record.mod_revision().main;
                 pass.add(record.key(), record.is_tombstone());

@@ -103,6 +103,7 @@ fn damage_under_a_matching_hash_is_refused() {
     let future = Record::tombstone(b"data", Revision::first_of(99));
     for (pairs, what) in [
         (with((schema::lease_key(LeaseId(9)).into(), Vec::new())), "lease"),
+        (with((schema::record_key(Revision::first_of(98)).into(), vec![1, 9])), "98.0"),
         (with((b"z".into(), Vec::new())), "does not know the table"),
         (with(StatePart::Record(future).encode().expect("stored")), "a change at revision 99"),
         (sound[1..].to_vec(), "no revision"),
@@ -160,7 +161,7 @@ fn a_large_key_or_value_is_in_memory_once() {
         member.ok(Command::Put(put(letter, &large)));
         member.ok(Command::Put(put_on(&large, "", 7)));
     }
-    for file in in_both_etcd_formats(&member.machine) {
+    for file in in_all_formats(&member.machine) {
         let path = scene.file(&file);
         let peak = peak_bytes(|| _ = verify(&path).expect("whole"));
         assert!((LARGE_BYTES..LARGE_BYTES * 5 / 4).contains(&peak), "{peak} bytes");
