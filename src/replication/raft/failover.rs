@@ -87,6 +87,8 @@ struct State {
     ended_at: Option<u64>,
     /// The number of leader messages received when a connection to the leader last failed with an I/O error.
     lost_at: Option<u64>,
+    /// The number of leader messages received when a candidate with a shorter log last asked for a pre-vote.
+    shorter_log_at: Option<u64>,
     /// The candidate that has this member's pre-vote, and since when. Other candidates are refused for a
     /// while.
     granted_to: Option<(u64, Duration)>,
@@ -177,6 +179,16 @@ impl FastFailover {
     /// Returns when a member with a shorter log than this one has asked for a pre-vote.
     pub async fn shorter_log_seen(&self) {
         self.shorter_log_seen.notified().await;
+    }
+
+    /// Whether a member with a shorter log has asked for a pre-vote of any kind since the last message of a leader.
+    pub fn has_refused_shorter_log(&self) -> bool {
+        self.lock().shorter_log_at == Some(self.contact.messages())
+    }
+
+    /// The time since the last message of a leader. `None` before the first one.
+    pub fn leader_silence(&self) -> Option<Duration> {
+        self.contact.silence()
     }
 
     /// Checks whether the leader that this member follows is dead. If so, returns how many of the other
@@ -289,6 +301,9 @@ impl FastFailover {
         let for_failover = request.leadership_transfer_from.is_some();
         let answer = self.raft.pre_vote(request.clone()).await;
         let answer = answer.map_err(|error| Status::unavailable(error.to_string()))?;
+        if request.last_log_id < answer.last_log_id {
+            self.lock().shorter_log_at = Some(self.contact.messages());
+        }
         if answer.vote_granted || !for_failover {
             return Ok(answer);
         }

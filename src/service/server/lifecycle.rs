@@ -183,8 +183,8 @@ pub(super) struct ClientSide<S> {
 }
 
 impl<S: Stream + 'static> ClientSide<S> {
-    /// Returns once the member has recovered and serves clients. If there is no leader, serving starts before
-    /// recovery completes.
+    /// Returns once the member serves clients and has caught up. Serving starts after the recovery, or before it if
+    /// there is no leader.
     ///
     /// # Errors
     ///
@@ -217,8 +217,10 @@ impl<S: Stream + 'static> ClientSide<S> {
             "ready to serve client requests"
         );
         node.set_welcomes_sessions(true);
-        service_manager::notify(State::Ready);
         self.is_ready = true;
+        // A script that restarts one member after another continues when the service manager reports this one as started.
+        node.caught_up().await?;
+        service_manager::notify(State::Ready);
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! `.ci/run integration` runs them.
 
 mod auth;
+mod backlogs;
 mod backup;
 mod compaction;
 mod damaged;
@@ -121,12 +122,15 @@ struct MemberSetup {
     dial: Arc<dyn Dial>,
     /// The parent of its data directory `data`.
     data: TempDir,
+    /// The flags that only this member has.
+    flags: Vec<&'static str>,
 }
 
 impl MemberSetup {
     fn new(peer: SocketAddr) -> MemberSetup {
         let (data, peer_url) = (TempDir::new().unwrap(), format!("http://{peer}"));
-        MemberSetup { peer, peer_url, vfs: Arc::new(OsVfs), dial: Arc::new(Dialer(None)), data }
+        let (vfs, dial) = (Arc::new(OsVfs), Arc::new(Dialer(None)));
+        MemberSetup { peer, peer_url, vfs, dial, data, flags: Vec::new() }
     }
 }
 
@@ -214,7 +218,7 @@ async fn launch(
         format!("--initial-advertise-peer-urls={}", setup.peer_url),
         format!("--initial-cluster={initial}"),
     ];
-    let own = own.iter().map(String::as_str);
+    let own = own.iter().map(String::as_str).chain(setup.flags.iter().copied());
     let arguments = ["holdfast"].into_iter().chain(own).chain(flags.iter().copied());
     let config = Program::try_parse_from(arguments).unwrap().server.check_with([], 2).unwrap();
     let platform = Platform { vfs: setup.vfs, dial: setup.dial, ..platform() };

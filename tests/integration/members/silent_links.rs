@@ -13,12 +13,35 @@ use holdfast_state::machine::Command;
 use holdfast_state::machine::testing::put;
 
 #[derive(Default)]
-struct Network {
+pub(super) struct Network {
     /// The peer port of each member.
     ports: Vec<u16>,
     connections: Vec<Arc<PeerConnection>>,
-    /// New connections from and to this member are silent.
-    isolated: Option<usize>,
+    /// New connections with these ends are silent.
+    cuts: Vec<[usize; 2]>,
+}
+
+impl Network {
+    /// Lets the member of `setup` connect through `network`. Returns its number there.
+    pub(super) fn attach(network: &Arc<Mutex<Network>>, setup: &mut MemberSetup) -> usize {
+        let ports = &mut network.lock().unwrap().ports;
+        setup.dial = Arc::new(ProxyDial { caller: ports.len(), network: network.clone() });
+        ports.push(setup.peer.port());
+        ports.len() - 1
+    }
+
+    /// Silences all present and new connections from and to `member`.
+    pub(super) fn isolate(&mut self, member: usize) {
+        (0..self.ports.len()).for_each(|other| self.silence_between(member, other));
+    }
+
+    /// Silences all present and new connections between two members.
+    pub(super) fn silence_between(&mut self, one: usize, other: usize) {
+        let cuts = [[one, other], [other, one]];
+        let present = self.connections.iter().filter(|it| cuts.contains(&it.ends));
+        present.for_each(|it| it.proxy.silence());
+        self.cuts.extend(cuts);
+    }
 }
 
 struct PeerConnection {
@@ -47,7 +70,7 @@ impl Dial for ProxyDial {
             let stream = dial.dial(&proxy.url().parse().unwrap()).await?;
             let mut network = network.lock().unwrap();
             let ends = [caller, network.ports.iter().position(|it| *it == port).unwrap()];
-            if network.isolated.is_some_and(|member| ends.contains(&member)) {
+            if network.cuts.contains(&ends) {
                 proxy.silence();
             }
             network.connections.push(Arc::new(PeerConnection { ends, proxy, closed }));
@@ -74,9 +97,7 @@ async fn a_bare_majority_replaces_each_silent_connection_and_the_third_member_re
     let network = Arc::new(Mutex::new(Network::default()));
     // Only the faults may cause an election, although this machine may be busy.
     let members = cluster_of(3, &["--election-timeout=3000"], async |setup| {
-        let ports = &mut network.lock().unwrap().ports;
-        setup.dial = Arc::new(ProxyDial { caller: ports.len(), network: network.clone() });
-        ports.push(setup.peer.port());
+        Network::attach(&network, setup);
     })
     .await;
     let leader = leader_of(&members).await;
@@ -87,13 +108,12 @@ async fn a_bare_majority_replaces_each_silent_connection_and_the_third_member_re
     let held = within("a lock", client.lock("job").acquire()).await.unwrap();
     writes_and_reads(follower.node()).await;
 
-    let (cut, remaining): (Vec<_>, Vec<_>) = {
+    let remaining: Vec<_> = {
         let mut network = network.lock().unwrap();
-        network.isolated = Some(isolated);
+        network.isolate(isolated);
         let open = network.connections.iter().filter(|it| !it.closed.is_cancelled());
-        open.cloned().partition(|it| it.ends.contains(&isolated))
+        open.filter(|it| !it.ends.contains(&isolated)).cloned().collect()
     };
-    cut.iter().for_each(|connection| connection.proxy.silence());
     assert!(
         remaining.len() >= 5,
         "heartbeats, appends, reads, proposals and sessions have one each"
@@ -110,7 +130,7 @@ async fn a_bare_majority_replaces_each_silent_connection_and_the_third_member_re
     let returning = members[isolated].node();
     assert!(returning.header().revision < follower.node().header().revision, "it was cut off");
     let term = follower.node().status().raft_term;
-    network.lock().unwrap().isolated = None;
+    network.lock().unwrap().cuts.clear();
     writes_and_reads(returning).await;
     assert_eq!(returning.status().raft_term, term, "its return has caused an election");
     assert!(held.valid());

@@ -3,17 +3,23 @@
 //! `raft/failover.rs` detects the dead leader and collects pre-votes. This module decides when a member asks
 //! for them. The voters take turns in the order of their ids, so that they do not compete. A member asks
 //! immediately if a member with a shorter log has asked it.
+//!
+//! In this and in any other election, a member with a [backlog](super::backlog) lets the others go first.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Leadership;
 use holdfast_replication::raft::failover::PreVotes;
+use holdfast_state::mutant;
 
 /// The length of a turn, as a fraction of the election timeout. It allows for a few messages, but no sync.
 const TURNS_PER_ELECTION_TIMEOUT: u32 = 50;
 /// The turns that a member leaves to less reluctant ones.
 const RELUCTANT_TURNS: usize = 20;
+/// A member with a backlog stands after this many election timeouts without a leader. That is later than a member with
+/// `--holdfast-avoid-leading`, which stands after at most 1.7.
+const BACKLOG_TIMEOUTS: u32 = 2;
 
 impl Leadership {
     /// Starts an election whenever the leader is found dead. Runs as long as the member.
@@ -47,7 +53,7 @@ impl Leadership {
                 () = tokio::time::sleep(pause) => {}
                 () = self.failover.shorter_log_seen() => {}
             }
-            if self.failover.granted_to_another() {
+            if self.failover.granted_to_another() || self.lets_others_stand() {
                 pause = turn;
                 continue;
             }
@@ -59,6 +65,21 @@ impl Leadership {
                 }
             }
         }
+    }
+
+    /// Whether this member starts no election for now, because it could not serve yet. Without a leader nothing more is
+    /// committed, so a member that keeps up has no backlog after a moment.
+    ///
+    /// It stands at once if it has refused a candidate with a shorter log, because it may be the only one that can win. As
+    /// leader it then sends its entries to the others, and [hands over](super::succession).
+    pub(super) fn lets_others_stand(&self) -> bool {
+        if mutant::is("member-behind-stands") {
+            return false;
+        }
+        let patience = BACKLOG_TIMEOUTS * self.replica.limits.election_timeout;
+        self.replica.applied_index() < self.committed_index()
+            && self.failover.leader_silence().is_some_and(|silence| silence < patience)
+            && !self.failover.has_refused_shorter_log()
     }
 
     /// A random time up to `turn`.

@@ -4,11 +4,14 @@
 //! - [`report`]: the log lines about leaders, the quorum, and a leader that commits nothing;
 //! - [`clock`], [`wall_clock`]: cluster time on the leader, and the time of day;
 //! - [`reluctance`]: which members would rather not lead;
+//! - [`backlog`], [`candidates`]: whether this member is behind, and which others are caught up;
 //! - [`rank`], [`succession`]: which member should lead, and the hand-over to it;
 //! - [`heartbeats`], [`resignation`]: the leader's heartbeats, and what it does if no quorum answers them;
 //! - [`failover`]: an election as soon as the leader's process has died;
 //! - [`transfer`]: moves leadership on request, or when this member cannot lead any more.
 
+mod backlog;
+mod candidates;
 mod clock;
 pub(super) mod failover;
 mod heartbeats;
@@ -25,6 +28,7 @@ pub(super) mod wall_clock;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
+use self::backlog::Backlog;
 use self::reluctance::Reluctance;
 use self::succession::RankHistory;
 use crate::node::membership::contacts::{Contacts, Pinger};
@@ -48,6 +52,7 @@ pub(super) struct Leadership {
     transferred_term: AtomicU64,
     /// Whether this member is about to stop.
     is_leaving: AtomicBool,
+    backlog: Mutex<Backlog>,
     ranks: Mutex<RankHistory>,
     rank_changed: tokio::sync::Notify,
 }
@@ -72,6 +77,7 @@ impl Leadership {
             commits_nothing: Default::default(),
             transferred_term: Default::default(),
             is_leaving: Default::default(),
+            backlog: Default::default(),
             ranks: Default::default(),
             rank_changed: Default::default(),
         }

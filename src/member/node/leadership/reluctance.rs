@@ -13,7 +13,7 @@ use crate::node::{Settings, locked};
 use holdfast_state::types::MemberId;
 
 const METADATA: &str = "holdfast-reluctance";
-const AVOIDS: u64 = u64::MAX;
+pub(super) const AVOIDS: u64 = u64::MAX;
 
 pub(in crate::node) struct Reluctance {
     own: u64,

@@ -1,25 +1,24 @@
-//! Hands the leadership to a member of higher [rank](super::rank). A leader that is unfit and finds none resigns.
+//! Hands the leadership to a member of higher [rank](super::rank). A leader that is unfit and finds none resigns. One that
+//! is behind and finds none stays.
 //!
 //! A leader of the best rank does nothing here. Any other asks for the ranks before each decision, so none is stale.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures::future::join_all;
-use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::Leadership;
-use super::rank::{Candidate, Rank, successor};
-use crate::node::{DiskSpace, Failure, locked};
-use holdfast_replication::raft::types::PeerNode;
+use super::rank::{Rank, best};
+use crate::node::{DiskSpace, Failure, Role, locked};
+use holdfast_state::mutant;
 use holdfast_state::types::{CHANGE, MemberId};
 
 const SEARCHES_PER_ELECTION_TIMEOUT: u32 = 4;
 /// A hand-over pauses writes, so one that fails is repeated only after this many election timeouts.
 const RETRY_AFTER_TIMEOUTS: u32 = 30;
-/// For this many election timeouts after its disk has improved, a member offers itself as reluctant. So a tie-breaker
-/// does not follow each swing of that disk, while a leader without room still hands over at once.
+/// For this many election timeouts after its rank has risen, a member offers itself as reluctant. So a tie-breaker
+/// does not follow each swing of its disk or backlog, while a leader without room still hands over at once.
 const SETTLING_TIMEOUTS: u32 = 10;
 
 /// The rank that this member had at the last check of its disk, and when it has last risen.
@@ -41,24 +40,31 @@ impl RankHistory {
 
 impl Leadership {
     fn rank(&self) -> Rank {
-        self.rank_if(self.reluctance.avoids_leading())
+        let by_disk = self.rank_if(self.reluctance.avoids_leading());
+        if mutant::is("leader-behind-stays") {
+            return by_disk;
+        }
+        if self.is_behind() { by_disk.min(Rank::Behind) } else { by_disk }
     }
 
     fn rank_if(&self, is_reluctant: bool) -> Rank {
         Rank::of(self.replica.disk_stalled(), self.replica.disk().room, is_reluctant)
     }
 
-    /// The rank for other members. It is never above the one by which this member decides.
+    /// The rank for other members. It is never above the one by which this member decides, except to show a low disk.
     pub(in crate::node) fn offered_rank(&self) -> Rank {
         if self.is_leaving.load(Ordering::Relaxed) {
             return Rank::Unfit;
         }
-        // The disk may have improved since its last check.
+        // The rank may have changed since its last check.
         self.on_disk_check();
         let settling_time = SETTLING_TIMEOUTS * self.replica.limits.election_timeout;
-        let risen_at = locked(&self.ranks).risen_at;
+        let RankHistory { last, risen_at } = *locked(&self.ranks);
+        let is_behind = last == Some(Rank::Behind);
         let is_settling = risen_at.is_some_and(|at| at.elapsed() < settling_time);
-        self.rank_if(is_settling || self.reluctance.avoids_leading())
+        let by_disk = self.rank_if(is_behind || is_settling || self.reluctance.avoids_leading());
+        // The others count the disks that have room. No leader that can serve ranks below a low and reluctant member.
+        if is_behind && by_disk.has_room() { Rank::Behind } else { by_disk }
     }
 
     /// Hands the leadership over before this member stops, and keeps the others from handing it back.
@@ -68,7 +74,8 @@ impl Leadership {
     }
 
     pub(in crate::node) fn on_disk_check(&self) {
-        if locked(&self.ranks).record(self.rank()) {
+        let rank = self.rank();
+        if locked(&self.ranks).record(rank) {
             self.rank_changed.notify_one();
         }
     }
@@ -79,8 +86,10 @@ impl Leadership {
         let interval = self.replica.limits.election_timeout / SEARCHES_PER_ELECTION_TIMEOUT;
         let mut retry_at = Instant::now();
         loop {
-            let term = role.borrow_and_update().term;
+            let Role { term, leading, .. } = *role.borrow_and_update();
             let may_yield = self.rank() < Rank::Best && self.is_in_office(term);
+            // Nothing is served until then, so its backlog is sampled more often than the disk is checked.
+            let is_taking_office = leading.is_none() && self.is_in_office(term);
             if may_yield && self.try_to_yield(term, &mut retry_at).await.is_err() {
                 return;
             }
@@ -88,7 +97,7 @@ impl Leadership {
                 biased;
                 changed = role.changed() => if changed.is_err() { return },
                 () = self.rank_changed.notified() => {}
-                () = sleep(interval), if may_yield => {}
+                () = sleep(interval), if may_yield || is_taking_office => {}
             }
         }
     }
@@ -105,10 +114,11 @@ impl Leadership {
     async fn try_to_yield(&self, term: u64, retry_at: &mut Instant) -> Result<(), Failure> {
         let is_ready = self.replica.role().leading.is_some() && Instant::now() >= *retry_at;
         let rank = self.rank();
-        if self.replica.is_only_voter() || (rank != Rank::Unfit && !is_ready) {
+        if self.replica.is_only_voter() || (rank > Rank::Behind && !is_ready) {
             return Ok(());
         }
-        let target = successor(rank, &self.candidates().await);
+        let limit = self.replica.limits.election_timeout;
+        let target = best(&self.candidates(limit, |it| it.outranks(rank)).await);
         if !self.is_in_office(term) || self.rank() != rank {
             return Ok(());
         }
@@ -116,6 +126,11 @@ impl Leadership {
             return self.step_down(term, target).await;
         }
         let Some(target) = target.map(MemberId) else { return Ok(()) };
+        if rank == Rank::Behind {
+            // `move_leader` and the names of members depend on the applied state, which is old.
+            tracing::warn!(target: CHANGE, to_id = %target, "this member gives up its leadership, because it is behind in applying the log");
+            return self.begin_transfer(target.0).await;
+        }
         let to = self.replica.member_name(target);
         let cause = match self.replica.disk().room {
             DiskSpace::Enough => "--holdfast-avoid-leading",
@@ -139,35 +154,6 @@ impl Leadership {
         match target {
             Some(target) => self.begin_transfer(target).await,
             None => self.resign(term).await,
-        }
-    }
-
-    /// The other voters that answer, and that store within an election timeout what is committed now.
-    async fn candidates(&self) -> Vec<Candidate> {
-        let committed = self.replica.raft.metrics().borrow_watched().cluster_committed;
-        let index = committed.map_or(0, |log_id| log_id.index);
-        let limit = self.replica.limits.election_timeout;
-        let mut voters = self.replica.other_voters();
-        voters.retain(|(id, _)| self.contacts.since(MemberId(*id)).is_some());
-        let answers =
-            voters.into_iter().map(|(id, node)| timeout(limit, self.candidate(id, node, index)));
-        join_all(answers).await.into_iter().flatten().flatten().collect()
-    }
-
-    /// Returns once the member `id` has stored the entry `index`. `None` if it does not answer, or is unfit.
-    async fn candidate(&self, id: u64, node: PeerNode, index: u64) -> Option<Candidate> {
-        let answer = self.pinger.ping_for_metadata(id, &node).await.ok()?;
-        let rank = Rank::announced_in(&answer);
-        if rank == Some(Rank::Unfit) {
-            return None;
-        }
-        let mut metrics = self.replica.raft.metrics();
-        loop {
-            let matched = *metrics.borrow_and_update().replication.as_ref()?.get(&id)?;
-            if matched.is_some_and(|matched| matched.index >= index) {
-                return Some(Candidate { id, rank, reluctance: self.reluctance.of(id) });
-            }
-            metrics.changed().await.ok()?;
         }
     }
 }

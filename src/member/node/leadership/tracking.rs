@@ -109,7 +109,7 @@ impl Leadership {
                 needs_timer = false;
             }
             let may_stand = may_participate && self.replica.is_fit_to_lead();
-            self.set_election_timer(needs_timer && may_stand);
+            self.set_election_timer(needs_timer && may_stand && !self.lets_others_stand());
             if leader.is_none_or(|leader| followed != Some((term, leader))) {
                 followed = leader.map(|leader| (term, leader));
                 self.replica.meters().leader_changes.add(u64::from(leader.is_some()));

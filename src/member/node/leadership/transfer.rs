@@ -1,23 +1,23 @@
 //! Moves leadership to another member: to a given one when an operator asks for it, or to the most suitable
 //! one when this member stops.
 
-use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Leadership;
+use super::candidates::POLL_INTERVAL;
+use super::rank::best;
 use crate::node::Failure;
 use holdfast_state::types::MemberId;
 
 /// How long to wait for the target to take over before retrying the transfer.
 const TAKE_OVER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The maximum lag of the target at the start of a transfer. The leader accepts no writes until the target has
-/// caught up.
-const MAX_LAG_ENTRIES: u64 = 1_000;
 
-/// The time for another member to take over when this member hands over leadership.
+/// How long a member that hands over leadership waits for another to catch up. It serves meanwhile.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The further time for another member to take over when this member hands over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The pause before another attempt to hand over.
 const HAND_OVER_RETRY: Duration = Duration::from_millis(500);
@@ -39,8 +39,8 @@ pub enum MoveFailure {
 impl Leadership {
     /// Moves leadership to member `target`, and returns once it leads. Call this on the leader.
     ///
-    /// If the target does not answer or lacks many entries, this waits first, because the leader accepts no
-    /// writes from the start of the transfer until another member leads.
+    /// This first waits until the target answers and is [caught up](super::candidates), because no writes are accepted
+    /// from the start of the transfer until the target has applied all earlier ones.
     pub async fn move_leader(&self, target: MemberId) -> Result<(), MoveFailure> {
         let me = self.replica.identity.member_id;
         if self.replica.leader() != Some(me) {
@@ -59,36 +59,16 @@ impl Leadership {
         }
     }
 
-    /// Transfers leadership to the voter with the longest log. Returns when that member leads, or when no
-    /// member has taken over in time.
+    /// Transfers leadership to the best voter that is caught up, or without one to the voter with the longest log. Returns
+    /// when that member leads, or when no member has taken over in time.
     pub async fn hand_over(&self) {
         let me = self.replica.identity.member_id;
         let mut role = self.replica.watch_role();
         let attempts = async {
-            loop {
-                let target = {
-                    let metrics = self.replica.raft.metrics();
-                    let metrics = metrics.borrow_watched();
-                    if metrics.current_leader != Some(me.0)
-                        || self.confirmations.quorum.has_resigned(metrics.current_term)
-                    {
-                        break;
-                    }
-                    let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-                    let progress = metrics.replication.iter().flatten();
-                    // Prefer members that answer and keep up, then those that want to lead, then the longest log.
-                    let is_reachable = |id| self.contacts.since(MemberId(id)).is_some();
-                    progress
-                        .filter(|(id, _)| **id != me.0 && voters.contains(id))
-                        .max_by_key(|(id, matched)| {
-                            let index = matched.as_ref().map(|log_id| log_id.index);
-                            let is_near =
-                                index.map(|it| it + MAX_LAG_ENTRIES) >= metrics.last_log_index;
-                            (is_reachable(**id), is_near, Reverse(self.reluctance.of(**id)), index)
-                        })
-                        .map(|(id, _)| *id)
-                };
-                let Some(target) = target else { return };
+            while self.can_transfer() {
+                let target = best(&self.candidates(SEARCH_TIMEOUT, |_| true).await);
+                let target = target.or_else(|| self.voter_with_longest_log());
+                let Some(target) = target.filter(|_| self.can_transfer()) else { return };
                 if self.begin_transfer(target).await.is_err() {
                     return;
                 }
@@ -100,9 +80,24 @@ impl Leadership {
                 }
             }
         };
-        if tokio::time::timeout(HAND_OVER_TIMEOUT, attempts).await.is_err() {
+        if tokio::time::timeout(SEARCH_TIMEOUT + HAND_OVER_TIMEOUT, attempts).await.is_err() {
             tracing::warn!("no other member took over leadership in time");
         }
+    }
+
+    /// Whether this member leads, and has not resigned.
+    fn can_transfer(&self) -> bool {
+        let metrics = self.replica.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.current_leader == Some(self.replica.identity.member_id.0)
+            && !self.confirmations.quorum.has_resigned(metrics.current_term)
+    }
+
+    /// Prefers voters that answer.
+    fn voter_with_longest_log(&self) -> Option<u64> {
+        let progress = self.replica.raft.metrics().borrow_watched().replication.clone()?;
+        let voters = self.replica.other_voters().into_iter().map(|(id, _)| id);
+        voters.max_by_key(|id| (self.contacts.since(MemberId(*id)).is_some(), progress.get(id)))
     }
 
     async fn transfer_to(&self, target: MemberId) -> Result<(), MoveFailure> {
@@ -110,7 +105,11 @@ impl Leadership {
         let mut role = self.replica.watch_role();
         let stopped = |_| Failure::Stopping;
         loop {
-            self.wait_until_nearly_caught_up(target).await?;
+            tokio::select! {
+                biased;
+                _ = async { role.wait_for(|role| role.leader != Some(me)).await.map(drop) } => {}
+                () = self.wait_until_caught_up(target) => {}
+            }
             let current_leader = role.borrow().leader;
             if current_leader == Some(me) {
                 // A transfer to a member that is being removed could never end.
@@ -138,25 +137,13 @@ impl Leadership {
         self.replica.raft.trigger().transfer_leader(target).await.map_err(|_| Failure::Stopping)
     }
 
-    /// Returns when `target` lacks few entries, or this member no longer leads.
-    async fn wait_until_nearly_caught_up(&self, target: MemberId) -> Result<(), Failure> {
-        let mut metrics = self.replica.raft.metrics();
-        loop {
-            {
-                let now = metrics.borrow_and_update();
-                let Some(progress) = &now.replication else { return Ok(()) };
-                let matched = progress.get(&target.0).cloned().flatten();
-                let wanted = now.last_log_index.unwrap_or(0).saturating_sub(MAX_LAG_ENTRIES);
-                let is_voter = now.membership_config.voter_ids().any(|id| id == target.0);
-                let is_reachable = self.contacts.since(target).is_some();
-                if is_reachable
-                    && is_voter
-                    && matched.is_some_and(|matched| matched.index >= wanted)
-                {
-                    return Ok(());
-                }
-            }
-            metrics.changed().await.map_err(|_| Failure::Stopping)?;
+    /// Returns when `target` is a voter that answers and is caught up.
+    async fn wait_until_caught_up(&self, target: MemberId) {
+        while !(self.replica.voters_in_log().contains(&target)
+            && self.contacts.since(target).is_some()
+            && self.is_caught_up(target).await)
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

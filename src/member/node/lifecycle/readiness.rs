@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::timeout;
 
 use crate::node::{Failure, Node, until_true};
 use holdfast_state::machine::{Command, PasswordHash};
@@ -35,6 +36,22 @@ impl Node {
         self.published().await
     }
 
+    /// The last entry that a leader has reported as committed. This member's log may not have it yet.
+    pub fn committed_index(&self) -> u64 {
+        self.replica.raft.metrics().borrow_watched().cluster_committed.map_or(0, |it| it.index)
+    }
+
+    /// Returns once this member has applied, within an election timeout, what was committed before. After
+    /// [`Node::recovered`], that is what it has missed while it was down.
+    pub async fn caught_up(&self) -> Result<(), Failure> {
+        loop {
+            let applied = self.replica.wait_applied(self.committed_index());
+            if let Ok(applied) = timeout(self.replica.limits.election_timeout, applied).await {
+                return applied;
+            }
+        }
+    }
+
     /// Returns once this member has had no leader for a while, if it was part of the cluster before.
     ///
     /// It should then serve clients although it has not recovered. Its state may be older than what it showed
@@ -44,7 +61,7 @@ impl Node {
         let mut has_leader = self.replica.has_leader.clone();
         loop {
             let found = async { has_leader.wait_for(|has| *has).await.map(drop) };
-            let Ok(found) = tokio::time::timeout(LEADER_WAIT_TIMEOUT, found).await else { break };
+            let Ok(found) = timeout(LEADER_WAIT_TIMEOUT, found).await else { break };
             found.map_err(stopped)?;
             has_leader.wait_for(|has| !has).await.map_err(stopped)?;
         }

@@ -5,7 +5,7 @@
 //! quorum of the voters before a change has a member in common with every quorum of the voters after it.
 //!
 //! An added voter does not count towards the quorum immediately, or committing its addition could require its
-//! own acknowledgement before it has started. It is an openraft learner until it has nearly caught up, and the
+//! own acknowledgement before it has started. It is an openraft learner until its log is nearly complete, and the
 //! leader then promotes it ([`Members::promote_added_voters`]). Clients see it as a voter throughout.
 //!
 //! A member that receives a request for a change forwards it to the leader. It repeats the request only if

@@ -95,9 +95,14 @@ pub(in crate::node) struct Progress {
 impl Progress {
     /// `None` if `member` does not answer.
     pub async fn of(replica: &Replica, member: MemberId) -> Option<Progress> {
-        let mut client = replica.links_to(member)?.reports();
-        let answer = client.report(frame::encode(&()).ok()?).await.ok()?;
-        let encoded: Vec<u8> = frame::decode(answer.get_ref()).ok()?;
-        Progress::decode(&encoded[..]).ok()
+        Progress::fetch(replica, member).await.ok()
+    }
+
+    /// As [`Progress::of`], with the reason of a failure.
+    pub async fn fetch(replica: &Replica, member: MemberId) -> Result<Progress, Status> {
+        let peer = replica.links_to(member).ok_or_else(|| Status::not_found("no such member"))?;
+        let answer = peer.reports().report(frame::encode(&())?).await?;
+        let encoded: Vec<u8> = frame::decode(answer.get_ref())?;
+        Progress::decode(&encoded[..]).map_err(|error| Status::internal(error.to_string()))
     }
 }
