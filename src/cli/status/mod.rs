@@ -20,6 +20,7 @@ use super::output::{OutputOptions, json_line, print_report};
 use super::{duration, notice};
 use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
 use holdfast_rpc::pb::holdfastpb::{OverviewRequest, OverviewResponse};
+use holdfast_service::api::holdfast::monitor::add_members_behind;
 use holdfast_service::client::endpoints::within;
 use holdfast_service::client::{Cause, ClientError};
 use holdfast_state::clock::{Clock, SystemClock};
@@ -123,10 +124,34 @@ async fn collect(
             overview = named.into_inner();
         }
     }
+    if overview.problems.is_empty() {
+        // Only releases from 0.9.0 on check this themselves, and an upgrade needs it most.
+        let (source, others) = (source.as_ref(), &others);
+        let applied_index_of = |id| async move {
+            let members = ask_again(cluster, source, others, limit).await?.members;
+            Some(members.into_iter().find(|it| it.id == id)?.report?.applied_index)
+        };
+        add_members_behind(&mut overview, 0, applied_index_of).await;
+    }
     overview.problems.extend(holdfast_client::internal::conflict(&clusters.named));
     let source = source.or(others.pop());
     failures::add(&mut overview, failures, cluster, source).await;
     Ok(overview)
+}
+
+/// A newer overview from `source`, or without one from the endpoints `others`, which lack that method.
+async fn ask_again(
+    cluster: &ClusterOptions,
+    source: Option<&String>,
+    others: &[String],
+    limit: Duration,
+) -> Option<OverviewResponse> {
+    let Some(source) = source else {
+        return by_etcd_api::collect(cluster, others, limit, 0).await.ok();
+    };
+    let member = cluster.open_without_login(std::slice::from_ref(source)).ok()?;
+    let answer = MonitorClient::new(member.channel()).overview(OverviewRequest {}).await;
+    answer.ok().map(tonic::Response::into_inner)
 }
 
 /// Whether the endpoint may be etcd or an earlier release. Their learners refuse unknown methods like most others.

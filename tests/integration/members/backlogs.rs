@@ -9,6 +9,8 @@ use super::failover::{leader_of, seen};
 use super::silent_links::Network;
 use super::*;
 use holdfast_member::node::MoveFailure;
+use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_rpc::pb::holdfastpb::{OverviewRequest, OverviewResponse};
 use holdfast_state::machine::{Command, testing};
 use holdfast_state::types::MemberId;
 
@@ -192,4 +194,27 @@ async fn if_all_are_behind_one_leads_until_another_has_caught_up() {
     assert_eq!(node.role().term, term);
     drop(pauses.remove(1 - leader));
     assert_eq!(takes_over(&members[1 - leader]).await, term + 1);
+}
+
+async fn overview(member: &Running) -> OverviewResponse {
+    let mut monitor = MonitorClient::new(member.connect().await);
+    within("an overview", monitor.overview(OverviewRequest {})).await.unwrap().into_inner()
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_member_with_a_short_backlog_that_lasts_is_a_problem_and_has_not_caught_up() {
+    let trio = Trio::start(&[LONG_TIMEOUT]).await;
+    let pause = trio.delay_late().await;
+    let late = trio.late.node();
+    for asked in [&trio.leader, &trio.late] {
+        let OverviewResponse { problems, failure_tolerance, .. } = overview(asked).await;
+        let [problem] = &problems[..] else { panic!("{problems:?}") };
+        assert!(problem.starts_with(&late.identity().name) && problem.ends_with("entries behind"));
+        assert_eq!(failure_tolerance, 0);
+    }
+    assert!(late.caught_up().now_or_never().is_none());
+    drop(pause);
+    within("it catches up", late.caught_up()).await.unwrap();
+    assert_eq!(overview(&trio.leader).await.problems, [""; 0]);
 }

@@ -1,9 +1,11 @@
 //! The Monitor service of `holdfast.v1`: whether a lock can be taken, and the cluster at a glance.
 //!
 //! - [`report`]: what each member reports about itself;
-//! - [`verdict`], [`capacity`], [`notes`]: what follows from the reports.
+//! - [`verdict`], [`capacity`], [`notes`]: what follows from the reports;
+//! - [`catch_up`]: which members are behind.
 
 mod capacity;
+mod catch_up;
 pub mod notes;
 pub(super) mod report;
 mod verdict;
@@ -14,6 +16,7 @@ use futures::future::join_all;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+pub use catch_up::add_members_behind;
 pub(crate) use report::ReportService;
 pub use verdict::{label, overview, usage};
 
@@ -23,6 +26,7 @@ use holdfast_member::node::{DiskSpace, Failure, Node};
 use holdfast_rpc::pb::holdfastpb as pb;
 use holdfast_rpc::pb::holdfastpb::monitor_server::Monitor;
 use holdfast_state::machine::{AlarmKind, Command};
+use holdfast_state::types::MemberId;
 
 /// How many calls of each method run at once; further ones wait. They need no login and cause work on other members.
 const MAX_RUNNING: usize = 8;
@@ -100,7 +104,7 @@ impl Monitor for MonitorService {
         request: Request<pb::OverviewRequest>,
     ) -> Result<Response<pb::OverviewResponse>, Status> {
         let _turn = self.overviews.acquire().await.expect("it is never closed");
-        let voters = self.node.voters_in_log();
+        let (voters, committed_index) = (self.node.voters_in_log(), self.node.committed_index());
         let members = self.node.members().into_iter().map(async |member| pb::MemberOverview {
             name: member.name,
             is_voter: voters.contains(&member.id),
@@ -117,6 +121,11 @@ impl Monitor for MonitorService {
                     (String::new(), String::new(), true);
             }
         }
-        Ok(Response::new(overview(members, self.node.clock().wall_ms() / 1_000)))
+        let mut overview = overview(members, self.node.clock().wall_ms() / 1_000);
+        let node = &self.node;
+        let applied_index_of =
+            |id| async move { Some(report::ask(node, MemberId(id)).await.report?.applied_index) };
+        add_members_behind(&mut overview, committed_index, applied_index_of).await;
+        Ok(Response::new(overview))
     }
 }

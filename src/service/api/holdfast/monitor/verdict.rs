@@ -4,9 +4,6 @@ use holdfast_member::node::NEARLY_FULL_PERCENT;
 use holdfast_rpc::pb::holdfastpb::{MemberOverview, MemberReport, OverviewResponse};
 use holdfast_state::types::text::{byte_size, time_span};
 
-/// Members are asked at slightly different times, so under load a smaller lag means nothing.
-const MAX_LAG_ENTRIES: u64 = 5_000;
-
 pub(super) const NO_LEADER: &str =
     "it has no leader: a majority of the members must run and reach each other";
 pub(super) const DISK_LOW: &str = "its disk is nearly full, so it refuses writes";
@@ -26,7 +23,7 @@ pub fn label(member: &MemberOverview) -> String {
 }
 
 /// Whether the cluster can count on its vote and its disk.
-fn is_sound_voter(member: &MemberOverview) -> bool {
+pub(super) fn is_sound_voter(member: &MemberOverview) -> bool {
     let is_sound = |report: &MemberReport| report.leader_id != 0 && !report.is_disk_low;
     member.is_voter && member.answers && member.report.as_ref().is_none_or(is_sound)
 }
@@ -46,7 +43,6 @@ fn problems_of(member: &MemberOverview, has_quorum: bool, now_unix_seconds: u64)
         };
         return Vec::from_iter((!member.answers).then(|| problem.to_owned()));
     };
-    let lag = member.lag_entries.filter(|lag| *lag > MAX_LAG_ENTRIES);
     let disk_low = match report.leader_id {
         0 => LEADERLESS_DISK_LOW,
         leader if leader == member.id => DISK_LOW,
@@ -55,7 +51,6 @@ fn problems_of(member: &MemberOverview, has_quorum: bool, now_unix_seconds: u64)
     let conditions = [
         (has_quorum && report.leader_id == 0).then(|| "it has no leader".to_owned()),
         report.commits_nothing.then(|| COMMITS_NOTHING.to_owned()),
-        lag.map(|lag| format!("it is {lag} entries behind")),
         report.is_disk_low.then(|| disk_low.to_owned()),
         report.has_refused_files.then(|| "its new TLS files have faults, which its log names: correct them before it restarts".to_owned()),
     ];
@@ -75,7 +70,8 @@ pub fn usage(bytes: u64, limit_bytes: u64) -> String {
     }
 }
 
-/// Sorts `members` by name, sets their lag, and judges them.
+/// Sorts `members` by name, sets their lag, and judges them. Whether a lag is a problem takes time to find out:
+/// see [`add_members_behind`](super::add_members_behind).
 pub fn overview(mut members: Vec<MemberOverview>, now_unix_seconds: u64) -> OverviewResponse {
     members.sort_by_key(label);
     let reports = || members.iter().filter_map(|member| member.report.as_ref());
@@ -232,7 +228,6 @@ mod tests {
             assert_eq!(judged, (tolerance, vec![problem.to_owned()]));
         };
         check(|it| it.leader_id = 0, 0, "m3: it has no leader");
-        check(|it| it.applied_index = 3_999, 1, "m3: it is 5001 entries behind");
         check(|it| it.is_disk_low = true, 0, &format!("m3: {FOLLOWER_DISK_LOW}"));
         check(|it| it.commits_nothing = true, 1, &format!("m3: {COMMITS_NOTHING}"));
         let full = "the store is nearly full: live data take 799 B of 900 B (88 %)";
