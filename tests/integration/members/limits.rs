@@ -7,12 +7,14 @@ use tonic::Code;
 
 use super::*;
 use holdfast_member::node::Failure;
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_rpc::pb::etcdserverpb::request_op::Request;
 use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
 use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast_rpc::pb::etcdserverpb::{
-    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    MemberAddRequest, MemberUpdateRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest,
 };
 use holdfast_rpc::pb::v3lockpb::LockRequest;
 use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
@@ -116,4 +118,20 @@ async fn a_call_past_its_deadline_returns_deadline_exceeded() {
         (Code::DeadlineExceeded, "context deadline exceeded")
     );
     connection.abort();
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn long_peer_urls_are_refused() {
+    let cluster = cluster(1, &[]).await;
+    let mut client = ClusterClient::new(cluster[0].connect().await);
+    let peer_ur_ls = vec![format!("http://{}:2380", "a".repeat(1_100_000))];
+    let add = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: true };
+    let update = MemberUpdateRequest { id: cluster[0].node().identity().member_id.0, peer_ur_ls };
+    let added = within("an answer", client.member_add(add)).await.map(drop);
+    let updated = within("an answer", client.member_update(update)).await.map(drop);
+    for refused in [added.unwrap_err(), updated.unwrap_err()] {
+        let text = "holdfast: the peer URLs of a member exceed 4096 bytes";
+        assert_eq!((refused.code(), refused.message()), (Code::InvalidArgument, text));
+    }
 }

@@ -15,7 +15,10 @@ use holdfast_state::types::MemberId;
 
 use super::audit::{Audit, Subject};
 use super::{convert, header};
-use crate::api::grpc::callers;
+use crate::api::grpc::{callers, status};
+
+/// The peer URLs of one member together: a dozen of the longest DNS names. Each batch of the state repeats all members.
+const MAX_PEER_URL_BYTES: usize = 4 << 10;
 
 pub struct ClusterService {
     node: Arc<Node>,
@@ -29,9 +32,16 @@ impl ClusterService {
     }
 
     /// Normalises the URLs. `None` if members could not connect to them.
-    fn peer_urls(&self, urls: &[String]) -> Option<Vec<String>> {
+    ///
+    /// # Errors
+    ///
+    /// If they exceed [`MAX_PEER_URL_BYTES`].
+    fn peer_urls(&self, urls: &[String]) -> Result<Option<Vec<String>>, Status> {
+        if urls.iter().map(String::len).sum::<usize>() > MAX_PEER_URL_BYTES {
+            return Err(status::long_peer_urls(MAX_PEER_URL_BYTES));
+        }
         let is_usable = |url: &String| self.tls || !url.starts_with("https:");
-        convert::peer_urls(urls).filter(|urls| urls.iter().all(is_usable))
+        Ok(convert::peer_urls(urls).filter(|urls| urls.iter().all(is_usable)))
     }
 
     /// Makes `change` for the caller of `request`, and logs it. Returns the id of the member, and all members.
@@ -82,7 +92,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        let Some(peer_urls) = self.peer_urls(&request.get_ref().peer_ur_ls) else {
+        let Some(peer_urls) = self.peer_urls(&request.get_ref().peer_ur_ls)? else {
             return Err(ChangeFailure::from(ChangeRefusal::BadUrls).into());
         };
         let change = Change::Add { peer_urls, learner: request.get_ref().is_learner };
@@ -105,7 +115,7 @@ impl Cluster for ClusterService {
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         // As in etcd, an unknown member is reported before invalid URLs, so these are passed on.
-        let peer_urls = self.peer_urls(&request.get_ref().peer_ur_ls).unwrap_or_default();
+        let peer_urls = self.peer_urls(&request.get_ref().peer_ur_ls)?.unwrap_or_default();
         let change = Change::Update { id: MemberId(request.get_ref().id), peer_urls };
         let (header, _, members) = self.change(request, change).await?;
         Ok(Response::new(MemberUpdateResponse { header, members }))

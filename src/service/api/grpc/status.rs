@@ -175,6 +175,12 @@ pub fn too_many_fences(max: usize) -> Status {
     Status::invalid_argument(format!("holdfast: more than {max} fences"))
 }
 
+pub(crate) fn long_peer_urls(max_bytes: usize) -> Status {
+    Status::invalid_argument(format!(
+        "holdfast: the peer URLs of a member exceed {max_bytes} bytes"
+    ))
+}
+
 /// Downgrades need no preparation: members can return to the earlier release until the cluster version rises.
 pub fn downgrade_not_enabled() -> Status {
     Status::unimplemented(
