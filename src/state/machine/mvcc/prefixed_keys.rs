@@ -171,7 +171,11 @@ impl PrefixedKeys {
 
 /// The length of the longest common prefix, in bytes.
 pub(super) fn common_prefix_bytes(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+    // Keys can share megabytes, which would take milliseconds byte by byte.
+    const CHUNK_BYTES: usize = 64;
+    let chunks = a.chunks_exact(CHUNK_BYTES).zip(b.chunks_exact(CHUNK_BYTES));
+    let skipped = CHUNK_BYTES * chunks.take_while(|(a, b)| a == b).count();
+    skipped + a[skipped..].iter().zip(&b[skipped..]).take_while(|(a, b)| a == b).count()
 }
 
 fn offset(bytes: usize) -> u32 {

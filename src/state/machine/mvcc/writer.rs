@@ -2,7 +2,10 @@
 
 use super::deletion::MAX_ENCODED_BYTES;
 use super::space::record_bytes;
-use super::{CurrentKeys, History, RECORDS_PER_PUBLISHED_KEYS, SharedKey, Snapshot, Space};
+use super::{
+    CurrentKeys, History, MAX_ENDED_PER_REVISION, RECORDS_PER_PUBLISHED_KEYS, SharedKey, Snapshot,
+    Space,
+};
 use crate::machine::record::FormerRole;
 use crate::machine::{Event, Record, RecordParts, Rejection, codec, schema};
 use crate::storage::Batch;
@@ -169,8 +172,11 @@ impl<'a> Writer<'a> {
         if !self.space.has_tombstones_of(record.mod_revision().main) {
             return None;
         }
-        let same_key = self.events.iter().rev().find(|event| event.record.key() == record.key());
-        same_key.map(|event| event.record.clone())
+        // Only a place that one of the first changes has ended is missing from the index.
+        let mut first = self.events.iter().take(MAX_ENDED_PER_REVISION).map(|it| &it.record);
+        let newest = self.history.index.newest(record.key(), record.mod_revision());
+        let newest = newest.filter(|it| it.mod_revision().main == record.mod_revision().main);
+        newest.or_else(|| first.rfind(|it| it.key() == record.key()).cloned())
     }
 
     fn add(&mut self, record: Record, prev: Option<Record>) -> Record {
