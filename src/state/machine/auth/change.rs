@@ -162,13 +162,13 @@ impl AuthEditor<'_> {
             AuthChange::RoleAdd { name } => self.add_role(name),
             AuthChange::RoleDelete { name } => self.delete_role(name),
             AuthChange::RoleGrantPermission { role, permission } => self.grant(role, permission),
-            AuthChange::RoleRevokePermission { role, range } => self.change_role(role, |role| {
-                let found =
-                    role.permissions.binary_search_by(|it| compare_ranges(&it.range, range));
-                let at = found.map_err(|_| AuthRejection::PermissionNotGranted)?;
-                role.permissions.remove(at);
-                Ok(())
-            }),
+            AuthChange::RoleRevokePermission { role, range } => {
+                self.change_role(role, |permissions| {
+                    let found = permissions.binary_search_by(|it| compare_ranges(&it.range, range));
+                    permissions.remove(found.map_err(|_| AuthRejection::PermissionNotGranted)?);
+                    Ok(())
+                })
+            }
         }
     }
 
@@ -200,9 +200,8 @@ impl AuthEditor<'_> {
         if self.auth.users.len() >= MAX_USERS {
             return Err(AuthRejection::TooManyUsers);
         }
-        let user = User::new(password_hash.clone(), Default::default());
-        self.batch.put(schema::user_key(name), user.encode());
-        self.bump_revision().users.insert(name.to_owned(), Arc::new(user));
+        self.store_user(name, User::new(password_hash.clone(), Default::default()));
+        self.bump_revision();
         Ok(())
     }
 
@@ -240,7 +239,7 @@ impl AuthEditor<'_> {
             return Err(AuthRejection::InvalidManagement);
         }
         self.auth.user(name).ok_or(AuthRejection::UserNotFound)?;
-        self.bump_revision().users.remove(name);
+        self.bump_revision().set_user(name, None);
         self.batch.remove(schema::user_key(name));
         Ok(())
     }
@@ -272,7 +271,7 @@ impl AuthEditor<'_> {
             return Err(AuthRejection::TooManyRoles);
         }
         self.batch.put(schema::role_key(name), encode_role(&Role::default()));
-        self.bump_revision().roles.insert(name.to_owned(), Arc::default());
+        self.bump_revision().set_role(name, Some(Role::default()));
         Ok(())
     }
 
@@ -282,15 +281,13 @@ impl AuthEditor<'_> {
             return Err(AuthRejection::InvalidManagement);
         }
         self.auth.role(name).ok_or(AuthRejection::RoleNotFound)?;
-        let users = self.users_with(name);
-        let auth = self.bump_revision();
-        auth.roles.remove(name);
-        for user in &users {
-            let user = auth.users.get_mut(user).expect("it was found in the table");
-            Arc::make_mut(user).roles.remove(name);
-        }
+        self.bump_revision().set_role(name, None);
         self.batch.remove(schema::role_key(name));
-        users.iter().for_each(|user| self.store_user(user));
+        for user_name in Vec::from_iter(self.auth.users_with(name).map(|(it, _)| it.to_owned())) {
+            let mut user = self.auth.user(&user_name).expect("it was found in the table").clone();
+            user.roles.remove(name);
+            self.store_user(&user_name, user);
+        }
         Ok(())
     }
 
@@ -299,8 +296,7 @@ impl AuthEditor<'_> {
         if permission.range.is_empty() || permission.range.start().is_empty() {
             return Err(AuthRejection::InvalidManagement);
         }
-        self.change_role(role, |role| {
-            let permissions = &mut role.permissions;
+        self.change_role(role, |permissions| {
             match permissions.binary_search_by(|it| compare_ranges(&it.range, &permission.range)) {
                 Ok(at) => permissions[at].kind = permission.kind,
                 Err(at) => permissions.insert(at, permission.clone()),
@@ -317,36 +313,34 @@ impl AuthEditor<'_> {
     ) -> AuthResult {
         let mut user = self.auth.user(name).ok_or(AuthRejection::UserNotFound)?.clone();
         change(&mut user)?;
-        self.bump_revision().users.insert(name.to_owned(), Arc::new(user));
-        self.store_user(name);
+        self.store_user(name, user);
+        self.bump_revision();
         Ok(())
     }
 
     fn change_role(
         &mut self,
         name: &str,
-        change: impl FnOnce(&mut Role) -> AuthResult,
+        change: impl FnOnce(&mut Vec<Permission>) -> AuthResult,
     ) -> AuthResult {
-        let mut role = self.auth.role(name).ok_or(AuthRejection::RoleNotFound)?.clone();
-        change(&mut role)?;
+        let role = self.auth.role(name).ok_or(AuthRejection::RoleNotFound)?;
+        let mut permissions = role.permissions.clone();
+        change(&mut permissions)?;
+        let role = Role::new(permissions);
         self.batch.put(schema::role_key(name), encode_role(&role));
-        let users = self.users_with(name);
-        let auth = self.bump_revision();
-        auth.roles.insert(name.to_owned(), Arc::new(role));
-        users.iter().for_each(|user| auth.update_rights(user));
+        self.bump_revision().set_role(name, Some(role));
         Ok(())
     }
 
-    /// Stores a changed user, and computes its rights.
-    fn store_user(&mut self, name: &str) {
-        Arc::make_mut(self.auth).update_rights(name);
-        let user = self.auth.user(name).expect("it was put into the table");
+    fn store_user(&mut self, name: &str, user: User) {
         self.batch.put(schema::user_key(name), user.encode());
+        Arc::make_mut(self.auth).set_user(name, Some(user));
     }
+}
 
-    fn users_with(&self, role: &str) -> Vec<String> {
-        let users = self.auth.users().filter(|(_, user)| user.roles.contains(role));
-        users.map(|(name, _)| name.to_owned()).collect()
+impl Auth {
+    pub(super) fn users_with(&self, role: &str) -> impl Iterator<Item = (&str, &User)> {
+        self.users().filter(move |(_, user)| user.roles.contains(role))
     }
 }
 

@@ -5,19 +5,20 @@
 //! tables as of the previous entry. So the result does not depend on the member that received a call, or on
 //! how far that member had applied the log.
 //!
-//! A table never changes in place: readers have an [`Arc`] of it. The rights of a user are computed when
-//! they change, not when they are checked.
+//! A table never changes in place: readers have an [`Arc`] of it. Each role has its permissions as merged spans,
+//! and a check walks the roles of its user. So memory grows with the sum of users and permissions, not with their product.
 
 mod change;
 mod password;
 mod rights;
+mod size;
+mod spans;
 mod user;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use change::AuthChange;
@@ -27,7 +28,7 @@ pub use user::{ACCOUNTS_SINCE, OLDEST_LOGIN, User};
 
 use super::{Fault, codec, schema};
 use crate::types::KeyRange;
-use rights::Rights;
+use spans::Spans;
 
 /// The user that must exist before authentication can be enabled, and the role with all permissions.
 pub const ROOT: &str = "root";
@@ -160,9 +161,29 @@ pub(super) fn compare_ranges(a: &KeyRange, b: &KeyRange) -> Ordering {
 pub struct Role {
     /// In the order of their ranges, without duplicates.
     permissions: Vec<Permission>,
+    read: Spans,
+    write: Spans,
 }
 
 impl Role {
+    fn new(mut permissions: Vec<Permission>) -> Role {
+        permissions.shrink_to_fit();
+        let spans = |kind: PermissionKind| {
+            let granted = permissions
+                .iter()
+                .filter(|it| [kind, PermissionKind::ReadWrite].contains(&it.kind));
+            Spans::from_ranges(granted.map(|permission| &permission.range))
+        };
+        Role { read: spans(PermissionKind::Read), write: spans(PermissionKind::Write), permissions }
+    }
+
+    fn spans(&self, right: Right) -> &Spans {
+        match right {
+            Right::Read => &self.read,
+            Right::Write => &self.write,
+        }
+    }
+
     pub fn permissions(&self) -> &[Permission] {
         &self.permissions
     }
@@ -173,14 +194,17 @@ impl Role {
 pub struct Auth {
     enabled: bool,
     revision: u64,
-    users: BTreeMap<String, Arc<User>>,
-    roles: BTreeMap<String, Arc<Role>>,
+    /// Each change copies both maps, so the copies share the names.
+    users: BTreeMap<Arc<str>, Arc<User>>,
+    roles: BTreeMap<Arc<str>, Arc<Role>>,
+    /// The sum of the sizes of all users and roles.
+    size_bytes: u64,
 }
 
 impl Default for Auth {
     fn default() -> Auth {
         let (users, roles) = Default::default();
-        Auth { enabled: false, revision: FIRST_REVISION, users, roles }
+        Auth { enabled: false, revision: FIRST_REVISION, users, roles, size_bytes: 0 }
     }
 }
 
@@ -205,22 +229,32 @@ impl Auth {
 
     /// Ordered by name.
     pub fn users(&self) -> impl Iterator<Item = (&str, &User)> {
-        self.users.iter().map(|(name, user)| (name.as_str(), user.as_ref()))
+        self.users.iter().map(|(name, user)| (name.as_ref(), user.as_ref()))
     }
 
     /// Ordered by name.
     pub fn roles(&self) -> impl Iterator<Item = (&str, &Role)> {
-        self.roles.iter().map(|(name, role)| (name.as_str(), role.as_ref()))
+        self.roles.iter().map(|(name, role)| (name.as_ref(), role.as_ref()))
     }
 
-    /// Recomputes a user's rights from its roles.
-    fn update_rights(&mut self, name: &str) {
-        let Some(user) = self.users.get_mut(name) else { return };
-        let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
-        let rights = Rights::from_roles(user.roles.contains(ROOT), roles.map(Arc::as_ref));
-        if rights != user.rights {
-            Arc::make_mut(user).rights = rights;
-        }
+    /// Adds, replaces or removes a user.
+    fn set_user(&mut self, name: &str, user: Option<User>) {
+        self.size_bytes += user.as_ref().map_or(0, |it| it.size_bytes(name));
+        let former = match user {
+            Some(user) => self.users.insert(name.into(), Arc::new(user)),
+            None => self.users.remove(name),
+        };
+        self.size_bytes -= former.map_or(0, |it| it.size_bytes(name));
+    }
+
+    /// The same for a role.
+    fn set_role(&mut self, name: &str, role: Option<Role>) {
+        self.size_bytes += role.as_ref().map_or(0, |it| it.size_bytes(name));
+        let former = match role {
+            Some(role) => self.roles.insert(name.into(), Arc::new(role)),
+            None => self.roles.remove(name),
+        };
+        self.size_bytes -= former.map_or(0, |it| it.size_bytes(name));
     }
 
     /// How many pairs the tables have in the engine.
@@ -272,7 +306,7 @@ impl AuthLoader {
     pub fn load_user(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let name = schema::name(key).ok_or_else(|| codec::bad_key("user", key))?;
         let user = User::decode(value)?;
-        self.auth.users.insert(name, Arc::new(user));
+        self.auth.set_user(&name, Some(user));
         Ok(())
     }
 
@@ -282,23 +316,15 @@ impl AuthLoader {
         if !permissions.is_sorted_by(|a, b| compare_ranges(&a.range, &b.range).is_lt()) {
             return Err(codec::corrupt("role".into(), "its permissions are out of order"));
         }
-        self.auth.roles.insert(name, Arc::new(Role { permissions }));
+        self.auth.set_role(&name, Some(Role::new(permissions)));
         Ok(())
     }
 
-    pub fn finish(mut self) -> Auth {
-        let names: Vec<String> = self.auth.users.keys().cloned().collect();
-        for name in names {
-            self.auth.update_rights(&name);
-        }
+    pub fn finish(self) -> Auth {
         self.auth
     }
 }
 
 fn decode<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Fault> {
     codec::decode(bytes).map_err(|reason| codec::corrupt(what.to_owned(), reason))
-}
-
-fn single_key(key: &Bytes) -> KeyRange {
-    KeyRange::One(key.clone())
 }

@@ -1,18 +1,17 @@
 //! The permissions of a user, for keys and for the cluster.
 
-use std::cmp::Ordering;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::single_key;
-use super::{Auth, AuthChange, AuthRejection, Permission, PermissionKind, Principal, ROOT, Role};
+use super::spans::{Spans, Union};
+use super::{Auth, AuthChange, AuthRejection, Principal, ROOT, User};
 use crate::machine::{
     AlarmAction, Command, CommandEntry, DeleteRange, Ending, Enqueue, Fence, Join, KvWrite,
     LeaseTable, Note, Proclaim, Put, Rejection, Release, ReleaseFrom, ReleaseHold, RequestRelease,
     SessionAction, SessionCommand, Txn, TxnOp, WriteFrom, queue_key, queue_range,
 };
-use crate::mutant;
 use crate::types::{KeyRange, LeaseId};
 
 /// The kind of access that needs a permission.
@@ -22,137 +21,23 @@ pub enum Right {
     Write,
 }
 
-/// The combined permissions of roles.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Rights {
-    is_root: bool,
-    read: Spans,
-    write: Spans,
+/// The combined permissions of a user's roles.
+#[derive(Debug, Clone, Copy)]
+struct Rights<'a> {
+    auth: &'a Auth,
+    user: &'a User,
 }
 
-impl Rights {
-    pub fn from_roles<'r>(is_root: bool, roles: impl Iterator<Item = &'r Role>) -> Rights {
-        let permissions: Vec<&Permission> = roles.flat_map(|role| &role.permissions).collect();
-        let spans = |kinds: [PermissionKind; 2]| {
-            let granted = permissions.iter().filter(|it| kinds.contains(&it.kind));
-            Spans::from_ranges(granted.map(|permission| &permission.range))
-        };
-        Rights {
-            is_root,
-            read: spans([PermissionKind::Read, PermissionKind::ReadWrite]),
-            write: spans([PermissionKind::Write, PermissionKind::ReadWrite]),
-        }
-    }
-
-    fn spans(&self, right: Right) -> &Spans {
-        match right {
-            Right::Read => &self.read,
-            Right::Write => &self.write,
-        }
-    }
-}
-
-/// A set of keys, as sorted spans that neither overlap nor touch.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Spans(Vec<(Bytes, End)>);
-
-/// The end of a span.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum End {
-    Before(Bytes),
-    Unbounded,
-}
-
-impl End {
-    fn from_range(range: &KeyRange) -> End {
-        match range {
-            KeyRange::Span { start, end } if start < end => End::Before(end.clone()),
-            // As in etcd, an empty range counts as its start key.
-            KeyRange::One(start) | KeyRange::Span { start, .. } => {
-                End::Before([start, &b"\0"[..]].concat().into())
-            }
-            KeyRange::From(_) => End::Unbounded,
-        }
-    }
-
-    /// Whether there is no gap between this end and a span that starts at `start`.
-    fn reaches(&self, start: &Bytes) -> bool {
-        match self {
-            End::Before(end) => start <= end,
-            End::Unbounded => true,
-        }
-    }
-
-    fn cmp(&self, other: &End) -> Ordering {
-        match (self, other) {
-            (End::Before(one), End::Before(other)) => one.cmp(other),
-            (End::Before(_), End::Unbounded) => Ordering::Less,
-            (End::Unbounded, End::Before(_)) => Ordering::Greater,
-            (End::Unbounded, End::Unbounded) => Ordering::Equal,
-        }
-    }
-}
-
-impl Spans {
-    fn from_ranges<'r>(ranges: impl Iterator<Item = &'r KeyRange>) -> Spans {
-        let mut spans: Vec<_> =
-            ranges.map(|it| (it.start().clone(), End::from_range(it))).collect();
-        spans.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let mut merged: Vec<(Bytes, End)> = Vec::new();
-        for (start, end) in spans {
-            match merged.last_mut() {
-                Some((_, last)) if last.reaches(&start) => {
-                    if last.cmp(&end).is_lt() {
-                        *last = end;
-                    }
-                }
-                _ => merged.push((start, end)),
-            }
-        }
-        Spans(merged)
-    }
-
-    /// The end of the last span that starts at or before `key`.
-    fn end_from(&self, key: &[u8]) -> Option<&End> {
-        // Keys are not empty, so a range from the empty key starts with the first possible key, like
-        // permissions do.
-        let from = key.max(b"\0");
-        let after = self.0.partition_point(|(start, _)| &start[..] <= from);
-        after.checked_sub(1).map(|at| &self.0[at].1)
-    }
-
-    /// Looks at one key in each span, so a lease with many keys costs no more than the user has permissions.
-    fn covers_all(&self, keys: &BTreeSet<Bytes>) -> bool {
-        let mut next = keys.first();
-        while let Some(key) = next {
-            match self.end_from(key) {
-                Some(End::Unbounded) => break,
-                Some(End::Before(end)) if key < end => next = keys.range::<Bytes, _>(end..).next(),
-                _ => return false,
-            }
-            if mutant::is("only-first-key-checked") {
-                break;
-            }
-        }
-        true
-    }
-
-    fn covers(&self, range: &KeyRange) -> bool {
-        let Some(end) = self.end_from(range.start()) else { return false };
-        match (range, end) {
-            (_, End::Unbounded) => true,
-            (KeyRange::From(_), End::Before(_)) => false,
-            (KeyRange::Span { start, end: wanted }, End::Before(end)) if start < wanted => {
-                wanted <= end
-            }
-            (KeyRange::One(key) | KeyRange::Span { start: key, .. }, End::Before(end)) => key < end,
-        }
+impl<'a> Rights<'a> {
+    /// The keys with this right, for each role.
+    fn spans(self, right: Right) -> impl Iterator<Item = &'a Spans> {
+        self.user.roles.iter().filter_map(move |name| Some(self.auth.role(name)?.spans(right)))
     }
 }
 
 /// The access of one caller to keys.
 #[derive(Debug, Clone, Copy)]
-pub struct Access<'a>(Option<&'a Rights>);
+pub struct Access<'a>(Option<Rights<'a>>);
 
 /// What decides who may end a lease, or attach a key to it.
 #[derive(Clone, Copy)]
@@ -164,7 +49,7 @@ struct Leases<'a> {
 
 type CheckResult = Result<(), Rejection>;
 
-impl Access<'_> {
+impl<'a> Access<'a> {
     /// The access of every caller while authentication is off.
     pub const UNLIMITED: Access<'static> = Access(None);
 
@@ -172,52 +57,78 @@ impl Access<'_> {
     ///
     /// [`AuthRejection::PermissionDenied`] unless the caller has this right to every key of `range`.
     pub fn range(&self, right: Right, range: &KeyRange) -> CheckResult {
-        let covered = self.0.is_none_or(|rights| rights.spans(right).covers(range));
-        if covered { Ok(()) } else { Err(AuthRejection::PermissionDenied.into()) }
+        self.checker().range(right, range)
     }
 
     /// How many keys of a set a check of this right looks at, at most.
     pub fn span_count(&self, right: Right) -> usize {
-        self.0.map_or(0, |rights| rights.spans(right).0.len())
+        self.0.map_or(0, |rights| rights.spans(right).map(Spans::len).sum())
     }
 
     /// The keys with this right, as ascending spans with their first key and the key after them, if they end.
     pub fn spans(&self, right: Right) -> Vec<(Bytes, Option<Bytes>)> {
         let Some(rights) = self.0 else { return vec![(Bytes::from_static(b"\0"), None)] };
-        let Spans(spans) = rights.spans(right);
-        let span = |(start, end): &(Bytes, End)| match end {
-            End::Before(end) => (start.clone(), Some(end.clone())),
-            End::Unbounded => (start.clone(), None),
-        };
-        spans.iter().map(span).collect()
+        Union::new(rights.spans(right)).spans()
     }
 
     /// Checks the right to every key attached to a lease, if it exists.
     pub fn lease(&self, right: Right, leases: &LeaseTable, id: LeaseId) -> CheckResult {
-        let Some(rights) = self.0 else { return Ok(()) };
-        let covered =
-            leases.get(id).is_none_or(|lease| rights.spans(right).covers_all(&lease.keys));
-        if covered { Ok(()) } else { Err(AuthRejection::PermissionDenied.into()) }
+        self.checker().lease(right, leases, id)
     }
 
     /// Checks the right to read or change the queue `name`.
     pub fn queue(&self, right: Right, name: &[u8]) -> CheckResult {
-        if self.0.is_none() { Ok(()) } else { self.range(right, &queue_range(name)) }
+        self.checker().queue(right, name)
     }
 
     /// Checks all ranges in both branches of a read-only transaction.
     pub fn read_txn(&self, txn: &Txn) -> CheckResult {
-        self.txn(txn, Leases { table: &LeaseTable::default(), is_private: &|_| false })
+        self.checker().txn(txn, Leases { table: &LeaseTable::default(), is_private: &|_| false })
     }
 
-    fn change_lease(&self, leases: Leases<'_>, id: LeaseId) -> CheckResult {
-        self.lease(Right::Write, leases.table, id)?;
-        let is_denied = self.0.is_some() && !id.is_none() && (leases.is_private)(id);
-        if is_denied { Err(AuthRejection::PermissionDenied.into()) } else { Ok(()) }
+    fn checker(self) -> Checker<'a> {
+        Checker { rights: self.0, unions: Default::default(), checked_leases: RefCell::default() }
+    }
+}
+
+/// Runs the checks of one command, and does their shared work once. A transaction can have a hundred thousand.
+struct Checker<'a> {
+    rights: Option<Rights<'a>>,
+    /// For each [`Right`].
+    unions: [OnceCell<Union<'a>>; 2],
+    checked_leases: RefCell<BTreeSet<LeaseId>>,
+}
+
+impl Checker<'_> {
+    fn require(&self, right: Right, is_covered: impl FnOnce(&Union<'_>) -> bool) -> CheckResult {
+        let Some(rights) = self.rights else { return Ok(()) };
+        let union = self.unions[right as usize].get_or_init(|| Union::new(rights.spans(right)));
+        if is_covered(union) { Ok(()) } else { Err(AuthRejection::PermissionDenied.into()) }
+    }
+
+    fn range(&self, right: Right, range: &KeyRange) -> CheckResult {
+        self.require(right, |union| union.covers(range))
     }
 
     fn key(&self, right: Right, key: &Bytes) -> CheckResult {
-        if self.0.is_none() { Ok(()) } else { self.range(right, &single_key(key)) }
+        self.require(right, |union| union.covers(&KeyRange::One(key.clone())))
+    }
+
+    fn queue(&self, right: Right, name: &[u8]) -> CheckResult {
+        self.require(right, |union| union.covers(&queue_range(name)))
+    }
+
+    fn lease(&self, right: Right, leases: &LeaseTable, id: LeaseId) -> CheckResult {
+        self.require(right, |union| leases.get(id).is_none_or(|it| union.covers_all(&it.keys)))
+    }
+
+    /// A failed check ends the command, so each lease needs only one.
+    fn change_lease(&self, leases: Leases<'_>, id: LeaseId) -> CheckResult {
+        if self.rights.is_none() || id.is_none() || !self.checked_leases.borrow_mut().insert(id) {
+            return Ok(());
+        }
+        self.lease(Right::Write, leases.table, id)?;
+        if (leases.is_private)(id) { Err(AuthRejection::PermissionDenied.into()) } else { Ok(()) }
     }
 
     /// To attach a key to a lease, the caller must have write access to all keys of the lease, because it
@@ -235,7 +146,7 @@ impl Access<'_> {
 
     /// Checks both branches, because the choice of the branch also reveals something about the data.
     fn txn(&self, txn: &Txn, leases: Leases<'_>) -> CheckResult {
-        if self.0.is_none() {
+        if self.rights.is_none() {
             return Ok(());
         }
         txn.compares.iter().try_for_each(|it| self.range(Right::Read, &it.range))?;
@@ -282,7 +193,31 @@ impl Auth {
             return Err(AuthRejection::OldRevision.into());
         }
         let user = self.user(name).ok_or(AuthRejection::PermissionDenied)?;
-        Ok(Access(Some(&user.rights).filter(|rights| !rights.is_root)))
+        Ok(self.access_of(user))
+    }
+
+    fn access_of<'a>(&'a self, user: &'a User) -> Access<'a> {
+        Access((!user.roles.contains(ROOT)).then_some(Rights { auth: self, user }))
+    }
+
+    /// The access whose checks `principal` can cause. The age of its login does not matter, because a proposal renews it.
+    fn checked_access(&self, principal: &Principal) -> Access<'_> {
+        match principal {
+            Principal::User { name, .. } if self.enabled => {
+                self.user(name).map_or(Access(None), |user| self.access_of(user))
+            }
+            _ => Access(None),
+        }
+    }
+
+    /// How many roles each check of a range searches for `principal`.
+    pub(in crate::machine) fn checked_roles(&self, principal: &Principal) -> usize {
+        self.checked_access(principal).0.map_or(0, |rights| rights.user.roles.len())
+    }
+
+    /// How many keys of a lease a check looks at for `principal`, at most.
+    pub(in crate::machine) fn write_spans(&self, principal: &Principal) -> usize {
+        self.checked_access(principal).span_count(Right::Write)
     }
 
     /// Refuses callers that may not administer the cluster.
@@ -303,7 +238,7 @@ impl Auth {
             _ if !self.enabled => Ok(()),
             Some(Principal::Server) => Ok(()),
             None => Err(AuthRejection::UserEmpty.into()),
-            Some(Principal::User { name, .. }) if self.users.contains_key(name) => Ok(()),
+            Some(Principal::User { name, .. }) if self.users.contains_key(name.as_str()) => Ok(()),
             Some(Principal::User { .. }) => Err(AuthRejection::PermissionDenied.into()),
         }
     }
@@ -321,7 +256,7 @@ impl Auth {
 
     fn check(&self, entry: &CommandEntry, leases: Leases<'_>) -> CheckResult {
         let principal = entry.principal.as_ref();
-        let access = || self.access(principal);
+        let access = || self.access(principal).map(Access::checker);
         // Any other user may grant leases, and revoke plain ones without keys.
         let changes_lease = matches!(
             entry.command,
@@ -417,31 +352,6 @@ impl Auth {
             | Command::AckReleaseRequest { .. }
             | Command::Alarm(AlarmAction::BeginDigest)
             | Command::RaiseVersion(_) => Ok(()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The items whose bits are set in `mask`.
-    fn subset<T>(items: &[T], mask: usize) -> impl Iterator<Item = &T> {
-        items.iter().enumerate().filter(move |(bit, _)| mask >> bit & 1 == 1).map(|(_, item)| item)
-    }
-
-    #[test]
-    fn skipping_keys_gives_the_same_answer_as_checking_each() {
-        let keys = ["\0", "a", "a\0", "b", "bb", "c", "d", "e", "f"].map(Bytes::from);
-        let ranges = [("\0", "a"), ("a", ""), ("b", "c"), ("c", "d"), ("bb", "e"), ("e", "\0")];
-        let ranges = ranges.map(|(start, end)| KeyRange::from_wire(start.into(), end.into()));
-        for granted in 0..1 << ranges.len() {
-            let spans = Spans::from_ranges(subset(&ranges, granted));
-            for attached in 0..1 << keys.len() {
-                let keys = BTreeSet::from_iter(subset(&keys, attached).cloned());
-                let expected = keys.iter().all(|key| spans.covers(&single_key(key)));
-                assert_eq!(spans.covers_all(&keys), expected, "{keys:?} in {spans:?}");
-            }
         }
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::PasswordHash;
-use super::rights::Rights;
 use crate::machine::{Fault, codec};
 
 /// The first cluster version in which a user can have an [`OldPassword`] or the right to make backups.
@@ -17,6 +16,7 @@ pub const OLDEST_LOGIN: u64 = 0;
 const FORMAT_EXTENDED: u8 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct User {
     /// `None` for a user that has no password and cannot log in with one.
     pub password_hash: Option<PasswordHash>,
@@ -24,8 +24,6 @@ pub struct User {
     pub old_password: Option<OldPassword>,
     /// Not a role, because earlier releases allow roles of any name.
     pub may_back_up: bool,
-    /// The combined permissions of all roles.
-    pub(super) rights: Rights,
 }
 
 /// A password that was replaced, and stays valid until [`super::AuthChange::UserEndOldPassword`].
@@ -45,18 +43,11 @@ impl OldPassword {
 }
 
 impl User {
-    /// Its rights are not computed yet.
     pub(in crate::machine) fn new(
         password_hash: Option<PasswordHash>,
         roles: BTreeSet<String>,
     ) -> User {
-        User {
-            password_hash,
-            roles,
-            old_password: None,
-            may_back_up: false,
-            rights: Rights::default(),
-        }
+        User { password_hash, roles, old_password: None, may_back_up: false }
     }
 
     /// Whether the stored user `value` needs [`ACCOUNTS_SINCE`].
@@ -72,7 +63,6 @@ impl User {
         codec::encode_as(FORMAT_EXTENDED, &(plain, &self.old_password, self.may_back_up), 192)
     }
 
-    /// As in [`User::new`], it has no rights yet.
     pub(in crate::machine) fn decode(value: &[u8]) -> Result<User, Fault> {
         let decoded = match User::is_extended(value) {
             true => codec::decode_as(FORMAT_EXTENDED, value),
@@ -80,6 +70,6 @@ impl User {
         };
         let ((password_hash, roles), old_password, may_back_up) =
             decoded.map_err(|reason| codec::corrupt("user".to_owned(), reason))?;
-        Ok(User { old_password, may_back_up, ..User::new(password_hash, roles) })
+        Ok(User { password_hash, roles, old_password, may_back_up })
     }
 }
