@@ -22,7 +22,7 @@ use super::{
     ClusterVersion, Command, CommandEntry, DeleteRange, DeleteReply, Digest, Effect, Event,
     ExpiredLease, Fault, Fence, Fenced, KvWrite, LeaseTable, Machine, Outcome, Position, Put,
     PutReply, Record, Rejection, Reply, Txn, TxnOp, TxnOpReply, TxnReply, WriteFrom, codec, digest,
-    incarnation, schema,
+    incarnation, schema, txn_limit,
 };
 use crate::mutant;
 use crate::storage::Batch;
@@ -153,7 +153,7 @@ impl<'m> Edit<'m> {
         match command {
             Command::Put(put) => self.checked_put(put),
             Command::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete_range(delete))),
-            Command::Txn(txn) => self.txn(txn).map(Reply::Txn),
+            Command::Txn(txn) => self.txn(txn),
             Command::Fenced(fenced) => self.fenced(fenced),
             Command::WriteFrom(WriteFrom { client, write }) => {
                 self.writer_client = Some(client);
@@ -253,7 +253,7 @@ impl<'m> Edit<'m> {
         match &fenced.write {
             KvWrite::Put(put) => self.checked_put(put),
             KvWrite::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete_range(delete))),
-            KvWrite::Txn(txn) => self.txn(txn).map(Reply::Txn),
+            KvWrite::Txn(txn) => self.txn(txn),
         }
     }
 
@@ -302,11 +302,14 @@ impl<'m> Edit<'m> {
         }
     }
 
-    fn txn(&mut self, txn: &Txn) -> Result<TxnReply, Rejection> {
+    fn txn(&mut self, txn: &Txn) -> Result<Reply, Rejection> {
         let before = self.writer.snapshot();
+        if self.version.number >= txn_limit::SINCE && txn_limit::steps(before, txn).is_none() {
+            return Ok(Reply::Busy);
+        }
         let path = BranchPath::choose(before, txn);
         path.check(before, self.leases, txn)?;
-        Ok(self.run_branch(txn, &path))
+        Ok(Reply::Txn(self.run_branch(txn, &path)))
     }
 
     fn run_branch(&mut self, txn: &Txn, path: &BranchPath) -> TxnReply {

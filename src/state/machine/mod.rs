@@ -14,13 +14,15 @@
 //! | modules | |
 //! | --- | --- |
 //! | [`command`], [`group`], [`properties`], [`outcome`] | what is applied, and what it yields |
-//! | [`state`], [`apply`], [`txn`] | the machine, and the rules of each command |
+//! | [`cost`] | what a member must have to spare before it proposes a command |
+//! | [`state`], [`apply`], [`txn`], [`txn_limit`] | the machine, and the rules of each command |
 //! | [`mvcc`], [`record`], [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state |
 //! | [`reserve`] | the locks that a full store still grants |
 //! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
 //! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
 
 mod command;
+mod cost;
 mod outcome;
 mod properties;
 mod record;
@@ -47,6 +49,7 @@ mod table;
 mod tables;
 pub mod testing;
 mod txn;
+mod txn_limit;
 mod version;
 
 #[cfg(test)]
@@ -59,6 +62,7 @@ pub use auth::{
 };
 pub use codec::{MAX_TXN_DEPTH, MAX_VALUE_BYTES};
 pub use command::*;
+pub use cost::{Cost, CostSource, STEPS_PER_WRITE};
 pub use digest::{DIGEST_VERSION, Digest};
 pub use group::{GROUPS_SINCE, SERIES_SINCE};
 pub use incarnation::stored_incarnation;

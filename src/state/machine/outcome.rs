@@ -45,7 +45,8 @@ pub enum Reply {
     Left(bool),
     /// Whether the key leads and has the new value.
     Proclaimed(bool),
-    /// The lock is not free, and the call does not want to wait.
+    /// The lock is not free, and the call does not want to wait. Or a transaction had no effect, because the writes
+    /// before it have made it too large (`txn_limit.rs`).
     Busy,
     /// The key and create revision of the holder that was asked to release; `None` if no place with the
     /// token holds the lock.

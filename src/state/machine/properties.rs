@@ -1,7 +1,7 @@
 //! The properties of each command that do not depend on the state, in one table.
 //!
-//! A new command needs a row here, its effect in `apply.rs` and its permission in `auth/rights.rs`. The
-//! compiler enforces all three.
+//! A new command needs a row here, its effect in `apply.rs`, its permission in `auth/rights.rs` and its cost in
+//! `cost.rs`. The compiler enforces all four.
 
 use super::alarm::ROW_BYTES;
 use super::mvcc::RECORD_OVERHEAD_BYTES;
@@ -50,7 +50,8 @@ impl Command {
     }
 
     /// How much the command may add to [`super::Machine::used_bytes`]. Zero for commands that free space,
-    /// although a delete adds a tombstone.
+    /// although a delete adds a tombstone. Rules of `apply` depend on it, so it never changes. [`Command::cost`] adds what
+    /// depends on the state.
     pub fn growth_bytes(&self) -> u64 {
         self.properties().growth_bytes
     }

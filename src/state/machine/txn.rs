@@ -13,6 +13,10 @@ use super::{
     TxnReply,
 };
 use crate::mutant;
+use crate::types::KeyRange;
+
+/// The steps for a scan at a revision that this member has not reached. Its keys are unknown, so few such scans pass.
+const FUTURE_SCAN_STEPS: usize = super::txn_limit::MAX_STEPS / 256;
 
 /// The branches taken by a transaction and by the transactions nested in its branch, in order.
 pub(super) struct BranchPath {
@@ -149,13 +153,14 @@ pub(super) fn count_steps(current: Snapshot<'_>, txn: &Txn, max: usize) {
 }
 
 fn max_steps(current: Snapshot<'_>, txn: &Txn) -> usize {
-    let compares = txn.compares.iter().map(|compare| current.max_steps(&compare.range));
+    let compares = txn.compares.iter().map(|it| current.max_steps(&it.range, it.value_bytes()));
     let operations = txn.success.iter().chain(&txn.failure).map(|op| match op {
+        TxnOp::Range(query) if query.sorts_values() || scans_future(current, query) => usize::MAX,
         TxnOp::Range(query) => {
-            current.max_steps(&query.range)
+            current.max_steps(&query.range, 0)
                 + super::mvcc::MAX_ENDED_PER_REVISION * current.searched_revisions(query)
         }
-        TxnOp::DeleteRange(delete) => current.max_steps(&delete.range),
+        TxnOp::DeleteRange(delete) => current.max_steps(&delete.range, 0),
         TxnOp::Put(_) => 0,
         TxnOp::Txn(nested) => max_steps(current, nested),
     });
@@ -168,6 +173,9 @@ fn run_all_branches(current: Snapshot<'_>, txn: &Txn) {
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
+            TxnOp::Range(query) if scans_future(current, query) => {
+                current.charge(FUTURE_SCAN_STEPS);
+            }
             // An unreadable revision is refused when the transaction is applied.
             TxnOp::Range(query) if current.resolve_in_txn(query).is_err() => {}
             TxnOp::Range(query) => drop(range(current, query)),
@@ -178,10 +186,25 @@ fn run_all_branches(current: Snapshot<'_>, txn: &Txn) {
     }
 }
 
+fn scans_future(current: Snapshot<'_>, query: &Range) -> bool {
+    query.revision > current.revision() && !matches!(query.range, KeyRange::One(_))
+}
+
+impl Compare {
+    /// The size of the value that it compares each stored one with.
+    pub(super) fn value_bytes(&self) -> usize {
+        match &self.target {
+            CompareTarget::Value(value) => value.len(),
+            _ => 0,
+        }
+    }
+}
+
 fn holds(before: Snapshot<'_>, compare: &Compare) -> bool {
     let (mut found, mut all) = (false, true);
     before.scan(&compare.range, |record| {
         found = true;
+        before.charge_comparison(compare.value_bytes().min(record.value().len()));
         all = passes(compare, Some(record));
         all
     });

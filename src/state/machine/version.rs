@@ -31,6 +31,7 @@
 //! | | | the largest user makes room in the history of locks |
 //! | 5 | 0.7.0 | the command `Ending`; the history of locks names who has ended a place (`locks/endings.rs`) |
 //! | | | it records a request that still waits for one of its names as a waiter for all |
+//! | 6 | 0.9.0 | `apply` limits the work of a transaction (`txn_limit.rs`), and the size of the list of forced releases |
 //!
 //! Changes of the replicated core depend on the version:
 //!
@@ -70,7 +71,7 @@ impl ClusterVersion {
 
     /// The newest version that this release supports.
     pub const SUPPORTED: ClusterVersion =
-        ClusterVersion { number: 5, release: Release { major: 0, minor: 7, patch: 0 } };
+        ClusterVersion { number: 6, release: Release { major: 0, minor: 9, patch: 0 } };
 
     /// The first version that has places of sessions. Later ones store them in the same form.
     pub(super) const WITH_SESSIONS: ClusterVersion =
@@ -85,7 +86,7 @@ impl ClusterVersion {
     /// notes, users and those of leases, the reserve, the roles in tombstones and the history of locks.
     pub(super) fn of_stored_forms(self) -> ClusterVersion {
         match self.number {
-            2..=5 => {
+            2..=6 => {
                 ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } }
             }
             _ => self,

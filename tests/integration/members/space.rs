@@ -325,3 +325,21 @@ async fn compacted_data_is_removed_from_disk_without_a_restart() {
     println!("of {full} bytes on disk {left} are left after {took:?}");
     assert!(status(&channel).await.db_size <= left as i64);
 }
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn puts_that_keep_their_value_count_it_against_the_quota() {
+    const VALUE_BYTES: usize = 200_000;
+    let cluster = cluster(1, &[QUOTA, KEEPS_HISTORY]).await;
+    let mut kv = KvClient::new(cluster[0].connect().await);
+    kv.put(put("k", VALUE_BYTES)).await.unwrap();
+    let puts = (0..200).map(|_| {
+        let (mut kv, put) = (kv.clone(), PutRequest { ignore_value: true, ..put("k", 0) });
+        async move { kv.put(put).await }
+    });
+    let answers = within("the answers", futures::future::join_all(puts)).await;
+    assert!(answers.iter().any(Result::is_ok));
+    let used_bytes = cluster[0].node().used_bytes() as usize;
+    // Those in flight may exceed it.
+    assert!(used_bytes < QUOTA_BYTES as usize + 17 * VALUE_BYTES, "{used_bytes}");
+}

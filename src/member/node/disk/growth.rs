@@ -42,21 +42,21 @@ pub(in crate::node) fn grants_locks(replica: &Replica, compacts: impl FnOnce() -
     replica.disk().free_bytes >= LAST_LOCK_BYTES || compacts()
 }
 
-/// Whether a leader with this much `room` accepts `command`. Calls `grants_locks` only if that is low.
+/// Whether a leader with this much `room` accepts `command`, which adds `growth_bytes`. Calls `grants_locks` only if that
+/// room is low.
 pub(in crate::node) fn fits(
     room: DiskSpace,
     command: &Command,
+    growth_bytes: u64,
     grants_locks: impl FnOnce() -> bool,
 ) -> bool {
-    if room == DiskSpace::Enough || command.growth_bytes() == 0 {
+    if room == DiskSpace::Enough || growth_bytes == 0 {
         return true;
     }
     if mutant::is("low-disk-refuses-locks") {
         return false;
     }
-    room == DiskSpace::Low
-        && command.growth_bytes() <= MAX_LOCK_BYTES
-        && serves_lock(command, grants_locks())
+    room == DiskSpace::Low && growth_bytes <= MAX_LOCK_BYTES && serves_lock(command, grants_locks())
 }
 
 fn serves_lock(command: &Command, grants_locks: bool) -> bool {
@@ -147,7 +147,7 @@ mod tests {
     use holdfast_state::types::LeaseId;
 
     fn fits(room: DiskSpace, command: &Command) -> bool {
-        super::fits(room, command, || true)
+        super::fits(room, command, command.growth_bytes(), || true)
     }
 
     /// A transaction of the holder of `job` with the token 7, whose puts have the lease 0x4d.
@@ -188,7 +188,9 @@ mod tests {
 
     #[test]
     fn a_member_that_grants_no_more_locks_still_takes_results() {
-        let takes = |command: &Command| super::fits(DiskSpace::Low, command, || false);
+        let takes = |command: &Command| {
+            super::fits(DiskSpace::Low, command, command.growth_bytes(), || false)
+        };
         let result = r#"{"state":"succeeded","attempt":1,"owner":"a","token":7,"started_ms":1}"#;
         assert!(takes(&write(&[("job.once/day", result)])));
         assert!(!takes(&write(&[("lock/4d", "")])));

@@ -12,7 +12,7 @@ use super::{MemoryGuard, saturating_usize};
 use crate::node::{Failure, locked};
 use holdfast_replication::budget::Budget;
 use holdfast_state::clock::time_to_aligned_tick;
-use holdfast_state::machine::Command;
+use holdfast_state::machine::{Command, Cost};
 use holdfast_state::memory::policy::{Decision, Room};
 use holdfast_state::memory::store_size::StoreSize;
 
@@ -24,6 +24,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// For this many checks, memory that clients have freed may still be resident.
 const PEAK_CHECKS: usize = 15;
+/// What a command stores is in the state, in its batch, and twice in the engine.
+const COPIES: u64 = 4;
+/// Up to this size, copied values and rows take no more memory than the writes that may be in flight anyway.
+const SMALL_COPY_BYTES: u64 = 2 << 20;
 
 /// How far a member has come.
 #[derive(Clone, Copy)]
@@ -72,8 +76,27 @@ impl MemoryGuard {
         &self.client_budget
     }
 
-    /// Refuses a delete or a revoke that this member would not survive. Expiries and the commands of sessions always pass.
-    pub(in crate::node) fn check_deletion_memory(&self, command: &Command) -> Result<(), Failure> {
+    /// Refuses a command that this member would not survive, because it takes far more memory than its request.
+    pub(in crate::node) fn check_memory(
+        &self,
+        command: &Command,
+        cost: Cost,
+    ) -> Result<(), Failure> {
+        let bytes = cost.rewritten_bytes + cost.rebuilt_bytes;
+        if bytes > SMALL_COPY_BYTES {
+            self.check_copies(bytes)?;
+        }
+        self.check_deletion_memory(command)
+    }
+
+    /// Refuses to store `bytes` that the quota does not limit, if the process is short of memory.
+    pub(super) fn check_copies(&self, bytes: u64) -> Result<(), Failure> {
+        let is_admitted = self.memory.admits_message(saturating_usize(COPIES * bytes));
+        if is_admitted { Ok(()) } else { Err(Failure::TooManyRequests) }
+    }
+
+    /// Expiries and the commands of sessions always pass.
+    fn check_deletion_memory(&self, command: &Command) -> Result<(), Failure> {
         if matches!(command, Command::LeaseExpire { .. } | Command::Session(_)) {
             return Ok(());
         }

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::MemoryGuard;
 use crate::node::Failure;
-use holdfast_state::machine::{AlarmKinds, Command, Machine, Principal, Rejection};
+use holdfast_state::machine::{AlarmKinds, Command, Cost, Machine, Principal, Rejection};
 
 /// The size and the alarms of the state machine, readable without locking it.
 #[derive(Debug, Default)]
@@ -59,13 +59,20 @@ impl Space {
         if is_misleading { Failure::TooManyRequests } else { failure }
     }
 
-    /// Why `command` must not be proposed, or `None`. The store may grow to `limit_bytes`.
-    fn obstacle(&self, command: &Command, limit_bytes: Option<u64>) -> Option<Obstacle> {
-        if let Some(rejection) = self.alarm_kinds().refusal(command) {
+    /// Why `command`, which adds `growth_bytes`, must not be proposed, or `None`. The store may grow to `limit_bytes`.
+    fn obstacle(
+        &self,
+        command: &Command,
+        growth_bytes: u64,
+        limit_bytes: Option<u64>,
+    ) -> Option<Obstacle> {
+        let alarms = self.alarm_kinds();
+        // The state machine itself lets users and roles grow.
+        let is_full = (alarms.no_space && growth_bytes > 0).then_some(Rejection::NoSpace);
+        if let Some(rejection) = alarms.refusal(command).or(is_full) {
             return Some(Obstacle::Alarm(rejection));
         }
         let limit_bytes = limit_bytes?;
-        let growth_bytes = command.growth_bytes();
         let full = growth_bytes > 0 && self.used_bytes() + growth_bytes > limit_bytes;
         full.then_some(Obstacle::Quota { limit_bytes })
     }
@@ -91,8 +98,12 @@ async fn as_member(
 
 impl MemoryGuard {
     /// Whether [`MemoryGuard::check_space`] accepts `command` at once.
-    pub(in crate::node) fn has_space(&self, command: &Command) -> bool {
-        self.replica.shared.space.obstacle(command, self.store_limit_bytes()).is_none()
+    pub(in crate::node) fn has_space(&self, command: &Command, cost: Cost) -> bool {
+        self.replica
+            .shared
+            .space
+            .obstacle(command, cost.growth_bytes, self.store_limit_bytes())
+            .is_none()
     }
 
     /// Refuses `command` if an alarm forbids it, or if it exceeds the quota or the memory of this member
@@ -101,8 +112,9 @@ impl MemoryGuard {
         self: &Arc<Self>,
         principal: Option<&Principal>,
         command: &Command,
+        cost: Cost,
     ) -> Result<(), Failure> {
-        if self.has_space(command) {
+        if self.has_space(command, cost) {
             return Ok(());
         }
         // Boxed, so that the future of every write stays small.
@@ -110,7 +122,7 @@ impl MemoryGuard {
             if self.fits_reserve(principal, command).await? {
                 return Ok(());
             }
-            let checked = self.check_limits(command).await;
+            let checked = self.check_limits(command, cost).await;
             // That may have raised the alarm, or caught up with it.
             let is_full = checked == Err(Rejection::NoSpace.into());
             if is_full && self.fits_reserve(principal, command).await? { Ok(()) } else { checked }
@@ -155,22 +167,22 @@ impl MemoryGuard {
     }
 
     /// [`MemoryGuard::check_space`] without the reserve, for a command that is not accepted at once.
-    async fn check_limits(self: &Arc<Self>, command: &Command) -> Result<(), Failure> {
+    async fn check_limits(self: &Arc<Self>, command: &Command, cost: Cost) -> Result<(), Failure> {
         let (space, limit_bytes) = (&self.replica.shared.space, self.store_limit_bytes());
         // The local state may be stale: the client may already have cleared the alarm or compacted through
         // another member. Catch up before refusing it.
         self.reader.read_barrier().await?;
-        match space.obstacle(command, limit_bytes) {
+        match space.obstacle(command, cost.growth_bytes, limit_bytes) {
             None => Ok(()),
             // The state machine decides: it refuses this in earlier cluster versions while the alarm is raised.
             Some(Obstacle::Alarm(Rejection::NoSpace) | Obstacle::Quota { .. })
                 if self.needs_no_space(command) =>
             {
-                Ok(())
+                self.check_copies(cost.growth_bytes)
             }
             Some(Obstacle::Alarm(rejection)) => Err(rejection.into()),
             Some(Obstacle::Quota { limit_bytes }) => {
-                let (guard, growth_bytes) = (self.clone(), command.growth_bytes());
+                let (guard, growth_bytes) = (self.clone(), cost.growth_bytes);
                 let made =
                     as_member(async move { guard.make_room(growth_bytes, limit_bytes).await })
                         .await;
@@ -181,7 +193,8 @@ impl MemoryGuard {
         }
     }
 
-    /// [`Command::repeats_place`] or [`Command::is_downgrade`], in the state of this member.
+    /// [`Command::repeats_place`] or [`Command::is_downgrade`], in the state of this member. They pass the quota, so
+    /// only the memory of the process limits their claims and copies.
     pub(in crate::node) fn needs_no_space(&self, command: &Command) -> bool {
         let get = |key: &[u8]| self.replica.view().get(key);
         command.repeats_place(get) || command.is_downgrade(get)
@@ -198,7 +211,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use holdfast_state::machine::Put;
+    use holdfast_state::machine::{AuthChange, Put};
     use holdfast_state::types::LeaseId;
 
     fn put(value_bytes: usize) -> Command {
@@ -226,14 +239,21 @@ mod tests {
         let quota_bytes = put(100).growth_bytes() + 1_000;
         space.used_bytes.store(1_000, Ordering::Relaxed);
         let quota = Some(quota_bytes);
-        assert_eq!(space.obstacle(&put(100), quota), None);
-        assert_eq!(
-            space.obstacle(&put(101), quota),
-            Some(Obstacle::Quota { limit_bytes: quota_bytes })
-        );
-        assert_eq!(space.obstacle(&put(101), None), None);
+        let obstacle = |it: Command, quota| space.obstacle(&it, it.growth_bytes(), quota);
+        assert_eq!(obstacle(put(100), quota), None);
+        assert_eq!(obstacle(put(101), quota), Some(Obstacle::Quota { limit_bytes: quota_bytes }));
+        assert_eq!(obstacle(put(101), None), None);
         space.used_bytes.store(u64::MAX / 2, Ordering::Relaxed);
-        assert_eq!(space.obstacle(&Command::Compact { revision: 5 }, quota), None);
-        assert_eq!(space.obstacle(&Command::LeaseRevoke { id: LeaseId(1) }, quota), None);
+        assert_eq!(obstacle(Command::Compact { revision: 5 }, quota), None);
+        assert_eq!(obstacle(Command::LeaseRevoke { id: LeaseId(1) }, quota), None);
+    }
+
+    #[test]
+    fn the_alarm_refuses_a_role_only_if_it_counts_against_the_quota() {
+        let (space, add) =
+            (Space::default(), Command::Auth(AuthChange::RoleAdd { name: "r".into() }));
+        space.no_space.store(true, Ordering::Relaxed);
+        assert_eq!(space.obstacle(&add, 0, None), None);
+        assert_eq!(space.obstacle(&add, 1, None), Some(Obstacle::Alarm(Rejection::NoSpace)));
     }
 }

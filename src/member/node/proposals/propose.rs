@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use super::Router;
 use super::calls::Answer;
-use super::write_limit::WriteLimit;
+use super::write_limit::{Permit, WriteLimit};
 use crate::node::disk::growth;
 use crate::node::memory::MemoryGuard;
 use crate::node::replica::Replica;
 use crate::node::{Applied, Failure};
-use holdfast_state::machine::{Command, CommandEntry, Origin, Principal, SERIES_SINCE};
+use holdfast_state::machine::{Command, CommandEntry, Cost, Origin, Principal, SERIES_SINCE};
 
 /// The next proposal waits until this is dropped.
 pub(in crate::node) type Turn = Option<futures::channel::oneshot::Sender<()>>;
@@ -75,12 +75,12 @@ impl Proposer {
         turn: Turn,
     ) -> Result<Applied, Failure> {
         self.replica.check_version(&command)?;
+        let cost = self.write_limit.cost(principal.as_ref(), &command);
         // Without a wait for another leader, because the next commands of the session wait for this one.
-        if !self.fits_disks(&command) {
+        if !self.fits_disks(&command, cost) {
             return Err(self.disk_refusal());
         }
-        self.memory_guard.check_space(principal.as_ref(), &command).await?;
-        let permit = self.write_limit.admit(principal.as_ref(), from_ref(&command), true).await?;
+        let permit = self.admit(principal.as_ref(), &command, cost, true).await?.0;
         let (id, payload) = self.router.encode(principal, command, self.router.time_in(term)?)?;
         let mut call = self.router.append_in_term(term, id, payload, permit)?;
         drop(turn);
@@ -90,7 +90,13 @@ impl Proposer {
 
     /// Whether `commands` may be proposed as a series. If not, each has to be proposed alone.
     pub fn accepts_series(&self, commands: &[Command]) -> bool {
-        let passes = |it| self.memory_guard.has_space(it) && self.fits_disks(it);
+        let passes = |command| {
+            // Space does not depend on the caller.
+            let cost = self.write_limit.cost(None, command);
+            cost.rewrites == 0
+                && self.memory_guard.has_space(command, cost)
+                && self.fits_disks(command, cost)
+        };
         self.replica.supports(SERIES_SINCE) && commands.iter().all(passes)
     }
 
@@ -102,7 +108,9 @@ impl Proposer {
         commands: Vec<Command>,
         turn: Turn,
     ) -> Result<Vec<Result<Applied, Failure>>, Failure> {
-        let permit = self.write_limit.admit(principal.as_ref(), &commands, true).await?;
+        let costs = commands.iter().map(|it| self.write_limit.cost(principal.as_ref(), it));
+        let cost = costs.fold(Cost::default(), |sum, cost| sum + cost);
+        let permit = self.write_limit.admit(&commands, cost, true).await?;
         let origin =
             Origin { member: self.replica.identity.member_id, call: self.router.next_call() };
         let principal = self.router.auth.refreshed(principal);
@@ -120,15 +128,35 @@ impl Proposer {
         Ok(all.map(|(revision, reply)| Ok(Applied { revision, reply: reply? })).collect())
     }
 
-    fn fits_disks(&self, command: &Command) -> bool {
+    /// Checks that the store has space for `command`, and waits for room in the log. Returns its cost at that moment.
+    async fn admit(
+        &self,
+        principal: Option<&Principal>,
+        command: &Command,
+        mut cost: Cost,
+        is_patient: bool,
+    ) -> Result<(Option<Permit>, Cost), Failure> {
+        self.memory_guard.check_space(principal, command, cost).await?;
+        let permit = self.write_limit.admit(from_ref(command), cost, is_patient).await?;
+        // The memory of clients limits how much data waits in other commands. One that copies stored values has no data, so
+        // any number of those may have passed the first check together.
+        if cost.rewrites > 0 {
+            cost = self.write_limit.cost(principal, command);
+            self.memory_guard.check_space(principal, command, cost).await?;
+        }
+        Ok((permit, cost))
+    }
+
+    fn fits_disks(&self, command: &Command, cost: Cost) -> bool {
         let grants_locks = || growth::grants_locks(&self.replica, || self.memory_guard.compacts());
-        growth::fits(growth::shared_room(&self.replica), command, grants_locks)
+        growth::fits(growth::shared_room(&self.replica), command, cost.growth_bytes, grants_locks)
             || self.memory_guard.needs_no_space(command)
     }
 
-    async fn check_disk_space(&self, command: &Command) -> Result<(), Failure> {
+    async fn check_disk_space(&self, command: &Command, cost: Cost) -> Result<(), Failure> {
         // Boxed, so that the future of every write stays small.
-        if self.fits_disks(command) || Box::pin(growth::has_leader_room(&self.replica)).await {
+        if self.fits_disks(command, cost) || Box::pin(growth::has_leader_room(&self.replica)).await
+        {
             return Ok(());
         }
         Err(self.disk_refusal())
@@ -146,11 +174,11 @@ impl Proposer {
         command: Command,
     ) -> Result<Answer, Failure> {
         self.replica.check_version(&command)?;
-        self.check_disk_space(&command).await?;
-        self.memory_guard.check_space(principal.as_ref(), &command).await?;
-        let permit = self.write_limit.admit(principal.as_ref(), from_ref(&command), false).await?;
-        // After the wait, during which other deletes may have taken memory.
-        self.memory_guard.check_deletion_memory(&command)?;
+        let cost = self.write_limit.cost(principal.as_ref(), &command);
+        self.check_disk_space(&command, cost).await?;
+        let (permit, cost) = self.admit(principal.as_ref(), &command, cost, false).await?;
+        // After the wait, during which other commands may have taken memory.
+        self.memory_guard.check_memory(&command, cost)?;
         self.router.submit(principal, command, permit).await
     }
 }

@@ -97,7 +97,8 @@ impl Router {
             refusal().map_or(Ok(()), Err)?;
         }
         let principal = Some(Principal::Server);
-        let permit = self.write_limit.admit(principal.as_ref(), from_ref(&command), false).await?;
+        let cost = self.write_limit.cost(principal.as_ref(), &command);
+        let permit = self.write_limit.admit(from_ref(&command), cost, false).await?;
         Ok(self.submit(principal, command, permit).await?.reply?)
     }
 

@@ -4,8 +4,13 @@
 //! is why the scheduler limits the writes in flight. The member's own commands, such as renewals, never wait. Neither do
 //! the first few with which a client releases something.
 //!
+//! A command that copies stored values is measured before it is proposed, and the writes ahead of it may still enlarge
+//! them. So each such value counts as at least a third of the largest request. Whatever happens meanwhile, the writes in
+//! flight then store at most three times the limit, or the most that one transaction may copy (`machine/txn_limit.rs`).
+//!
 //! A write that waits too long is rejected while it is still certain to have had no effect.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use super::window::{Share, Window};
@@ -14,17 +19,16 @@ use crate::node::auth::AuthState;
 use crate::node::replica::Replica;
 use holdfast_replication::fair::{self, Flow, Resource, Units};
 use holdfast_state::machine::{
-    Command, DeleteRange, Ending, EndingCall, Enqueue, Fenced, Join, KvWrite, Principal, Right,
-    SessionAction, SessionCommand, Txn, TxnOp, View, WriteFrom,
+    Auth, Command, Cost, CostSource, DeleteRange, Enqueue, Fenced, Join, KvWrite, Machine,
+    Principal, STEPS_PER_WRITE, Txn, TxnOp, View, WriteFrom,
 };
 use holdfast_state::mutant;
 use holdfast_state::types::{KeyRange, LeaseId};
 
-/// A write takes one unit, and one more for this many bytes or visited keys.
+/// A write takes one unit, and one more for this many bytes, or for the steps of a small write.
 const BYTES_PER_UNIT: u64 = 8 << 10;
-const KEYS_PER_UNIT: u64 = 32;
-/// Ending a key takes about a quarter of the time of a small write, because it needs a tombstone and an event.
-const ENDED_KEYS_PER_UNIT: u64 = 4;
+/// A copied value counts as at least the largest request divided by this. With the default, 16 are in flight.
+const MAX_UNDERESTIMATE: u64 = 3;
 
 /// Counts a write as in flight until it is dropped.
 pub(crate) struct Permit {
@@ -51,15 +55,20 @@ impl WriteLimit {
         WriteLimit { replica, auth, window: Default::default() }
     }
 
-    /// Waits until `commands` may be proposed. They count as in flight until the permit is dropped.
+    /// The cost of `command` in the present state of this member.
+    pub(super) fn cost(&self, principal: Option<&Principal>, command: &Command) -> Cost {
+        command.cost(principal, self)
+    }
+
+    /// Waits until `commands`, which have this `cost` together, may be proposed. They count as in flight until the permit is dropped.
     ///
     /// # Errors
     ///
     /// [`Failure::TooManyRequests`] after half of the time that a call may take, unless it releases something or `is_patient`.
     pub(super) async fn admit(
         &self,
-        principal: Option<&Principal>,
         commands: &[Command],
+        cost: Cost,
         is_patient: bool,
     ) -> Result<Option<Permit>, Failure> {
         let waits = || {
@@ -73,11 +82,8 @@ impl WriteLimit {
         else {
             return Ok(None);
         };
-        let (bytes, units) = commands.iter().fold((0, 0), |sum, command| {
-            let (bytes, units) = self.cost(command);
-            (sum.0 + bytes, sum.1 + units + self.checked_keys(principal, command) / KEYS_PER_UNIT)
-        });
-        let units = Units(units);
+        let bytes = cost.entry_bytes.max(cost.growth_bytes);
+        let units = units(commands.len(), cost, self.replica.limits.max_request_bytes);
         let units = match try_take(&flow, units, waits) {
             Some(units) => units,
             None if is_patient || !waits() => {
@@ -102,86 +108,6 @@ impl WriteLimit {
         Ok(Some(Permit { _units: units, _bytes: share }))
     }
 
-    /// The bytes and the units of `command`.
-    fn cost(&self, command: &Command) -> (u64, u64) {
-        let bytes = command.growth_bytes();
-        let applying = match command {
-            Command::Txn(txn) => self.units_of_txn(txn),
-            Command::DeleteRange(delete) => self.units_of_delete(delete),
-            Command::Fenced(fenced)
-            | Command::WriteFrom(WriteFrom { write: fenced, .. })
-            | Command::FencedShared { write: WriteFrom { write: fenced, .. }, .. } => {
-                match &fenced.write {
-                    KvWrite::Put(_) => 0,
-                    KvWrite::Txn(txn) => self.units_of_txn(txn),
-                    KvWrite::DeleteRange(delete) => self.units_of_delete(delete),
-                }
-            }
-            Command::LeaseRevoke { id: lease }
-            | Command::Ending(Ending::Call {
-                call: EndingCall::LeaseRevoke { id: lease }, ..
-            })
-            | Command::Session(SessionCommand { lease, action: SessionAction::Close, .. }) => {
-                self.key_count_of(*lease) / ENDED_KEYS_PER_UNIT
-            }
-            Command::Session(SessionCommand { action: SessionAction::Enter(enter), .. }) => {
-                enter.wants.len().saturating_sub(1) as u64
-            }
-            Command::Ending(Ending::GivenUp(holds)) => holds.len() as u64,
-            // It writes its value again.
-            Command::Session(SessionCommand {
-                lease, action: SessionAction::Relax(relax), ..
-            }) => self
-                .replica
-                .view()
-                .get(&relax.key(*lease))
-                .map_or(0, |it| it.value().len() as u64 / BYTES_PER_UNIT),
-            _ => 0,
-        };
-        (bytes, 1 + bytes / BYTES_PER_UNIT + applying)
-    }
-
-    fn units_of_txn(&self, txn: &Txn) -> u64 {
-        let visiting = self.replica.view().keys_visited_by(txn) as u64 / KEYS_PER_UNIT;
-        let operations = txn.success.len().max(txn.failure.len()) as u64;
-        visiting + operations / 4 + self.units_of_deletes_in(txn)
-    }
-
-    fn units_of_deletes_in(&self, txn: &Txn) -> u64 {
-        let units = txn.success.iter().chain(&txn.failure).map(|op| match op {
-            TxnOp::DeleteRange(delete) => self.units_of_delete(delete),
-            TxnOp::Txn(nested) => self.units_of_deletes_in(nested),
-            TxnOp::Range(_) | TxnOp::Put(_) => 0,
-        });
-        units.sum()
-    }
-
-    fn units_of_delete(&self, delete: &DeleteRange) -> u64 {
-        self.replica.view().keys_visited_in(&delete.range) as u64 / ENDED_KEYS_PER_UNIT
-    }
-
-    fn key_count_of(&self, lease: LeaseId) -> u64 {
-        self.replica.machine().leases().get(lease).map_or(0, |it| it.keys.len() as u64)
-    }
-
-    /// A user who adds a key to a lease needs the right to all its keys, of which apply checks one for each permission.
-    fn checked_keys(&self, principal: Option<&Principal>, command: &Command) -> u64 {
-        let lease = match command {
-            _ if principal.is_none() => None,
-            Command::Put(put)
-            | Command::Fenced(Fenced { write: KvWrite::Put(put), .. })
-            | Command::WriteFrom(WriteFrom {
-                write: Fenced { write: KvWrite::Put(put), .. },
-                ..
-            }) => put.lease,
-            Command::JoinWithClaim(join) => Some(join.enqueue().lease),
-            _ => None,
-        };
-        let Some(lease) = lease.filter(|it| !it.is_none()) else { return 0 };
-        let spans = self.auth.table().access(principal).map_or(0, |it| it.span_count(Right::Write));
-        self.key_count_of(lease).min(spans as u64)
-    }
-
     /// For tests: takes the entire write capacity until the permit is dropped.
     pub fn occupy_write_limit(&self) -> fair::Permit {
         self.replica
@@ -195,6 +121,26 @@ impl WriteLimit {
     pub(in crate::node) fn writes_waiting(&self) -> usize {
         self.replica.scheduler().waiting(Resource::Log)
     }
+}
+
+impl CostSource for WriteLimit {
+    fn view(&self) -> View {
+        self.replica.view()
+    }
+
+    fn auth(&self) -> Arc<Auth> {
+        self.auth.table()
+    }
+
+    fn machine(&self) -> impl Deref<Target = Machine> {
+        self.replica.machine()
+    }
+}
+
+fn units(commands: usize, cost: Cost, max_request_bytes: usize) -> Units {
+    let assumed_bytes = cost.rewrites * max_request_bytes as u64 / MAX_UNDERESTIMATE;
+    let bytes = cost.entry_bytes.max(cost.growth_bytes).max(assumed_bytes) + cost.rebuilt_bytes;
+    Units(commands as u64 + bytes / BYTES_PER_UNIT + cost.steps / STEPS_PER_WRITE)
 }
 
 fn try_take(flow: &Arc<Flow>, units: Units, waits: impl Fn() -> bool) -> Option<fair::Permit> {

@@ -258,10 +258,14 @@ impl KvService {
     ) -> Result<Applied, Status> {
         convert::check_size(request_bytes, self.node.limits().max_request_bytes)?;
         let command = writes::fenced_command(&self.node, fences, write, client(extensions));
-        Ok(self.node.propose_for(caller, command).await?)
+        match self.node.propose_for(caller, command).await? {
+            // Writes in flight have made it too large. A retry is checked against their result.
+            Applied { reply: Reply::Busy, .. } => Err(Failure::TooManyRequests.into()),
+            applied => Ok(applied),
+        }
     }
 
-    /// Rejects `txn` if it would scan too many keys. Once it is in the log, every member has to execute it, and
+    /// Rejects `txn` if it would scan or copy too much. Once it is in the log, every member has to execute it, and
     /// keep all results of its ranges, now and at each restart before the next snapshot. So one that
     /// scans many keys also waits for the memory of these results.
     async fn check_txn_cost(&self, txn: Txn, memory: &CallMemory) -> Result<Txn, Status> {

@@ -215,7 +215,7 @@ impl Edit<'_> {
                 at: self.now,
                 releaser,
             };
-            self.places.record_release(forced, self.writer.batch());
+            self.places.record_release(forced, *self.version, self.writer.batch());
         }
         self.report_release(&record);
         self.delete_place(record);

@@ -11,12 +11,16 @@ use super::packed_place::{NamePool, PackedPlace};
 use super::shares::Shares;
 use super::{Claim, DetachedKeys, GivenUpHold, PastPlace, PlaceRow, Registration, Share, Standing};
 use crate::machine::mvcc::SharedKey;
-use crate::machine::{Table, codec, schema};
+use crate::machine::{ClusterVersion, Table, codec, schema};
 use crate::storage::Batch;
 use crate::types::{LeaseId, Timestamp};
 
 /// How many forced releases are kept.
 const MAX_FORCED_RELEASES: usize = 1_000;
+/// The size of their names, from cluster version [`FORCED_NAMES_SINCE`] on. A name can be as long as a request, and neither
+/// the quota counts it nor a compaction removes it.
+const MAX_FORCED_NAME_BYTES: usize = 4 << 20;
+const FORCED_NAMES_SINCE: u32 = 6;
 
 /// The client of a place in a queue, and the state of the place. Deleted with the key.
 ///
@@ -90,6 +94,8 @@ pub struct Places {
     pub has_registrations: bool,
     pub detached: DetachedKeys,
     pub by_key: Table<Bytes, PackedPlace>,
+    /// The size of the keys in `by_key`.
+    pub key_bytes: u64,
     names: NamePool,
     cells: FreeCells,
     changed_cells: ChangedCells,
@@ -147,6 +153,7 @@ impl Places {
 
     fn add_row(&mut self, key: Bytes, info: PlaceInfo, cell: Option<Cell>) -> PlaceRow {
         let standing = Standing { has_turn: info.granted_at.is_some(), is_detached: false };
+        self.key_bytes += key.len() as u64;
         let row = PlaceRow::new((key, self.names.pack(info, standing, cell)));
         self.by_key.insert_row(row.clone());
         row
@@ -209,6 +216,7 @@ impl Places {
     pub fn remove(&mut self, key: &[u8], batch: &mut Batch) -> Option<(PlaceRow, PlaceInfo)> {
         let info = self.by_key.remove(key).map(|row| {
             let (key, place) = &*row;
+            self.key_bytes -= key.len() as u64;
             match place.cell {
                 Some(cell) => {
                     self.cells.free(cell);
@@ -263,13 +271,24 @@ impl Places {
         self.share(key).is_none_or(|(_, share)| share.is_exclusive())
     }
 
-    pub fn record_release(&mut self, forced: ForcedRelease, batch: &mut Batch) {
+    /// Adds the newest forced release, which always stays, and removes the oldest beyond the limits.
+    pub fn record_release(
+        &mut self,
+        forced: ForcedRelease,
+        version: ClusterVersion,
+        batch: &mut Batch,
+    ) {
         let number = self.forced.back().map_or(0, |(last, _)| last + 1);
         batch.put(schema::forced_key(number), codec::encode_forced(&forced));
         self.forced.push_back((number, forced));
-        if self.forced.len() > MAX_FORCED_RELEASES
-            && let Some((oldest, _)) = self.forced.pop_front()
+        let max_bytes =
+            if version.number >= FORCED_NAMES_SINCE { MAX_FORCED_NAME_BYTES } else { usize::MAX };
+        let mut name_bytes: usize = self.forced.iter().map(|(_, it)| it.name.len()).sum();
+        while self.forced.len() > MAX_FORCED_RELEASES
+            || name_bytes > max_bytes && self.forced.len() > 1
         {
+            let (oldest, forced) = self.forced.pop_front().expect("there are several");
+            name_bytes -= forced.name.len();
             batch.remove(schema::forced_key(oldest));
         }
     }

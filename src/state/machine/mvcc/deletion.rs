@@ -22,6 +22,9 @@ pub(super) const MAX_ENCODED_BYTES: u64 = 64 << 10;
 const BYTES_PER_KEY: u64 = 192;
 /// For each ended place: its effects, and the removal of its row, for which the engine loads that row's page.
 const BYTES_PER_PLACE: u64 = 512;
+/// The row of a place and that of its claims contain its key. An entry that ends or grants the place has them in its batch,
+/// and again on their way to the engine.
+const PLACE_KEY_COPIES: u64 = 4;
 
 /// The memory for a delete is estimated from about this many of its keys, which takes microseconds.
 const SAMPLED_KEYS: usize = 64;
@@ -97,6 +100,11 @@ pub(super) fn deletion_bytes(pair: &Record) -> u64 {
     BYTES_PER_KEY + tombstone_bytes + engine_bytes
 }
 
+/// The same for the rows of `places` whose keys have `key_bytes` together.
+fn place_bytes(places: usize, key_bytes: u64) -> u64 {
+    places as u64 * BYTES_PER_PLACE + PLACE_KEY_COPIES * key_bytes
+}
+
 #[derive(Debug)]
 struct DeferredRecords(Vec<Record>);
 
@@ -131,9 +139,10 @@ impl Machine {
         outcome
     }
 
-    /// The further memory that one entry needs to delete all keys. It is less than four times [`Machine::used_bytes`].
+    /// The further memory that one entry needs to delete all keys, or to grant all places. It is less than six times
+    /// [`Machine::used_bytes`].
     pub fn deletion_bytes(&self) -> u64 {
-        self.space.deletion_bytes + self.places.by_key.len() as u64 * BYTES_PER_PLACE
+        self.space.deletion_bytes + place_bytes(self.places.by_key.len(), self.places.key_bytes)
     }
 
     /// Whether `commands` would delete `keys` or more, if each were the next one.
@@ -174,7 +183,8 @@ impl Machine {
     /// An estimate of the part of [`Machine::deletion_bytes`] that `deletes` need.
     pub fn deletion_bytes_of(&self, deletes: &[BulkDelete<'_>]) -> u64 {
         let bytes_of = |key: &[u8]| {
-            let place_bytes = if self.places.is_place(key) { BYTES_PER_PLACE } else { 0 };
+            let place_bytes =
+                if self.places.is_place(key) { place_bytes(1, key.len() as u64) } else { 0 };
             self.keys.get(key).map_or(0, |pair| deletion_bytes(&pair) + place_bytes)
         };
         let estimates = deletes.iter().map(|delete| {

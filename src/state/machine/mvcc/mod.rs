@@ -59,6 +59,7 @@ pub(super) use shared_key::SharedKey;
 pub(super) use space::Space;
 #[cfg(test)]
 pub(super) use space::record_bytes;
+pub(super) use steps::{COMPARED_BYTES_PER_STEP, sort_steps};
 pub(super) use writer::Writer;
 
 use chain::Chain;

@@ -2,6 +2,8 @@
 //!
 //! With a limit of L, a range in key order costs one seek and L steps, from either end. Any other order
 //! scans every pair and keeps about 2 L of them at a time.
+//!
+//! Keys and values can have megabytes, so comparing them takes steps too.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -10,6 +12,7 @@ use bytes::Bytes;
 
 use super::ended::EndedScan;
 use super::living::LivingKeys;
+use super::steps::{COMPARED_BYTES_PER_STEP, end_bytes, sort_steps, steps_per_key};
 use super::{CountedKeys, History, StepBudget};
 use crate::machine::{Range, RangeReply, Record, Rejection, SortOrder, SortTarget};
 use crate::types::{KeyRange, Revision};
@@ -94,9 +97,11 @@ impl<'a> Snapshot<'a> {
 
     fn scan_index(&self, range: &KeyRange, mut visit: impl FnMut(&Record) -> bool) {
         let (mut rest, mut living, mut deleted) = (Cow::Borrowed(range), None, 0_usize);
+        let end_bytes = end_bytes(range);
         loop {
             let (mut in_a_row, mut next) = (0, None);
             self.history.index.scan(&rest, Revision::last_of(self.revision), |key, pair| {
+                self.charge_comparison(end_bytes.min(key.len()));
                 if let Some(pair) = pair {
                     in_a_row = 0;
                     return self.step() && visit(pair);
@@ -131,11 +136,22 @@ impl<'a> Snapshot<'a> {
         self.steps.is_none_or(StepBudget::take)
     }
 
-    /// An upper limit for the steps of a scan of `range`, at this or an earlier revision. Computing it
-    /// takes one step.
-    pub fn max_steps(&self, range: &KeyRange) -> usize {
+    /// Takes `steps`; false if no more are left.
+    pub fn charge(&self, steps: usize) -> bool {
+        steps == 0 || self.steps.is_none_or(|budget| budget.take_many(steps))
+    }
+
+    /// Takes the steps for comparing `bytes`.
+    pub fn charge_comparison(&self, bytes: usize) {
+        self.charge(bytes / COMPARED_BYTES_PER_STEP);
+    }
+
+    /// An upper limit for the steps of a scan of `range`, at this or an earlier revision, that compares each value with
+    /// one of `value_bytes`. Computing it takes one step.
+    pub fn max_steps(&self, range: &KeyRange, value_bytes: usize) -> usize {
         self.step();
-        if matches!(range, KeyRange::One(_)) { 1 } else { self.history.max_keys(range) }
+        let keys = if matches!(range, KeyRange::One(_)) { 1 } else { self.history.max_keys(range) };
+        keys.saturating_mul(steps_per_key(range, value_bytes))
     }
 
     /// Calls `visit` with each pair in `range`, in reverse key order, until it returns false. `expected`
@@ -189,6 +205,11 @@ impl<'a> Snapshot<'a> {
             Some(keys) => read(keys),
             None => self.history.with_newest_keys(read),
         }
+    }
+
+    /// As [`Snapshot::count`] within an entry. A reader gets the number at a recent revision, which takes no steps.
+    pub fn counted_keys(&self, range: &KeyRange) -> usize {
+        self.with_counted_keys(|keys| keys.count(range))
     }
 
     /// The number of pairs in `range`.
@@ -268,7 +289,7 @@ impl<'a> Snapshot<'a> {
                         records.push(record.clone());
                     }
                     if records.len() == max_kept {
-                        sort(&mut records, query);
+                        self.sort(&mut records, query);
                         records.truncate(needed);
                     }
                     true
@@ -280,12 +301,23 @@ impl<'a> Snapshot<'a> {
         } else {
             self.count(&query.range)
         };
-        sort(&mut records, query);
+        self.sort(&mut records, query);
         let more = limit.is_some_and(|limit| records.len() > limit);
         if more {
             records.truncate(needed - 1);
         }
         RangeReply { records, more, count, keys_only: query.keys_only }
+    }
+
+    /// A sort cannot be interrupted, so it takes the steps of its worst case first, and does not begin without them.
+    fn sort(&self, records: &mut [Record], query: &Range) {
+        if query.sorts_values() {
+            let bytes: usize = records.iter().map(|record| record.value().len()).sum();
+            if !self.charge(sort_steps(records.len(), bytes)) {
+                return;
+            }
+        }
+        sort(records, query);
     }
 }
 
@@ -326,6 +358,13 @@ impl Range {
             || self.max_mod_revision != 0
             || self.min_create_revision != 0
             || self.max_create_revision != 0
+    }
+
+    /// Whether its cost depends on the sizes of the values.
+    pub(in crate::machine) fn sorts_values(&self) -> bool {
+        self.target == SortTarget::Value
+            && !self.count_only
+            && !matches!(self.range, KeyRange::One(_))
     }
 
     /// Whether the answer is in key order. (Without an order, a target still sorts the pairs that the limit

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering, fence};
 use arc_swap::ArcSwap;
 
 use super::{HashKv, History, Snapshot, StepBudget, hash};
-use crate::machine::txn;
 use crate::machine::{
     ClusterVersion, Event, Range, RangeReply, Record, Rejection, Txn, TxnOp, TxnReply,
 };
+use crate::machine::{txn, txn_limit};
 use crate::mutant;
 use crate::types::{KeyRange, Revision};
 
@@ -23,10 +23,8 @@ const INDEX_SEARCH_DIVISOR: usize = 16;
 /// The changes of a revision with more records than this may be returned in parts.
 const PART_RECORDS: usize = 4_096;
 
-/// How many keys a transaction may scan on top of one full scan of the key space, counting all branches and
-/// nested transactions. A member applies it between two other entries, without interruption, and keeps in
-/// memory what its ranges return.
-const MAX_TXN_STEPS: usize = 1_000_000;
+/// An estimate for the write limit reads at most this many values, which takes a fraction of a millisecond.
+const MAX_ESTIMATE_STEPS: usize = 2_000;
 
 /// A handle on the key history. Clones are cheap and see the same store, from any thread.
 #[derive(Clone)]
@@ -100,6 +98,7 @@ impl View {
 
     /// As [`View::range`], but `None` if that takes `steps` steps or more. Each visited key takes one,
     /// including the first of many deleted keys, and so does each later change by which a count is corrected.
+    /// Comparing large keys or values takes more.
     pub fn range_within(
         &self,
         steps: usize,
@@ -139,17 +138,18 @@ impl View {
 
     /// How many steps a transaction may take. This allows one scan of all keys.
     pub fn max_txn_steps(&self) -> usize {
-        MAX_TXN_STEPS + self.history.index.len()
+        txn_limit::MAX_STEPS + self.history.index.len()
     }
 
-    /// `None` if `txn` could take `steps` steps or more if it was applied now, in any of its branches.
+    /// `None` if `txn` could take `steps` steps or more if it was applied now, in any of its branches, or
+    /// if `apply` would refuse it for its size.
     pub fn check_txn_cost(&self, steps: usize, txn: &Txn) -> Option<Result<(), Rejection>> {
         let max = self.max_txn_steps();
         // A compaction can only make the transaction cheaper, so the check need not be repeated.
         self.read_within(steps, |state| {
-            txn::count_steps(state, txn, max);
-            (Ok(()), i64::MAX)
-        })
+            let fits = txn_limit::steps(state, txn).map(|_| txn::count_steps(state, txn, max));
+            (fits.map(Ok), i64::MAX)
+        })?
     }
 
     /// About how many keys a scan of `range` visits now. This visits none.
@@ -177,6 +177,13 @@ impl View {
             TxnOp::Txn(nested) => self.keys_visited_by(nested),
         });
         txn.compares.iter().map(|it| count(&it.range)).chain(operations).sum()
+    }
+
+    /// As [`View::keys_visited_by`], with the keys that `txn` itself puts and the comparisons of large keys and values.
+    pub(in crate::machine) fn steps_of(&self, txn: &Txn) -> usize {
+        let estimate = |state: Snapshot<'_>| (txn_limit::steps(state, txn), i64::MAX);
+        let steps = self.read_within(MAX_ESTIMATE_STEPS, estimate).flatten();
+        steps.unwrap_or(txn_limit::MAX_STEPS).max(self.keys_visited_by(txn))
     }
 
     /// Whether a key that `revision` has created matches. False if that revision is unreadable.
