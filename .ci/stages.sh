@@ -340,6 +340,7 @@ stage_crashes() {
     needs cc strace
     CUT_POINTS=all cargo test --locked --package holdfast-member recovery_tests -- --ignored
     AGE_ROUNDS=200 cargo test --locked --package holdfast-state an_old_member -- --ignored
+    COST_SEEDS=20 cargo test --locked --package holdfast-state no_command_of_the_largest -- --ignored
 }
 
 stage release sanitizers 60 rust "the unsafe code of the state machine under ThreadSanitizer and AddressSanitizer"

@@ -8,7 +8,6 @@
 //!
 //! `AGE_ROUNDS` sets the age of the younger member, for a longer run.
 
-mod heap;
 mod lives;
 
 use std::collections::BTreeSet;
