@@ -61,7 +61,13 @@ const CONFINED: [Confined; 4] = [
     },
     Confined {
         words: &["sled::"],
-        places: &["state/storage/sled.rs", "state/storage/sled/", "state/storage/mod.rs"],
+        places: &[
+            "state/storage/sled.rs",
+            "state/storage/sled/",
+            "state/storage/mod.rs",
+            "state/storage/migration/tests.rs",
+            "member/node/recovery_tests/",
+        ],
         reason: "the engine is replaceable: use storage::Engine",
     },
     Confined {

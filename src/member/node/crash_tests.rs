@@ -114,6 +114,7 @@ fn reference() -> Vec<u64> {
 pub(super) struct OpenMember {
     pub log: LogStore,
     pub applier: Applier,
+    pub writer: Arc<StateWriter>,
     machine: SharedMachine,
 }
 
@@ -187,10 +188,11 @@ impl OpenMember {
             let is_installed = matches!(applied, applier::Observed::Installed { .. });
             assert_eq!(installing.get(), u64::from(is_installed), "the value in `/metrics`");
         });
-        let mut applier = Applier::new(machine.clone(), state, writer, home, observer, timing);
+        let mut applier =
+            Applier::new(machine.clone(), state, writer.clone(), home, observer, timing);
         let mut recovery = StorageHelper::new(&mut log, &mut applier).with_id(7);
         recovery.get_initial_state().await.map_err(|error| error.to_string())?;
-        Ok(OpenMember { log, applier, machine })
+        Ok(OpenMember { log, applier, writer, machine })
     }
 
     pub async fn append(&mut self, entries: Vec<LogEntry>) -> io::Result<()> {

@@ -29,8 +29,8 @@ pub const BLOCK_PREFIX: u8 = b'z';
 /// The key prefix of the lists of removed records.
 pub const REMOVED_PREFIX: u8 = b'y';
 
-/// The size limit of a block that has more than one record. Thirty such blocks, about one leaf of the engine, fill
-/// a slot of 256 KiB.
+/// The size limit of a block that has more than one record. Such a block nearly fills five pieces of the engine
+/// (`pieces.rs`).
 pub const BLOCK_BYTES: usize = 8_680;
 
 const FORMAT: u8 = 1;

@@ -1,28 +1,27 @@
 //! The directory of a member's state, and how a new state replaces the current one.
 //!
 //! ```text
-//! state/CURRENT      the name of the directory in use, e.g. "state-3", and its CRC-32
+//! state/CURRENT      the directory in use, its format, and the release that wrote it, with their CRC-32:
+//!                    "state-3 engine-2 release-0.9.0 0badcafe"; for format 1 only "state-3 0badcafe"
 //! state/state-3/     the engine's files
 //! state/state-0/     while it exists, the state must match its seal (`sealed.rs`)
 //! ```
 //!
-//! Releases before 0.7.0 do not keep the seal up to date. They take `state-0` for an unfinished state, and remove it before
-//! they change anything. So after a rollback the state is sealed anew, instead of being refused.
+//! Releases before 0.7.0 remove `state-0`, and so may an operator who accepts a state as it is. It is then sealed anew.
 //!
-//! A state received from another member is written to a new directory and made durable there. Then `CURRENT` is
-//! replaced by a rename, and only then the old directory is removed. A crash at any point leaves either the old
-//! state or the new one.
-//!
-//! A state in the files of another engine format, or with mostly empty pages, is copied in the same way when it is opened.
-//! For all formats but the first, `CURRENT` also contains the format and the release that wrote the state, as in "state-4
-//! engine-2 release-0.3.0".
+//! A new state is written to a new directory, made durable there, and read back. Then `CURRENT` is replaced by a rename,
+//! and only then the old directory is removed. A crash at any point leaves either the old state or the new one. That
+//! holds for a state from another member, one from this member's memory, and one converted from format 1.
 
+use std::convert::Infallible;
 use std::fs;
 use std::io;
+use std::mem;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::migration::{self, SLED_ALPHA_124};
+use super::migration::FormerState;
 use super::sealed::Sealed;
 use super::sled::add_context_unless_damaged;
 use super::sled_files::truncate_leaves;
@@ -31,6 +30,11 @@ use crate::metrics::return_unused_memory;
 use crate::mutant;
 use crate::types::Release;
 use crate::vfs::{OsVfs, REPLACE_MEMBER, RESTORE_DIRECTORY, Vfs, create_dir_durably, replace_file};
+
+/// The format of the engine's files: sled 1.0.0-alpha.124, with the pairs of `pieces.rs`.
+const FORMAT: u32 = 2;
+/// The format that [`FormerState`] converts.
+const FIRST_FORMAT: u32 = 1;
 
 pub const CURRENT: &str = "CURRENT";
 const PREFIX: &str = "state-";
@@ -45,12 +49,6 @@ const RELEASE_PREFIX: &str = "release-";
 pub trait Engines: Send + Sync {
     /// Opens the engine in `dir`, which must exist. The engine is empty if nothing was flushed there.
     fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>>;
-
-    /// The format number of the engine's files. Increase it with every change that makes files unreadable for
-    /// an earlier release, or files of an earlier release unreadable for this one.
-    fn format(&self) -> u32 {
-        SLED_ALPHA_124
-    }
 }
 
 /// [`Sled`] on the real file system.
@@ -62,22 +60,6 @@ struct SledEngines {
 impl Engines for SledEngines {
     fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>> {
         Ok(Box::new(Sled::open(dir, self.cache_bytes)?))
-    }
-}
-
-/// An engine whose file format differs from the released one, to test migrations.
-#[derive(Debug, Clone, Copy)]
-pub struct NextSledEngines {
-    pub cache_bytes: usize,
-}
-
-impl Engines for NextSledEngines {
-    fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>> {
-        Ok(Box::new(super::sled::SledWithFanout::<64>::open(dir, self.cache_bytes)?))
-    }
-
-    fn format(&self) -> u32 {
-        SLED_ALPHA_124 + 1
     }
 }
 
@@ -103,6 +85,10 @@ pub struct StateDir {
     root: PathBuf,
     vfs: Arc<dyn Vfs>,
     engines: Arc<dyn Engines>,
+    /// No number is used twice, because a thread of a failed engine may still write into its directory.
+    last_staged: AtomicU64,
+    /// The states that [`StateDir::sweep`] removes. Any other may be under construction.
+    replaced: Mutex<Vec<String>>,
 }
 
 /// The content of `CURRENT`.
@@ -111,37 +97,45 @@ struct Manifest {
     name: String,
     /// The format of the engine's files.
     format: u32,
-    /// The release that wrote the state. Empty for the first format, which every release reads.
+    /// The release that wrote the state. Empty for the first format.
     release: String,
 }
 
 /// A state under construction. Dropping it before its activation removes its directory.
 pub struct StagedState {
-    /// `None` once the state was activated or dropped.
-    engine: Option<Box<dyn Engine>>,
-    name: String,
-    path: PathBuf,
-    vfs: Arc<dyn Vfs>,
+    /// Must be closed before the directory is removed.
+    engine: Box<dyn Engine>,
+    directory: StagedDir,
     /// The estimated memory size of the staged data. The code that fills the engine updates it.
     pub data_bytes: u64,
 }
 
 impl StagedState {
     pub fn engine(&mut self) -> &mut dyn Engine {
-        self.engine.as_deref_mut().expect("taken only by what consumes the staged state")
+        self.engine.as_mut()
     }
 }
 
-impl Drop for StagedState {
+struct StagedDir {
+    name: String,
+    path: PathBuf,
+    vfs: Arc<dyn Vfs>,
+    is_kept: bool,
+}
+
+impl Drop for StagedDir {
     fn drop(&mut self) {
-        if let Some(engine) = self.engine.take() {
-            drop(engine);
-            // After an error, such as a full disk, sled's files stay open. So removing them would free no space.
-            let _ = truncate_leaves(self.vfs.as_ref(), &self.path);
+        if !self.is_kept {
             // A directory that cannot be removed now is removed at the next start.
-            let _ = self.vfs.remove_dir_all(&self.path);
+            let _ = remove_state(self.vfs.as_ref(), &self.path);
         }
     }
+}
+
+fn remove_state(vfs: &dyn Vfs, dir: &Path) -> io::Result<()> {
+    // After an error, such as a full disk, sled's files stay open. So only removing them would free no space.
+    let _ = truncate_leaves(vfs, dir);
+    vfs.remove_dir_all(dir)
 }
 
 impl StateDir {
@@ -152,7 +146,7 @@ impl StateDir {
 
     /// Keeps states under `root` on the file system `vfs`, in engines opened by `engines`.
     pub fn new(root: PathBuf, vfs: Arc<dyn Vfs>, engines: Arc<dyn Engines>) -> StateDir {
-        StateDir { root, vfs, engines }
+        StateDir { root, vfs, engines, last_staged: AtomicU64::new(0), replaced: Mutex::default() }
     }
 
     /// Keeps states under `root` on the real file system.
@@ -160,16 +154,45 @@ impl StateDir {
         StateDir::new(root, Arc::new(OsVfs), engines(cache_bytes))
     }
 
-    /// Opens the engine with the current state, which is empty on a first start. Removes states that were left
-    /// unfinished by a crash. First copies a state that is in another engine's files or has mostly empty pages, which
-    /// temporarily needs the same disk space again.
+    /// As [`StateDir::load`], for a caller that reads the engine later.
+    pub fn open(&self) -> io::Result<Box<dyn Engine>> {
+        let Ok((engine, ())) = self.load(|_| Ok::<_, Infallible>(()))?;
+        Ok(engine)
+    }
+
+    /// Opens the engine with the current state, which is empty on a first start, and runs `load` with it. Removes states
+    /// that were left unfinished by a crash. A state of format 1 is converted, which needs the disk space for both. It is
+    /// replaced only if `load` succeeds with the new one.
     ///
     /// # Errors
     ///
     /// If the directory cannot be read or created. `InvalidData` if `CURRENT` is damaged, is missing although a
     /// state exists, refers to a missing state, or refers to one that only a later release reads. Nothing is
-    /// changed in these cases. If a migration fails, the old state stays unchanged.
-    pub fn open(&self) -> io::Result<Box<dyn Engine>> {
+    /// changed in these cases. If a conversion fails, the old state stays unchanged.
+    pub fn load<T, E>(
+        &self,
+        load: impl FnOnce(&dyn Engine) -> Result<T, E>,
+    ) -> io::Result<Result<(Box<dyn Engine>, T), E>> {
+        let current = self.clean_up()?;
+        let path = self.root.join(&current.name);
+        if current.format == FORMAT {
+            let engine = self.seal(self.engines.open(&path)?)?;
+            return Ok(load(engine.as_ref()).map(|loaded| (engine, loaded)));
+        }
+        let mut staged = self.convert(&path)?;
+        let loaded = match load(staged.engine()) {
+            Ok(loaded) => loaded,
+            Err(error) => return Ok(Err(error)),
+        };
+        let engine = self.activate(staged)?;
+        self.sweep()?;
+        self.mark_sealed()?;
+        tracing::info!("converted the state");
+        Ok(Ok((engine, loaded)))
+    }
+
+    /// Returns the current state, after creating the first one, or removing all others.
+    fn clean_up(&self) -> io::Result<Manifest> {
         create_dir_durably(self.vfs.as_ref(), &self.root)?;
         let current = match self.current()? {
             Some(state) => state,
@@ -181,33 +204,25 @@ impl StateDir {
                 self.set_current(&first)?
             }
         };
-        let path = self.root.join(&current.name);
-        if !self.vfs.exists(&path)? {
+        if !self.vfs.exists(&self.root.join(&current.name))? {
             return Err(self.missing_state_error(&current.name));
         }
         // The directory entries may not be durable yet, and the following steps rely on them.
         self.vfs.sync_dir(&self.root)?;
-        self.remove(|name| name != current.name)?;
-        let copy = match current.format == self.engines.format() {
-            true => self.copy_if_worthwhile(&current)?,
-            false => Some(self.copy(&current)?),
-        };
-        let engine = match copy {
-            Some(copy) => {
-                let engine = self.activate(copy)?;
-                self.sweep()?;
-                engine
-            }
-            None => self.engines.open(&path)?,
-        };
+        for name in self.directories()?.iter().filter(|name| **name != current.name) {
+            self.vfs.remove_dir_all(&self.root.join(name))?;
+        }
+        Ok(current)
+    }
+
+    /// Adds the layers above `engine`, which has the current state.
+    fn seal(&self, engine: Box<dyn Engine>) -> io::Result<Box<dyn Engine>> {
         if self.is_sealed()? {
             return Ok(packed(Sealed::open(engine, &self.root)));
         }
         let mut engine = Sealed::adopt(engine, &self.root)?;
         engine.flush()?;
-        self.vfs.create_dir_all(&self.root.join(SEALED))?;
-        replace_file(self.vfs.as_ref(), &self.root.join(SEALED).join("README"), SEALED_NOTE)?;
-        self.vfs.sync_dir(&self.root)?;
+        self.mark_sealed()?;
         Ok(packed(engine))
     }
 
@@ -215,31 +230,33 @@ impl StateDir {
         self.vfs.exists(&self.root.join(SEALED))
     }
 
-    /// Copies `state` if that frees it of many empty pages. It is usable without that, so only its damage is an error.
-    fn copy_if_worthwhile(&self, state: &Manifest) -> io::Result<Option<StagedState>> {
-        let dir = self.root.join(&state.name);
-        let is_worthwhile = migration::reads(state.format)
-            && migration::is_worth_copying(self.vfs.as_ref(), &dir)
-                .map_err(|error| add_context_unless_damaged(&dir, error))?;
-        match is_worthwhile.then(|| self.copy(state)).transpose() {
-            Err(error) if error.kind() != io::ErrorKind::InvalidData => {
-                tracing::warn!(%error, "the state has many empty pages, and cannot be rewritten; the next start tries again");
-                Ok(None)
-            }
-            copied => copied,
-        }
+    fn mark_sealed(&self) -> io::Result<()> {
+        self.vfs.create_dir_all(&self.root.join(SEALED))?;
+        replace_file(self.vfs.as_ref(), &self.root.join(SEALED).join("README"), SEALED_NOTE)?;
+        self.vfs.sync_dir(&self.root)
     }
 
-    /// Copies the state `old` into new files of the current format.
-    fn copy(&self, old: &Manifest) -> io::Result<StagedState> {
-        let (dir, format) = (self.root.join(&old.name), self.engines.format());
-        let path = dir.display();
-        tracing::info!(%path, from = old.format, to = format, "copying the state into new files, without its empty pages");
-        let mut staged = self.stage_unpacked()?;
-        migration::copy(self.vfs.as_ref(), &dir, staged.engine())?;
+    /// Copies the state of format 1 in `dir` into new files.
+    fn convert(&self, dir: &Path) -> io::Result<StagedState> {
+        tracing::info!(path = %dir.display(), "converting the state to engine format {FORMAT}");
+        let former = self.read_former(dir)?;
+        let staged = self.stage_with(|mut engine| {
+            former.copy(engine.as_mut())?;
+            Ok(Sealed::open(engine, &self.root))
+        });
         return_unused_memory();
-        tracing::info!("copied the state");
-        Ok(staged)
+        staged.map_err(|error| {
+            let text = format!(
+                "{} must be converted for this release, which needs room for a second state, and is unchanged: {error}",
+                dir.display()
+            );
+            io::Error::new(error.kind(), text)
+        })
+    }
+
+    fn read_former(&self, dir: &Path) -> io::Result<FormerState<'_>> {
+        FormerState::read(self.vfs.as_ref(), dir, self.is_sealed()?)
+            .map_err(|error| add_context_unless_damaged(dir, error))
     }
 
     /// Copies the current state of a member that has started before into `scratch`, which must not exist, and
@@ -251,18 +268,18 @@ impl StateDir {
     pub fn open_copy(&self, scratch: &Path) -> io::Result<Box<dyn Engine>> {
         let state = self.require_current()?;
         let path = self.root.join(&state.name);
-        let engine = if state.format == self.engines.format() {
+        let engine = if state.format == FORMAT {
             copy_dir(&path, scratch)?;
             self.engines.open(scratch)?
         } else {
             fs::create_dir(scratch)?;
             let mut engine = self.engines.open(scratch)?;
-            migration::copy(self.vfs.as_ref(), &path, engine.as_mut())?;
+            self.read_former(&path)?.copy(engine.as_mut())?;
             engine
         };
         match self.is_sealed()? {
             true => Ok(packed(Sealed::open(engine, &self.root))),
-            false => Ok(Box::new(Packed::new(engine))),
+            false => Ok(packed(Sealed::adopt(engine, &self.root)?)),
         }
     }
 
@@ -302,38 +319,46 @@ impl StateDir {
 
     /// Creates an empty engine in a new directory.
     pub fn stage(&self) -> io::Result<StagedState> {
-        let mut staged = self.stage_unpacked()?;
-        let engine = staged.engine.take().expect("it is new");
-        staged.engine = Some(packed(Sealed::adopt(engine, &self.root)?));
-        Ok(staged)
+        self.stage_with(|engine| Sealed::adopt(engine, &self.root))
     }
 
-    /// As [`StateDir::stage`], but without packing and sealing: the pairs are copied as another engine stores them.
-    fn stage_unpacked(&self) -> io::Result<StagedState> {
+    /// As [`StateDir::stage`]. `seal` gets the engine before its pairs are packed.
+    fn stage_with(
+        &self,
+        seal: impl FnOnce(Box<dyn Engine>) -> io::Result<Sealed>,
+    ) -> io::Result<StagedState> {
         let names = self.directories()?;
         let highest = names.iter().filter_map(|name| sequence_number(name)).max().unwrap_or(0);
-        let name = format!("{PREFIX}{}", highest + 1);
+        self.last_staged.fetch_max(highest, Ordering::Relaxed);
+        let name = format!("{PREFIX}{}", self.last_staged.fetch_add(1, Ordering::Relaxed) + 1);
         let path = self.root.join(&name);
         self.vfs.create_dir_all(&path)?;
-        let engine = self.engines.open(&path)?;
-        Ok(StagedState { engine: Some(engine), name, path, vfs: self.vfs.clone(), data_bytes: 0 })
+        let directory = StagedDir { name, path, vfs: self.vfs.clone(), is_kept: false };
+        let engine = packed(seal(self.engines.open(&directory.path)?)?);
+        Ok(StagedState { engine, directory, data_bytes: 0 })
     }
 
-    /// Makes the staged state, which its engine must have flushed, the current one. [`StateDir::sweep`] removes the
-    /// old directory once its engine is closed.
+    /// Reads the staged state back, unless it was just loaded, and makes it the current one. Its engine must have flushed it.
+    /// [`StateDir::sweep`] removes the old directory once its engine is closed.
     pub fn activate(&self, mut staged: StagedState) -> io::Result<Box<dyn Engine>> {
-        if !self.vfs.exists(&staged.path)? {
-            let text = format!("{} is missing", staged.path.display());
+        let directory = &mut staged.directory;
+        if !self.vfs.exists(&directory.path)? {
+            let text = format!("{} is missing", directory.path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
         }
+        if !mutant::is("new-state-unread") {
+            staged.engine.verify()?;
+        }
         self.sync_state_names()?;
+        let former = self.current()?;
         if mutant::is("named-state-removed") {
-            self.set_current(&staged.name)?;
+            self.set_current(&directory.name)?;
         }
         // From here on the directory must stay, because `CURRENT` may refer to it even after an error.
-        let engine = staged.engine.take().expect("taken only by what consumes the staged state");
-        self.set_current(&staged.name)?;
-        Ok(engine)
+        directory.is_kept = true;
+        self.set_current(&directory.name)?;
+        self.replaced().extend(former.map(|state| state.name));
+        Ok(staged.engine)
     }
 
     /// Makes the names of the states' directories durable, so that `CURRENT` may refer to one.
@@ -344,10 +369,14 @@ impl StateDir {
         self.vfs.sync_dir(&self.root)
     }
 
-    /// Removes the states older than the current one. Newer ones may be under construction.
+    /// Removes the states that were current before.
     pub fn sweep(&self) -> io::Result<()> {
-        let current = self.current()?.and_then(|state| sequence_number(&state.name));
-        self.remove(|name| sequence_number(name) < current)
+        let replaced = mem::take(&mut *self.replaced());
+        replaced.iter().try_for_each(|name| remove_state(self.vfs.as_ref(), &self.root.join(name)))
+    }
+
+    fn replaced(&self) -> MutexGuard<'_, Vec<String>> {
+        self.replaced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads `CURRENT`. Returns `None` if it does not exist.
@@ -361,7 +390,7 @@ impl StateDir {
         let Some(state) = Manifest::from_text(&text) else {
             return Err(self.damaged("it does not contain a valid state name and checksum"));
         };
-        if state.format != self.engines.format() && !migration::reads(state.format) {
+        if ![FIRST_FORMAT, FORMAT].contains(&state.format) {
             let text = format!(
                 "{}: the state is in engine format {}, which this release does not read; start \
                  release {} or a later one",
@@ -376,12 +405,8 @@ impl StateDir {
 
     /// Makes `name`, written in the current format, the current state.
     fn set_current(&self, name: &str) -> io::Result<Manifest> {
-        let format = self.engines.format();
-        let release = match format {
-            SLED_ALPHA_124 => String::new(),
-            _ => Release::CURRENT.to_string(),
-        };
-        let state = Manifest { name: name.to_owned(), format, release };
+        let release = Release::CURRENT.to_string();
+        let state = Manifest { name: name.to_owned(), format: FORMAT, release };
         let text = state.to_text();
         replace_file(self.vfs.as_ref(), &self.root.join(CURRENT), text.as_bytes())?;
         Ok(state)
@@ -393,13 +418,6 @@ impl StateDir {
             .into_iter()
             .filter(|name| sequence_number(name).is_some() && name != SEALED)
             .collect())
-    }
-
-    fn remove(&self, unwanted: impl Fn(&str) -> bool) -> io::Result<()> {
-        for name in self.directories()?.iter().filter(|name| unwanted(name)) {
-            self.vfs.remove_dir_all(&self.root.join(name))?;
-        }
-        Ok(())
     }
 
     fn missing_current_error(&self, why: &str) -> io::Error {
@@ -435,7 +453,7 @@ impl Manifest {
     fn to_text(&self) -> String {
         let Manifest { name, format, release } = self;
         let record = match *format {
-            SLED_ALPHA_124 => name.clone(),
+            FIRST_FORMAT => name.clone(),
             _ => format!("{name} {FORMAT_PREFIX}{format} {RELEASE_PREFIX}{release}"),
         };
         format!("{record} {:08x}\n", crc32fast::hash(record.as_bytes()))
@@ -445,7 +463,7 @@ impl Manifest {
         let (record, _checksum) = text.rsplit_once(' ')?;
         let words: Vec<&str> = record.split(' ').collect();
         let (name, format, release) = match words[..] {
-            [name] => (name, SLED_ALPHA_124, ""),
+            [name] => (name, FIRST_FORMAT, ""),
             [name, format, release] => {
                 let format = format.strip_prefix(FORMAT_PREFIX)?.parse().ok()?;
                 (name, format, release.strip_prefix(RELEASE_PREFIX)?)
@@ -474,4 +492,4 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

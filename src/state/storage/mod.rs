@@ -7,19 +7,23 @@
 //!
 //! | modules | |
 //! | --- | --- |
-//! | [`writer`], [`flat`] | passes batches to the engine on a thread of its own |
+//! | [`writer`], [`flat`], [`defect`] | passes batches to the engine on a thread of its own |
 //! | [`home`], [`migration`] | the directories of the state, and their replacement |
 //! | [`packed`], [`blocks`] | packs records into blocks, above any engine |
 //! | [`sealed`] | proves that a loaded state is the stored one, above any engine |
-//! | [`sled`], [`sled_files`], [`flushed`], [`repair`], [`memory`] | the engine on disk, the reader, checks and repairs of its files, and one for tests |
+//! | [`sled`], [`pieces`] | the engine on disk, and the small pairs that it stores |
+//! | [`sled_files`], [`flushed`], [`repair`] | the reader, checks and repairs of its files |
+//! | [`memory`] | an engine for tests |
 
 mod blocks;
+mod defect;
 mod flat;
 mod flushed;
 mod home;
 mod memory;
 mod migration;
 mod packed;
+mod pieces;
 mod repair;
 mod sealed;
 mod sled;
@@ -28,9 +32,10 @@ mod writer;
 
 use std::io;
 
+pub use defect::panic_message;
 pub use flat::FlatBatch;
 pub(crate) use flat::{DeferredPuts, PutVisitor};
-pub use home::{CURRENT, Engines, MemoryEngines, NextSledEngines, StagedState, StateDir, engines};
+pub use home::{CURRENT, Engines, MemoryEngines, StagedState, StateDir, engines};
 pub use memory::{Disk, Memory};
 pub use packed::{Packed, RECORD_PREFIX};
 pub use sled::Sled;
@@ -103,7 +108,7 @@ pub trait Engine: Send {
     ///
     /// # Errors
     ///
-    /// After an error the engine may reject all calls, and the member stops.
+    /// After an error the engine may reject all calls.
     fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()>;
 
     /// As [`Engine::write_batch`], and drops the batch.
@@ -154,8 +159,8 @@ pub trait Engine: Send {
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
-    /// Calls `visit(key, value)` for each pair whose key begins with `prefix`, in key order, until
-    /// it returns false.
+    /// Calls `visit(key, value)` for each pair whose key begins with `prefix`, until it returns false. The pairs
+    /// come in the order of the first 128 bytes of their keys.
     fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()>;
 
     /// Bytes on disk. Zero for an engine without a disk.

@@ -28,6 +28,7 @@ use super::blocks::{
     first_revision, removed_key,
 };
 use super::flat::{Item, Kind, Part};
+use super::pieces::MAX_SLOT_BYTES;
 use super::{Batch, DeferredPuts, Engine, FlatBatch};
 use crate::types::Revision;
 
@@ -38,10 +39,9 @@ pub const RECORD_PREFIX: u8 = b'r';
 /// it has read this much.
 const REWRITE_BYTES: usize = 1 << 20;
 
-/// To change a block, the engine loads a page of up to this many, and keeps it.
-const PAGE_BLOCKS: usize = 32;
-/// A removal of scattered records would load the whole state that way. So the engine may free its cache each time that
-/// remaining blocks of this size were loaded, which is a quarter of a small member's spare memory.
+/// To change a block, the engine loads its leaves, and keeps them. A removal of scattered records would load the whole state
+/// that way. So the engine may free its cache each time that this much was loaded, which is a quarter of a small member's
+/// spare memory.
 const MAX_LOADED_BYTES: usize = 24 << 20;
 
 /// Wraps an [`Engine`] and stores the records in blocks.
@@ -62,8 +62,8 @@ struct Directory {
     open: Option<Block>,
     /// The newest record ever written.
     newest: Option<Revision>,
-    /// The blocks that removals have probably left in the engine's cache, and their size.
-    loaded: BTreeSet<Revision>,
+    /// The block that was rewritten last, and about how much such blocks have left in the engine's cache.
+    rewritten: Option<Revision>,
     loaded_bytes: usize,
     /// `Some` if a crash has left the marker of [`staging`], with the blocks that it hides.
     hidden: Option<Vec<Revision>>,
@@ -252,19 +252,16 @@ impl Directory {
         touched.into_iter().filter(is_sparse).collect()
     }
 
-    /// Counts the blocks that remain in the page of the block `first`. Those before it stand for that page, because the next
-    /// ones are often about to be removed. Returns true, and begins again, at [`MAX_LOADED_BYTES`].
+    /// Counts what remains of the rewritten block `first`, and a leaf, unless it shares that with the block rewritten before.
+    /// Returns true, and begins again, at [`MAX_LOADED_BYTES`].
     fn count_loaded(&mut self, first: Revision) -> bool {
-        let page = self.blocks.range(..=first).rev().take(PAGE_BLOCKS);
-        for (neighbour, contents) in page.clone() {
-            if self.loaded.insert(*neighbour) {
-                self.loaded_bytes += contents.bytes;
-            }
-        }
+        let before = self.blocks.range(..first).next_back().map(|(before, _)| *before);
+        let rewritten = self.rewritten.replace(first);
+        let is_next = rewritten.is_some_and(|it| before <= Some(it) && it <= first);
+        self.loaded_bytes += self.blocks.get(&first).map_or(0, |contents| contents.bytes);
+        self.loaded_bytes += if is_next { 0 } else { MAX_SLOT_BYTES };
         let is_full = self.loaded_bytes >= MAX_LOADED_BYTES;
         if is_full {
-            // Otherwise a page of large values would reach the limit again with each block that follows it.
-            self.loaded = page.map(|(neighbour, _)| *neighbour).collect();
             self.loaded_bytes = 0;
         }
         is_full
@@ -289,7 +286,6 @@ impl Directory {
             batch.put(block_key(first), remaining.bytes());
         } else {
             self.blocks.remove(&first);
-            self.loaded.remove(&first);
             batch.remove(block_key(first));
         }
         batch.remove(removed_key(first));

@@ -24,7 +24,7 @@ use crate::mutant;
 use crate::vfs::REPLACE_MEMBER;
 
 /// Among the pairs of the raft layer, which no release copies or refuses.
-const SEAL_KEY: &[u8] = b"as";
+pub(super) const SEAL_KEY: &[u8] = b"as";
 const FORMAT: u8 = 1;
 
 /// Wraps an [`Engine`], and hides its own pair.
@@ -36,12 +36,15 @@ pub(super) struct Sealed {
     sum: Cell<Option<u64>>,
     /// By the first byte of their keys, the sums of the pairs that were scanned since the last write or check.
     scanned: RefCell<HashMap<u8, u64>>,
+    /// Whether the check has passed, and nothing was written or scanned since.
+    is_verified: Cell<bool>,
 }
 
 impl Sealed {
     /// For a state that has a seal. It is checked by [`Engine::verify`], and at the latest before the first write.
     pub fn open(engine: Box<dyn Engine>, dir: &Path) -> Sealed {
-        Sealed { engine, dir: dir.to_owned(), sum: Cell::new(None), scanned: RefCell::default() }
+        let (sum, scanned, is_verified) = Default::default();
+        Sealed { engine, dir: dir.to_owned(), sum, scanned, is_verified }
     }
 
     /// Seals the pairs that `engine` has now, without a flush. Damage from before is never detected.
@@ -52,12 +55,7 @@ impl Sealed {
             sum = sum.wrapping_add(hash(key, value));
             true
         })?;
-        let former = sealed.engine.get(SEAL_KEY)?;
-        if former.is_some_and(|seal| decode(&seal) != Some(sum)) {
-            tracing::warn!(
-                "the state has changed without its checksum, as after a rollback, and is accepted unchecked"
-            );
-        }
+        warn_if_changed(sealed.engine.get(SEAL_KEY)?.as_deref().and_then(decode), sum);
         sealed.sum.set(Some(sum));
         sealed.apply(Batch::default())?;
         Ok(sealed)
@@ -88,15 +86,6 @@ impl Sealed {
         }
         Ok(sum)
     }
-
-    fn refusal(&self, what: &str) -> io::Error {
-        let text = format!(
-            "the state in {} is damaged: {what}; {REPLACE_MEMBER}; \
-             if all members refuse to start, see docs/recovery.md#damaged-state",
-            self.dir.display()
-        );
-        io::Error::new(io::ErrorKind::InvalidData, text)
-    }
 }
 
 impl Engine for Sealed {
@@ -105,14 +94,18 @@ impl Engine for Sealed {
             self.verify()?;
         }
         let sum = self.sum_after(batch, self.sum.get().expect("the check has passed"))?;
-        batch.put(SEAL_KEY, [&[FORMAT], &sum.to_le_bytes()[..]].concat());
+        put_seal(batch, sum);
         self.scanned.get_mut().clear();
+        self.is_verified.set(false);
         self.engine.write_batch(batch)?;
         self.sum.set(Some(sum));
         Ok(())
     }
 
     fn verify(&self) -> io::Result<()> {
+        if self.is_verified.get() {
+            return Ok(());
+        }
         let found = self.found_sum()?;
         if mutant::is("loaded-state-unchecked") {
             self.sum.set(Some(found));
@@ -122,11 +115,11 @@ impl Engine for Sealed {
             Some(sum) => Some(sum),
             None => self.engine.get(SEAL_KEY)?.as_deref().and_then(decode),
         };
-        if found != expected.ok_or_else(|| self.refusal("its checksum is missing or unreadable"))? {
-            return Err(self.refusal("it differs from what this member has stored"));
-        }
+        check(&self.dir, expected, found)?;
         self.sum.set(Some(found));
-        self.engine.verify()
+        self.engine.verify()?;
+        self.is_verified.set(true);
+        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -146,6 +139,7 @@ impl Engine for Sealed {
     }
 
     fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> io::Result<()> {
+        self.is_verified.set(false);
         let (mut sum, mut is_complete) = (0_u64, true);
         self.engine.scan(prefix, &mut |key, value| {
             if key != SEAL_KEY {
@@ -165,13 +159,39 @@ impl Engine for Sealed {
     }
 }
 
-fn decode(seal: &[u8]) -> Option<u64> {
+/// Compares the sum that was `found` in the state in `dir` with its seal.
+pub(super) fn check(dir: &Path, seal: Option<u64>, found: u64) -> io::Result<()> {
+    let what = match seal {
+        Some(seal) if seal == found => return Ok(()),
+        Some(_) => "it differs from what this member has stored",
+        None => "its checksum is missing or unreadable",
+    };
+    let text = format!(
+        "the state in {} is damaged: {what}; {REPLACE_MEMBER}; \
+         if all members refuse to start, see docs/recovery.md#damaged-state",
+        dir.display()
+    );
+    Err(io::Error::new(io::ErrorKind::InvalidData, text))
+}
+
+/// For a state that need not match its seal.
+pub(super) fn warn_if_changed(seal: Option<u64>, found: u64) {
+    if seal.is_some_and(|seal| seal != found) {
+        tracing::warn!("the state has changed without its checksum, and is accepted unchecked");
+    }
+}
+
+pub(super) fn put_seal(batch: &mut Batch, sum: u64) {
+    batch.put(SEAL_KEY, [&[FORMAT], &sum.to_le_bytes()[..]].concat());
+}
+
+pub(super) fn decode(seal: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*seal.strip_prefix(&[FORMAT])?.first_chunk()?))
 }
 
 /// Part of the stored format. CRC-32 runs at the speed of memory, and the finalizer of SplitMix64 keeps the differences
 /// of several pairs from cancelling in a sum.
-fn hash(key: &[u8], value: &[u8]) -> u64 {
+pub(super) fn hash(key: &[u8], value: &[u8]) -> u64 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(key);
     crc.update(value);

@@ -5,6 +5,7 @@
 //!
 //! Restrictions of the current sled alpha, found in its source:
 //!
+//! - It corrupts a leaf of one particular size. So all leaves are kept smaller than that, see [`pieces`].
 //! - A leaf that `apply_batch` empties is never removed, whereas `remove` merges it into its neighbour. So a batch is written
 //!   pair by pair. It is atomic nevertheless, because sled writes only at a flush, all or nothing, and **only this engine may
 //!   flush**: between two batches, and never after one has failed.
@@ -28,23 +29,18 @@ use std::cell::{Cell, RefCell};
 use std::fs::{self, File};
 use std::io;
 use std::mem;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use ::sled::Db;
-
+use super::defect::{catch_panic, is_damage, is_defect, is_panic};
 use super::sled_files::Reader;
-use super::{Batch, Change, Engine, flushed, repair};
+use super::{Batch, Change, Engine, flushed, pieces, repair};
 use crate::memory::policy::{Capacity, Decision, Sample, decide};
 use crate::metrics::{anonymous_memory_bytes, memory_limit_bytes, return_unused_memory};
 use crate::vfs::{OsVfs, REPLACE_MEMBER, raise_file_limit, remedy};
 
-/// The engine of this release. A leaf is written and cached as a whole, so it must not hold many pairs when
-/// these are blocks of records (`blocks.rs`). Changing the fanout changes the file format, see
-/// [`super::Engines`].
-pub type Sled = SledWithFanout<32>;
+type Db = ::sled::Db<{ pieces::LEAF_FANOUT }>;
 
 /// A century: a flush by sled's own flusher could store half of a batch.
 const FLUSHER_INTERVAL_MS: usize = 100 * 365 * 24 * 60 * 60 * 1000;
@@ -65,11 +61,10 @@ fn memory_decision() -> Decision {
     decide(&sample, Capacity::new(memory_limit_bytes(), None, None))
 }
 
-/// An [`Engine`] in a directory, which it locks. A leaf holds `LEAF_FANOUT` pairs, a number that is fixed when
-/// the database is created.
-pub struct SledWithFanout<const LEAF_FANOUT: usize> {
+/// An [`Engine`] in a directory, which it locks.
+pub struct Sled {
     /// `None` only if reopening has failed.
-    db: RefCell<Option<Db<LEAF_FANOUT>>>,
+    db: RefCell<Option<Db>>,
     path: PathBuf,
     cache_bytes: usize,
     /// Answers reads during a load. It exists only while sled has not been called since it was opened, because a thread of
@@ -83,7 +78,7 @@ pub struct SledWithFanout<const LEAF_FANOUT: usize> {
     size_bytes: Cell<u64>,
 }
 
-impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
+impl Sled {
     /// The default of `cache_bytes` in [`Sled::open`].
     pub const DEFAULT_CACHE_BYTES: usize = 8 << 20;
 
@@ -94,9 +89,9 @@ impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
     ///
     /// Errors of the file system; `InvalidData` if the files are damaged; `WouldBlock` if another handle keeps
     /// the directory locked for a second.
-    pub fn open(path: &Path, cache_bytes: usize) -> io::Result<SledWithFanout<LEAF_FANOUT>> {
+    pub fn open(path: &Path, cache_bytes: usize) -> io::Result<Sled> {
         let db = open_db(path, cache_bytes, Files::MaybeUnsynced)?;
-        let sled = SledWithFanout {
+        let sled = Sled {
             db: RefCell::new(Some(db)),
             path: path.to_owned(),
             cache_bytes,
@@ -112,16 +107,18 @@ impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
     }
 
     /// Runs `work` unless an earlier call has failed.
-    fn guarded<T>(&self, work: impl FnOnce(&Db<LEAF_FANOUT>) -> io::Result<T>) -> io::Result<T> {
+    fn guarded<T>(&self, work: impl FnOnce(&Db) -> io::Result<T>) -> io::Result<T> {
         self.reader.take();
         let usable = !self.poisoned.replace(true);
         let db = self.db.borrow();
         let Some(db) = db.as_ref().filter(|_| usable) else {
             return Err(io::Error::other("the database failed earlier and has to be reopened"));
         };
-        let result = catch_unwind(AssertUnwindSafe(|| work(db)));
-        let result = result.unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into()));
-        let result = result.map_err(|error| add_context(&self.path, error))?;
+        // A defect gets no advice for the operator, because a running member cures it.
+        let result = catch_panic(|| work(db)).map_err(|error| match is_defect(&error) {
+            true => error,
+            false => add_context(&self.path, error),
+        })?;
         self.poisoned.set(false);
         Ok(result)
     }
@@ -162,14 +159,17 @@ impl<const LEAF_FANOUT: usize> SledWithFanout<LEAF_FANOUT> {
 
 /// Adds to an error which database failed, and what to do about it.
 fn add_context(path: &Path, error: io::Error) -> io::Error {
-    let path = path.display();
-    let text = match error.kind() {
-        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-            format!("the database in {path} is damaged: {error}; {REPLACE_MEMBER}")
-        }
-        kind => format!("the database in {path}: {error}; {}", remedy(kind)),
+    let (path, kind) = (path.display(), error.kind());
+    let text = if is_damage(&error) {
+        format!("the database in {path} is damaged: {error}; {REPLACE_MEMBER}")
+    } else if is_panic(&error) {
+        format!(
+            "the database in {path}: {error}; start this member again, and if this repeats, {REPLACE_MEMBER}"
+        )
+    } else {
+        format!("the database in {path}: {error}; {}", remedy(kind))
     };
-    io::Error::new(error.kind(), text)
+    io::Error::new(kind, text)
 }
 
 /// For our own checks of sled's files, which name the damaged file themselves.
@@ -199,11 +199,7 @@ enum Files {
     Flushed,
 }
 
-fn open_db<const LEAF_FANOUT: usize>(
-    path: &Path,
-    cache_bytes: usize,
-    files: Files,
-) -> io::Result<Db<LEAF_FANOUT>> {
+fn open_db(path: &Path, cache_bytes: usize, files: Files) -> io::Result<Db> {
     // Each open sled takes about 80 files. If this fails, so does the opening that lacks one, with the reason.
     _ = raise_file_limit();
     let config = ::sled::Config::new()
@@ -222,9 +218,7 @@ fn open_db<const LEAF_FANOUT: usize>(
             repair::check_and_repair(path)
         });
         prepared.map_err(|error| add_context_unless_damaged(path, error))?;
-        let opened = catch_unwind(AssertUnwindSafe(|| config.open()));
-        let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into()));
-        opened.map_err(|error| add_context(path, error))
+        catch_panic(|| config.open()).map_err(|error| add_context(path, error))
     };
     for _ in 1..LOCK_ATTEMPTS {
         match open() {
@@ -237,15 +231,19 @@ fn open_db<const LEAF_FANOUT: usize>(
     open()
 }
 
-impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
+impl Engine for Sled {
     fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
         *self.written_since_open.get_mut() += batch.len_bytes() as u64;
         self.guarded(|db| {
             for change in batch.drain() {
-                match change {
-                    Change::Put { key, value } => db.insert(key, value)?,
-                    Change::Remove { key } => db.remove(key)?,
+                let value = match &change {
+                    Change::Put { value, .. } => Some(&value[..]),
+                    Change::Remove { .. } => None,
                 };
+                pieces::write(change.key(), value, |key, piece| match piece {
+                    Some(piece) => db.insert(key, piece),
+                    None => db.remove(key),
+                })?;
             }
             Ok(())
         })
@@ -280,8 +278,10 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
 
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match self.reader.take() {
-            Some(reader) => self.read(Ok(reader), |reader| reader.get(key)),
-            None => self.guarded(|db| Ok(db.get(key)?.map(|value| value.to_vec()))),
+            Some(reader) => {
+                self.read(Ok(reader), |reader| pieces::read(key, |key| reader.get(key)))
+            }
+            None => self.guarded(|db| pieces::read(key, |key| db.get(key))),
         }
     }
 
@@ -292,7 +292,9 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
             self.reopen()?;
             Reader::open(&OsVfs, &self.path)
         });
-        self.read(reader, |reader| reader.scan(prefix, visit))
+        self.read(reader, |reader| {
+            pieces::scan(prefix, visit, |prefix, visit| reader.scan(prefix, visit))
+        })
     }
 
     /// The size of all files in the directory. If they cannot be listed because sled is replacing one, returns
@@ -305,7 +307,7 @@ impl<const LEAF_FANOUT: usize> Engine for SledWithFanout<LEAF_FANOUT> {
     }
 }
 
-impl<const LEAF_FANOUT: usize> Drop for SledWithFanout<LEAF_FANOUT> {
+impl Drop for Sled {
     fn drop(&mut self) {
         // Flush here, because a failure of sled's own flusher at shutdown aborts the process.
         if self.flush_and_record().is_err() {
@@ -314,5 +316,7 @@ impl<const LEAF_FANOUT: usize> Drop for SledWithFanout<LEAF_FANOUT> {
     }
 }
 
+#[cfg(test)]
+mod sweep;
 #[cfg(test)]
 mod tests;

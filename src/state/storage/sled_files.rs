@@ -18,6 +18,7 @@ mod fields;
 mod leaf;
 pub(super) mod metadata;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,11 +28,6 @@ use bytes::Bytes;
 use self::leaf::{Leaf, Location};
 use super::flushed;
 use crate::vfs::{REPLACE_MEMBER, Vfs};
-
-/// How many leaves [`Reader::bytes_if_mostly_empty`] examines.
-const SAMPLED_LEAVES: usize = 64;
-/// It does not read a larger leaf. An empty one has only two compressed keys.
-const MAX_EMPTY_LEAF_BYTES: u64 = 16 << 10;
 
 static LEAF_BYTES_READ: AtomicU64 = AtomicU64::new(0);
 
@@ -51,16 +47,24 @@ pub struct Reader<'a> {
     leaves: Vec<(Bytes, Location)>,
     /// The leaf that was read last, and its position. A load scans 256 prefixes, most of which end in the same leaf.
     latest: Option<(usize, Leaf)>,
+    /// By the positions of their leaves.
+    guesses: BTreeMap<usize, Guess>,
+}
+
+/// Which of a leaf's readings is used, see [`Leaf::readings`].
+struct Guess {
+    chosen: usize,
+    readings: usize,
 }
 
 impl<'a> Reader<'a> {
     pub fn open(vfs: &'a dyn Vfs, dir: &Path) -> io::Result<Reader<'a>> {
         flushed::check(vfs, dir)?;
         let leaves = metadata::locations(vfs, dir)?;
-        Ok(Reader { vfs, dir: dir.to_owned(), leaves, latest: None })
+        Ok(Reader { vfs, dir: dir.to_owned(), leaves, latest: None, guesses: BTreeMap::new() })
     }
 
-    /// As [`super::Engine::scan`].
+    /// As [`super::Engine::scan`], for the pairs as sled has them.
     pub fn scan(
         &mut self,
         prefix: &[u8],
@@ -87,20 +91,18 @@ impl<'a> Reader<'a> {
         Ok(found)
     }
 
-    /// If there are many leaves and most have no pair, about how large the others are. It judges by an evenly spaced sample.
-    pub fn bytes_if_mostly_empty(&self) -> io::Result<Option<u64>> {
-        let step = self.leaves.len().div_ceil(SAMPLED_LEAVES).max(1);
-        let (mut empty, mut empty_bytes) = (0, 0);
-        for (position, (_, location)) in self.leaves.iter().enumerate().step_by(step) {
-            if location.slot_bytes <= MAX_EMPTY_LEAF_BYTES
-                && self.read_leaf(position)?.pairs.is_empty()
-            {
-                empty += 1;
-                empty_bytes += location.slot_bytes * step as u64;
-            }
-        }
-        let all_bytes: u64 = self.leaves.iter().map(|(_, location)| location.slot_bytes).sum();
-        Ok((empty > SAMPLED_LEAVES / 2).then_some(all_bytes.saturating_sub(empty_bytes)))
+    /// Whether a leaf that was read has lost a byte, and has several readings.
+    pub fn has_guessed(&self) -> bool {
+        !self.guesses.is_empty()
+    }
+
+    /// Makes later scans use the next combination of such readings. Returns false after the last.
+    pub fn guess_again(&mut self) -> bool {
+        self.latest = None;
+        self.guesses.values_mut().any(|guess| {
+            guess.chosen = (guess.chosen + 1) % guess.readings;
+            guess.chosen > 0
+        })
     }
 
     fn leaf(&mut self, position: usize) -> io::Result<&Leaf> {
@@ -109,17 +111,27 @@ impl<'a> Reader<'a> {
         Ok(&self.latest.insert((position, leaf)).1)
     }
 
-    fn read_leaf(&self, position: usize) -> io::Result<Leaf> {
+    fn read_leaf(&mut self, position: usize) -> io::Result<Leaf> {
         let (low_key, location) = &self.leaves[position];
-        let leaf = Leaf::read(self.vfs, &self.dir, *location)?;
+        let mut readings = Leaf::readings(self.vfs, &self.dir, *location)?;
         LEAF_BYTES_READ.fetch_add(location.slot_bytes, Ordering::Relaxed);
         let next = self.leaves.get(position + 1).map(|(low_key, _)| low_key);
-        let begins_rightly = leaf.low_key == low_key && (position > 0 || low_key.is_empty());
-        if !begins_rightly || leaf.next.as_ref() != next {
-            let what = "this leaf does not fit between its neighbours";
-            return Err(damaged(&location.file(&self.dir), location.offset(), what));
-        }
-        Ok(leaf)
+        readings.retain(|leaf| {
+            leaf.low_key == low_key
+                && (position > 0 || low_key.is_empty())
+                && leaf.next.as_ref() == next
+        });
+        let chosen = match readings.len() {
+            0 => {
+                let what = "this leaf does not fit between its neighbours";
+                return Err(damaged(&location.file(&self.dir), location.offset(), what));
+            }
+            1 => 0,
+            readings => {
+                self.guesses.entry(position).or_insert(Guess { chosen: 0, readings }).chosen
+            }
+        };
+        Ok(readings.swap_remove(chosen))
     }
 }
 

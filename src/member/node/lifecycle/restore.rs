@@ -74,7 +74,7 @@ impl DataDirBuilder {
     }
 
     /// Finishes the directory for member `identity`, one of `members`, which are all voters. The log starts
-    /// after `index`. Everything is durable on return. `configured`: the cluster id that follows from the
+    /// after `index`. Everything is durable on return, and the state has been read back. `configured`: the cluster id that follows from the
     /// members' flags.
     pub fn finish(
         mut self,
@@ -87,7 +87,7 @@ impl DataDirBuilder {
         let log_start = LogStart { index };
         let pair = log_start.pair(members).map_err(BuildError::State)?;
         self.write([pair])?;
-        self.engine.flush().map_err(BuildError::State)?;
+        self.engine.flush().and_then(|()| self.engine.verify()).map_err(BuildError::State)?;
         drop(self.engine);
         let log = LogStore::open(vfs, self.directory.log(), LogOptions::default());
         let log = log.map_err(BuildError::Log)?;

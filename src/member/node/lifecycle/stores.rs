@@ -92,10 +92,10 @@ impl Stores {
         };
         let (opening, limit_bytes) = (home.clone(), settings.limits.total_bytes);
         let load = move || {
-            let engine = opening.open()?;
-            prepare_for_load(engine.size_bytes(), limit_bytes);
-            let loaded = Applier::load(engine.as_ref());
-            Ok((engine, loaded))
+            opening.load(|engine| {
+                prepare_for_load(engine.size_bytes(), limit_bytes);
+                Applier::load(engine)
+            })
         };
         // Both take long. If a state exists, they can run in parallel. A simulation has only one thread, and
         // its results depend on the order of disk operations.
@@ -115,8 +115,7 @@ impl Stores {
             });
             (log, opened.await)
         };
-        let (engine, loaded) = opened.map_err(StartError::Engine)?;
-        let (machine, state) = loaded?;
+        let (engine, (machine, state)) = opened.map_err(StartError::Engine)??;
         if !simulated {
             data_dir.sync_files().map_err(StartError::Disk)?;
         }

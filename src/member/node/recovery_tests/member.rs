@@ -17,9 +17,9 @@ use holdfast_replication::raft::applier::{ScrubProgress, replay};
 use holdfast_replication::raft::snapshot::RaftState;
 use holdfast_replication::raft::types::{LogEntry, Payload, Vote};
 use holdfast_state::machine::{CommandEntry, Machine, Origin};
-use holdfast_state::storage::{Batch, Engine, Engines, Memory, NextSledEngines, Sled};
+use holdfast_state::storage::{Batch, CURRENT, Engine, Engines, Memory, Sled};
 use holdfast_state::types::Timestamp;
-use holdfast_state::vfs::{MemVfs, OsVfs};
+use holdfast_state::vfs::{MemVfs, OsVfs, replace_file};
 
 pub const TASK_VARIABLE: &str = "HOLDFAST_TEST_RECOVERY";
 /// Each write to this file is a [`Confirmed`]. That orders it among the recorded operations without a clock. The first
@@ -37,6 +37,10 @@ const ENTRIES: u64 = 90;
 const TIME_LIMIT_SECONDS: u32 = 300;
 /// It can do that in a running member too, whose disk then counts as stalled.
 const STALL_SECONDS: u32 = 45;
+
+/// The log of sled's metadata after the first start.
+const METADATA_LOG: &str = "data/state/state-1/metadata/log_0000000000000002";
+const NEARLY_FULL_BYTES: u64 = (64 << 10) - 200;
 
 static KILLS_AFTER_STEP: AtomicBool = AtomicBool::new(false);
 
@@ -111,13 +115,17 @@ impl Member<'_> {
 
     /// The purge keeps the log from making up for a state that the first start has damaged.
     async fn recover(&mut self) -> io::Result<()> {
-        let migrates = self.scenario.steps.contains(&Step::Migrate);
-        let start = if migrates { Step::Migrate } else { Step::Start };
         self.allow_crashes()?;
-        self.take(start).await?;
+        self.take(Step::Start).await?;
         let next = self.next_index().await?;
-        self.take_all(&[Step::Vote, Step::Write(next), Step::Purge, Step::Write(next + 1), start])
-            .await
+        self.take_all(&[
+            Step::Vote,
+            Step::Write(next),
+            Step::Purge,
+            Step::Write(next + 1),
+            Step::Start,
+        ])
+        .await
     }
 
     fn allow_crashes(&mut self) -> io::Result<()> {
@@ -144,7 +152,10 @@ impl Member<'_> {
         let cache_bytes = self.scenario.cache_bytes;
         match step {
             Step::Start => self.start(Arc::new(SteppingEngines { cache_bytes })).await?,
-            Step::Migrate => self.start(Arc::new(NextSledEngines { cache_bytes })).await?,
+            Step::Age => {
+                self.open = None;
+                store_in_first_format(&self.task.dir.join("data/state"))?;
+            }
             Step::Vote => {
                 // No entry has a later term than 3.
                 let vote = self.confirmed.vote.max(3) + 1;
@@ -168,10 +179,10 @@ impl Member<'_> {
                 let flushed = builder.build_snapshot().await?.meta.last_log_id;
                 self.open().log.purge(flushed.expect("an entry was applied")).await?;
             }
+            Step::FillMetadata => self.fill_metadata().await?,
             Step::AwaitMerge => {
-                let first =
-                    self.task.dir.join("data/state/state-1/metadata/snapshot_0000000000000000");
-                eventually_blocking(SOON, "sled merges", || (!first.exists()).then_some(()));
+                let log = self.task.dir.join(METADATA_LOG);
+                eventually_blocking(SOON, "sled merges", || (!log.exists()).then_some(()));
             }
             Step::Install(index) => self.install(index).await?,
             Step::Kill => std::process::exit(DONE),
@@ -224,6 +235,18 @@ impl Member<'_> {
         self.open().apply(indices).await
     }
 
+    async fn fill_metadata(&mut self) -> io::Result<()> {
+        let (log, applied) = (self.task.dir.join(METADATA_LOG), self.next_index().await? - 1);
+        while let bytes @ ..NEARLY_FULL_BYTES = log.metadata()?.len() {
+            // Among the pairs of the raft layer, which the machine ignores.
+            let mut batch = Batch::default();
+            batch.put("a filler", bytes.to_be_bytes());
+            self.open().writer.send(applied, batch).await?;
+            self.open().writer.flush().await?;
+        }
+        Ok(())
+    }
+
     async fn install(&mut self, index: u64) -> io::Result<()> {
         let mut donor = OpenMember::start(&MemVfs::default()).await.map_err(io::Error::other)?;
         donor.append((0..=index).map(|it| self.scenario.entry(it)).collect()).await?;
@@ -233,6 +256,22 @@ impl Member<'_> {
         self.confirm(Confirmed { stored: index, ..self.confirmed })?;
         self.open().log.purge(state.meta.last_log_id.expect("an entry was applied")).await
     }
+}
+
+/// Each pair of the first state below `root` becomes one pair of sled. All is durable on return.
+fn store_in_first_format(root: &Path) -> io::Result<()> {
+    let (dir, mut pairs) = (root.join("state-1"), Vec::new());
+    Sled::open(&dir, Sled::DEFAULT_CACHE_BYTES)?.scan(b"", &mut |key, value| {
+        pairs.push((key.to_vec(), value.to_vec()));
+        true
+    })?;
+    std::fs::remove_dir_all(&dir)?;
+    let db: sled::Db<32> = sled::Config::new().path(&dir).open()?;
+    pairs.into_iter().try_for_each(|(key, value)| db.insert(key, value).map(drop))?;
+    drop(db);
+    // An opening syncs all files.
+    drop(Sled::open(&dir, Sled::DEFAULT_CACHE_BYTES)?);
+    replace_file(&OsVfs, &root.join(CURRENT), b"state-1 afb86037\n")
 }
 
 struct SteppingEngines {

@@ -14,15 +14,12 @@ mod member;
 mod misreads;
 
 use holdfast_harness::strace::Operation;
-use rand::SeedableRng;
-use rand::distr::{Alphanumeric, SampleString};
-use rand::rngs::StdRng;
 
 use self::Step::*;
-use holdfast_state::machine::testing::{grant, put};
-use holdfast_state::machine::{Command, DeleteRange, Put};
+use holdfast_state::machine::testing::put;
+use holdfast_state::machine::{Command, DeleteRange};
 use holdfast_state::storage::Sled;
-use holdfast_state::types::{KeyRange, LeaseId};
+use holdfast_state::types::KeyRange;
 
 /// A part of a member's life.
 struct Scenario {
@@ -42,8 +39,8 @@ struct Scenario {
 enum Step {
     /// Starts the member, after an orderly stop if it runs.
     Start,
-    /// As `Start`, with an engine of the next format.
-    Migrate,
+    /// Stops the member, and stores its state in engine format 1.
+    Age,
     /// Votes in a new term.
     Vote,
     /// Appends entries of an old leader, and truncates them.
@@ -56,7 +53,9 @@ enum Step {
     Scrub,
     /// Flushes the state, and purges the whole log.
     Purge,
-    /// Waits until a thread of sled has merged the metadata for the first time.
+    /// Flushes until the log of sled's metadata has room for only a few more flushes.
+    FillMetadata,
+    /// Waits until a thread of sled has merged that log.
     AwaitMerge,
     /// Receives the state at this index.
     Install(u64),
@@ -148,23 +147,13 @@ fn crashes_while_flushing_lose_nothing() {
     .run();
 }
 
-/// A thread of sled merges the metadata once their log has 64 KiB. That log has the lowest key of each flushed leaf, so
-/// long names of locks fill it in a few flushes.
+/// A thread of sled merges the metadata once their log has 64 KiB.
 fn merging(test: &'static str) -> Scenario {
-    let command = |index| match index {
-        2 => Some(grant(7, 600)),
-        3..=52 => {
-            let prefix = Alphanumeric.sample_string(&mut StdRng::seed_from_u64(0), 8_000);
-            let place = put(&format!("{prefix}{index:02}/7"), "");
-            Some(Command::Put(Put { lease: Some(LeaseId(7)), ..place }))
-        }
-        _ => None,
-    };
     Scenario {
         test,
-        command,
+        command: |index| (2..=52).contains(&index).then(|| large_put(index)),
         cache_bytes: Sled::DEFAULT_CACHE_BYTES,
-        preparation: &[Start, Vote, Write(40), WriteEach(47), Purge],
+        preparation: &[Start, Vote, Write(40), WriteEach(47), FillMetadata, Purge],
         steps: &[WriteEach(52), AwaitMerge, Write(54), Purge],
         has_happened: |it| renames_to(it, "snapshot_") > 0 && openings(it) == 0,
     }
@@ -256,8 +245,8 @@ fn crashes_while_migrating_lose_nothing() {
         test: "crashes_while_migrating_lose_nothing",
         command: |_| None,
         cache_bytes: Sled::DEFAULT_CACHE_BYTES,
-        preparation: &[Start, Vote, Write(9), Purge, Write(11)],
-        steps: &[Migrate, Write(13)],
+        preparation: &[Start, Vote, Write(9), Purge, Write(11), Age],
+        steps: &[Start, Write(13)],
         has_happened: replaces_state,
     }
     .run();

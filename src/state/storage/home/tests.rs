@@ -1,8 +1,7 @@
-//! Tests of installed and migrated states, on disks that fail and lose power.
+//! Tests of installed states, on disks that fail and lose power.
 
 use super::*;
 use crate::storage::Batch;
-use crate::storage::sled_files::tests::{Pairs, pairs};
 use crate::vfs::{MemVfs, Operation, Survival};
 
 #[test]
@@ -32,7 +31,7 @@ fn value(engine: &dyn Engine) -> String {
     value.map_or(String::new(), |value| String::from_utf8(value).expect("text"))
 }
 
-fn simulated(vfs: &MemVfs) -> StateDir {
+pub fn simulated(vfs: &MemVfs) -> StateDir {
     let vfs = Arc::new(vfs.clone());
     StateDir::new(PathBuf::from("/data/state"), vfs.clone(), Arc::new(MemoryEngines(vfs)))
 }
@@ -144,157 +143,50 @@ fn an_error_at_any_operation_leaves_the_old_state_or_the_new() {
     assert!(errors > 200, "{errors}");
 }
 
-/// A state in the files of the released engine. Its history is in blocks, and some records were removed.
-fn released_state(root: &Path) -> Pairs {
-    let mut engine = StateDir::on_disk(root.to_owned(), 1 << 20).open().expect("a new state");
-    let record = |main| [&b"r"[..], &crate::types::Revision::new(main, 0).to_bytes()].concat();
-    let mut batch = Batch::default();
-    for main in 2..600 {
-        batch.put(record(main), vec![main as u8; 200]);
-        batch.put(format!("p{main}"), "a member");
-    }
-    engine.apply(batch).expect("written");
-    let garbage = (2..600).step_by(7).map(record).collect();
-    engine.apply(Batch { garbage, ..Batch::default() }).expect("removed");
-    engine.flush().expect("flushed");
-    pairs(engine.as_ref(), b"")
+/// Copies a state of `tests/formats/data` to `root`.
+pub fn copy_recorded(name: &str, root: &Path) {
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/data");
+    copy_dir(&data.join(name), root).expect("copied");
 }
 
 #[test]
-fn a_state_in_another_engines_files_is_migrated_whole_and_once() {
-    let directory = tempfile::tempdir().expect("tempdir");
-    let root = directory.path().join("state");
-    let written = released_state(&root);
-    assert!(written.len() > 1_000);
-    let released = StateDir::on_disk(root.clone(), 1 << 20);
-    let next = Arc::new(NextSledEngines { cache_bytes: 1 << 20 });
-    let next = StateDir::new(root.clone(), Arc::new(OsVfs), next);
-
-    let copy = next.open_copy(&directory.path().join("copy")).expect("a copy");
-    assert!(pairs(copy.as_ref(), b"") == written);
-    assert!(pairs(released.open().expect("the state is unchanged").as_ref(), b"") == written);
-    for _ in 0..2 {
-        let engine = next.open().expect("migrated");
-        assert!(pairs(engine.as_ref(), b"") == written);
-        assert_eq!(next.directories().expect("listed"), ["state-2"]);
-    }
-    let copy = next.open_copy(&directory.path().join("next copy")).expect("a copy");
-    assert!(pairs(copy.as_ref(), b"") == written);
-    for refused in [released.open().map(drop), released.check_present()] {
+fn a_state_of_a_later_format_is_refused_with_the_release_that_reads_it() {
+    let vfs = MemVfs::default();
+    let home = simulated(&vfs);
+    drop(home.open().expect("open"));
+    let later = Manifest { name: "state-1".into(), format: FORMAT + 1, release: "7.0.0".into() };
+    replace_file(&vfs, &home.root.join(CURRENT), later.to_text().as_bytes()).expect("written");
+    for refused in [home.open().map(drop), home.check_present()] {
         let error = refused.expect_err("a later format").to_string();
-        assert!(error.contains("start release 0."), "{error}");
+        assert!(error.contains("start release 7.0.0"), "{error}");
     }
-    let mut staged = next.stage().expect("staged");
-    put(staged.engine(), "from another member").expect("put");
-    drop(next.activate(staged).expect("activated"));
-    assert_eq!(value(next.open().expect("open").as_ref()), "from another member");
+}
+
+/// A transfer may have begun before the member rewrites its own state.
+#[test]
+fn a_sweep_spares_an_earlier_state_that_is_still_staged() {
+    let home = simulated(&MemVfs::default());
+    drop(home.open().expect("open"));
+    let [mut received, mut rewritten] = [(); 2].map(|()| home.stage().expect("stage"));
+    put(received.engine(), "received").and(put(rewritten.engine(), "rewritten")).expect("put");
+    for staged in [rewritten, received] {
+        drop(home.activate(staged).expect("activate"));
+        home.sweep().expect("sweep");
+    }
+    assert_eq!(home.directories().expect("list"), ["state-2"]);
+    assert_eq!(value(home.open().expect("open").as_ref()), "received");
 }
 
 #[test]
-fn a_state_that_the_first_release_wrote_is_migrated_whole() {
-    let recorded =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/data/state-0.1.0");
+fn a_staged_state_that_cannot_be_read_back_replaces_nothing() {
     let directory = tempfile::tempdir().expect("tempdir");
-    let copy = |name: &str| {
-        let root = directory.path().join(name);
-        copy_dir(&recorded, &root).expect("copied");
-        root
-    };
-    let released = StateDir::on_disk(copy("released"), 1 << 20).open().expect("opened as it is");
-    let next = Arc::new(NextSledEngines { cache_bytes: 1 << 20 });
-    let next = StateDir::new(copy("next"), Arc::new(OsVfs), next).open().expect("migrated");
-    let expected = pairs(released.as_ref(), b"");
-    assert!(expected.len() > 100, "{}", expected.len());
-    assert!(pairs(next.as_ref(), b"") == expected);
-}
-
-#[test]
-fn a_damaged_state_is_not_migrated_and_stays() {
-    let directory = tempfile::tempdir().expect("tempdir");
-    let root = directory.path().join("state");
-    released_state(&root);
-    let slabs = root.join("state-1/slabs");
-    let largest = OsVfs.list(&slabs).expect("listed").into_iter().map(|name| slabs.join(name));
-    let largest = largest.max_by_key(|file| fs::metadata(file).expect("a file").len());
-    let largest = largest.expect("slabs");
-    let mut bytes = fs::read(&largest).expect("read");
-    bytes[20] ^= 1;
-    fs::write(&largest, bytes).expect("damaged");
-    let next = Arc::new(NextSledEngines { cache_bytes: 1 << 20 });
-    let next = StateDir::new(root.clone(), Arc::new(OsVfs), next);
-    let error = next.open().err().expect("refused");
-    assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-    assert!(error.to_string().contains(largest.to_str().expect("UTF-8")), "{error}");
-    assert_eq!(next.directories().expect("listed"), ["state-1"]);
-}
-
-/// An engine with another format on a simulated disk.
-struct NextMemoryEngines(MemoryEngines);
-
-impl Engines for NextMemoryEngines {
-    fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>> {
-        self.0.open(dir)
-    }
-
-    fn format(&self) -> u32 {
-        SLED_ALPHA_124 + 1
-    }
-}
-
-/// Copies `from`, a directory on the real disk, to `to` on a simulated disk, durably.
-fn load(vfs: &MemVfs, from: &Path, to: &Path) {
-    create_dir_durably(vfs, to).expect("made");
-    for name in OsVfs.list(from).expect("listed") {
-        let (from, to) = (from.join(&name), to.join(&name));
-        if from.is_dir() {
-            load(vfs, &from, &to);
-        } else {
-            let file = vfs.create(&to).expect("made");
-            file.write_at(0, &fs::read(from).expect("read")).expect("written");
-            file.sync().expect("synced");
-        }
-    }
-    vfs.sync_dir(to).expect("synced");
-}
-
-#[test]
-#[ignore = "long"]
-fn a_power_cut_at_any_operation_of_a_migration_loses_nothing() {
-    let directory = tempfile::tempdir().expect("tempdir");
-    let root = directory.path().join("state");
-    let written = released_state(&root);
-    let disk = || {
-        let vfs = MemVfs::default();
-        load(&vfs, &root, Path::new("/data/state"));
-        vfs
-    };
-    let home = |vfs: &MemVfs| {
-        let vfs = Arc::new(vfs.clone());
-        let engines = Arc::new(NextMemoryEngines(MemoryEngines(vfs.clone())));
-        StateDir::new(PathBuf::from("/data/state"), vfs, engines)
-    };
-    let whole = disk();
-    let before = whole.operations();
-    home(&whole).open().expect("nothing is in the way");
-    let operations = whole.operations() - before;
-    assert!(operations > 10, "{operations}");
-    for cut in 0..operations {
-        let seeds = (0..4).map(|seed| Survival::Some(cut * 4 + seed));
-        for survival in [Survival::Nothing, Survival::Everything].into_iter().chain(seeds) {
-            let vfs = disk();
-            vfs.cut_power_after(cut);
-            home(&vfs).open().err().expect("the power was cut");
-            let left = vfs.after_power_cut(survival);
-            // Cuts the power again during the recovery.
-            left.cut_power_after(cut % 7);
-            drop(home(&left).open());
-            let left = left.after_power_cut(survival);
-            let engine = home(&left).open();
-            let engine = engine.unwrap_or_else(|error| panic!("{cut}, {survival:?}: {error}"));
-            assert!(pairs(engine.as_ref(), b"") == written, "cut at {cut}, {survival:?}");
-            assert_eq!(home(&left).directories().expect("listed").len(), 1);
-        }
-    }
+    let home = StateDir::on_disk(directory.path().join("state"), 1 << 20);
+    put(home.open().expect("open").as_mut(), "old").expect("put");
+    let mut staged = home.stage().expect("stage");
+    put(staged.engine(), "new").expect("put");
+    truncate_leaves(&OsVfs, &staged.directory.path).expect("damaged");
+    assert_eq!(home.activate(staged).err().expect("refused").kind(), io::ErrorKind::InvalidData);
+    assert_eq!(value(home.open().expect("open").as_ref()), "old");
 }
 
 #[test]

@@ -14,8 +14,7 @@ use crate::storage::blocks::{BLOCK_BYTES, REMOVED_PREFIX, block_key};
 use crate::storage::{Batch, Change, DeferredPuts, Engine};
 use crate::types::Revision;
 
-/// Blocks are hidden if their keys are greater than its value. To releases before 0.5.0 it is a damaged list of removed
-/// records, so they stop instead of loading a part of a batch.
+/// Blocks are hidden if their keys are greater than its value.
 pub(super) const MARKER_KEY: [u8; 1] = [REMOVED_PREFIX];
 
 /// The engine's copies of such a step fit into the spare memory of the smallest member.

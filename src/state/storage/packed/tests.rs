@@ -251,15 +251,15 @@ fn a_batch_in_steps_is_atomic_wherever_it_or_its_repair_is_interrupted() {
 
 #[test]
 fn scattered_removals_fill_the_cache_and_consecutive_ones_do_not() {
-    for (first, step, expected) in [(1, 1, 0), (33, 1, 1), (13, 13, 4)] {
+    for (first, step, expected) in [(1, 1, 0), (33, 1, 0), (13, 7, 3)] {
         let mut directory = Directory::default();
-        for main in 1..=104 {
+        for main in 1..=10_000 {
             let block =
-                BlockInfo { records: 1, bytes: MAX_LOADED_BYTES / 24, removed: BTreeSet::new() };
+                BlockInfo { records: 1, bytes: blocks::BLOCK_BYTES, removed: BTreeSet::new() };
             directory.blocks.insert(Revision::first_of(main), block);
         }
         let mut reliefs = 0;
-        for removed in (first..=104).step_by(step).map(Revision::first_of) {
+        for removed in (first..=10_000).step_by(step).map(Revision::first_of) {
             directory.blocks.remove(&removed);
             reliefs += usize::from(directory.count_loaded(removed));
         }

@@ -1,14 +1,11 @@
 //! Compares the engine with the one in memory, damages its files, and kills its process.
 
-use std::sync::Arc;
-
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::super::Memory;
 use super::super::sled_files::metadata;
 use super::super::sled_files::tests::{Pairs, collect, low_keys, pairs, pairs_in_files};
-use super::super::{Engines, StateDir, engines};
+use super::super::{Memory, StateDir};
 use super::*;
 
 const CACHE_BYTES: usize = 1 << 20;
@@ -24,7 +21,7 @@ fn random_batch(random: &mut StdRng) -> Batch {
     let mut batch = Batch::default();
     for _ in 0..random.random_range(0..400) {
         match random.random_range(0..10) {
-            0..6 => batch.put(key(random), vec![7; random.random_range(0..600)]),
+            0..6 => batch.put(key(random), vec![7; random.random_range(0..80_usize).pow(2)]),
             6..9 => batch.remove(key(random)),
             _ => batch.garbage.push(key(random)),
         }
@@ -108,55 +105,7 @@ fn removed_keys_leave_no_leaves() {
     assert_eq!(low_keys(directory.path()).len(), 1);
 }
 
-/// As on a disk whose quota has no room for a second state.
-struct OnlyFirstState;
-
-impl Engines for OnlyFirstState {
-    fn open(&self, dir: &Path) -> io::Result<Box<dyn Engine>> {
-        match dir.ends_with("state-1") {
-            true => engines(CACHE_BYTES).open(dir),
-            false => Err(io::ErrorKind::QuotaExceeded.into()),
-        }
-    }
-}
-
-#[test]
-fn a_state_with_the_empty_leaves_of_earlier_releases_is_copied_whole_and_once() {
-    let directory = tempfile::tempdir().unwrap();
-    let home = StateDir::on_disk(directory.path().to_owned(), CACHE_BYTES);
-    let mut batch = Batch::default();
-    (0..100).for_each(|number| batch.put(format!("p{number}"), "kept"));
-    let mut engine = home.open().unwrap();
-    engine.apply(batch).unwrap();
-    let expected = pairs(engine.as_ref(), b"");
-    drop(engine);
-
-    let [aged, copy] = ["state-1", "state-2"].map(|name| directory.path().join(name));
-    let db = open_db::<32>(&aged, CACHE_BYTES, Files::Flushed).unwrap();
-    for mut batch in brief_keys() {
-        let mut atomic = ::sled::Batch::default();
-        batch.drain().for_each(|change| match change {
-            Change::Put { key, value } => atomic.insert(key, value),
-            Change::Remove { key } => atomic.remove(key),
-        });
-        db.apply_batch(atomic).unwrap();
-    }
-    drop(db);
-    assert!(low_keys(&aged).len() > 500);
-
-    let full =
-        StateDir::new(directory.path().to_owned(), Arc::new(OsVfs), Arc::new(OnlyFirstState));
-    assert_eq!(pairs(full.open().unwrap().as_ref(), b""), expected, "a failed copy is harmless");
-
-    for _ in 0..2 {
-        let engine = home.open().unwrap();
-        assert_eq!(pairs(engine.as_ref(), b""), expected);
-        engine.verify().unwrap();
-        assert!(!aged.exists() && low_keys(&copy).len() < 10);
-    }
-}
-
-/// Otherwise a copy that fills the disk would keep the member from starting with its current state.
+/// Otherwise a transfer that fills the disk would leave it full.
 #[test]
 fn a_discarded_state_frees_its_space_although_its_files_stay_open() {
     let directory = tempfile::tempdir().unwrap();
@@ -175,8 +124,7 @@ fn a_discarded_state_frees_its_space_although_its_files_stay_open() {
 fn a_batch_that_fails_halfway_is_never_stored() {
     let directory = tempfile::tempdir().unwrap();
     let sled = Sled::open(directory.path(), CACHE_BYTES).unwrap();
-    let half =
-        |db: &Db<32>| db.insert("half", "of a batch").and(Err::<(), _>(io::Error::other("no")));
+    let half = |db: &Db| db.insert("half", "of a batch").and(Err::<(), _>(io::Error::other("no")));
     sled.guarded(half).unwrap_err();
     sled.scan(b"", &mut |_, _| true).unwrap_err();
     drop(sled);
@@ -230,6 +178,19 @@ fn after_an_error_everything_is_refused_and_dropping_does_not_hang() {
 }
 
 #[test]
+fn neither_a_panic_nor_an_error_of_the_disk_is_called_damage() {
+    let failure = |work: fn(&Db) -> io::Result<()>| {
+        let directory = tempfile::tempdir().unwrap();
+        let error = Sled::open(directory.path(), CACHE_BYTES).unwrap().guarded(work).unwrap_err();
+        let is_defect = is_defect(&error);
+        (is_defect, add_context(directory.path(), error).to_string().contains("damaged"))
+    };
+    assert_eq!(failure(|_| panic!("a channel is closed")), (true, false));
+    assert_eq!(failure(|_| Err(io::ErrorKind::StorageFull.into())), (false, false));
+    assert_eq!(failure(|_| Err(io::ErrorKind::InvalidData.into())), (true, true));
+}
+
+#[test]
 fn a_cookie_emptied_by_a_power_cut_does_not_prevent_opening() {
     let directory = tempfile::tempdir().unwrap();
     let mut batch = Batch::default();
@@ -250,7 +211,7 @@ fn just_opened(dir: &Path) -> metadata::Files {
     let mut batch = Batch::default();
     batch.put("k", "kept");
     Sled::open(dir, CACHE_BYTES).unwrap().apply(batch).unwrap();
-    drop(open_db::<32>(dir, CACHE_BYTES, Files::Flushed).unwrap());
+    drop(open_db(dir, CACHE_BYTES, Files::Flushed).unwrap());
     metadata::Files::list(&OsVfs, dir).unwrap()
 }
 

@@ -19,6 +19,10 @@ use crate::vfs::Vfs;
 
 pub const DIRECTORY: &str = "slabs";
 
+/// The sizes of a slot and of its content for which sled writes the length over the last byte of the content, and then
+/// computes the checksum. Only engine format 1 has such leaves.
+pub const OVERWRITTEN: (usize, usize) = (65_536, 65_529);
+
 /// The position of a leaf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
@@ -57,7 +61,7 @@ pub fn slot_bytes(size: u8) -> Option<u64> {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Leaf {
     pub low_key: Bytes,
     /// The lowest key of the next leaf.
@@ -67,10 +71,13 @@ pub struct Leaf {
 }
 
 impl Leaf {
+    /// The leaf at `location`. If it has lost its last byte, each different leaf that a value of that byte gives.
+    /// That is nearly always one.
+    ///
     /// # Errors
     ///
     /// `InvalidData` if the slot does not contain a complete leaf.
-    pub fn read(vfs: &dyn Vfs, dir: &Path, location: Location) -> io::Result<Leaf> {
+    pub fn readings(vfs: &dyn Vfs, dir: &Path, location: Location) -> io::Result<Vec<Leaf>> {
         let (path, offset) = (location.file(dir), location.offset());
         let damaged = |what: &str| damaged(&path, offset, what);
         let file = match vfs.open(&path) {
@@ -86,8 +93,23 @@ impl Leaf {
         let mut slot = vec![0; length];
         file.read_exact_at(offset, &mut slot)?;
         let content = content(&slot).ok_or_else(|| damaged("a leaf has a wrong checksum"))?;
-        Leaf::decode(content)
-            .map_err(|error| damaged(&format!("a leaf cannot be decoded: {error}")))
+        if (length, content.len()) == OVERWRITTEN {
+            let readings = Leaf::with_any_last_byte(content.to_vec());
+            return Some(readings)
+                .filter(|it| !it.is_empty())
+                .ok_or_else(|| damaged("a leaf cannot be decoded"));
+        }
+        let leaf = Leaf::decode(content);
+        Ok(vec![leaf.map_err(|error| damaged(&format!("a leaf cannot be decoded: {error}")))?])
+    }
+
+    fn with_any_last_byte(mut content: Vec<u8>) -> Vec<Leaf> {
+        let mut readings = Vec::new();
+        for byte in 0..=u8::MAX {
+            *content.last_mut().expect("it fills its slot") = byte;
+            readings.extend(Leaf::decode(&content).ok().filter(|leaf| !readings.contains(leaf)));
+        }
+        readings
     }
 
     /// Decodes the content of a slot.
@@ -130,5 +152,5 @@ pub fn content(slot: &[u8]) -> Option<&[u8]> {
     };
     let (content, length) = summed.split_at_checked(summed.len().checked_sub(length_bytes)?)?;
     let length = length.iter().rfold(0, |length, byte| length << 8 | usize::from(*byte));
-    content.get(..length)
+    if (slot.len(), length) == OVERWRITTEN { summed.get(..length) } else { content.get(..length) }
 }

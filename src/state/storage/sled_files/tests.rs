@@ -4,11 +4,12 @@
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
+pub use super::leaf::OVERWRITTEN;
 use super::leaf::slot_bytes;
 use super::metadata::split_frame;
 use super::*;
 use crate::fuzz::mutations_in;
-use crate::storage::{Batch, Engine, Sled};
+use crate::storage::{Batch, Engine, Sled, pieces};
 use crate::vfs::{OsVfs, ReadOnlyVfs};
 
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
@@ -31,7 +32,24 @@ pub fn pairs(engine: &dyn Engine, prefix: &[u8]) -> Pairs {
 
 /// Reads all pairs from the files without sled.
 pub fn pairs_in_files(dir: &Path) -> io::Result<Pairs> {
+    let mut reader = Reader::open(&ReadOnlyVfs, dir)?;
+    collect(|visit| pieces::scan(b"", visit, |prefix, visit| reader.scan(prefix, visit)))
+}
+
+/// As [`pairs_in_files`], without joining pieces.
+pub fn raw_pairs(dir: &Path) -> io::Result<Pairs> {
     collect(|visit| Reader::open(&ReadOnlyVfs, dir)?.scan(b"", visit))
+}
+
+/// The compressed size of each leaf.
+pub fn leaf_sizes(dir: &Path) -> Vec<usize> {
+    let size = |(_, location): (Bytes, Location)| {
+        let mut slot = vec![0; location.slot_bytes as usize];
+        let file = OsVfs.open(&location.file(dir)).expect("a slab");
+        file.read_exact_at(location.offset(), &mut slot).expect("a slot");
+        leaf::content(&slot).expect("a leaf").len()
+    };
+    metadata::locations(&OsVfs, dir).expect("read").into_iter().map(size).collect()
 }
 
 /// The lowest key of each leaf.
@@ -58,7 +76,7 @@ fn database(lengths: &[usize]) -> (tempfile::TempDir, Pairs) {
 }
 
 #[test]
-fn leaves_of_every_size_are_read() {
+fn values_of_every_size_are_read() {
     for length in [0, 9, 150, 3_000, 70_000, 100_000, 140_000, 180_000, 400_000, 3_000_000] {
         let (directory, written) = database(&[length]);
         let found = pairs_in_files(directory.path()).expect("read");
@@ -71,7 +89,7 @@ fn leaves_of_every_size_are_read() {
 fn the_files_of_the_first_release_are_read() {
     let state =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/data/state-0.1.0/state-1");
-    let found = pairs_in_files(&state).expect("read");
+    let found = raw_pairs(&state).expect("read");
     let mut checksum = crc32fast::Hasher::new();
     found.iter().flat_map(|(key, value)| [key, value]).for_each(|bytes| checksum.update(bytes));
     assert_eq!((found.len(), checksum.finalize()), (49, 0x1137_5812));
