@@ -61,6 +61,7 @@ tests:
       - {series: 'holdfast_disk_low{job="holdfast", instance="b"}', values: 1x70}
       - {series: 'holdfast_disk_stalls_total{job="holdfast", instance="a"}', values: 0+1x70}
       - {series: 'holdfast_disk_stalled{job="holdfast", instance="b"}', values: 1x70}
+      - {series: 'holdfast_state_rewrites_total{job="holdfast", instance="a"}', values: 0x30 1x40}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="0.128"}', values: 0+90x70}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="+Inf"}', values: 0+99x70}
       - {series: 'holdfast_tls_files_refused{job="holdfast", instance="b"}', values: 1x70}
@@ -85,6 +86,7 @@ tests:
           - {value: 1, labels: '{alertname="HoldfastDiskFull", instance="b"}'}
           - {value: 1, labels: '{alertname="HoldfastDiskStalls", instance="a"}'}
           - {value: 1, labels: '{alertname="HoldfastDiskStalls", instance="b"}'}
+          - {value: 1, labels: '{alertname="HoldfastStateRewritten", instance="a"}'}
           - {value: 1, labels: '{alertname="HoldfastDiskSlow", instance="a"}'}
           - {value: 1, labels: '{alertname="HoldfastNoRecentBackup"}'}
           - {value: 1, labels: '{alertname="HoldfastCertificateExpiresSoon", instance="a"}'}

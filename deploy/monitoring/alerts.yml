@@ -193,6 +193,13 @@ groups:
           summary: The disk of member {{ $labels.instance }} hangs, or did so repeatedly.
           runbook: docs/recovery.md#stalled-disk
 
+      - alert: HoldfastStateRewritten
+        expr: increase(holdfast_state_rewrites_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The storage engine of member {{ $labels.instance }} has failed, and its state was written anew. Check its disk.
+          runbook: docs/recovery.md#damaged-state
+
       - alert: HoldfastDiskSlow
         expr: |
           histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*holdfast.*"}[5m])) > 0.1

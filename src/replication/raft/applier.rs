@@ -14,6 +14,8 @@
 //! A *long entry* deletes so many keys that its member may miss heartbeats. The leader sends the commit index before it
 //! begins. So the followers apply the entry at the same time, and wait for the leader ([`ApplyTimes::explains_silence`]).
 
+mod replacement;
+
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -27,10 +29,9 @@ use super::apply_times::ApplyTimes;
 use super::log_retention::LogRetention;
 use super::log_store::LogStore;
 use super::notices;
-use super::snapshot::{RaftState, SnapshotData, stage};
+use super::snapshot::{RaftState, SnapshotData};
 use super::types::{LogEntry, LogId, Membership, Raft, SnapshotMeta, SnapshotOf};
 use super::wire;
-use crate::blocking::blocking;
 use holdfast_state::clock::Clock;
 use holdfast_state::machine::{
     Command, CommandEntry, Fault, Machine, Outcome, Position, SessionAction, SessionCommand,
@@ -442,8 +443,8 @@ pub(super) fn encode_state(state: &RaftState) -> io::Result<Vec<u8>> {
 }
 
 fn decode_state(bytes: &[u8]) -> Result<RaftState, Fault> {
-    // A membership consists of ids and URLs, far below this limit.
-    let config = bincode::config::standard().with_limit::<{ 1 << 20 }>();
+    // Without a limit, so that a start reads whatever was applied. The seal has confirmed the lengths.
+    let config = bincode::config::standard();
     match bincode::serde::decode_from_slice::<wire::RaftState<'_>, _>(bytes, config) {
         Ok((state, _)) => Ok(state.into()),
         Err(error) => {
@@ -500,76 +501,7 @@ impl RaftStateMachine<Raft> for Applier {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        if mutant::is("batch-outlives-state") {
-            self.stays_open = false;
-        }
-        self.close_batch().await?;
-        let gauge = self.timing.installing.clone();
-        let _installing = gauge.enter();
-        let state =
-            RaftState { applied: meta.last_log_id, membership: meta.last_membership.clone() };
-        let home = self.home.clone();
-        let stored = encode_state(&state)?;
-        let simulated = home.is_simulated();
-        let fits_in_memory =
-            self.memory_limit.as_ref().map(|memory_limit| memory_limit.fits_in_memory.clone());
-        let loaded = blocking(simulated, move || {
-            let mut staged = match snapshot {
-                SnapshotData::StagedState(staged) => staged.into_inner(),
-                SnapshotData::Image(image, _) => stage(*image, &home)?,
-                SnapshotData::Durable => {
-                    return Err(io::Error::other("a member cannot install its own state"));
-                }
-            };
-            let mut batch = Batch::default();
-            batch.put(RAFT_STATE_KEY, stored);
-            staged.engine().apply(batch)?;
-            if mutant::is("snapshot-unsynced") && fits_in_memory.is_none() {
-                let machine = Machine::load(staged.engine()).map_err(io::Error::other)?;
-                return Ok(Some((home.activate(staged)?, machine)));
-            }
-            staged.engine().flush()?;
-            if fits_in_memory.is_some_and(|fits_in_memory| !fits_in_memory(staged.data_bytes)) {
-                drop(home.activate(staged)?);
-                return Ok(None);
-            }
-            let machine = Machine::load(staged.engine()).map_err(io::Error::other)?;
-            Ok(Some((home.activate(staged)?, machine)))
-        })
-        .await?;
-        let Some((engine, machine)) = loaded else {
-            // Stop here, because openraft would continue with a state that this process does not have.
-            if let Some(memory_limit) = &self.memory_limit {
-                memory_limit.restart.send_replace(true);
-            }
-            return std::future::pending().await;
-        };
-        let index = state.applied.map_or(0, |applied| applied.index);
-        let old = self.writer.replace(engine, index).await?;
-        let home = self.home.clone();
-        blocking(simulated, move || {
-            drop(old);
-            home.sweep()
-        })
-        .await?;
-
-        self.state = state;
-        self.freed_at_bytes = machine.turnover().added_bytes;
-        let former = {
-            let mut shared = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
-            let former = shared.exchange(machine);
-            if let Some(applied) = self.state.applied {
-                let membership = self.state.membership.clone();
-                let position = position(applied);
-                (self.observer)(&shared, Observed::Installed { position, membership });
-            }
-            former
-        };
-        blocking(simulated, move || {
-            drop(former);
-            Ok(())
-        })
-        .await
+        self.install(meta, snapshot).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf>, io::Error> {

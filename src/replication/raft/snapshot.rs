@@ -12,6 +12,10 @@ use super::log_retention::OutgoingSnapshot;
 use super::types::Membership;
 use holdfast_state::machine::{Image, RECORD_OVERHEAD_BYTES};
 use holdfast_state::storage::{Batch, StagedState, StateDir};
+use holdfast_state::vfs::DiskActivity;
+
+/// A new state is made durable in groups of this many chunks, to limit the memory for unwritten data.
+pub(super) const CHUNKS_PER_FLUSH: u64 = 64;
 
 /// The snapshot type that openraft passes around.
 pub enum SnapshotData {
@@ -59,11 +63,17 @@ impl Drop for StagedSnapshot {
     }
 }
 
-/// Stages an image of a state in the same process. Used by tests of the storage.
-pub fn stage(image: Image, home: &StateDir) -> io::Result<StagedState> {
+/// Stages an image of a state in the same process. Each chunk is an operation of `work`.
+pub fn stage(image: Image, home: &StateDir, work: &DiskActivity) -> io::Result<StagedState> {
     let mut staged = home.stage()?;
-    for chunk in image {
+    for (number, chunk) in (1..).zip(image) {
+        work.begin(chunk.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum());
+        if number % CHUNKS_PER_FLUSH == 0 {
+            staged.engine().flush()?;
+            staged.engine().relieve_memory()?;
+        }
         write(&mut staged, chunk.into_iter())?;
+        work.end();
     }
     Ok(staged)
 }

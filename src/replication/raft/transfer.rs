@@ -35,7 +35,7 @@ use super::frame;
 use super::links::PeerChannel;
 use super::log_retention::OutgoingSnapshot;
 use super::receipts;
-use super::snapshot::{SnapshotData, StagedSnapshot, blocking, write};
+use super::snapshot::{CHUNKS_PER_FLUSH, SnapshotData, StagedSnapshot, blocking, write};
 use super::types::{LogId, SnapshotMeta, SnapshotOf, Vote};
 use super::wire;
 use holdfast_rpc::pb::peer::Frame;
@@ -58,8 +58,6 @@ const PARTIAL_RETENTION: Duration = Duration::from_secs(120);
 const INSTALL_DEADLINE: Duration = Duration::from_secs(600);
 /// A new connection waits this long for the previous one to stop. Only an installation takes longer.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The receiver makes the chunks durable in groups of this size, to limit the memory for unwritten data.
-const CHUNKS_PER_FLUSH: u64 = 64;
 /// The longest pause of the sender between two chunks.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// After a snapshot has filled the disk, the receiver refuses the next ones for a time, because each attempt takes it out

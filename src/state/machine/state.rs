@@ -13,6 +13,7 @@ use super::mvcc::{CurrentKeys, Hasher, History, NEVER_COMPACTED, Scrubber, Space
 use super::notes::Notes;
 use super::reserve::Reserve;
 use super::schema::Subject;
+use super::tables::Layout;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
 use crate::storage::{Batch, Engine};
 #[cfg(test)]
@@ -428,7 +429,7 @@ impl Machine {
             hasher.number(*number);
             hasher.bytes(&codec::encode_forced(forced));
         }
-        for (key, rows) in self.places.history.pairs().chain(self.notes.pair()) {
+        for (key, rows) in self.places.history.pairs(Layout::Portable).chain(self.notes.pair()) {
             hasher.bytes(&key);
             hasher.bytes(&rows);
         }

@@ -12,7 +12,7 @@ use super::lease::LeaseTerms;
 use super::locks::{PackedPlace, SessionRow};
 use super::state::Meta;
 use super::table::{Row, Table};
-use super::{Claim, ClusterVersion, Fault, Machine, Pair, PlaceInfo, codec, schema};
+use super::{Claim, ClusterVersion, Fault, Image, Machine, Pair, PlaceInfo, codec, schema};
 use crate::mutant;
 use crate::types::LeaseId;
 
@@ -30,10 +30,30 @@ pub(super) struct Tables {
     places: Table<Bytes, PackedPlace>,
     claims: Table<Bytes, BTreeSet<Claim>>,
     rest: Arc<[Pair]>,
+    layout: Layout,
+}
+
+/// Under which keys the places of sessions and the history of locks are stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// The same on all members. A machine must be loaded from such pairs before it changes them.
+    Portable,
+    /// Those that this machine's later batches change.
+    Own,
 }
 
 impl Machine {
+    /// The whole state as pairs for an engine that replaces this machine's own. All changes must have been put into a batch.
+    pub fn own_image(&self) -> Image {
+        Image::new(&self.history, self.tables_in(Layout::Own))
+    }
+
     pub(super) fn tables(&self) -> Tables {
+        self.tables_in(Layout::Portable)
+    }
+
+    fn tables_in(&self, layout: Layout) -> Tables {
+        let layout = if mutant::is("rewrite-with-other-keys") { Layout::Portable } else { layout };
         let members = self.members.iter();
         let members = members
             .map(|(id, member)| (schema::member_key(*id).into(), codec::encode_member(member)));
@@ -59,10 +79,11 @@ impl Machine {
             places: self.places.by_key.clone(),
             claims: self.places.claims.clone(),
             rest: forced
-                .chain(self.places.history.pairs())
+                .chain(self.places.history.pairs(layout))
                 .chain(self.reserve.pairs())
                 .chain(auth)
                 .collect(),
+            layout,
         }
     }
 }
@@ -82,7 +103,14 @@ impl Tables {
             (schema::session_key(row.0).into(), codec::encode_session(&row.1))
         });
         pairs.add(self.about_members.clone(), Pair::clone);
-        pairs.add(self.sorted_places(), place_pair);
+        let mut places = self.sorted_places();
+        if self.layout == Layout::Own {
+            // An engine fills its pages best in the order of their keys.
+            places.sort_by_key(|row| row.1.cell);
+            pairs.add(places, own_place_pair);
+        } else {
+            pairs.add(places, place_pair);
+        }
         pairs.add(self.claims.sorted_rows(), claims_pair);
         pairs.add(self.rest.clone(), Pair::clone);
         pairs
@@ -160,6 +188,13 @@ fn lease_pair(row: &Row<LeaseId, LeaseTerms>) -> Pair {
 
 fn place_pair(row: &Row<Bytes, PackedPlace>) -> Pair {
     (schema::place_key(&row.0), codec::encode_place(&row.1.info()))
+}
+
+fn own_place_pair(row: &Row<Bytes, PackedPlace>) -> Pair {
+    match row.1.cell {
+        Some(cell) => (schema::cell_key(cell).into(), codec::encode_cell(&row.0, &row.1.info())),
+        None => place_pair(row),
+    }
 }
 
 fn claims_pair(row: &Row<Bytes, BTreeSet<Claim>>) -> Pair {

@@ -9,33 +9,26 @@
 //! never reordered, so a crash always leaves a former state of the machine. The log may be purged up to the
 //! durable index and no further.
 //!
-//! The first error or panic of the engine ends all writing. It is published as a fault, every later call
-//! returns it, and the member stops.
+//! After a defect of the engine, batches are discarded and flushes wait, until [`StateWriter::rewrite`] brings the whole
+//! state. Any other error ends all writing. It is published as a fault, every later call returns it, and the member stops.
+
+mod worker;
 
 use std::fmt;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, oneshot, watch};
 
+use self::worker::{Stopped, Worker};
 use super::{Batch, Engine, FlatBatch};
-use crate::metrics::return_unused_memory;
 use crate::vfs::DiskActivity;
 
 /// The overhead of a change in the queue, in addition to its bytes.
 const CHANGE_OVERHEAD_BYTES: usize = 64;
-
-/// Smaller flushes measure the latency of the disk, not its throughput.
-const MIN_MEASURED_BYTES: u64 = 1 << 20;
-
-/// Unused memory is returned before a batch of this weight. Only deletes of very many keys and the largest requests reach
-/// it, and the engine needs the memory that the applier has just freed.
-const LARGE_BATCH_BYTES: usize = 16 << 20;
 
 #[derive(Clone)]
 pub struct WriterOptions {
@@ -89,12 +82,10 @@ impl From<StorageFault> for io::Error {
 /// see [`StateWriter::close`].
 pub struct StateWriter {
     execution: Execution,
-    capacity: Arc<Semaphore>,
     queue_bytes: u32,
     /// Incremented when a wait for queue capacity starts and again when it ends, so it is odd during a wait.
     waits: AtomicU64,
     shared: Arc<Shared>,
-    work: Arc<DiskActivity>,
 }
 
 /// Where the writer runs.
@@ -119,20 +110,25 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// State that the writer publishes.
+/// What the handle and the worker share.
 struct Shared {
+    capacity: Arc<Semaphore>,
+    work: DiskActivity,
     durable: watch::Sender<u64>,
     fault: watch::Sender<Option<StorageFault>>,
+    /// `Some` from a defect until its cure is queued.
+    defect: watch::Sender<Option<StorageFault>>,
     size_bytes: AtomicU64,
 }
 
-type Inspection = Box<dyn FnOnce(&dyn Engine) + Send>;
+type WriteState = Box<dyn FnOnce(&DiskActivity) -> io::Result<Box<dyn Engine>> + Send>;
 
 enum Message {
     Batch { index: u64, batch: FlatBatch, permit: OwnedSemaphorePermit },
     Flush { done: oneshot::Sender<u64> },
-    Replace { engine: Box<dyn Engine>, index: u64, old: oneshot::Sender<Box<dyn Engine>> },
-    Inspect(Inspection),
+    Replace { engine: Box<dyn Engine>, index: u64, old: oneshot::Sender<Option<Box<dyn Engine>>> },
+    Rewrite { index: u64, write: WriteState },
+    Written { done: oneshot::Sender<()> },
     Close { engine: oneshot::Sender<Box<dyn Engine>> },
 }
 
@@ -150,8 +146,8 @@ impl StateWriter {
         options: WriterOptions,
     ) -> io::Result<StateWriter> {
         let (queue, messages) = mpsc::channel();
-        let (mut worker, handle) = Worker::new(engine, index, options);
-        worker.work.start_clock();
+        let (mut worker, handle) = StateWriter::with_worker(engine, index, options);
+        worker.shared.work.start_clock();
         let thread = thread::Builder::new()
             .name("state-writer".to_owned())
             .spawn(move || worker.run(&messages))?;
@@ -165,8 +161,32 @@ impl StateWriter {
         index: u64,
         options: WriterOptions,
     ) -> StateWriter {
-        let (worker, handle) = Worker::new(engine, index, options);
+        let (worker, handle) = StateWriter::with_worker(engine, index, options);
         handle(Execution::Inline(Mutex::new(worker)))
+    }
+
+    /// Creates the worker, and a constructor for its handle.
+    fn with_worker(
+        engine: Box<dyn Engine>,
+        index: u64,
+        options: WriterOptions,
+    ) -> (Worker, impl FnOnce(Execution) -> StateWriter) {
+        let queue_bytes = u32::try_from(options.queue_bytes).unwrap_or(u32::MAX);
+        let shared = Arc::new(Shared {
+            capacity: Arc::new(Semaphore::new(queue_bytes as usize)),
+            work: DiskActivity::default(),
+            durable: watch::Sender::new(index),
+            fault: watch::Sender::new(None),
+            defect: watch::Sender::new(None),
+            size_bytes: AtomicU64::new(engine.size_bytes()),
+        });
+        let worker = Worker::new(engine, index, options, shared.clone());
+        (worker, move |execution| StateWriter {
+            execution,
+            queue_bytes,
+            waits: AtomicU64::new(0),
+            shared,
+        })
     }
 
     /// Whether it has no thread, as in a simulation.
@@ -191,10 +211,10 @@ impl StateWriter {
 
     pub async fn send_flat(&self, index: u64, batch: FlatBatch) -> io::Result<()> {
         let weight = u32::try_from(weight(&batch)).unwrap_or(u32::MAX).min(self.queue_bytes);
-        let permit = match Arc::clone(&self.capacity).try_acquire_many_owned(weight) {
+        let permit = match Arc::clone(&self.shared.capacity).try_acquire_many_owned(weight) {
             Err(TryAcquireError::NoPermits) => {
                 let _guard = WaitGuard::begin(&self.waits);
-                Arc::clone(&self.capacity).acquire_many_owned(weight).await
+                Arc::clone(&self.shared.capacity).acquire_many_owned(weight).await
             }
             Ok(permit) => Ok(permit),
             Err(TryAcquireError::Closed) => return Err(self.shared.error()),
@@ -203,7 +223,7 @@ impl StateWriter {
         self.submit(Message::Batch { index, batch, permit })
     }
 
-    /// Returns when the engine has all batches. Only the task that sends them may call this.
+    /// As [`StateWriter::written`], for the task that sends the batches.
     ///
     /// # Errors
     ///
@@ -211,7 +231,7 @@ impl StateWriter {
     #[doc(hidden)]
     pub async fn drain(&self) -> io::Result<()> {
         let _guard = WaitGuard::begin(&self.waits);
-        self.inspect(|_| ()).await
+        self.written().await
     }
 
     /// If the task that sends batches waits for the engine, returns a sequence number that identifies this wait.
@@ -222,7 +242,7 @@ impl StateWriter {
 
     /// The current disk operation of the writer. Always empty without a thread.
     pub fn work(&self) -> &DiskActivity {
-        &self.work
+        &self.shared.work
     }
 
     /// Makes all batches sent before durable, and returns the durable index.
@@ -238,7 +258,7 @@ impl StateWriter {
 
     /// Replaces the engine by `engine`, which holds the state at `index`, after writing all batches sent
     /// before. Flushes the new engine, so `index` becomes the durable index. Returns the old engine without
-    /// flushing it. Used to install a snapshot.
+    /// flushing it, unless that had a defect. Used to install a snapshot.
     ///
     /// # Errors
     ///
@@ -247,29 +267,38 @@ impl StateWriter {
         &self,
         engine: Box<dyn Engine>,
         index: u64,
-    ) -> io::Result<Box<dyn Engine>> {
+    ) -> io::Result<Option<Box<dyn Engine>>> {
         let (old, replaced) = oneshot::channel();
         self.submit(Message::Replace { engine, index, old })?;
         self.await_response(replaced).await
     }
 
-    /// Runs `inspect_fn` on the writer's thread, after writing all batches sent before. It blocks all writing, so it
-    /// should be short.
+    /// Cures a defect: continues with the engine that `write` returns, which must hold the durable state at `index`.
+    /// `write` runs on the writer's thread, so later batches are queued meanwhile. Its error is a fault.
+    ///
+    /// Only the task that sends batches may call this, and only while [`StateWriter::has_defect`].
     ///
     /// # Errors
     ///
-    /// The fault, if the engine has failed. A panic in `inspect_fn` is a fault.
-    pub async fn inspect<T: Send + 'static>(
+    /// The fault, if the engine has failed.
+    pub fn rewrite(
         &self,
-        inspect_fn: impl FnOnce(&dyn Engine) -> T + Send + 'static,
-    ) -> io::Result<T> {
-        let (sender, receiver) = oneshot::channel();
-        // The send fails if the caller was cancelled, which does not matter.
-        let inspect_fn = move |engine: &dyn Engine| {
-            let _ = sender.send(inspect_fn(engine));
-        };
-        self.submit(Message::Inspect(Box::new(inspect_fn)))?;
-        self.await_response(receiver).await
+        index: u64,
+        write: impl FnOnce(&DiskActivity) -> io::Result<Box<dyn Engine>> + Send + 'static,
+    ) -> io::Result<()> {
+        self.shared.defect.send_replace(None);
+        self.submit(Message::Rewrite { index, write: Box::new(write) })
+    }
+
+    /// Returns when the writer has taken all batches sent before.
+    ///
+    /// # Errors
+    ///
+    /// The fault, if the engine has failed.
+    pub async fn written(&self) -> io::Result<()> {
+        let (done, written) = oneshot::channel();
+        self.submit(Message::Written { done })?;
+        self.await_response(written).await
     }
 
     /// Writes and flushes all batches sent before, and returns the engine.
@@ -296,6 +325,16 @@ impl StateWriter {
     /// Becomes `Some` when the engine fails.
     pub fn fault(&self) -> watch::Receiver<Option<StorageFault>> {
         self.shared.fault.subscribe()
+    }
+
+    /// Becomes `Some` when the engine reports damage or panics. The receiver must then have [`StateWriter::rewrite`] called.
+    /// While no receiver exists, a defect is a fault.
+    pub fn defects(&self) -> watch::Receiver<Option<StorageFault>> {
+        self.shared.defect.subscribe()
+    }
+
+    pub fn has_defect(&self) -> bool {
+        self.shared.defect.borrow().is_some()
     }
 
     /// Bytes on disk at the last flush.
@@ -346,265 +385,6 @@ impl Shared {
 
 fn weight(batch: &FlatBatch) -> usize {
     batch.len_bytes() + CHANGE_OVERHEAD_BYTES * (1 + batch.keys())
-}
-
-/// The engine has failed or was returned, so the worker stops. A fault is published before this value is
-/// returned, so a caller that gets no response can read it.
-struct Stopped;
-
-/// The part of the writer that owns the engine.
-struct Worker {
-    /// `None` after the engine was returned or has failed.
-    engine: Option<Box<dyn Engine>>,
-    options: WriterOptions,
-    capacity: Arc<Semaphore>,
-    shared: Arc<Shared>,
-    /// The highest index applied, durable or not.
-    applied: u64,
-    unflushed_bytes: usize,
-    work: Arc<DiskActivity>,
-}
-
-impl Worker {
-    /// Creates the worker, and a constructor for its handle.
-    fn new(
-        engine: Box<dyn Engine>,
-        index: u64,
-        options: WriterOptions,
-    ) -> (Worker, impl FnOnce(Execution) -> StateWriter) {
-        let queue_bytes = u32::try_from(options.queue_bytes).unwrap_or(u32::MAX);
-        let capacity = Arc::new(Semaphore::new(queue_bytes as usize));
-        let shared = Arc::new(Shared {
-            durable: watch::Sender::new(index),
-            fault: watch::Sender::new(None),
-            size_bytes: AtomicU64::new(engine.size_bytes()),
-        });
-        let worker = Worker {
-            engine: Some(engine),
-            options,
-            capacity: Arc::clone(&capacity),
-            shared: Arc::clone(&shared),
-            applied: index,
-            unflushed_bytes: 0,
-            work: Arc::default(),
-        };
-        let work = worker.work.clone();
-        (worker, move |execution| StateWriter {
-            execution,
-            capacity,
-            queue_bytes,
-            waits: AtomicU64::new(0),
-            shared,
-            work,
-        })
-    }
-
-    /// The main loop of the thread. Ends when the handle is dropped, the engine is returned, or a fault occurs.
-    // Only the timing of flushes depends on this clock, and no result depends on that timing.
-    #[allow(clippy::disallowed_methods)]
-    fn run(&mut self, messages: &mpsc::Receiver<Message>) {
-        let mut unflushed_since = None;
-        let mut next = None;
-        let mut has_backlog = false;
-        loop {
-            let message = match (next.take(), unflushed_since) {
-                (Some(message), _) => Ok(message),
-                (None, None) => messages.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                (None, Some(since)) => {
-                    let deadline: Instant = since + self.options.flush_interval;
-                    messages.recv_timeout(deadline.saturating_duration_since(Instant::now()))
-                }
-            };
-            let step = match message {
-                Ok(Message::Batch { index, batch, permit }) => {
-                    let mut merged = MergedBatch::new(index, batch, permit);
-                    if !has_backlog {
-                        // Sending a batch does not unpark this thread; other messages do.
-                        thread::park_timeout(self.options.linger);
-                    }
-                    next = merged.merge_queued(messages, self.options.merge_bytes);
-                    has_backlog = merged.weight >= self.options.merge_bytes;
-                    unflushed_since.get_or_insert_with(Instant::now);
-                    self.apply(merged)
-                }
-                Ok(message) => self.handle(message),
-                Err(RecvTimeoutError::Timeout) => self.flush(),
-                // The handle was dropped, but all batches sent before must be written.
-                Err(RecvTimeoutError::Disconnected) => self.flush().and(Err(Stopped)),
-            };
-            if step.is_err() || self.engine.is_none() {
-                return;
-            }
-            if unflushed_since.is_some_and(|since| since.elapsed() >= self.options.flush_interval)
-                && self.flush().is_err()
-            {
-                return;
-            }
-            if self.unflushed_bytes == 0 {
-                unflushed_since = None;
-            }
-        }
-    }
-
-    fn handle(&mut self, message: Message) -> Result<(), Stopped> {
-        match message {
-            Message::Batch { index, batch, permit } => {
-                let merged = MergedBatch::new(index, batch, permit);
-                self.apply(merged)?;
-            }
-            Message::Flush { done } => {
-                self.flush()?;
-                // Here and below the send fails if the caller was cancelled, which does not matter.
-                let _ = done.send(*self.shared.durable.borrow());
-            }
-            Message::Replace { engine, index, old } => {
-                let replaced = self.engine.replace(engine).ok_or(Stopped)?;
-                self.applied = index;
-                // Flush in any case, because the code that built the engine may not have done it.
-                self.unflushed_bytes = 1;
-                self.flush()?;
-                let _ = old.send(replaced);
-            }
-            Message::Inspect(inspect_fn) => self.call(|engine| {
-                inspect_fn(engine);
-                Ok(())
-            })?,
-            Message::Close { engine } => {
-                self.flush()?;
-                self.capacity.close();
-                let _ = engine.send(self.engine.take().ok_or(Stopped)?);
-            }
-        }
-        Ok(())
-    }
-
-    fn apply(&mut self, merged: MergedBatch) -> Result<(), Stopped> {
-        let MergedBatch { first_index, index, parts, weight, permit } = merged;
-        let applied = self.applied;
-        if weight >= LARGE_BATCH_BYTES {
-            return_unused_memory();
-        }
-        self.work.begin(weight as u64);
-        self.call(|engine| {
-            if first_index < applied {
-                let text =
-                    format!("a batch of index {first_index} was queued after index {applied}");
-                return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
-            }
-            engine.write_flat(&parts)
-        })?;
-        self.work.end();
-        drop((parts, permit));
-        self.applied = index;
-        self.unflushed_bytes += weight;
-        if self.unflushed_bytes >= self.options.flush_bytes { self.flush() } else { Ok(()) }
-    }
-
-    fn flush(&mut self) -> Result<(), Stopped> {
-        if self.unflushed_bytes == 0 {
-            return if self.engine.is_some() { Ok(()) } else { Err(Stopped) };
-        }
-        let observer = self.options.flush_observer.clone();
-        let bytes = self.unflushed_bytes as u64;
-        self.work.begin(bytes);
-        let size_bytes = self.call(|engine| {
-            match observer {
-                Some(observer) => {
-                    let started = now();
-                    engine.flush()?;
-                    observer(started.elapsed());
-                }
-                None => engine.flush()?,
-            }
-            Ok(engine.size_bytes())
-        })?;
-        if let Some(took) = self.work.elapsed().filter(|_| bytes >= MIN_MEASURED_BYTES) {
-            self.work.record_throughput(bytes, took);
-        }
-        self.work.end();
-        self.shared.size_bytes.store(size_bytes, Ordering::Relaxed);
-        self.unflushed_bytes = 0;
-        self.shared.durable.send_replace(self.applied);
-        Ok(())
-    }
-
-    /// All access to the engine goes through here. Errors and panics become faults.
-    fn call<T>(
-        &mut self,
-        work: impl FnOnce(&mut dyn Engine) -> io::Result<T>,
-    ) -> Result<T, Stopped> {
-        let engine = self.engine.as_deref_mut().ok_or(Stopped)?;
-        let error = match catch_unwind(AssertUnwindSafe(|| work(engine))) {
-            Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error)) => error,
-            Err(panic) => {
-                io::Error::other(format!("the engine panicked: {}", panic_message(&*panic)))
-            }
-        };
-        let fault = StorageFault { kind: error.kind(), message: error.to_string() };
-        self.shared.fault.send_replace(Some(fault));
-        self.capacity.close();
-        self.engine = None;
-        Err(Stopped)
-    }
-}
-
-#[allow(clippy::disallowed_methods, reason = "only used by an observer; simulations have none")]
-fn now() -> Instant {
-    Instant::now()
-}
-
-fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
-}
-
-/// Consecutive batches of the queue, merged into one.
-struct MergedBatch {
-    first_index: u64,
-    index: u64,
-    parts: Vec<FlatBatch>,
-    weight: usize,
-    /// The queue capacity that the batches occupy until they are applied.
-    permit: OwnedSemaphorePermit,
-}
-
-impl MergedBatch {
-    fn new(index: u64, batch: FlatBatch, permit: OwnedSemaphorePermit) -> MergedBatch {
-        MergedBatch {
-            first_index: index,
-            index,
-            weight: weight(&batch),
-            parts: vec![batch],
-            permit,
-        }
-    }
-
-    /// Merges queued batches without waiting, up to `limit_bytes`. Returns the first message that cannot be
-    /// merged.
-    fn merge_queued(
-        &mut self,
-        messages: &mpsc::Receiver<Message>,
-        limit_bytes: usize,
-    ) -> Option<Message> {
-        while self.weight < limit_bytes {
-            match messages.try_recv() {
-                // A wrong order is left to `apply`, which reports it as a fault.
-                Ok(Message::Batch { index, batch, permit }) if index < self.index => {
-                    return Some(Message::Batch { index, batch, permit });
-                }
-                Ok(Message::Batch { index, batch, permit }) => {
-                    self.weight += weight(&batch);
-                    self.index = index;
-                    self.parts.push(batch);
-                    self.permit.merge(permit);
-                }
-                Ok(message) => return Some(message),
-                Err(TryRecvError::Empty | TryRecvError::Disconnected) => return None,
-            }
-        }
-        None
-    }
 }
 
 #[cfg(test)]

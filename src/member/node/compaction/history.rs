@@ -94,7 +94,7 @@ impl Compactor {
                 }
                 if turnover.scanned_bytes.abs_diff(stored_bytes) >= SCRUB_UNSTORED_BYTES {
                     stored_bytes = turnover.scanned_bytes;
-                    if self.replica.writer.inspect(|_| ()).await.is_err() {
+                    if self.replica.writer.written().await.is_err() {
                         return;
                     }
                 }
@@ -102,7 +102,7 @@ impl Compactor {
                 let took = (2 * took).clamp(SCRUB_STEPS.0, SCRUB_STEPS.1) / speed_up;
                 self.replica.scheduler().give_way(took, self.replica.store.revision()).await;
             }
-            if self.replica.writer.inspect(|_| ()).await.is_err() {
+            if self.replica.writer.written().await.is_err() {
                 return;
             }
             request_memory_return();

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::task::TaskTracker;
 
 use super::data_dir::{DataDir, DataDirError};
+use super::engine_defects::cure_engine_defects;
 use super::stores::Stores;
 use super::tasks::Tasks;
 use super::wiring::PartInputs;
@@ -174,6 +175,8 @@ async fn assemble(
     restart: watch::Sender<bool>,
 ) -> Result<(Arc<Node>, Arc<PeerService>, Tasks, watch::Receiver<Participation>), StartError> {
     let Stores { home, machine, state, writer, log } = stores;
+    // Before raft replays its log.
+    let defects = writer.defects();
     let me = identity.member_id;
     let next_index = state.applied.map_or(0, |applied| applied.index + 1);
     let store = machine.store();
@@ -285,6 +288,7 @@ async fn assemble(
     };
     let node = Arc::new(Node::wire(settings, replica, recipients, inputs));
     let mut tasks = Tasks::default();
+    tasks.spawn(cure_engine_defects(defects, raft.clone(), meters));
     let (decided, participation) = watch::channel(Participation::Pending);
     let data_dir = settings.data_dir.clone();
     tasks.spawn(node.members.clone().stop_if_false_founder(

@@ -15,6 +15,7 @@
 
 pub mod bootstrap;
 pub(super) mod data_dir;
+mod engine_defects;
 mod faults;
 pub mod log_dir;
 mod new_data_dir;

@@ -7,6 +7,13 @@ impl Member {
     /// and peers.
     pub async fn stop(mut self) {
         self.node.stop();
+        if self.writer.has_defect() {
+            // The next start may not be able to read the files, and only the applier can replace them.
+            tokio::select! {
+                _ = self.writer.flush() => {}
+                _ = self.wants_restart() => {}
+            }
+        }
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not shut down cleanly");
         }

@@ -3,13 +3,15 @@
 //! The cluster relies on each of them: they end leases, confirm reads, purge the log. A member without one of
 //! them would appear healthy. So if a task panics, the member stops, and the others take over.
 
-use std::any::{Any, type_name};
+use std::any::type_name;
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+
+use holdfast_state::storage::panic_message;
 
 /// Tasks that run until [`Tasks::shutdown`], or until this is dropped.
 #[derive(Default)]
@@ -51,11 +53,6 @@ async fn supervise(
 fn name<T>() -> &'static str {
     let path = type_name::<T>().trim_end_matches("::{{closure}}");
     path.rsplit("::").next().unwrap_or(path)
-}
-
-fn panic_message(panic: &(dyn Any + Send)) -> &str {
-    let literal = panic.downcast_ref::<&str>().copied();
-    literal.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
 
 #[cfg(test)]

@@ -54,6 +54,8 @@ pub struct Meters {
 
     /// How often the disk made no progress for longer than an election takes.
     pub disk_stalls: Counter,
+    /// How often the storage engine reported damage or panicked.
+    pub engine_defects: Counter,
     /// Bytes of log records, without the padding of the files.
     pub log_bytes: Arc<Counter>,
     /// Duration of the log's syncs.
@@ -90,6 +92,7 @@ impl Default for Meters {
             leases_renewed: Counter::default(),
             leases_expired: Counter::default(),
             disk_stalls: Counter::default(),
+            engine_defects: Counter::default(),
             log_bytes: Arc::default(),
             log_sync: Arc::new(Histogram::new(DISK_BOUNDS_US)),
             state_flush: Arc::new(Histogram::new(DISK_BOUNDS_US)),

@@ -42,6 +42,7 @@ const STALL_SECONDS: u32 = 45;
 const METADATA_LOG: &str = "data/state/state-1/metadata/log_0000000000000002";
 const NEARLY_FULL_BYTES: u64 = (64 << 10) - 200;
 
+static REPORTS_DAMAGE: AtomicBool = AtomicBool::new(false);
 static KILLS_AFTER_STEP: AtomicBool = AtomicBool::new(false);
 
 /// What a child process does.
@@ -185,6 +186,12 @@ impl Member<'_> {
                 eventually_blocking(SOON, "sled merges", || (!log.exists()).then_some(()));
             }
             Step::Install(index) => self.install(index).await?,
+            Step::Rewrite(last) => {
+                let _defects = self.open().writer.defects();
+                REPORTS_DAMAGE.store(true, Ordering::Relaxed);
+                self.write(last).await?;
+                self.open().applier.rewrite_state().await?;
+            }
             Step::Kill => std::process::exit(DONE),
             Step::KillInDelete(index) => {
                 KILLS_AFTER_STEP.store(true, Ordering::Relaxed);
@@ -301,6 +308,9 @@ impl Engine for Stepping {
     }
 
     fn write_batch(&mut self, batch: &mut Batch) -> io::Result<()> {
+        if REPORTS_DAMAGE.swap(false, Ordering::Relaxed) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
         self.0.write_batch(batch)
     }
 

@@ -59,6 +59,8 @@ enum Step {
     AwaitMerge,
     /// Receives the state at this index.
     Install(u64),
+    /// As `Write`, but the engine reports damage, and the state is written from memory.
+    Rewrite(u64),
     /// Ends the process without closing anything. The recovery from that is then crashed like the scenario itself.
     Kill,
     /// As `Write` for a large delete, with a `Kill` after its first step.
@@ -247,6 +249,20 @@ fn crashes_while_migrating_lose_nothing() {
         cache_bytes: Sled::DEFAULT_CACHE_BYTES,
         preparation: &[Start, Vote, Write(9), Purge, Write(11), Age],
         steps: &[Start, Write(13)],
+        has_happened: replaces_state,
+    }
+    .run();
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn crashes_while_rewriting_lose_nothing() {
+    Scenario {
+        test: "crashes_while_rewriting_lose_nothing",
+        command: |_| None,
+        cache_bytes: Sled::DEFAULT_CACHE_BYTES,
+        preparation: &[Start, Vote, Write(9), Purge],
+        steps: &[Rewrite(11), Purge, Write(13)],
         has_happened: replaces_state,
     }
     .run();

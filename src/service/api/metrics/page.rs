@@ -281,6 +281,9 @@ fn disk(page: &mut Page, node: &Node) {
     let name = "holdfast_disk_stalls_total";
     let help = "Disk stalls detected. During a stall, this member gives up leadership.";
     page.counter(name, help, meters.disk_stalls.get());
+    let name = "holdfast_state_rewrites_total";
+    let help = "How often the storage engine failed, and the state was written anew from memory.";
+    page.counter(name, help, meters.engine_defects.get());
 }
 
 fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {

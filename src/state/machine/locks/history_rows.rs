@@ -15,6 +15,7 @@ use serde_bytes::Bytes;
 
 use super::history::{Group, check_row};
 use super::history_users::{HistoryUsers, UserName};
+use crate::machine::tables::Layout;
 use crate::machine::{Fault, Pair, codec, schema};
 use crate::storage::Batch;
 
@@ -130,11 +131,12 @@ impl LockHistory {
         Ok(history)
     }
 
-    /// The chunks without removed rows, under keys that are the same on all members.
-    pub(in crate::machine) fn pairs(&self) -> impl Iterator<Item = Pair> {
-        (0..)
-            .zip(self.chunks.keys())
-            .map(|(key, number)| (schema::past_key(key).into(), self.encode(*number)))
+    /// The chunks without removed rows.
+    pub(in crate::machine) fn pairs(&self, layout: Layout) -> impl Iterator<Item = Pair> {
+        (0..).zip(&self.chunks).map(move |(position, (number, chunk))| {
+            let key = if layout == Layout::Own { chunk.key } else { position };
+            (schema::past_key(key).into(), self.encode(*number))
+        })
     }
 
     /// Adds the chunks that have changed to `batch`.

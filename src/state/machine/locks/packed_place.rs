@@ -27,7 +27,7 @@ pub struct PackedPlace {
     id: u64,
     rare: Option<Box<Rare>>,
     /// Where it is stored, unless that is under its key.
-    pub(super) cell: Option<Cell>,
+    pub(in crate::machine) cell: Option<Cell>,
     /// [`NO_SLOT`], or below [`super::MAX_HOLDERS`].
     slot: u16,
     places: u8,

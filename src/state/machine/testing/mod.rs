@@ -110,6 +110,16 @@ impl Member {
 
     /// Replaces the state by an image of another member.
     pub fn install(&mut self, image: Image) {
+        self.store(image);
+        self.restart();
+    }
+
+    /// Replaces only the engine, as after its defect.
+    pub fn rewrite(&mut self) {
+        self.store(self.machine.own_image());
+    }
+
+    fn store(&mut self, image: Image) {
         self.engine = Memory::new();
         for chunk in image {
             let mut batch = Batch::default();
@@ -118,7 +128,6 @@ impl Member {
             }
             self.engine.apply(batch).unwrap();
         }
-        self.restart();
     }
 
     pub fn install_backup_of(&mut self, other: &Member) {

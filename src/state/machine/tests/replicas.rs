@@ -4,7 +4,7 @@ use super::model::bias_to_edge_cases;
 use super::*;
 use crate::storage::Change;
 
-/// Restarts a member, removes garbage or installs an image, at random.
+/// Restarts a member, removes garbage, or replaces its state, at random.
 fn inject_disruption(random: &mut Random, member: &mut Member) {
     match random.below(30) {
         0 => member.restart(),
@@ -16,6 +16,7 @@ fn inject_disruption(random: &mut Random, member: &mut Member) {
             member.scrub(random.below(12) as usize);
         }
         7 => member.scrub_all(),
+        8 => member.rewrite(),
         _ => {}
     }
 }
@@ -63,6 +64,22 @@ fn replicas_agree_after_restarts_images_and_scrubs() {
         let mut contents: Vec<_> = members.iter_mut().map(clean_contents).collect();
         contents.dedup();
         assert_eq!(contents.len(), 1, "seed {seed}");
+    }
+}
+
+/// A member stores the places of sessions and the history of locks under numbers of its own.
+#[test]
+fn later_batches_fit_a_state_that_was_rewritten_from_memory() {
+    for seed in 0..4 {
+        let (mut random, mut member) = (Random::new(seed), sessions::with_sessions());
+        for id in 1..2_000 {
+            member.apply(sessions::random_command(&mut random, &member.machine, id));
+            if id % 100 == 0 {
+                let loaded = Machine::load(&member.engine).unwrap();
+                assert_eq!(loaded.hash(), member.machine.hash(), "seed {seed}, command {id}");
+                member.rewrite();
+            }
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests the guarantees of the writer: order, size limit, durability, and a stop at the first fault.
+//! Tests the guarantees of the writer: order, size limit, durability, the cure of a defect, and a stop at the first fault.
 
 use super::*;
 use crate::storage::{Disk, Memory};
@@ -215,7 +215,7 @@ async fn the_first_error_is_reported_by_every_call_and_nothing_more_is_written()
         assert_eq!(reported.kind, kind);
         assert!(!panicking || reported.message.contains("not today"));
         assert_eq!(writer.send(4, paired_keys(4)).await.unwrap_err().kind(), kind);
-        assert_eq!(writer.inspect(|_| ()).await.unwrap_err().kind(), kind);
+        assert_eq!(writer.written().await.unwrap_err().kind(), kind);
         let other = Box::new(Memory::new());
         assert_eq!(writer.replace(other, 9).await.err().unwrap().kind(), kind);
         assert_eq!(*writer.durable().borrow(), 2);
@@ -251,7 +251,7 @@ async fn later_batches_go_to_the_replacement_engine() {
     let mut snapshot = Memory::new();
     let disk = snapshot.disk();
     snapshot.apply(paired_keys(50)).unwrap();
-    let old = writer.replace(Box::new(snapshot), 50).await.unwrap();
+    let old = writer.replace(Box::new(snapshot), 50).await.unwrap().unwrap();
     assert!(old.get(b"before").unwrap().is_some());
     assert_eq!(*writer.durable().borrow(), 50);
     writer.send(51, paired_keys(51)).await.unwrap();
@@ -260,15 +260,88 @@ async fn later_batches_go_to_the_replacement_engine() {
     assert_eq!(paired_keys_on(&disk), 51);
 }
 
+/// A writer whose engine has a defect in its second batch. That is sent.
+async fn with_defect(
+    disk: &Disk,
+    panics: bool,
+) -> (StateWriter, watch::Receiver<Option<StorageFault>>) {
+    let engine = failing(disk, move |applies| match applies {
+        1 => Ok(()),
+        _ if panics => panic!("not today"),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    });
+    let options = WriterOptions {
+        queue_bytes: 300,
+        flush_interval: Duration::from_millis(5),
+        linger: Duration::ZERO,
+        ..WriterOptions::default()
+    };
+    let writer = StateWriter::start(engine, 0, options).unwrap();
+    let mut defects = writer.defects();
+    writer.send(1, paired_keys(1)).await.unwrap();
+    writer.flush().await.unwrap();
+    writer.send(2, paired_keys(2)).await.unwrap();
+    defects.wait_for(Option::is_some).await.unwrap();
+    (writer, defects)
+}
+
 #[tokio::test]
-async fn an_inspection_sees_all_that_was_sent_before() {
-    let writer = StateWriter::start(Box::new(Memory::new()), 0, no_automatic_flush()).unwrap();
-    for index in 1..=20_u64 {
-        writer.send(index, paired_keys(index)).await.unwrap();
-        let seen = writer.inspect(|engine| engine.get(b"first").unwrap()).await.unwrap();
-        assert_eq!(seen.unwrap(), index.to_be_bytes());
+async fn after_a_defect_only_flushes_wait_for_the_new_state() {
+    for panics in [false, true] {
+        let (old_disk, new_disk) = (Disk::default(), Disk::default());
+        let (writer, _defects) = with_defect(&old_disk, panics).await;
+        let mut flush = Box::pin(writer.flush());
+        // More than the queue holds.
+        let applier = async {
+            for index in 3..=9 {
+                writer.send(index, paired_keys(index)).await.unwrap();
+            }
+            writer.drain().await.unwrap();
+        };
+        tokio::select! {
+            biased;
+            _ = &mut flush => panic!("nothing is durable"),
+            () = applier => assert_eq!(*writer.durable().borrow(), 1),
+        }
+        let mut rewritten = Memory::open(&new_disk);
+        let write = move |_: &DiskActivity| {
+            rewritten.apply(paired_keys(9))?;
+            Ok(Box::new(rewritten) as Box<dyn Engine>)
+        };
+        writer.rewrite(9, write).unwrap();
+        assert_eq!((flush.await.unwrap(), writer.has_defect()), (9, false));
+        writer.send(10, paired_keys(10)).await.unwrap();
+        writer.close().await.unwrap();
+        assert_eq!([&old_disk, &new_disk].map(paired_keys_on), [1, 10]);
     }
-    assert_eq!(*writer.durable().borrow(), 0);
+}
+
+#[tokio::test]
+async fn a_defect_is_a_fault_if_its_cure_fails_or_can_no_longer_come() {
+    let (writer, _defects) = with_defect(&Disk::default(), false).await;
+    writer.rewrite(2, |_| Err(io::ErrorKind::StorageFull.into())).unwrap();
+    assert_eq!(writer.flush().await.unwrap_err().kind(), io::ErrorKind::StorageFull);
+
+    let (writer, defects) = with_defect(&Disk::default(), false).await;
+    let abandon = async { writer.written().await.map(|()| drop(defects)) };
+    let (flushed, _) = tokio::join!(biased; writer.flush(), abandon);
+    assert_eq!(flushed.unwrap_err().kind(), io::ErrorKind::InvalidData);
+}
+
+#[tokio::test]
+async fn a_received_state_cures_a_defect_too() {
+    let (writer, _defects) = with_defect(&Disk::default(), true).await;
+    assert!(writer.replace(Box::new(Memory::new()), 50).await.unwrap().is_none());
+    assert_eq!((writer.flush().await.unwrap(), writer.has_defect()), (50, false));
+}
+
+#[tokio::test]
+async fn an_error_of_the_disk_is_a_fault_although_defects_are_cured() {
+    let engine = failing(&Disk::default(), |_| Err(io::ErrorKind::StorageFull.into()));
+    let writer = StateWriter::start(engine, 0, no_automatic_flush()).unwrap();
+    let _defects = writer.defects();
+    writer.send(1, paired_keys(1)).await.unwrap();
+    assert_eq!(writer.flush().await.unwrap_err().kind(), io::ErrorKind::StorageFull);
 }
 
 #[tokio::test]
