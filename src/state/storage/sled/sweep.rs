@@ -19,6 +19,8 @@ struct Leaves {
     directory: tempfile::TempDir,
     keys: Vec<[u8; 2]>,
     random: StdRng,
+    /// Each value is a part of it.
+    noise: Vec<u8>,
 }
 
 impl Leaves {
@@ -34,7 +36,9 @@ impl Leaves {
         );
         all.filter(|key| keys.binary_search(key).is_err())
             .for_each(|key| _ = db.remove(key).unwrap());
-        Leaves { directory, keys, random: StdRng::seed_from_u64(1) }
+        let (mut random, mut noise) = (StdRng::seed_from_u64(1), vec![0; 2 * MAX_SLOT_BYTES]);
+        random.fill_bytes(&mut noise);
+        Leaves { directory, keys, random, noise }
     }
 
     /// Gives the first leaves incompressible values of these lengths. Reads all back from the files, with sled and with
@@ -42,9 +46,7 @@ impl Leaves {
     fn write_and_read(&mut self, lengths: impl Iterator<Item = usize>) -> Vec<usize> {
         let dir = self.directory.path();
         let written = Pairs::from_iter(self.keys.iter().zip(lengths).map(|(key, length)| {
-            let mut value = vec![0; length];
-            self.random.fill_bytes(&mut value);
-            (key.to_vec(), value)
+            (key.to_vec(), self.noise[self.random.random_range(0..1_000)..][..length].to_vec())
         }));
         let db = open_db(dir, CACHE_BYTES, Files::Flushed).unwrap();
         written.iter().for_each(|(key, value)| _ = db.insert(key, &value[..]).unwrap());
