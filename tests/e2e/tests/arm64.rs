@@ -10,7 +10,7 @@ use std::time::Duration;
 use holdfast_e2e::Cluster;
 use holdfast_e2e::program::program;
 
-use crate::upgrade::{Order, Pass, latest_release, open_in_the_other, replace_under_load};
+use crate::upgrade::{Data, Order, Pass, latest_release, open_in_the_other, replace_under_load};
 
 /// Where the header of an ELF file names its processor, and the value for arm64.
 const MACHINE_OFFSET: usize = 18;
@@ -50,8 +50,8 @@ async fn writes_and_locks_continue_while_members_move_to_arm64_and_back() {
     let arm64 = arm64_program();
     let mut cluster = cluster_at_newest_version(3).await;
     let passes = [
-        Pass { program: &arm64, order: Order::LeaderLast, holds: true },
-        Pass { program: program(), order: Order::LeaderLast, holds: true },
+        Pass { program: &arm64, order: Order::LeaderLast, data: Data::Kept, holds: true },
+        Pass { program: program(), order: Order::LeaderLast, data: Data::Kept, holds: true },
     ];
     replace_under_load(&mut cluster, latest_release(), &passes).await;
 }

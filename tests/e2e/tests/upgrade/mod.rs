@@ -1,15 +1,17 @@
-//! Rolling upgrades from each released version and back under load, and compatibility of commands and files in both
-//! directions.
+//! Rolling upgrades under load from each release, and the way back to the latest one.
 //!
 //! The clients and the checks of what they saw are those of the other tests: `src/load.rs`,
 //! `src/holders.rs` and `src/watchers.rs`. The longest pause of writes during each replacement is printed.
+
+mod commands;
+mod files;
 
 use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use etcd_client::{GetOptions, LockOptions, PutOptions};
+use etcd_client::PutOptions;
 use holdfast_client::{Client, Config};
 use holdfast_e2e::check::{AFTER_ELECTION, SOON, report};
 use holdfast_e2e::hold_stream::HoldStream;
@@ -23,11 +25,12 @@ use holdfast_e2e::variables::seed;
 use holdfast_e2e::watchers::Watchers;
 use holdfast_e2e::{Cluster, Etcdctl, eventually, raw, within};
 use holdfast_harness::Release;
-use serde_json::Value;
 use tokio::task::block_in_place;
 use tonic::Code;
 
-/// If true, members keep the cluster version, which allows a downgrade. The released version ignores it.
+pub use files::open_in_the_other;
+
+/// If true, members keep the cluster version, which allows the way back. Release 0.1.0 ignores it.
 const HOLD_VERSION: &str = "HOLDFAST_HOLD_VERSION";
 const CLUSTER_VERSION: &str = "holdfast_cluster_version";
 
@@ -60,6 +63,14 @@ pub enum Order {
     LeaderLast,
 }
 
+/// What happens to the data directory of a member that changes its program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Data {
+    Kept,
+    /// By `holdfast member replace`, so that the member joins with a new id and an empty directory.
+    Replaced,
+}
+
 /// A cluster of `release`, at its cluster version.
 async fn released_cluster(release: Release, size: usize) -> Cluster {
     let cluster = Cluster::start_program(&release.program(), size, &[]).await;
@@ -76,13 +87,14 @@ fn hold_version(cluster: &mut Cluster, holds: bool) {
     }
 }
 
-/// Replaces the next member in `left`: stops it gracefully, starts `program` on its data, and waits until `holdfast
-/// version` allows the next step. Returns the member, whether it led, and the start time.
+/// Replaces the next member in `left`: stops it gracefully, starts `program`, and waits until `holdfast version`
+/// and `holdfast status` allow the next step. Returns the member, whether it led, and the start time.
 async fn replace_next(
     cluster: &mut Cluster,
     left: &mut HashSet<usize>,
     order: Order,
     program: &Path,
+    data: Data,
 ) -> (usize, bool, Instant) {
     cluster.extend_deadline(Duration::from_secs(120));
     let leader = cluster.leader().await;
@@ -94,19 +106,33 @@ async fn replace_next(
     left.remove(&member);
     let began = Instant::now();
     assert_eq!(cluster.terminate(member, SOON).await, Exit::Code(0), "{}", cluster.name(member));
+    if data == Data::Replaced {
+        prepare_to_rejoin(cluster, member).await;
+    }
     cluster.set_program(member, program);
     cluster.restart(member).await;
-    eventually(AFTER_ELECTION, "the next member may be replaced", || async {
-        (version(cluster).await.exit == Exit::Code(0)).then_some(())
-    })
-    .await;
+    for check in ["version", "status"] {
+        eventually(AFTER_ELECTION, &format!("`{check}` allows the next step"), || async {
+            (ask(cluster, &[check]).await.exit == Exit::Code(0)).then_some(())
+        })
+        .await;
+    }
     (member, member == leader, began)
 }
 
-/// The output of `holdfast version` for all members.
-async fn version(cluster: &Cluster) -> Finished {
-    let endpoints = cluster.endpoints();
-    run(program(), cluster, &["version", "--endpoints", &endpoints.join(",")]).await
+/// The manual's steps to replace a stopped member, up to its start.
+async fn prepare_to_rejoin(cluster: &mut Cluster, member: usize) {
+    let replace = ["member", "replace", cluster.name(member), "--command-timeout=30s"];
+    let replaced = ask(cluster, &replace).await;
+    assert_eq!(replaced.exit, Exit::Code(0), "{replaced:?}");
+    fs::remove_dir_all(cluster.data_dir(member)).expect("it has data");
+    cluster.set_flag(member, "--initial-cluster-state", "existing");
+}
+
+/// Runs a command of this build against all members.
+async fn ask(cluster: &Cluster, command: &[&str]) -> Finished {
+    let endpoints = cluster.endpoints().join(",");
+    run(program(), cluster, &[command, &["--endpoints", &endpoints]].concat()).await
 }
 
 /// Waits until all members show a later cluster version than `before`.
@@ -120,20 +146,15 @@ async fn wait_for_version_above(cluster: &Cluster, before: f64) {
     }
 }
 
-/// A release serves the data if it supports the cluster version. Otherwise it refuses them without affecting other
-/// members.
-async fn check_downgrade(cluster: &mut Cluster, earlier: Release) {
-    let version = cluster.metric(0, CLUSTER_VERSION).await.expect("a cluster version");
-    let later = cluster.program(0).to_owned();
-    assert_eq!(cluster.terminate(0, SOON).await, Exit::Code(0));
-    cluster.set_program(0, &earlier.program());
-    cluster.spawn(0);
-    let is_supported = version <= earlier.cluster_version.into();
-    assert_eq!(cluster.serves_or_exits(0).await, is_supported, "{earlier:?} at version {version}");
-    cluster.kill_unless_ended(0);
-    cluster.set_program(0, &later);
-    cluster.restart(0).await;
-    check_agreement(cluster).await;
+/// `release` exits on the data directory of `member`, which is down, and names the release that can read it.
+async fn assert_refuses_data(cluster: &mut Cluster, member: usize, release: Release) {
+    let (later, logged) = (cluster.program(member).to_owned(), cluster.log(member).len());
+    cluster.set_program(member, &release.program());
+    cluster.spawn(member);
+    assert_eq!(cluster.wait_for_exit(member, AFTER_ELECTION).await, Exit::Code(2), "{release:?}");
+    cluster.set_program(member, &later);
+    let refusal = cluster.log(member).split_off(logged);
+    assert!(refusal.contains("start release 0.9.0 or a later one"), "{release:?}: {refusal}");
 }
 
 /// All members run, have the same contents, and none has raised an alarm.
@@ -155,6 +176,7 @@ async fn check_agreement(cluster: &mut Cluster) {
 pub struct Pass<'a> {
     pub program: &'a Path,
     pub order: Order,
+    pub data: Data,
     /// Whether the cluster version is held, or has to rise at the end.
     pub holds: bool,
 }
@@ -185,7 +207,7 @@ pub async fn replace_under_load(cluster: &mut Cluster, release: Release, passes:
             lock_clients.wait_for_more_grants(GRANTS).await;
             load.wait_for_writes(WRITES).await;
             let (member, led, began) =
-                replace_next(cluster, &mut left, pass.order, pass.program).await;
+                replace_next(cluster, &mut left, pass.order, pass.program, pass.data).await;
             replaced.push((began, Instant::now()));
             load.wait_for_writes(WRITES).await;
             let pause = load.longest_gap(&cluster.others(member), began);
@@ -224,36 +246,38 @@ pub async fn replace_under_load(cluster: &mut Cluster, release: Release, passes:
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs latest_release"]
 async fn writes_and_locks_continue_from_the_latest_release_and_back() {
-    upgrade_and_downgrade(latest_release()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn writes_and_locks_continue_from_each_older_release_and_back() {
-    for release in Release::all().into_iter().rev().skip(1) {
-        upgrade_and_downgrade(release).await;
-    }
-}
-
-pub fn latest_release() -> Release {
-    Release::all().pop().expect("there are releases")
-}
-
-async fn upgrade_and_downgrade(release: Release) {
+    let release = latest_release();
     let released = &release.program();
     let mut cluster = released_cluster(release, 3).await;
     let passes = [
-        Pass { program: program(), order: Order::LeaderFirst, holds: true },
-        Pass { program: released, order: Order::LeaderLast, holds: true },
+        Pass { program: program(), order: Order::LeaderFirst, data: Data::Kept, holds: true },
+        Pass { program: released, order: Order::LeaderLast, data: Data::Replaced, holds: true },
     ];
     replace_under_load(&mut cluster, release, &passes).await;
-    // The release has written without updating the checksum of the state, which must cause no refusal.
+    // A second attempt converts what the release has received from this build.
+    hold_version(&mut cluster, false);
     for member in 0..3 {
         cluster.kill(member);
         cluster.set_program(member, program());
         cluster.restart(member).await;
     }
+    cluster.wait_for_supported_version().await;
     check_agreement(&mut cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs releases"]
+async fn writes_and_locks_continue_from_each_older_release() {
+    for release in Release::all().into_iter().rev().skip(1) {
+        let mut cluster = released_cluster(release, 3).await;
+        let pass =
+            Pass { program: program(), order: Order::LeaderFirst, data: Data::Kept, holds: false };
+        replace_under_load(&mut cluster, release, &[pass]).await;
+    }
+}
+
+pub fn latest_release() -> Release {
+    Release::all().pop().expect("there are releases")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -272,7 +296,7 @@ async fn upgrade_watched_members(release: Release) {
     let mut left: HashSet<usize> = (0..5).collect();
     while !left.is_empty() {
         watchers.wait_for_revisions(REVISIONS).await;
-        replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
+        replace_next(&mut cluster, &mut left, Order::LeaderLast, program(), Data::Kept).await;
     }
     cluster.wait_for_supported_version().await;
     watchers.wait_for_revisions(REVISIONS).await;
@@ -280,7 +304,11 @@ async fn upgrade_watched_members(release: Release) {
     let summary = reported.check().unwrap_or_else(|found| panic!("SEED={seed}: {found}"));
     report(&format!("{} revisions, {summary:?}", reported.last));
     check_agreement(&mut cluster).await;
-    check_downgrade(&mut cluster, release).await;
+
+    assert_eq!(cluster.terminate(0, SOON).await, Exit::Code(0));
+    assert_refuses_data(&mut cluster, 0, release).await;
+    cluster.restart(0).await;
+    check_agreement(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -323,7 +351,8 @@ async fn upgrade_to_sessions(release: &str) {
                 "{left:?} are left"
             );
         }
-        let (.., began) = replace_next(&mut cluster, &mut left, Order::LeaderLast, program()).await;
+        let (.., began) =
+            replace_next(&mut cluster, &mut left, Order::LeaderLast, program(), Data::Kept).await;
         replaced.push((began, Instant::now()));
     }
     wait_for_version_above(&cluster, 1.0).await;
@@ -391,228 +420,36 @@ async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
-async fn released_commands_work_with_members_of_this_build() {
-    for release in Release::all() {
-        use_commands_of(release).await;
-    }
-}
-
-async fn use_commands_of(release: Release) {
-    let released = &release.program();
-    let cluster = Cluster::start(1).await;
-    wait_for_version_above(&cluster, 1.0).await;
-    let endpoint = cluster.endpoint(0);
-    let at = ["--endpoints", &endpoint];
-    for what in [&["lock", "jobs"][..], &["elect", "jobs", "me"]] {
-        let command = [what, &at, &["--", "sh", "-c", "echo $HOLDFAST_FENCE; exit 7"]].concat();
-        let finished = run(released, &cluster, &command).await;
-        assert_eq!(finished.exit, Exit::Code(7), "{finished:?}");
-        assert!(finished.stdout.starts_with("jobs="), "{finished:?}");
-    }
-    let mut holder = LockCommand::start(released, &cluster, &["lock", "held", "--owner", "me"]);
-    let (key, token) = block_in_place(|| holder.granted()).expect("the lock");
-    let busy = run(released, &cluster, &[&["lock", "held", "--try"][..], &at].concat()).await;
-    assert_eq!(busy.exit, Exit::Code(75), "{busy:?}");
-    for what in [&["locks", "ls"][..], &["locks", "show", "held"]] {
-        let listed = run(released, &cluster, &[what, &["--json"], &at].concat()).await;
-        assert_eq!(listed.exit, Exit::Code(0), "{listed:?}");
-        assert!(listed.stdout.contains(&token.to_string()), "{key}: {listed:?}");
-    }
-    let token = token.to_string();
-    let taken = ["locks", "release", "held", "--token", &token, "--reason", "a test"];
-    let taken = run(released, &cluster, &[&taken[..], &at].concat()).await;
-    assert_eq!(taken.exit, Exit::Code(0), "{taken:?}");
-    assert_eq!(block_in_place(|| holder.release()), Some(74), "it lost the lock");
-    let health = run(released, &cluster, &[&["health"][..], &at].concat()).await;
-    assert_eq!(health.exit, Exit::Code(0), "{health:?}");
-    // The first release has neither of these.
-    if release.name != "0.1.0" {
-        for what in [&["snapshot", "save", "saved"][..], &["version"]] {
-            let finished = run(released, &cluster, &[what, &at].concat()).await;
-            assert_eq!(finished.exit, Exit::Code(0), "{finished:?}");
-        }
-    }
-}
-
-/// The member ends the calls of waiters, which then report that, and leaves the streams of holders open.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn released_holders_keep_their_locks_while_the_majority_is_away() {
-    let mut cluster = Cluster::start(2).await;
-    cluster.extend_deadline(Duration::from_secs(120));
-    let (at, mut holders, mut waiters) = (cluster.only(&[0]), Vec::new(), Vec::new());
-    for release in Release::all() {
-        let (released, name) = (&release.program(), release.name);
-        let mut holder = LockCommand::start(released, &at, &["lock", name, "--ttl", "60s"]);
-        block_in_place(|| holder.granted()).expect("the lock");
-        holders.push(holder);
-        waiters.push(LockCommand::start(released, &at, &["lock", name]));
-        eventually(SOON, "the waiter is in the queue", || async {
-            let options = GetOptions::new().with_prefix().with_count_only();
-            let queue = at.client(0).await.get(name, Some(options)).await.expect("a range");
-            (queue.count() == 2).then_some(())
-        })
-        .await;
-    }
-    cluster.kill(1);
-    // Longer than the member waits for a leader, plus the quick refusals that a holder of 0.2.0 survives.
-    tokio::time::sleep(Duration::from_secs(15)).await;
-    assert!(!cluster.serves(0).await, "the member still has a majority");
-    cluster.restart(1).await;
-    for (holder, mut waiter) in holders.into_iter().zip(waiters) {
-        assert_eq!(block_in_place(|| holder.release()), Some(0), "the lock was lost");
-        let expected = if block_in_place(|| waiter.granted()).is_some() { 0 } else { 76 };
-        assert_eq!(block_in_place(|| waiter.release()), Some(expected));
-    }
-}
-
-/// Pairs with revisions, versions and leases; leases; users and roles.
-fn contents(cluster: &Cluster) -> [Value; 4] {
-    let etcdctl = Etcdctl::member(cluster, 0);
-    let part = |command: &[&str], field: &str| etcdctl.json(command)[field].clone();
-    [
-        part(&["get", "", "--prefix"], "kvs"),
-        part(&["lease", "list"], "leases"),
-        part(&["user", "list"], "users"),
-        part(&["role", "get", "app"], "perm"),
-    ]
-}
-
-/// Each version opens the other's files: a data directory with unflushed log entries, and snapshots of a running
-/// and of a stopped member.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn data_and_snapshots_of_either_version_open_in_the_other() {
-    for release in Release::all() {
-        let released = &release.program();
-        open_in_the_other(Cluster::prepare(1, &[]), released, program()).await;
-        open_in_the_other(Cluster::prepare(1, &[]), program(), released).await;
-    }
-}
-
-/// A new cluster that holds its version stays at 0, but a rollback finds the version of its release.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs latest_release"]
-async fn the_latest_release_opens_what_this_build_writes_at_its_cluster_version() {
-    let mut cluster = released_cluster(latest_release(), 1).await;
-    cluster.kill(0);
-    open_in_the_other(cluster, program(), &latest_release().program()).await;
-}
-
-/// A backup job may keep its program long after the members were upgraded.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn releases_save_and_restore_a_backup_of_the_newest_cluster_version() {
-    let mut cluster = Cluster::prepare(1, &[]);
-    cluster.start_all().await;
-    cluster.wait_for_supported_version().await;
-    let at = format!("--endpoints={}", cluster.endpoint(0));
-    let added = run(program(), &cluster, &["user", "add", "saver:secret", "--backups", &at]).await;
-    assert_eq!(added.exit, Exit::Code(0), "{added:?}");
-    let client = Config::default().endpoints(cluster.endpoints()).build().expect("a client");
-    let _held = client.lock("held").acquire().await.expect("the lock");
-    // The first release does not read etcd's format.
-    for release in Release::all().into_iter().skip(1) {
-        let file = cluster.dir().join(format!("backup-{}", release.name));
-        let (file, released) = (file.display().to_string(), release.program());
-        let saved = run(&released, &cluster, &["snapshot", "save", &file, &at]).await;
-        assert_eq!(saved.exit, Exit::Code(0), "{release:?}: {saved:?}");
-        let mut ids = HashSet::new();
-        for (number, restorer) in [&released, program()].into_iter().enumerate() {
-            let data = format!("--data-dir={file}.{number}");
-            let restored = run(restorer, &cluster, &["restore", &file, &data]).await;
-            assert_eq!(restored.exit, Exit::Code(0), "{release:?}: {restored:?}");
-            let (_, rest) = restored.stdout.split_once("in the new cluster ").expect("its id");
-            ids.insert(rest.lines().next().map(str::to_owned));
-        }
-        // Earlier releases drop the right to make backups.
-        let states = if release.cluster_version < 4 { 2 } else { 1 };
-        assert_eq!(ids.len(), states, "{release:?}: only members with equal users form a cluster");
-    }
-}
-
-pub async fn open_in_the_other(mut cluster: Cluster, writer: &Path, reader: &Path) {
-    hold_version(&mut cluster, true);
-    cluster.set_program(0, writer);
-    cluster.start_all().await;
-    let etcdctl = Etcdctl::member(&cluster, 0);
-    etcdctl.ok(&["user", "add", "alice:secret"]);
-    etcdctl.ok(&["role", "add", "app"]);
-    etcdctl.ok(&["role", "grant-permission", "app", "readwrite", "app/", "--prefix=true"]);
-    let mut client = cluster.client(0).await;
-    let lease = client.lease_grant(600, None).await.expect("a lease").id();
-    for n in 0..300 {
-        let options = PutOptions::new().with_lease(if n % 10 == 0 { lease } else { 0 });
-        client.put(format!("app/{}", n % 70), n.to_string(), Some(options)).await.expect("put");
-    }
-    client.delete("app/3", None).await.expect("a delete");
-    client.compact(150, None).await.expect("a compaction");
-    let options = LockOptions::new().with_lease(lease);
-    client.lock("held", Some(options)).await.expect("the lock");
-    let expected = contents(&cluster);
-    let online = cluster.dir().join("online").display().to_string();
-    etcdctl.ok(&["snapshot", "save", &online]);
-    let hash = client.hash_kv(200).await.expect("a hash").hash();
-    cluster.kill(0);
-
-    let offline = cluster.dir().join("offline").display().to_string();
-    let data = cluster.data_dir(0).display().to_string();
-    let saved = run(reader, &cluster, &["snapshot", "save", "--data-dir", &data, &offline]).await;
-    assert_eq!(saved.exit, Exit::Code(0), "{saved:?}");
-    cluster.set_program(0, reader);
-    cluster.restart(0).await;
-    assert_eq!(contents(&cluster), expected, "{} opens the data", reader.display());
-    let now = cluster.client(0).await.hash_kv(200).await.expect("a hash").hash();
-    assert_eq!(now, hash, "{} has the same history", reader.display());
-
-    for file in [&online, &offline] {
-        cluster.kill(0);
-        fs::remove_dir_all(cluster.data_dir(0)).expect("a directory");
-        let identity = cluster.identity(0);
-        let identity: Vec<&str> = identity.iter().map(String::as_str).collect();
-        let restored = run(reader, &cluster, &[&["restore", file][..], &identity].concat()).await;
-        assert_eq!(restored.exit, Exit::Code(0), "{restored:?}");
-        cluster.restart(0).await;
-        assert_eq!(contents(&cluster), expected, "{} restores {file}", reader.display());
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
 async fn leadership_passes_between_each_release_and_this_one_before_any_timeout() {
     for release in Release::all() {
-        pass_leadership(release).await;
+        // Of two survivors with equal logs, the one with the lower id stands. So each runs both programs.
+        pass_leadership(release, &[0]).await;
+        pass_leadership(release, &[1, 2]).await;
     }
 }
 
-async fn pass_leadership(release: Release) {
-    let released = &release.program();
+async fn pass_leadership(release: Release, upgraded: &[usize]) {
     let mut cluster = released_cluster(release, 3).await;
     cluster.extend_deadline(2 * AFTER_ELECTION);
     // It applies from each member's next start, because founders could wait that long for their first election.
     let timeout = format!("--election-timeout={}", NO_TIMEOUT.as_millis());
     (0..3).for_each(|member| cluster.add_flags(member, &[&timeout]));
-    // Of two survivors with equal logs, the one with the lower id stands. So each runs both programs.
-    for programs in [[program(), released, released], [released, program(), program()]] {
-        for (member, program) in programs.into_iter().enumerate() {
-            // A leader with the long timeout sends too few heartbeats for a member that still has the short one.
-            move_leader_to(&mut cluster, if member == 2 { 0 } else { 2 }).await;
-            cluster.kill(member);
-            cluster.set_program(member, program);
-            cluster.spawn(member);
-            cluster.wait_until_serving(member).await;
-        }
-        // These transfers go in both directions.
-        for target in [0, 1, 0, 2] {
-            move_leader_to(&mut cluster, target).await;
-        }
-        cluster.kill(2);
-        let failover = tokio::time::timeout(NO_TIMEOUT / 2, cluster.leader()).await;
-        let leader = failover.unwrap_or_else(|_| panic!("no fast failover beside {release:?}"));
-        cluster.client(leader).await.put("after", "failover", None).await.expect("a write");
-        cluster.spawn(2);
-        cluster.wait_until_serving(2).await;
+    upgraded.iter().for_each(|member| cluster.set_program(*member, program()));
+    for member in 0..3 {
+        // A leader with the long timeout sends too few heartbeats for a member that still has the short one.
+        move_leader_to(&mut cluster, if member == 2 { 0 } else { 2 }).await;
+        cluster.kill(member);
+        cluster.restart(member).await;
     }
+    // These transfers go in both directions.
+    for target in [0, 1, 0, 2] {
+        move_leader_to(&mut cluster, target).await;
+    }
+    cluster.kill(2);
+    let failover = tokio::time::timeout(NO_TIMEOUT / 2, cluster.leader()).await;
+    let leader = failover.unwrap_or_else(|_| panic!("no fast failover beside {release:?}"));
+    cluster.client(leader).await.put("after", "failover", None).await.expect("a write");
+    cluster.restart(2).await;
 }
 
 async fn move_leader_to(cluster: &mut Cluster, target: usize) {
