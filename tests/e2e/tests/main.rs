@@ -5,6 +5,7 @@ mod auth;
 mod backup;
 mod big_and_slow;
 mod catch_up;
+mod common_faults;
 mod compose;
 mod cut_points;
 mod errors;

@@ -130,7 +130,7 @@ async fn prepare_to_rejoin(cluster: &mut Cluster, member: usize) {
 }
 
 /// Runs a command of this build against all members.
-async fn ask(cluster: &Cluster, command: &[&str]) -> Finished {
+pub async fn ask(cluster: &Cluster, command: &[&str]) -> Finished {
     let endpoints = cluster.endpoints().join(",");
     run(program(), cluster, &[command, &["--endpoints", &endpoints]].concat()).await
 }
@@ -158,7 +158,7 @@ async fn assert_refuses_data(cluster: &mut Cluster, member: usize, release: Rele
 }
 
 /// All members run, have the same contents, and none has raised an alarm.
-async fn check_agreement(cluster: &mut Cluster) {
+pub async fn check_agreement(cluster: &mut Cluster) {
     let put = cluster.client(0).await.put("end", "", None).await.expect("a put");
     let revision = put.header().expect("a header").revision();
     let mut hashes = HashSet::new();
@@ -411,7 +411,7 @@ async fn assert_excludes_shared_holders(client: &Client, name: &str, release: im
     }
 }
 
-async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished {
+pub async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished {
     let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
     run_program_to_end(program, cluster.dir(), &arguments, COMMAND_TIMEOUT)
         .await
