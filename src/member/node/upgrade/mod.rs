@@ -2,7 +2,7 @@
 //!
 //! The leader asks all members, including learners, for their release. The version is not raised while a member
 //! is unreachable, runs an earlier release, or has pinned the version. Until it is raised, any member can be
-//! rolled back. [`ClusterVersion`] lists what each version allows.
+//! replaced by one of the earlier release. [`ClusterVersion`] lists what each version allows.
 
 use std::sync::Arc;
 use std::time::Duration;

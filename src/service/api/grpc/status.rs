@@ -184,9 +184,9 @@ pub(crate) fn long_peer_urls(max_bytes: usize) -> Status {
 /// Downgrades need no preparation: members can return to the earlier release until the cluster version rises.
 pub fn downgrade_not_enabled() -> Status {
     Status::unimplemented(
-        "holdfast: a downgrade needs no preparation while the cluster version has not risen: start the \
-         members with the earlier release, one by one; --holdfast-hold-version keeps the cluster version \
-         unchanged; see `holdfast version`",
+        "holdfast: a downgrade needs no preparation while the cluster version has not risen: replace the \
+         members by ones of the earlier release, one by one; --holdfast-hold-version keeps the cluster version \
+         unchanged; see docs/operate/upgrade.md#roll-back",
     )
 }
 

@@ -11,22 +11,26 @@ use super::page::Page;
 #[ignore = "needs root namespaces releases"]
 fn the_holder_outlasts_every_change_and_no_job_overlaps_it_after_a_restore() {
     // The latest release with a lower cluster version, so that the upgrade has one to hold.
-    let release = Release::named("0.6.0");
+    let release = Release::named("0.8.0");
     let mut operator = Operator::new("abcdefg");
     let install = format!("dpkg --install '{}'", release.program().display());
     operator.run(&install);
     operator.hosts.on('a').run(&install);
     operator.set_up("a");
-    // The jobs need a command that reads its password file again.
+    // The checks between restarts need the new binary.
     operator.run(&format!("dpkg --install '{}'", program().display()));
     let places = operator.start_jobs();
 
-    upgrade_with_a_rollback(&mut operator, release);
+    hold_version(&mut operator, "abc");
+    upgrade(&mut operator, 'a');
     let [update, _] = production("Update the folders");
     operator.run(&update);
     operator.copy("holdfast.yaml");
     add(&mut operator, 'b');
     add(&mut operator, 'c');
+    roll_back(&mut operator, release);
+    upgrade(&mut operator, 'a');
+    let_version_rise(&mut operator, release);
     rotate_passwords(&mut operator);
     for (old, new) in [('a', 'd'), ('b', 'e'), ('c', 'f')] {
         add(&mut operator, new);
@@ -40,23 +44,55 @@ fn the_holder_outlasts_every_change_and_no_job_overlaps_it_after_a_restore() {
     restore_into_new_folders(&mut operator);
 }
 
-fn upgrade_with_a_rollback(operator: &mut Operator, release: Release) {
-    let page = Page::read("docs/operate/upgrade.md");
-    let [hold, install, let_rise] = page.section("Under systemd");
-    let [wait] = page.section("Upgrade");
-    let wait = wait.replace(",10.0.0.2:2379,10.0.0.3:2379", "");
+fn under_systemd() -> [String; 3] {
+    Page::read("docs/operate/upgrade.md").section("Under systemd")
+}
+
+fn hold_version(operator: &mut Operator, machines: &str) {
+    let [hold, _, _] = under_systemd();
+    for machine in machines.chars() {
+        operator.hosts.on(machine).run("export ETCDCTL_CACERT=/etc/holdfast/member/ca.crt");
+        operator.hosts.on(machine).run(&hold);
+    }
+}
+
+fn upgrade(operator: &mut Operator, machine: char) {
+    let [_, install, _] = under_systemd();
+    operator.hosts.on(machine).run(&format!("PACKAGE='{}'\n{install}", program().display()));
+    assert_runs_package(operator, machine);
+}
+
+/// The member `a` returns to `release`.
+fn roll_back(operator: &mut Operator, release: Release) {
+    let package = release.program();
+    operator
+        .hosts
+        .on('a')
+        .run(&format!(r#"PACKAGE='{}'; dpkg --install "$PACKAGE""#, package.display()));
+    replace(operator, 'a', "10.0.0.2:2379,10.0.0.3:2379");
+    assert_runs_package(operator, 'a');
+}
+
+/// Also waits until the next member may be restarted.
+fn assert_runs_package(operator: &mut Operator, machine: char) {
+    operator.hosts.on(machine).run(r#"test /proc/$(< /run/member.pid)/exe -ef "$PACKAGE""#);
+    let [mut wait] = Page::read("docs/operate/upgrade.md").section("Upgrade");
+    for absent in "bc".chars().filter(|name| !operator.members.contains_key(name)) {
+        wait = wait.replace(&format!(",{}:2379", address(absent)), "");
+    }
+    operator.run(&wait);
+    operator.settle();
+}
+
+fn let_version_rise(operator: &mut Operator, release: Release) {
+    let [_, _, let_rise] = under_systemd();
     let has_old_version =
         format!("holdfast version | grep '^cluster version {}:'", release.cluster_version);
-    operator.hosts.on('a').run("export ETCDCTL_CACERT=/etc/holdfast/member/ca.crt");
-    operator.hosts.on('a').run(&hold);
-    for package in [program(), &release.program(), program()] {
-        let machine = operator.hosts.on('a');
-        machine.run(&format!("PACKAGE='{}'\n{install}", package.display()));
-        machine.run(r#"test /proc/$(< /run/member.pid)/exe -ef "$PACKAGE""#);
-        operator.run(&wait);
+    for machine in "abc".chars() {
         operator.run(&has_old_version);
+        operator.hosts.on(machine).run(&let_rise);
+        operator.settle();
     }
-    operator.hosts.on('a').run(&let_rise);
     operator.wait_until(&format!("holdfast version && ! {has_old_version}"));
 }
 
