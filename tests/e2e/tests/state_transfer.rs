@@ -9,7 +9,9 @@ use holdfast_e2e::calls::keys;
 use holdfast_e2e::check::{eventually, within};
 use holdfast_e2e::program::program;
 use holdfast_e2e::wire::WireClient;
-use holdfast_harness::{Proxy, Release};
+use holdfast_harness::Proxy;
+
+use crate::upgrade::latest_release;
 
 const SENDERS: [usize; 2] = [0, 1];
 const RECEIVER: usize = 2;
@@ -40,10 +42,10 @@ struct Transfer {
 }
 
 impl Transfer {
-    async fn begin(senders: &Path) -> Transfer {
+    async fn begin(senders: &Path, receiver: &Path) -> Transfer {
         // Only the faults may cause an election, although this machine may be busy.
         let mut cluster = Cluster::prepare_program(senders, 3, &["--election-timeout=3000"]);
-        cluster.set_program(RECEIVER, program());
+        cluster.set_program(RECEIVER, receiver);
         cluster.extend_deadline(4 * LIMIT);
         let proxy = Proxy::start(format!("127.0.0.1:{}", cluster.peer_port(RECEIVER))).await;
         cluster.advertise_peer(RECEIVER, &proxy.url());
@@ -143,9 +145,9 @@ async fn keep_writing(wires: [WireClient; 2], acknowledged: &RefCell<Vec<String>
     }
 }
 
-async fn transfer_through_faults(senders: &Path) {
+async fn transfer_through_faults(senders: &Path, receiver: &Path) {
     use Fault::*;
-    let mut transfer = Transfer::begin(senders).await;
+    let mut transfer = Transfer::begin(senders, receiver).await;
     let wires = SENDERS.map(|sender| WireClient::lazy(transfer.cluster.address(sender)));
     let acknowledged = RefCell::new(Vec::new());
     let count = || acknowledged.borrow().len();
@@ -180,11 +182,18 @@ async fn transfer_through_faults(senders: &Path) {
 
 #[tokio::test]
 async fn a_state_transfer_survives_faults_of_both_sides() {
-    transfer_through_faults(program()).await;
+    transfer_through_faults(program(), program()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs releases"]
 async fn a_state_transfer_from_the_previous_release_survives_faults_of_both_sides() {
-    transfer_through_faults(&Release::all().last().expect("a release").program()).await;
+    transfer_through_faults(&latest_release().program(), program()).await;
+}
+
+/// A member that goes back to the release gets its state in this way.
+#[tokio::test]
+#[ignore = "needs releases"]
+async fn a_state_transfer_to_the_previous_release_survives_faults_of_both_sides() {
+    transfer_through_faults(program(), &latest_release().program()).await;
 }
