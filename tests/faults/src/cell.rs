@@ -108,8 +108,8 @@ pub enum Fault {
     Corruption,
     /// A member comes back so late that it must be sent a snapshot, while the history is compacted.
     Snapshot,
-    /// The leader or a follower restarts with the other binary: the released one or the one under
-    /// test.
+    /// The leader or a follower restarts with the binary under test. If it runs that already, a new member
+    /// with the released one takes its place.
     Upgrade,
     /// The short ones of these faults one after another, in random order.
     All,

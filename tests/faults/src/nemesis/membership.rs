@@ -24,21 +24,8 @@ impl Nemesis<'_> {
     pub(super) async fn replace_member(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
         let via = self.random_follower(target);
-        let url = self.members.peer_url(target);
         let old_id = self.id_of(via, target).await.ok_or("the target is not in the member list")?;
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
-        loop {
-            let mut client = self.members.client(via).await;
-            let response = tokio::time::timeout(CALL_TIMEOUT, client.member_remove(old_id)).await;
-            // The member list decides, whatever the response was.
-            if self.member_list(via).await.is_some_and(|list| list.iter().all(|m| m.id != old_id)) {
-                break;
-            }
-            if Instant::now() > deadline {
-                return Err(format!("member {target} is not removed: {response:?}"));
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
+        self.remove(target, old_id, via).await?;
         self.members.kill(target);
         let mut description = format!("member {target} is replaced, leader {leader}");
         if self.rounds > 0 && self.random.random_bool(0.5) {
@@ -49,6 +36,44 @@ impl Nemesis<'_> {
                 description += &format!(", leader {current_leader} killed meanwhile");
             }
         }
+        self.add_again(target, old_id, via).await?;
+        let healthy = self.others(&[target]);
+        let undo = Undo::Replaced(target, old_id);
+        Ok(ActiveFault::new(vec![target], description, healthy, undo))
+    }
+
+    /// Removes `target`, which has `old_id`, through the member `via`.
+    pub(super) async fn remove(
+        &self,
+        target: usize,
+        old_id: u64,
+        via: usize,
+    ) -> Result<(), String> {
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        loop {
+            let mut client = self.members.client(via).await;
+            let response = tokio::time::timeout(CALL_TIMEOUT, client.member_remove(old_id)).await;
+            // The member list decides, whatever the response was.
+            if self.member_list(via).await.is_some_and(|list| list.iter().all(|m| m.id != old_id)) {
+                return Ok(());
+            }
+            if Instant::now() > deadline {
+                return Err(format!("member {target} is not removed: {response:?}"));
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Adds a member in the place of `target`, which was removed and is down, and starts it with an empty disk.
+    pub(super) async fn add_again(
+        &mut self,
+        target: usize,
+        old_id: u64,
+        via: usize,
+    ) -> Result<(), String> {
+        let url = self.members.peer_url(target);
+        // The leader may have been killed since the removal.
+        let deadline = Instant::now() + 2 * CHANGE_TIMEOUT;
         loop {
             let mut client = self.members.client(via).await;
             let response =
@@ -56,15 +81,12 @@ impl Nemesis<'_> {
             if self.id_of(via, target).await.is_some_and(|id| id != old_id) {
                 break;
             }
-            if Instant::now() > deadline + CHANGE_TIMEOUT {
+            if Instant::now() > deadline {
                 return Err(format!("cannot add a replacement for {target}: {response:?}"));
             }
             tokio::time::sleep(PAUSE).await;
         }
-        self.join(target, via).await?;
-        let healthy = self.others(&[target]);
-        let undo = Undo::Replaced(target, old_id);
-        Ok(ActiveFault::new(vec![target], description, healthy, undo))
+        self.join(target, via).await
     }
 
     /// Starts the member that replaces `target`. Its flags must list all members, including those
@@ -138,7 +160,7 @@ impl Nemesis<'_> {
         }
     }
 
-    async fn id_of(&self, via: usize, member: usize) -> Option<u64> {
+    pub(super) async fn id_of(&self, via: usize, member: usize) -> Option<u64> {
         let url = self.members.peer_url(member);
         self.member_list(via).await?.into_iter().find(|m| m.urls.contains(&url)).map(|m| m.id)
     }

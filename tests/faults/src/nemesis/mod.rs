@@ -10,7 +10,7 @@
 //! | fault | confirmed by |
 //! | --- | --- |
 //! | `kill`, `restart`, `restart-all`, `leader-survives`, `follower-survives` | refused connections |
-//! | `upgrade` | refused connections; afterwards the process is the other program |
+//! | `upgrade` | refused connections, or on the way back as `member`; afterwards the process is the other program |
 //! | `pause` | process state `T` |
 //! | partitions, `lossy` | packets that nftables has dropped |
 //! | `narrow` | frames that the relay has delayed |
@@ -332,7 +332,7 @@ impl<'a> Nemesis<'a> {
             Fault::Upgrade if self.setup.workload == Workload::Company => {
                 Ok(self.upgrade_next(leader).await)
             }
-            Fault::Upgrade => Ok(self.change_program(leader)),
+            Fault::Upgrade => self.change_program(leader).await,
         }
     }
 

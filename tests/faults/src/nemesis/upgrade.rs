@@ -1,5 +1,7 @@
 //! Members of two versions: this build and the released one.
 
+use std::path::Path;
+
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -8,7 +10,7 @@ use super::{ActiveFault, Nemesis, Undo};
 use crate::members::Members;
 
 /// Gives half of the members, chosen by the seed, the other program. Returns them. From their next start
-/// on, all members hold the cluster version, so that either program can read what the other has written.
+/// on, all members hold the cluster version, so that members of the release can still join.
 pub fn mix_versions(members: &mut Members, seed: u64) -> Vec<usize> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut all: Vec<usize> = (0..members.size()).collect();
@@ -35,14 +37,31 @@ impl Nemesis<'_> {
         stopped
     }
 
-    /// Kills the leader or a follower, which is then started with the other program.
-    pub(super) fn change_program(&mut self, leader: usize) -> ActiveFault {
+    /// Kills the leader or a follower, which is then started with the other program. A release cannot read the files of
+    /// this build, so the way back replaces the member.
+    pub(super) async fn change_program(&mut self, leader: usize) -> Result<ActiveFault, String> {
         let target = self.leader_or_follower(leader);
+        if self.members.program(target) == Path::new(&self.setup.binary) {
+            return self.go_back(target, leader).await;
+        }
         self.members.kill(target);
         self.members.change_program(target);
         let program = self.members.program(target).display();
         let description = format!("member {target} restarts with {program}, leader {leader}");
         let healthy = self.others(&[target]);
-        ActiveFault::new(vec![target], description, healthy, Undo::Restart(vec![target]))
+        Ok(ActiveFault::new(vec![target], description, healthy, Undo::Restart(vec![target])))
+    }
+
+    async fn go_back(&mut self, target: usize, leader: usize) -> Result<ActiveFault, String> {
+        let via = self.random_follower(target);
+        let old_id = self.id_of(via, target).await.ok_or("the target is not in the member list")?;
+        self.members.kill(target);
+        self.remove(target, old_id, via).await?;
+        self.members.change_program(target);
+        self.add_again(target, old_id, via).await?;
+        let program = self.members.program(target).display();
+        let description = format!("member {target} is replaced with {program}, leader {leader}");
+        let healthy = self.others(&[target]);
+        Ok(ActiveFault::new(vec![target], description, healthy, Undo::Replaced(target, old_id)))
     }
 }
