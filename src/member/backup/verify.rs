@@ -4,7 +4,7 @@
 //! its hash over whatever its own disk returns. Nothing is kept once it is decoded, so relations between the parts, such
 //! as that of a key to its lease, are left to [`super::restore`].
 //!
-//! In memory are one page or block with its largest value, and the hashes of [`key_count`].
+//! In memory are one page or block with its largest value, and the hashes of [`KeyCount`].
 
 use std::error::Error;
 use std::fs::File;
@@ -15,7 +15,7 @@ use super::archive::{ArchiveError, HashedFile, read_snapshot};
 use super::bolt::{Bolt, BoltError};
 use super::etcd::{self, Change, EtcdError, Layer, Metadata};
 use super::format::{Header, record_head};
-use super::key_count::{self, MAX_HASHES, Pass};
+use super::key_count::{KeyCount, MAX_HASHES};
 use holdfast_state::machine::{Fault, Pair, StatePart, schema};
 use holdfast_state::types::MemberId;
 
@@ -30,7 +30,7 @@ pub struct Totals {
     pub leases: usize,
 }
 
-/// Reads all of the snapshot at `path`, and its records once more for each further million keys.
+/// Reads all of the snapshot at `path`. For about a million keys or more, it needs nine bytes a record in that directory.
 ///
 /// # Errors
 ///
@@ -38,10 +38,9 @@ pub struct Totals {
 pub fn verify(path: &Path) -> Result<Totals, ArchiveError> {
     let mut file = open(path)?;
     let tables = Tables::read(&mut file)?;
-    let mut newest = 0;
-    let keys = key_count::count(MAX_HASHES, |pass| {
-        read_records(&mut file, pass).map(|revision| newest = revision)
-    })?;
+    let mut count = KeyCount::new(path.parent().unwrap_or(path), MAX_HASHES);
+    let newest = read_records(&mut file, &mut count)?;
+    let keys = count.finish()?;
     Ok(Totals { revision: tables.revision(newest)?, keys, leases: tables.totals.leases })
 }
 
@@ -139,8 +138,8 @@ impl TableTotals {
     }
 }
 
-/// Decodes all records and adds them to `pass`. Returns the revision of the last change, or zero.
-fn read_records(file: &mut HashedFile, pass: &mut Pass) -> Result<i64, Failure> {
+/// Decodes all records and adds them to `count`. Returns the revision of the last change, or zero.
+fn read_records(file: &mut HashedFile, count: &mut KeyCount<'_>) -> Result<i64, Failure> {
     let mut newest = 0;
     if file.header.is_some() {
         read_snapshot(&mut file.file, false, |key, value| {
@@ -148,13 +147,13 @@ fn read_records(file: &mut HashedFile, pass: &mut Pass) -> Result<i64, Failure> 
                 && let Some((key, is_tombstone)) = record_head(value)
             {
                 newest = revision.main;
-                pass.add(key, is_tombstone);
+                count.add(key, is_tombstone)?;
             } else if is_record(key)
                 // This names the damage, or reads a later form.
                 && let StatePart::Record(record) = StatePart::decode(&(key.to_vec(), value.to_vec()))?
             {
                 newest = record.mod_revision().main;
-                pass.add(record.key(), record.is_tombstone());
+                count.add(record.key(), record.is_tombstone())?;
             }
             Ok::<(), Failure>(())
         })?;
@@ -164,8 +163,8 @@ fn read_records(file: &mut HashedFile, pass: &mut Pass) -> Result<i64, Failure> 
         newest = revision.main;
         match change {
             Change::Empty => {}
-            Change::Delete { key } => pass.add(&key, true),
-            Change::Put { key, .. } => pass.add(&key, false),
+            Change::Delete { key } => count.add(&key, true)?,
+            Change::Put { key, .. } => count.add(&key, false)?,
         }
         Ok::<(), Failure>(())
     })?;
@@ -196,6 +195,12 @@ impl From<Failure> for ArchiveError {
 impl From<ArchiveError> for Failure {
     fn from(error: ArchiveError) -> Failure {
         Failure(error)
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        Failure(error.into())
     }
 }
 
