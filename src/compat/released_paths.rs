@@ -184,8 +184,8 @@ pub mod backup {
     pub mod format {
         pub use holdfast_member::backup::format::{
             BLOCK_HEADER_BYTES, Encoder, FORMAT, HASH_BYTES, HEAD_BYTES, Header, MAGIC,
-            MAX_BLOCK_BYTES, MAX_HEADER_BYTES, SavedMember, SizeCounter, block_checksum,
-            decode_pairs, encode_header, encode_pairs, head_checksum, may_have_hash, payload_bytes,
+            MAX_BLOCK_BYTES, SavedMember, SizeCounter, block_checksum, decode_pairs, encode_header,
+            encode_pairs, head_checksum, may_have_hash, payload_bytes,
         };
     }
 

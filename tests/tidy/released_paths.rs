@@ -61,9 +61,9 @@ use holdfast::backup::etcd::{Encoder as _, EtcdError as _, EtcdFile as _, file_b
 use holdfast::backup::force_new_cluster::{ForceError as _, complete as _, force as _};
 use holdfast::backup::format::{
     BLOCK_HEADER_BYTES as _, Encoder as _, FORMAT as _, HASH_BYTES as _, HEAD_BYTES as _,
-    Header as _, MAGIC as _, MAX_BLOCK_BYTES as _, MAX_HEADER_BYTES as _, SavedMember as _,
-    SizeCounter as _, block_checksum as _, decode_pairs as _, encode_header as _,
-    encode_pairs as _, head_checksum as _, may_have_hash as _, payload_bytes as _,
+    Header as _, MAGIC as _, MAX_BLOCK_BYTES as _, SavedMember as _, SizeCounter as _,
+    block_checksum as _, decode_pairs as _, encode_header as _, encode_pairs as _,
+    head_checksum as _, may_have_hash as _, payload_bytes as _,
 };
 use holdfast::backup::new_cluster::{
     DEFAULT_BUMP_REVISION as _, NewMember as _, RestoredMember as _, finish as _,

@@ -35,9 +35,8 @@ pub const FORMAT: u32 = 1;
 pub const HEAD_BYTES: usize = 20;
 /// The size of the header of each block, and of the end marker.
 pub const BLOCK_HEADER_BYTES: usize = 8;
-/// A generous limit, since a header only lists a few members.
-pub const MAX_HEADER_BYTES: usize = 1 << 20;
-/// A block holds one chunk of an image: pairs of a small total size, plus one of any size.
+/// A block holds one chunk of an image: pairs of a small total size, plus one of any size. The header of a file has the
+/// same limit, because a membership may have a URL of any size from before that was limited.
 pub const MAX_BLOCK_BYTES: usize = MAX_VALUE_BYTES + (1 << 20);
 
 pub const HASH_BYTES: usize = 32;

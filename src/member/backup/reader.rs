@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::format::{
     BLOCK_HEADER_BYTES, FORMAT, HASH_BYTES, HEAD_BYTES, Header, MAGIC, MAX_BLOCK_BYTES,
-    MAX_HEADER_BYTES, block_checksum, head_checksum, may_have_hash, split_pairs,
+    block_checksum, head_checksum, may_have_hash, split_pairs,
 };
 use holdfast_state::machine::Pair;
 
@@ -167,7 +167,7 @@ impl<R: Read + Seek> Reader<R> {
         if format != FORMAT {
             return Err(ReadError::UnsupportedFormat { found: format });
         }
-        if length as usize > MAX_HEADER_BYTES {
+        if length as usize > MAX_BLOCK_BYTES {
             return Err(damaged(12, format!("a header of {length} bytes")));
         }
         let header = self.read_bytes(length as usize)?;
