@@ -1,5 +1,4 @@
-//! The public paths that this crate has had in its releases. They only re-export items, so that programs which name them
-//! still compile. The server uses none of them.
+//! The paths by which `main.rs` and the tests name the items of the inner crates. The server uses none of them.
 
 mod former_paths;
 pub mod released_paths;

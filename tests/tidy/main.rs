@@ -9,7 +9,6 @@ mod defects;
 mod dependencies;
 mod files;
 mod purity;
-mod released_paths;
 mod releases;
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-"""Checks that the libraries still offer all that each release offered, and the server its types.
+"""Checks that the libraries still offer all that each release offered.
 
     .ci/clients api                   compare
     .ci/clients api record VERSION    at a release: record the present API
@@ -25,8 +25,7 @@ RECORDED = HERE.parent / "golden/api"
 WITHOUT_LIBRARIES = {"0.1.0", "0.2.0"}
 WITHOUT_THIN_CLIENTS = WITHOUT_LIBRARIES | {"0.3.0", "0.4.0", "0.5.0"}
 # The releases that have no recording of these.
-UNRECORDED = dict.fromkeys(("java", "node", "server"), WITHOUT_THIN_CLIENTS)
-INNER_CRATES = [f"holdfast-{it}" for it in ("rpc", "state", "replication", "member", "service")]
+UNRECORDED = dict.fromkeys(("java", "node"), WITHOUT_THIN_CLIENTS)
 
 
 def go_api() -> list[str]:
@@ -39,19 +38,12 @@ def build_node() -> Path:
     return Path(os.environ["CARGO_TARGET_DIR"], "clients/node/package")
 
 
-def server_types() -> list[str]:
-    facts = rust_api.shapes(*rust_api.crates("holdfast", *INNER_CRATES))
-    # Each new entry of the log is a further variant of Command. Its earlier variants are checked.
-    return [it for it in facts if not it.startswith("machine::Command has only ")]
-
-
 LIBRARIES: dict[str, Callable[[], Iterable[str]]] = {
     "go": go_api,
     "java": lambda: java_api.facts(ROOT / "clients/java"),
     "node": lambda: node_api.facts(build_node()),
     "python": lambda: python_api.facts(ROOT / "clients/python/src"),
-    "rust": lambda: rust_api.crates("holdfast-client")[0].facts(),
-    "server": server_types,
+    "rust": lambda: rust_api.Crate("holdfast-client").facts(),
 }
 
 
@@ -77,28 +69,6 @@ def record(release: str) -> None:
     (RECORDED / release).mkdir(parents=True)
     for language, lines in listings.items():
         (RECORDED / release / f"{language}.txt").write_text("\n".join(lines) + "\n")
-    record_server_paths(release)
-
-
-def record_server_paths(release: str) -> None:
-    """Adds the new public paths of the server's crate to the test that names all of them."""
-    test = ROOT / "tests/tidy/released_paths.rs"
-    text = test.read_text()
-    known = rust_api.imported_paths(text)
-    modules: dict[str, list[str]] = {}
-    root, rpc = rust_api.crates("holdfast", "holdfast-rpc")
-    paths = {path for path, _ in root.items()}
-    # The root re-exports the generated modules whole, so rustdoc omits their contents there.
-    for path, _ in rpc.items():
-        path = path.replace("holdfast_rpc", "holdfast", 1)
-        if "::".join(path.split("::")[:3]) in paths:
-            paths.add(path)
-    for path in sorted(paths - known):
-        module, _, name = path.rpartition("::")
-        modules.setdefault(module, []).append(f"{name} as _")
-    uses = (f"use {module}::{{{', '.join(names)}}};\n" for module, names in modules.items())
-    test.write_text(f"{text}\n// Since {release}.\n\n{''.join(uses)}")
-    subprocess.check_call(["rustfmt", "--edition=2024", test])
 
 
 if __name__ == "__main__":

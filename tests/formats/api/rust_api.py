@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -12,36 +11,14 @@ from typing import Any
 AUTOMATIC_TRAITS = {"Send", "Sync", "Unpin"}
 
 
-def crates(*packages: str) -> list["Crate"]:
-    """Documents these packages in one command, so that they share their dependencies."""
-    rustdoc = {"RUSTDOC": str(Path(__file__).with_name("rustdoc")), "RUSTDOCFLAGS": "-Awarnings"}
-    command = ["cargo", "doc", "--quiet", "--locked", "--no-deps", "--lib"]
-    command += [f"--package={package}" for package in packages]
-    subprocess.check_call(command, env=os.environ | rustdoc)
-    return [Crate(package) for package in packages]
-
-
-def shapes(root: "Crate", *inner: "Crate") -> Iterator[str]:
-    """The fields and variants of each type that `root` defines, or re-exports from `inner`."""
-    items = {path: (crate, item) for crate in inner for path, item in crate.items()}
-
-    def of(path: str, crate: Crate, item: Any) -> Iterator[str]:
-        if use := item["inner"].get("use"):
-            # An item, or a module with all that is below it.
-            source = use["source"]
-            for target in (it for it in items if f"{it}::".startswith(f"{source}::")):
-                yield from of(path + target.removeprefix(source), *items[target])
-        elif item["inner"].keys() & {"struct", "enum"}:
-            yield from crate.of_shape(path, item, may_grow=False)
-
-    for path, item in root.items():
-        yield from of(path.removeprefix(f"{root.name}::"), root, item)
-
-
 class Crate:
-    """A package that `crates` has documented."""
+    """A package, as rustdoc describes it."""
 
     def __init__(self, package: str) -> None:
+        wrapper = Path(__file__).with_name("rustdoc")
+        rustdoc = {"RUSTDOC": str(wrapper), "RUSTDOCFLAGS": "-Awarnings"}
+        command = ["cargo", "doc", "--quiet", "--locked", "--no-deps", "--lib", "-p", package]
+        subprocess.check_call(command, env=os.environ | rustdoc)
         self.name = package.replace("-", "_")
         file = Path(os.environ["CARGO_TARGET_DIR"], "doc", f"{self.name}.json")
         document = json.loads(file.read_text())
@@ -171,11 +148,3 @@ def text(node: Any, separator: str = ", ") -> str:
         case dict() if len(node) == 1:
             return text(*node.values())
     raise TypeError(f"{node} cannot be printed")
-
-
-def imported_paths(source: str) -> set[str]:
-    """The paths in lines such as `use a::b::{C as _, d as _};`."""
-    uses = re.findall(r"^use ([\w:]+)::(\{[^}]*\}|\w+ as _);", source, re.MULTILINE)
-    return {
-        f"{module}::{name}" for module, names in uses for name in re.findall(r"(\w+) as _", names)
-    }
