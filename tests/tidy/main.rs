@@ -172,7 +172,7 @@ fn files_say_what_they_are_for_and_are_short() {
 #[test]
 fn documents_refer_to_files_and_headings_that_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut files = vec![root.join("README.md")];
+    let mut files = vec![root.join("README.md"), root.join("CHANGELOG.md")];
     for folder in ["benches", "clients", "deploy", "docs", "proto", "src", "tests"] {
         collect_files(&root.join(folder), &mut files);
     }
