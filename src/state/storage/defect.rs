@@ -7,13 +7,14 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 #[derive(Debug, thiserror::Error)]
-#[error("the engine panicked: {0}")]
+#[error("{0}")]
 struct Panic(String);
 
 /// Runs `work`, and returns its panic as an error.
 pub fn catch_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    catch_unwind(AssertUnwindSafe(work))
-        .unwrap_or_else(|panic| Err(io::Error::other(Panic(panic_message(&*panic).to_owned()))))
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        Err(io::Error::other(Panic(format!("the engine panicked: {}", panic_message(&*panic)))))
+    })
 }
 
 pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
@@ -24,6 +25,11 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
 /// A panic proves no damage: sled also panics long after its background thread has met a full disk.
 pub fn is_panic(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|error| error.is::<Panic>())
+}
+
+/// An error of the same kind as `error`.
+pub fn with_text(error: &io::Error, text: String) -> io::Error {
+    if is_panic(error) { io::Error::other(Panic(text)) } else { io::Error::new(error.kind(), text) }
 }
 
 pub fn is_damage(error: &io::Error) -> bool {

@@ -14,6 +14,7 @@
 //! holds for a state from another member, one from this member's memory, and one converted from format 1.
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::fs;
 use std::io;
 use std::mem;
@@ -114,6 +115,21 @@ impl StagedState {
     pub fn engine(&mut self) -> &mut dyn Engine {
         self.engine.as_mut()
     }
+
+    /// Runs `read` with the engine. Its error is one of this state, and says nothing about the current one.
+    pub fn read_back<T, E: Display>(
+        &self,
+        read: impl FnOnce(&dyn Engine) -> Result<T, E>,
+    ) -> io::Result<T> {
+        read(self.engine.as_ref()).map_err(|error| {
+            let (path, error) = (self.directory.path.display(), error.to_string());
+            let cause = error.split(REPLACE_MEMBER).next().unwrap_or_default().trim_end_matches("; ");
+            let text = format!(
+                "the new state in {path} cannot be read back, and replaces nothing ({cause}); start this member again"
+            );
+            io::Error::new(io::ErrorKind::InvalidData, text)
+        })
+    }
 }
 
 struct StagedDir {
@@ -180,6 +196,8 @@ impl StateDir {
             return Ok(load(engine.as_ref()).map(|loaded| (engine, loaded)));
         }
         let mut staged = self.convert(&path)?;
+        // So that `load` fails only for what the old state has too.
+        staged.read_back(|engine| engine.verify())?;
         let loaded = match load(staged.engine()) {
             Ok(loaded) => loaded,
             Err(error) => return Ok(Err(error)),
@@ -240,9 +258,9 @@ impl StateDir {
     fn convert(&self, dir: &Path) -> io::Result<StagedState> {
         tracing::info!(path = %dir.display(), "converting the state to engine format {FORMAT}");
         let former = self.read_former(dir)?;
-        let staged = self.stage_with(|mut engine| {
+        let staged = self.stage_with(|mut engine, path| {
             former.copy(engine.as_mut())?;
-            Ok(Sealed::open(engine, &self.root))
+            Ok(Sealed::open(engine, path))
         });
         return_unused_memory();
         staged.map_err(|error| {
@@ -319,13 +337,13 @@ impl StateDir {
 
     /// Creates an empty engine in a new directory.
     pub fn stage(&self) -> io::Result<StagedState> {
-        self.stage_with(|engine| Sealed::adopt(engine, &self.root))
+        self.stage_with(Sealed::adopt)
     }
 
-    /// As [`StateDir::stage`]. `seal` gets the engine before its pairs are packed.
+    /// As [`StateDir::stage`]. `seal` gets the engine before its pairs are packed, and its directory.
     fn stage_with(
         &self,
-        seal: impl FnOnce(Box<dyn Engine>) -> io::Result<Sealed>,
+        seal: impl FnOnce(Box<dyn Engine>, &Path) -> io::Result<Sealed>,
     ) -> io::Result<StagedState> {
         let names = self.directories()?;
         let highest = names.iter().filter_map(|name| sequence_number(name)).max().unwrap_or(0);
@@ -334,21 +352,21 @@ impl StateDir {
         let path = self.root.join(&name);
         self.vfs.create_dir_all(&path)?;
         let directory = StagedDir { name, path, vfs: self.vfs.clone(), is_kept: false };
-        let engine = packed(seal(self.engines.open(&directory.path)?)?);
+        let engine = packed(seal(self.engines.open(&directory.path)?, &directory.path)?);
         Ok(StagedState { engine, directory, data_bytes: 0 })
     }
 
     /// Reads the staged state back, unless it was just loaded, and makes it the current one. Its engine must have flushed it.
     /// [`StateDir::sweep`] removes the old directory once its engine is closed.
     pub fn activate(&self, mut staged: StagedState) -> io::Result<Box<dyn Engine>> {
-        let directory = &mut staged.directory;
-        if !self.vfs.exists(&directory.path)? {
-            let text = format!("{} is missing", directory.path.display());
+        if !self.vfs.exists(&staged.directory.path)? {
+            let text = format!("{} is missing", staged.directory.path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
         }
         if !mutant::is("new-state-unread") {
-            staged.engine.verify()?;
+            staged.read_back(|engine| engine.verify())?;
         }
+        let directory = &mut staged.directory;
         self.sync_state_names()?;
         let former = self.current()?;
         if mutant::is("named-state-removed") {

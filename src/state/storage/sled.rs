@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use super::defect::{catch_panic, is_damage, is_defect, is_panic};
+use super::defect::{catch_panic, is_damage, is_defect, is_panic, with_text};
 use super::sled_files::Reader;
 use super::{Batch, Change, Engine, flushed, pieces, repair};
 use crate::memory::policy::{Capacity, Decision, Sample, decide};
@@ -169,7 +169,7 @@ fn add_context(path: &Path, error: io::Error) -> io::Error {
     } else {
         format!("the database in {path}: {error}; {}", remedy(kind))
     };
-    io::Error::new(kind, text)
+    with_text(&error, text)
 }
 
 /// For our own checks of sled's files, which name the damaged file themselves.

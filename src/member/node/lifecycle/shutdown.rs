@@ -7,7 +7,7 @@ impl Member {
     /// and peers.
     pub async fn stop(mut self) {
         self.node.stop();
-        if self.writer.has_defect() {
+        if self.writer.written().await.is_ok() && self.writer.has_defect() {
             // The next start may not be able to read the files, and only the applier can replace them.
             tokio::select! {
                 _ = self.writer.flush() => {}

@@ -70,7 +70,7 @@ impl Applier {
                 drop(home.activate(staged)?);
                 return Ok(None);
             }
-            let machine = Machine::load(staged.engine()).map_err(io::Error::other)?;
+            let machine = staged.read_back(Machine::load)?;
             Ok(Some((home.activate(staged)?, machine)))
         })
         .await?;

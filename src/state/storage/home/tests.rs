@@ -185,7 +185,11 @@ fn a_staged_state_that_cannot_be_read_back_replaces_nothing() {
     let mut staged = home.stage().expect("stage");
     put(staged.engine(), "new").expect("put");
     truncate_leaves(&OsVfs, &staged.directory.path).expect("damaged");
-    assert_eq!(home.activate(staged).err().expect("refused").kind(), io::ErrorKind::InvalidData);
+    let refusal = home.activate(staged).err().expect("refused").to_string();
+    assert!(
+        refusal.contains("replaces nothing") && !refusal.contains("member replace"),
+        "{refusal}"
+    );
     assert_eq!(value(home.open().expect("open").as_ref()), "old");
 }
 

@@ -182,8 +182,9 @@ fn neither_a_panic_nor_an_error_of_the_disk_is_called_damage() {
     let failure = |work: fn(&Db) -> io::Result<()>| {
         let directory = tempfile::tempdir().unwrap();
         let error = Sled::open(directory.path(), CACHE_BYTES).unwrap().guarded(work).unwrap_err();
-        let is_defect = is_defect(&error);
-        (is_defect, add_context(directory.path(), error).to_string().contains("damaged"))
+        // As when the database is reopened.
+        let error = add_context(directory.path(), error);
+        (is_defect(&error), error.to_string().contains("damaged"))
     };
     assert_eq!(failure(|_| panic!("a channel is closed")), (true, false));
     assert_eq!(failure(|_| Err(io::ErrorKind::StorageFull.into())), (false, false));
