@@ -16,7 +16,7 @@ mod worker;
 
 use std::fmt;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -118,6 +118,8 @@ struct Shared {
     fault: watch::Sender<Option<StorageFault>>,
     /// `Some` from a defect until its cure is queued.
     defect: watch::Sender<Option<StorageFault>>,
+    /// From a defect until another engine has the state.
+    is_rewriting: AtomicBool,
     size_bytes: AtomicU64,
 }
 
@@ -178,6 +180,7 @@ impl StateWriter {
             durable: watch::Sender::new(index),
             fault: watch::Sender::new(None),
             defect: watch::Sender::new(None),
+            is_rewriting: AtomicBool::new(false),
             size_bytes: AtomicU64::new(engine.size_bytes()),
         });
         let worker = Worker::new(engine, index, options, shared.clone());
@@ -335,6 +338,11 @@ impl StateWriter {
 
     pub fn has_defect(&self) -> bool {
         self.shared.defect.borrow().is_some()
+    }
+
+    /// Whether it stores nothing because of a defect. Once the queue is full, [`StateWriter::send`] then waits for the cure.
+    pub fn is_rewriting(&self) -> bool {
+        self.shared.is_rewriting.load(Ordering::Relaxed)
     }
 
     /// Bytes on disk at the last flush.

@@ -34,12 +34,12 @@ async fn pause(member: &Running) -> Pause {
     Pause { _end }
 }
 
-fn id(member: &Running) -> MemberId {
+pub(super) fn id(member: &Running) -> MemberId {
     member.node().identity().member_id
 }
 
 /// Returns when a write through `member` has succeeded.
-async fn write(member: &Running) {
+pub(super) async fn write(member: &Running) {
     let put = || member.node().propose(None, Command::Put(testing::put("k", "v")));
     within("a write", async {
         while put().await.is_err() {

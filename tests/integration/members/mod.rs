@@ -12,6 +12,7 @@ mod disks;
 mod divergence;
 mod edges;
 mod elections;
+mod engine_defects;
 mod failover;
 mod fences;
 mod fleets;
@@ -64,6 +65,7 @@ use crate::config::ServerArgs;
 use holdfast_member::node::{Change, Node, RunningMember, Settings};
 use holdfast_replication::dial::Dial;
 use holdfast_state::machine::ClusterVersion;
+use holdfast_state::storage::Engines;
 use holdfast_state::vfs::Vfs;
 
 #[derive(Debug, clap::Parser)]
@@ -119,6 +121,7 @@ struct MemberSetup {
     peer: SocketAddr,
     peer_url: String,
     vfs: Arc<dyn Vfs>,
+    engines: Arc<dyn Engines>,
     dial: Arc<dyn Dial>,
     /// The parent of its data directory `data`.
     data: TempDir,
@@ -130,7 +133,8 @@ impl MemberSetup {
     fn new(peer: SocketAddr) -> MemberSetup {
         let (data, peer_url) = (TempDir::new().unwrap(), format!("http://{peer}"));
         let (vfs, dial) = (Arc::new(OsVfs), Arc::new(Dialer(None)));
-        MemberSetup { peer, peer_url, vfs, dial, data, flags: Vec::new() }
+        let engines = platform().engines;
+        MemberSetup { peer, peer_url, vfs, engines, dial, data, flags: Vec::new() }
     }
 }
 
@@ -221,7 +225,8 @@ async fn launch(
     let own = own.iter().map(String::as_str).chain(setup.flags.iter().copied());
     let arguments = ["holdfast"].into_iter().chain(own).chain(flags.iter().copied());
     let config = Program::try_parse_from(arguments).unwrap().server.check_with([], 2).unwrap();
-    let platform = Platform { vfs: setup.vfs, dial: setup.dial, ..platform() };
+    let platform =
+        Platform { vfs: setup.vfs, engines: setup.engines, dial: setup.dial, ..platform() };
     let endpoint = url(&clients);
     let (clients, peers) = (vec![plain(clients)], vec![plain(peers)]);
     let ports = ports(Listeners { clients, peers, ..Listeners::default() }, Semaphore::MAX_PERMITS);

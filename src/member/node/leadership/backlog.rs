@@ -41,11 +41,12 @@ impl Leadership {
     /// backlog.
     ///
     /// A leader that serves is never behind. It admits writes only as fast as it applies them, and under too much load the
-    /// leadership would go round.
+    /// leadership would go round. But any member is behind while it rewrites its state, which can block its applier for long.
     pub(super) fn is_behind(&self) -> bool {
         let (applied, committed) = (self.replica.applied_index(), self.committed_index());
         let age = locked(&self.backlog).observe(applied, committed, self.replica.clock.monotonic());
         age >= self.replica.limits.election_timeout && self.replica.role().leading.is_none()
+            || self.replica.writer.is_rewriting()
     }
 }
 

@@ -154,6 +154,7 @@ impl Worker {
             Condition::Defective(_) => None,
             Condition::Gone => return Err(Stopped),
         };
+        self.shared.is_rewriting.store(false, Ordering::Relaxed);
         // Flush in any case, because the code that built the engine may not have done it.
         (self.engine, self.applied, self.unflushed_bytes) = (Condition::Sound(engine), index, 1);
         self.flush()?;
@@ -244,6 +245,7 @@ impl Worker {
         }
         tracing::error!(%error, "the storage engine has failed; writing a new state from memory");
         self.engine = Condition::Defective(fault.clone());
+        self.shared.is_rewriting.store(true, Ordering::Relaxed);
         self.shared.defect.send_replace(Some(fault));
         Ok(None)
     }
