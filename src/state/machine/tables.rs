@@ -45,6 +45,9 @@ pub(super) enum Layout {
 impl Machine {
     /// The whole state as pairs for an engine that replaces this machine's own. All changes must have been put into a batch.
     pub fn own_image(&self) -> Image {
+        if mutant::is("rewrite-with-other-keys") {
+            return self.image();
+        }
         Image::new(&self.history, self.tables_in(Layout::Own))
     }
 
@@ -53,7 +56,6 @@ impl Machine {
     }
 
     fn tables_in(&self, layout: Layout) -> Tables {
-        let layout = if mutant::is("rewrite-with-other-keys") { Layout::Portable } else { layout };
         let members = self.members.iter();
         let members = members
             .map(|(id, member)| (schema::member_key(*id).into(), codec::encode_member(member)));

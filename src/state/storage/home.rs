@@ -116,6 +116,13 @@ impl StagedState {
         self.engine.as_mut()
     }
 
+    fn verify(&self) -> io::Result<()> {
+        if mutant::is("new-state-unread") {
+            return Ok(());
+        }
+        self.read_back(|engine| engine.verify())
+    }
+
     /// Runs `read` with the engine. Its error is one of this state, and says nothing about the current one.
     pub fn read_back<T, E: Display>(
         &self,
@@ -197,7 +204,7 @@ impl StateDir {
         }
         let mut staged = self.convert(&path)?;
         // So that `load` fails only for what the old state has too.
-        staged.read_back(|engine| engine.verify())?;
+        staged.verify()?;
         let loaded = match load(staged.engine()) {
             Ok(loaded) => loaded,
             Err(error) => return Ok(Err(error)),
@@ -363,9 +370,7 @@ impl StateDir {
             let text = format!("{} is missing", staged.directory.path.display());
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
         }
-        if !mutant::is("new-state-unread") {
-            staged.read_back(|engine| engine.verify())?;
-        }
+        staged.verify()?;
         let directory = &mut staged.directory;
         self.sync_state_names()?;
         let former = self.current()?;

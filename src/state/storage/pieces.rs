@@ -98,8 +98,10 @@ pub fn write<P: AsRef<[u8]>>(
         [&length.to_be_bytes(), key, value].concat()
     });
     let (mut stored, mut rest) = (StoredKey::first(key), with_key.as_deref().or(value));
-    let piece_bytes =
-        if mutant::is("pairs-in-one-piece") { usize::MAX } else { MAX_PAIR_BYTES - stored.0.len() };
+    if mutant::is("pairs-in-one-piece") {
+        return replace(&stored.0, rest).map(drop);
+    }
+    let piece_bytes = MAX_PAIR_BYTES - stored.0.len();
     loop {
         let piece = rest.map(|rest| &rest[..rest.len().min(piece_bytes)]);
         rest = rest.and_then(|rest| rest.get(piece_bytes..));
