@@ -92,6 +92,9 @@ pub struct StateDir {
     replaced: Mutex<Vec<String>>,
 }
 
+/// An engine, and what was loaded from it.
+type Loaded<T> = (Box<dyn Engine>, T);
+
 /// The content of `CURRENT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Manifest {
@@ -195,7 +198,7 @@ impl StateDir {
     pub fn load<T, E>(
         &self,
         load: impl FnOnce(&dyn Engine) -> Result<T, E>,
-    ) -> io::Result<Result<(Box<dyn Engine>, T), E>> {
+    ) -> io::Result<Result<Loaded<T>, E>> {
         let current = self.clean_up()?;
         let path = self.root.join(&current.name);
         if current.format == FORMAT {
