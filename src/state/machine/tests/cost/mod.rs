@@ -43,11 +43,11 @@ const UNCOUNTED_BYTES: u64 = 24 << 20;
 /// The extremes of a run.
 #[derive(Clone, Copy)]
 struct Scale {
-    /// Of one key, name or value.
+    /// The size of one key, name or value.
     max_bytes: usize,
-    /// Of keys, places, users or operations.
+    /// The number of keys, places, users or operations.
     max_count: usize,
-    /// Of the two multiplied.
+    /// The limit on the product of those two.
     total_bytes: usize,
 }
 
