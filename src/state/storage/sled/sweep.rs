@@ -89,7 +89,6 @@ fn a_leaf_of_each_size_is_read_back() {
     sweep(MIN_LEAF_BYTES..=MAX_SLOT_BYTES - TRAILER_BYTES);
 }
 
-/// With a value in one piece, the second of these databases has the leaf that sled corrupts.
 #[test]
 fn no_pairs_give_a_leaf_above_the_swept_sizes() {
     let mut random = StdRng::seed_from_u64(2);
@@ -98,15 +97,13 @@ fn no_pairs_give_a_leaf_above_the_swept_sizes() {
     let extreme =
         (0..600).map(|_| ([vec![0; 128], bytes(900)].concat(), bytes(3 * MAX_PAIR_BYTES)));
     let mut databases = vec![Pairs::from_iter(extreme)];
-    databases.extend((65_529 - 77..65_529 - 74).map(|length| vec![(b"k".to_vec(), bytes(length))]));
+    // In one piece, this value gives the leaf that sled corrupts.
+    databases.insert(0, vec![(b"k".to_vec(), bytes(65_529 - 73))]);
     for mut written in databases {
         let directory = tempfile::tempdir().unwrap();
         let mut batch = Batch::default();
         written.iter().for_each(|(key, value)| batch.put(&key[..], &value[..]));
         Sled::open(directory.path(), CACHE_BYTES).unwrap().apply(batch).unwrap();
-        let largest = leaf_sizes(directory.path()).into_iter().max().unwrap();
-        assert!((35_000..=MAX_SLOT_BYTES - TRAILER_BYTES).contains(&largest), "{largest}");
-
         let sled = Sled::open(directory.path(), CACHE_BYTES).unwrap();
         let mut found = pairs(&sled, b"");
         found.sort();
@@ -114,5 +111,7 @@ fn no_pairs_give_a_leaf_above_the_swept_sizes() {
         assert!(found == written, "our reader");
         sled.verify().unwrap();
         assert!(written.iter().all(|(key, value)| sled.get(key).unwrap().as_ref() == Some(value)));
+        let largest = leaf_sizes(directory.path()).into_iter().max().unwrap();
+        assert!((35_000..=MAX_SLOT_BYTES - TRAILER_BYTES).contains(&largest), "{largest}");
     }
 }
