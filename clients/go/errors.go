@@ -33,8 +33,8 @@ var (
 	ErrDenied = errors.New("holdfast: not permitted")
 	// ErrInvalid means that an argument or the Config is wrong.
 	ErrInvalid = errors.New("holdfast: invalid argument")
-	// ErrUnsupported means that the endpoint is etcd, a proxy that drops metadata, or a cluster before release 0.3.
-	ErrUnsupported = errors.New("holdfast: this needs a cluster of Holdfast 0.3 or later")
+	// ErrUnsupported means that the endpoint is etcd, a proxy that drops metadata, or a cluster that is too old.
+	ErrUnsupported = errors.New("holdfast: the endpoint does not support this client")
 	// ErrRefused is any other refusal by the cluster, for example because it has no space left.
 	ErrRefused = errors.New("holdfast: the cluster has refused the request")
 	// ErrClosed means that [Client.Close] or [Client.CloseAfter] was called.

@@ -110,7 +110,7 @@ func (r *lossReports) takeNext() []wire.LostHold {
 	return holds
 }
 
-// sendReport logs no failure: the application knows of the loss already, and members before 0.7.0 always refuse.
+// sendReport logs no failure: the application knows of the loss already.
 func (s *session) sendReport(ctx context.Context, request []byte) bool {
 	for _, pause := range reportPauses {
 		select {

@@ -1,7 +1,6 @@
 """Locks over plain HTTP."""
 
 import json
-import os
 import subprocess
 from base64 import b64decode, b64encode
 from pathlib import Path
@@ -638,41 +637,6 @@ def test_the_json_routes_accept_a_password_but_not_from_other_sites() -> None:
             assert post(cluster, "/v3/kv/put", pair, valid)[0] == 200
         cluster.etcdctl("user", "delete", "app")
         assert post(cluster, "/v3/kv/put", pair, basic("app:new"))[0] == 401
-
-
-@pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs")
-def test_only_the_receiving_member_must_be_new_and_an_older_one_refuses(tmp_path: Path) -> None:
-    program = tmp_path / "holdfast"
-    program.symlink_to(Path(os.environ["HOLDFAST_RELEASES"], "0.5.0").absolute())
-    with Cluster(program=str(program)) as cluster:
-        new = (cluster.leader() + 1) % MEMBERS
-        old = (new + 1) % MEMBERS
-        cluster.do("kill", member=new)
-        program.unlink()
-        program.symlink_to(Path(PROGRAM).absolute())
-        cluster.do("restart", member=new)
-        assert cluster.leader() != new
-
-        terms = {"name": "a", "ttl_seconds": 3600, "request_id": str(uuid4())}
-        (plain,) = {
-            call(cluster, "acquire", it, **terms).expect(200)["handle"] for it in (old, new)
-        }
-        job = {"name": "job", "ttl_seconds": 3600, "once": "1", "retention_seconds": 600}
-        handle = call(cluster, "acquire", new, **job).expect(200)["handle"]
-        result = {"handle": handle, "result": "succeeded"}
-        for verb, body, text in [
-            ("acquire", {"name": "b", "once": "1"}, "unknown field"),
-            ("acquire", {"name": "b", "value": "v"}, "unknown field"),
-            ("renew", {"handles": [plain]}, "unknown field"),
-            ("release", result, "unknown field"),
-            ("renew", {"handle": handle}, "handle must be"),
-            ("release", {"handle": handle}, "handle must be"),
-        ]:
-            refusal = Pending(cluster.endpoints[old], verb, body).expect(400)
-            assert refusal["message"].startswith(text)
-        assert errors(call(cluster, "renew", new, handles=[plain, handle])) == [None, None]
-        call(cluster, "release", new, **result).expect(200)
-        assert (record(cluster, "job.once/1")["state"], cluster.places("b")) == ("succeeded", [])
 
 
 EXAMPLES = [("bash", "with-lock.sh"), ("node", "with-lock.mjs")]

@@ -60,11 +60,9 @@ class Callers:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the classes of Java, and with a copy of the function for Node."""
+    """A folder with the classes of Java."""
     folder = tmp_path_factory.mktemp("built")
-    shutil.copy(CALLERS / "deploy.mjs", folder)
-    shutil.copy(EXAMPLES / "lock.mjs", folder)
-    sources = [EXAMPLES / "HoldfastLock.java", CALLERS / "Caller.java", CALLERS / "Deploy.java"]
+    sources = [EXAMPLES / "HoldfastLock.java", CALLERS / "Caller.java"]
     subprocess.run(["javac", "-d", folder, *sources], check=True)
     return folder
 
@@ -95,13 +93,6 @@ class AnswerDropper(Proxy):
         with suppress(OSError):
             self.dropped.append(source.recv(1 << 16))
             sink.shutdown(socket.SHUT_RDWR)
-
-
-def test_the_programs_of_the_released_guide_run(single: Cluster, built: Path) -> None:
-    for command in (["node", built / "deploy.mjs"], [*JAVA, "-cp", built, "Deploy"]):
-        program = single.spawn(*command, HOLDFAST_URLS=single.endpoints[0])
-        assert "with token" in program.stdout.read()
-        assert (program.wait(), single.places("deploy")) == (0, [])
 
 
 def test_holders_and_waiters_outlast_a_killed_and_a_silent_member(

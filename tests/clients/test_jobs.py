@@ -1,12 +1,9 @@
 """The list of all jobs in `holdfast runs`, and the metrics of selected ones."""
 
 import json
-import os
 import re
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from cluster import Cluster, urlopen
 from drivers import ROOT
@@ -118,9 +115,3 @@ def test_only_selected_jobs_have_metrics(tmp_path: Path) -> None:
         too_many = ",".join(f"{it}=1h" for it in range(257))
         for wrong, cure in {"a": "=26h", "a/=1h": "whole names", too_many: "at most 256"}.items():
             assert cure in cluster.holdfast(*server, f"--holdfast-metrics-jobs={wrong}").stderr
-
-
-@pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs")
-def test_an_earlier_member_needs_a_name() -> None:
-    with Cluster(members=1, program=f"{os.environ['HOLDFAST_RELEASES']}/0.5.0") as cluster:
-        assert "give a NAME" in says(cluster, "runs", 1)

@@ -4,7 +4,6 @@ The clients take each step together, each with a name of its own, so that they s
 """
 
 import json
-import os
 import sys
 import time
 from base64 import b64decode
@@ -386,17 +385,6 @@ def test_unknown_outcomes_and_late_duplicates_change_nothing(single: Cluster) ->
                 assert not txn(duplicate[GRPC_PREFIX_BYTES:], timeout=PATIENCE.get()).succeeded
             pair = stored(single, key_of(driver, run))
             assert (pair["state"], pair["attempt"], pair["version"]) == ("succeeded", 1, 2)
-
-
-@pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs")
-def test_the_server_of_0_4_0_is_enough() -> None:
-    program = f"{os.environ['HOLDFAST_RELEASES']}/0.4.0"
-    with Cluster(members=1, init=["app/"], program=program) as cluster:
-        for driver in cluster.connect_all():
-            working(once(driver, "1", fail=True, retention=3600)).release().fails("other")
-            completes(working(once(driver, "1"), 2))
-            skips(once(driver, "1"), 2)
-            assert "lease" not in stored(cluster, key_of(driver, "1"))
 
 
 @on_shared_cluster

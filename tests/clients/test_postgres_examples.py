@@ -1,21 +1,17 @@
 """The example `postgres_fence` of each library follows the recipe of the page on fencing."""
 
-import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import psycopg
 import pytest
 
-import test_manual
 from cluster import Cluster, free_port
 from drivers import LANGUAGES, ROOT, TARGET, THIN_CLIENTS
 from postgres import postgres, query
 from test_examples import COPIES, command_of, numbers_printed, run
-from test_releases import COMMITS
 
 pytestmark = pytest.mark.xdist_group("postgres_examples")
 
@@ -90,22 +86,3 @@ def test_it_ends_a_paused_transaction_and_is_refused_after_a_later_holder(
     assert refused.returncode != 0
     assert "refused: a later holder" in refused.stderr
     assert query(variables, "SELECT * FROM doc") == before
-
-
-@pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the releases' commits")
-@pytest.mark.parametrize("language", LANGUAGES)
-def test_its_released_form_runs_on_todays_library(
-    variables: dict[str, str], language: str, tmp_path: Path
-) -> None:
-    suffix = {"python": ".py", "go": "/main.go", "rust": ".rs"}[language]
-    path = Path(f"clients/{language}/examples/postgres_fence{suffix}")
-    source, program = tmp_path / path.name, tmp_path / "example"
-    source.write_bytes(subprocess.check_output(["git", "show", f"{COMMITS['0.7.0']}:{path}"]))
-    if language == "go":
-        test_manual.go_module(tmp_path)
-        subprocess.run(["go", "build", "-o", program, source], cwd=tmp_path, check=True)
-    elif language == "rust":
-        subprocess.run(["rustc", *test_manual.rustc_flags(), "-o", program, source], check=True)
-    command = [sys.executable, str(source)] if language == "python" else [str(program)]
-    tokens = numbers_printed(command, variables, "token", COPIES)
-    assert query(variables, "SELECT fence FROM doc") == str(max(tokens))

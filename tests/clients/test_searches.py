@@ -30,23 +30,6 @@ def race(scene: Scene) -> tuple[Call, Any, list[Stream]]:
     return waiting, enter, [first, scene.server.accept_racer()]
 
 
-def test_hints_cause_and_delay_no_search(scene: Scene) -> None:
-    scene.connect()
-    scene.hold("a", token=5)
-    scene.server.names_cluster.clear()
-    scene.stream.send("keep_spare", spread_ms=4000)
-    scene.stream.send("stay", needed=True)
-    scene.stream.send("move")
-    scene.settle()
-    time.sleep(QUIET)
-    assert len(scene.server.session_calls.history()) == 1
-    assert not scene.server.unanswered_peers
-    scene.server.renews = False
-    scene.ping()
-    scene.jump(10)
-    scene.await_lateness()
-
-
 def test_a_late_stream_serves_until_an_attempt_is_connected(scene: Scene) -> None:
     scene.connect()
     held, _ = scene.hold("a", token=5)
@@ -70,8 +53,7 @@ def test_any_racer_wins_and_validity_counts_from_the_first(scene: Scene, winner:
     first, stream, loser = racers[0], racers[winner], racers[1 - winner]
     assert stream.endpoint != loser.endpoint
     scene.server.renews = False
-    loser.send("stay", needed=True)
-    loser.send("move")
+    loser.send("move", stopping=True)
     time.sleep(QUIET)
     stream.grant(enter, token=5)
     stream.attached()

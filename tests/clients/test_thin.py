@@ -1,7 +1,6 @@
-"""The thin clients under faults, with older members, and with logins."""
+"""The thin clients under faults, at etcd, and with logins."""
 
 import os
-import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,9 +15,9 @@ import test_replacement as replacement
 import test_security as security
 import thin
 from balancers import PrintedProxy
-from cluster import MEMBERS, Cluster, RecommendedCluster, await_listener, free_port, urlopen
-from drivers import CLIENTS, LISTED_ORDER, PROGRAM, Call, Driver, lock
-from inbox import eventually, now
+from cluster import MEMBERS, Cluster, RecommendedCluster, await_listener, free_port
+from drivers import CLIENTS, LISTED_ORDER, Call, Driver, lock
+from inbox import now
 from test_once import completes, once, skips, working
 
 only_thin_clients, client = thin.only_thin_clients, thin.client
@@ -29,12 +28,6 @@ DEFAULT_TTL = 30
 SHORT_TTL = 12
 MANY_HOLDS = 200
 AT_ONCE = 20
-# The last release without the routes for thin clients.
-OLDER = f"{os.environ.get('HOLDFAST_RELEASES')}/0.5.0"
-
-needs_releases = pytest.mark.skipif(
-    "HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs"
-)
 
 
 @pytest.fixture
@@ -156,42 +149,12 @@ def test_a_release_during_an_outage_is_completed_afterwards(single: Cluster) -> 
         single.await_places(client, 0)
 
 
-@pytest.mark.parametrize("server", [pytest.param("older", marks=needs_releases), "etcd"])
-def test_an_older_cluster_gets_a_clear_error(server: str) -> None:
-    with Cluster(members=1, program=OLDER if server == "older" else os.environ["ETCD"]) as cluster:
+def test_etcd_gets_a_clear_error() -> None:
+    with Cluster(members=1, program=os.environ["ETCD"]) as cluster:
         for call in [cluster.launch(it).start("connect", owner=it, timeout=10) for it in CLIENTS]:
             done = call.next("done")
             assert done.get("error") == "unsupported", done
-            assert "0.6.0 or later" in done["message"]
-
-
-def refused_renewals(endpoint: str) -> int:
-    with urlopen(f"{endpoint}/metrics") as page:
-        counts = re.findall(r'result="bad_request",verb="renew"} (\d+)', page.read().decode())
-    return int(counts[0])
-
-
-@needs_releases
-def test_an_older_members_refusal_of_a_renewal_is_no_loss(tmp_path: Path, client: str) -> None:
-    chosen, script = tmp_path / "chosen", tmp_path / "member"
-    chosen.write_text(OLDER)
-    script.write_text(f'#!/bin/sh\nexec "$(cat {chosen})" "$@"\n')
-    script.chmod(0o755)
-    with Cluster(program=str(script)) as cluster:
-        chosen.write_text(PROGRAM)
-        cluster.do("restart", member=2)
-        cluster.leader()
-        older, new = cluster.endpoints[0], cluster.endpoints[2]
-        proxies = [cluster.proxy(it) for it in (new, older, new)]
-        driver = cluster.connect(client, proxies, ttl=SHORT_TTL, **LISTED_ORDER)
-        held, attempt = driver.hold(lock("a")), working(once(driver, "1"))
-        proxies[0].lead_to(older)
-        eventually("the older member refuses", lambda: refused_renewals(older))
-        outlast(now(), SHORT_TTL)
-        held.guard("put", key="k", value="v").succeeds()
-        held.release().succeeds()
-        completes(attempt)
-        assert not cluster.places("a")
+            assert "not a member of Holdfast" in done["message"]
 
 
 def test_a_wrong_login_or_a_missing_right_is_named(cluster: RecommendedCluster) -> None:

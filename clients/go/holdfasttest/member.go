@@ -18,7 +18,7 @@ import (
 	"holdfast.invalid/holdfast/internal/redirect"
 )
 
-const cure = "put Holdfast 0.4.0 or later on the path, or name it in HOLDFAST_BIN"
+const cure = "put the binary holdfast on the path, or name it in HOLDFAST_BIN"
 
 // A Member is a cluster of one. It has no files, and ends with its test, or with this process at the latest.
 // If a method fails, so does the test.

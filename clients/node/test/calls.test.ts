@@ -179,7 +179,7 @@ test("a refused call backs off while other calls are served", async () => {
   assert.ok(world.received("acquire").length <= 12);
 });
 
-test("a request that is too large is the caller's error, and no sign of an older member", async () => {
+test("a request that is too large is the caller's error", async () => {
   const world = await World.connected();
   const text = "the body is incomplete, or has more than 16384 bytes";
   world.script = () => problem(400, "bad_request", text);
@@ -209,14 +209,12 @@ test("a close ends all waits, and an outage delays that only briefly", async () 
   await assert.rejects(world.during(5_000, granted), /cancelled/);
 });
 
-test("a member that refuses an optional field gets the release without it", async () => {
+test("a release names the cause of a loss", async () => {
   const world = await World.connected();
   const { hold } = await world.hold();
-  const refusal = problem(400, "bad_request", 'unknown field "lost"');
-  world.script = ({ body }) => (body.lost ? refusal : undefined);
   await world.during(0, world.service.release(hold, { lost: "watchdog" }));
-  const sent = world.received("release").map((it) => `${it.member} ${it.body.lost}`);
-  assert.deepEqual([sent, world.events()], [["a watchdog", "a undefined"], []]);
+  const sent = world.received("release").map((it) => it.body.lost);
+  assert.deepEqual(sent, ["watchdog"]);
 });
 
 test("a full store ends a wait at the first of its limits, after few requests", async () => {

@@ -4,7 +4,6 @@ import { Home } from "../src/worker/home.js";
 import { problem, TTL_MS, World } from "./world.js";
 
 const LONG = { ttlMs: 600_000 };
-const OLDER = problem(400, "bad_request", 'unknown field "handles"');
 
 test("no password is sent to endpoints of two clusters", async () => {
   const world = new World({ endpoints: "a,b" });
@@ -21,15 +20,11 @@ test("a foreign member that answers just after the others is noticed", async () 
   await assert.rejects(world.during(10, world.service.connect()), failure);
 });
 
-test("a silent or an older member does not prevent the start, but an older cluster does", async () => {
-  const mixed = new World();
-  mixed.silent.add("a");
-  mixed.script = ({ member }) => (member === "b" ? OLDER : undefined);
-  await mixed.during(2_500, mixed.service.connect());
-  const older = new World();
-  older.script = () => OLDER;
-  const failure = { code: "unsupported", message: /0\.6\.0 or later/ };
-  await assert.rejects(older.during(5_000, older.service.connect()), failure);
+test("a silent member or one without a leader does not prevent the start", async () => {
+  const world = new World();
+  world.silent.add("a");
+  world.script = ({ member }) => (member === "b" ? problem(503, "unavailable") : undefined);
+  await world.during(2_500, world.service.connect());
 });
 
 test("one foreign member costs no lock and gets no password, while the others are away", async () => {
@@ -167,11 +162,11 @@ test("a broken connection suggests TLS only if it is plain", async () => {
   }
 });
 
-test("a write passes an older member that refuses a certificate beside the password", async () => {
+test("a write is repeated if its password has changed while the member had it", async () => {
   const world = await World.connected();
   const { hold } = await world.hold();
-  const body = { message: "CommonName of client sending a request against gateway is ignored" };
-  world.script = ({ member }) => (member === "a" ? { status: 400, headers: {}, body } : undefined);
+  const refusal = problem(401, "unauthenticated", "etcdserver: invalid auth token");
+  world.script = ({ member }) => (member === "a" ? refusal : undefined);
   await world.during(0, world.service.put("k", new Uint8Array(), hold));
   const members = world.received("txn").map((it) => it.member);
   assert.deepEqual([members, world.events()], [["a", "b"], []]);

@@ -52,7 +52,7 @@ test("behind one address, a silent connection is replaced until a member answers
 });
 
 const REFUSALS: Record<string, Response> = {
-  "an older member": problem(400, "bad_request", 'unknown field "handles"'),
+  "a 400 for the whole request": problem(400, "bad_request"),
   "a 410 for the whole request": problem(410, "lost"),
   "a refused login": problem(401, "unauthenticated"),
   "a member without a leader": problem(503, "unavailable"),

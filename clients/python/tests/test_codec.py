@@ -41,7 +41,7 @@ SESSION_RESPONSES: dict[str, pb.Response] = {
     "lost": pb.Lost(ID, 3, "stuck", "root"),
     "left": pb.Left(ID),
     "closed": pb.Closed(),
-    "move": pb.Move(True),
+    "move": pb.Move(),
 }
 REQUESTS: dict[str, object] = {
     "watch_request": pb.WatchRequest(b"a"),
@@ -55,9 +55,9 @@ REQUESTS: dict[str, object] = {
 RESPONSES: dict[str, object] = {
     "watch_lock": pb.WatchResponse(pb.Lock(b"a", QUEUE[:2], QUEUE[0], QUEUE[2:], 1, 2)),
     "watch_synced": pb.WatchResponse(synced=True),
-    "observe_leader": pb.ObserveResponse(pb.Header(9, -1), leader=pb.Leader(b"v", TOKEN, "zoë")),
-    "observe_updated": pb.ObserveResponse(pb.Header(9, -1), updated=pb.Leader(b"w", TOKEN, "zoë")),
-    "observe_vacant": pb.ObserveResponse(pb.Header(9, -1), vacant=pb.Empty()),
+    "observe_leader": pb.ObserveResponse(pb.Header(9), leader=pb.Leader(b"v", TOKEN, "zoë")),
+    "observe_updated": pb.ObserveResponse(pb.Header(9), updated=pb.Leader(b"w", TOKEN, "zoë")),
+    "observe_vacant": pb.ObserveResponse(pb.Header(9), vacant=pb.Empty()),
     "get_found": pb.TxnResponse(
         (pb.ResponseOp(pb.RangeResponse((pb.KeyValue(b"v", b"k", 8),), HEADER)),), HEADER, True
     ),
@@ -82,8 +82,8 @@ def test_the_responses_of_the_server_are_understood() -> None:
         assert _codec.decode(type(message), GOLDEN[name]) == message, name
 
 
-def test_the_hints_of_earlier_releases_are_ignored() -> None:
-    assert [pb.decode_response(GOLDEN[name]) for name in ("keep_spare", "stay")] == [None, None]
+def test_an_unknown_response_is_ignored() -> None:
+    assert pb.decode_response(_codec.sized(100, b"new")) is None
 
 
 @pytest.mark.parametrize("data", ["0a", "0a05", "08" + "ff" * 11, "0b", "0a020a00", "0901"])

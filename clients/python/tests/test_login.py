@@ -7,8 +7,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from holdfast_client import _route
-from holdfast_client._errors import NotApplied
 from holdfast_client._http2 import Metadata
 from holdfast_client._login import _MOST_LOGINS, Login
 from holdfast_client._loop import Loop, Task
@@ -56,18 +54,3 @@ def test_at_the_limit_a_login_replaces_the_newest(
     settle(loop)
     assert {it.result() for it in (healthy, *callers[:-1])} == {(("token", "t"),)}
     assert not loop.tasks
-
-
-def test_a_refusal_does_not_verify_a_connection(
-    loop: Loop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(_route, "_ask", AsyncMock(return_value="2"))
-    route = _route.Route(loop, SETTINGS, Mock(), Mock())
-    route.home = "1-1"
-    route.note_attached(True)
-    connection = Mock(cluster=route.home, is_verified=False)
-    route.note_home(connection)
-    verifying = Task(loop, route.verify(connection))
-    settle(loop)
-    with pytest.raises(NotApplied, match="belongs to the cluster 2"):
-        verifying.result()

@@ -134,7 +134,7 @@ def racing() -> Bench:
 def test_the_first_response_wins_and_renews_from_the_first_sending(winner: int) -> None:
     bench = racing()
     won, lost = bench.search.attempts[winner], bench.search.attempts[1 - winner]
-    bench.receive(pb.Move(stopping=True), on=lost)
+    bench.receive(pb.Move(), on=lost)
     bench.receive(pb.Granted(1, 50), on=won)
     assert (bench.machine.stream, running(bench)) == (won, "")
     bench.attached(on=lost)
@@ -338,9 +338,7 @@ def test_a_close_passes_a_silent_member(timeout: float) -> None:
 def test_a_client_tries_each_other_address_once_when_its_member_stops() -> None:
     bench = Bench("abc").hold()
     stream, bench.connects = bench.machine.stream, False
-    bench.receive(pb.Move(stopping=False))
-    assert running(bench) == ""
-    bench.receive(pb.Move(stopping=True))
+    bench.receive(pb.Move())
     assert running(bench) == "b"
     bench.fail()
     assert running(bench) == "c"
@@ -353,7 +351,7 @@ def test_a_client_tries_each_other_address_once_when_its_member_stops() -> None:
 
 def test_a_move_continues_as_a_race_once_its_stream_is_closed() -> None:
     bench = Bench().hold()
-    bench.receive(pb.Move(stopping=True))
+    bench.receive(pb.Move())
     assert [it.error for it in bench.did(steps.Disconnect)] == [None]
     next_attempt(bench)
     assert (first_message(bench), running(bench)) == (pb.Attach(7, 2), "ba")
@@ -363,7 +361,7 @@ def moving() -> Bench:
     """A holder at a, whose attempt to move connects to b."""
     bench = Bench("abc").hold()
     bench.connects = False
-    bench.receive(pb.Move(stopping=True))
+    bench.receive(pb.Move())
     return bench
 
 

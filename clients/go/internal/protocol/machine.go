@@ -219,11 +219,11 @@ func (m *Machine) send(request wire.Request) {
 }
 
 func (m *Machine) received(event Received) {
-	switch response := event.Response.(type) {
+	switch event.Response.(type) {
 	case nil:
 		return
 	case wire.Move:
-		if response.Stopping && event.Stream == m.stream {
+		if event.Stream == m.stream {
 			m.moveUntil = m.now + moveTime
 		}
 		return

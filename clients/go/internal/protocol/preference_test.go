@@ -123,10 +123,10 @@ func TestAMinuteAtThePreferredAddressResetsTheBackoff(t *testing.T) {
 
 func TestASearchBeginsAtThePreferredAddress(t *testing.T) {
 	for event, want := range map[Event]bool{
-		Broken{Stream: 1}:                      true,
-		Received{1, wire.Move{Stopping: true}}: true,
-		Broken{Stream: 1, Stays: true}:         false,
-		NewPassword{}:                          false,
+		Broken{Stream: 1}:              true,
+		Received{1, wire.Move{}}:       true,
+		Broken{Stream: 1, Stays: true}: false,
+		NewPassword{}:                  false,
 	} {
 		s := displaced(t)
 		s.Step(s.now, event)

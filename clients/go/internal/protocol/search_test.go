@@ -89,7 +89,7 @@ func TestALateStreamServesUntilAnAttemptIsConnected(t *testing.T) {
 func TestEitherRacerWinsAndValidityCountsFromTheFirstSending(t *testing.T) {
 	for winner, loser := range map[StreamID]StreamID{2: 3, 3: 2} {
 		s := racers(t)
-		s.at(3900*milli, Received{loser, wire.Move{Stopping: true}})
+		s.at(3900*milli, Received{loser, wire.Move{}})
 		s.at(3900*milli, Received{loser, nil})
 		s.at(3900*milli, Received{winner, granted}, Drop{Stream: loser})
 		s.at(3900*milli, Received{loser, attached})
@@ -201,11 +201,10 @@ func TestALateOpenIsReplacedByOneWithTwiceTheTime(t *testing.T) {
 	areMillis(t, waits, 2000, 4000, 8000, 16000, 32000, 60000, 60000)
 }
 
-func TestOnlyAStoppingMemberIsLeftAndOnlyForOneThatAccepts(t *testing.T) {
+func TestAStoppingMemberIsLeftOnlyForOneThatAccepts(t *testing.T) {
 	moving := func() script {
 		s := searcher(t, 3)
-		s.at(second, Received{1, wire.Move{}})
-		s.at(second, Received{1, wire.Move{Stopping: true}}, Begin{2, NeedMove, 1})
+		s.at(second, Received{1, wire.Move{}}, Begin{2, NeedMove, 1})
 		s.at(second, Connected{Stream: 2})
 		return s
 	}
@@ -227,7 +226,7 @@ func TestASlowLoginForANewPasswordIsNotHedged(t *testing.T) {
 
 func TestAReuseCostsAMoveNoAddress(t *testing.T) {
 	s := searcher(t, 3)
-	s.at(second, Received{1, wire.Move{Stopping: true}}, Begin{2, NeedMove, 1})
+	s.at(second, Received{1, wire.Move{}}, Begin{2, NeedMove, 1})
 	s.at(second, Broken{Stream: 2, Stays: true}, Drop{Stream: 2}, Begin{3, NeedMove, 1})
 	s.at(second, Broken{Stream: 3}, Drop{Stream: 3}, Begin{4, NeedMove, 1})
 	s.at(second, Broken{Stream: 4}, Drop{Stream: 4})
@@ -237,7 +236,7 @@ func TestAReuseCostsAMoveNoAddress(t *testing.T) {
 
 func TestTheAttachOfAMoveHasItsOwnHedgingDelay(t *testing.T) {
 	s := searcher(t, 2)
-	s.at(second, Received{1, wire.Move{Stopping: true}}, Begin{2, NeedMove, 1})
+	s.at(second, Received{1, wire.Move{}}, Begin{2, NeedMove, 1})
 	s.at(4*second, Connected{Stream: 2}, Send{1, wire.Ping{ID: 1}})
 	s.at(4*second, Accepted{2}, Drop{Stream: 1}, attachOn(2, 2))
 	s.due(5800*milli, Late{2}, begin(3))

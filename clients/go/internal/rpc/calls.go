@@ -6,7 +6,6 @@ import (
 	"errors"
 	"math/rand/v2"
 	"net/http"
-	"strings"
 	"time"
 )
 
@@ -68,16 +67,11 @@ func (c *Cluster) Call(ctx context.Context, call Call) (response []byte, metadat
 func (c *Cluster) Stream(ctx context.Context, generation int, method string, request []byte, receive func([]byte) bool) error {
 	conn, failure := c.connection(ctx)
 	if failure == nil && conn.generation == generation {
-		var metadata http.Header
 		heartbeat := http.Header{"Holdfast-Heartbeat": {"true"}}
-		metadata, failure = c.attempt(ctx, conn, exchange{method, heartbeat, framed(request), func(message []byte) bool {
+		_, failure = c.attempt(ctx, conn, exchange{method, heartbeat, framed(request), func(message []byte) bool {
 			_, present := c.Home()
 			return present == generation && receive(message)
 		}, maxSilence, nil})
-		// Before release 0.4.0, a member has no incarnation to show, and no heartbeats.
-		if failure != nil && failure.Cause == ErrSilent && metadata != nil && !strings.Contains(conn.cluster, "-") {
-			return nil
-		}
 	}
 	if failure == nil {
 		return nil

@@ -30,13 +30,16 @@ var (
 	errTooLarge = fmt.Errorf("a response has more than %d bytes", maxResponseBytes)
 )
 
+// question stands in place of a cluster's name. A member refuses such a call with the name of its own.
+const question = "?"
+
 // A conn is one HTTP/2 connection to one member. It never dials again, because another member might answer.
 type conn struct {
 	url       *url.URL
 	address   netip.AddrPort
 	transport *http.Transport
 	plain     *watchedSocket
-	// cluster is what its calls are meant for, and generation is that of the Cluster at its start.
+	// cluster is what its calls are meant for, or the question, and generation is that of the Cluster at its start.
 	cluster    string
 	generation int
 	// isIdentified means that its member has confirmed that cluster. Until then, no password is sent.
@@ -90,7 +93,7 @@ func (c *Cluster) open(ctx context.Context, member *url.URL, addresses []netip.A
 	protocols.SetUnencryptedHTTP2(true)
 	closed, close := context.WithCancel(c.closed)
 	context.AfterFunc(closed, func() { plain.Close() })
-	conn := &conn{url: member, address: address, plain: plain, cluster: "?", close: close, claims: 1, heardAt: time.Now()}
+	conn := &conn{url: member, address: address, plain: plain, cluster: question, close: close, claims: 1, heardAt: time.Now()}
 	conn.abandoned, conn.abandon = context.WithCancel(closed)
 	conn.transport = &http.Transport{
 		Protocols: &protocols, DialContext: once, DialTLSContext: once, DisableCompression: true,
@@ -182,8 +185,8 @@ func (r timedReader) Read(into []byte) (int, error) {
 // run performs a call, and returns the metadata of the response.
 func (c *conn) run(ctx context.Context, call exchange, token string) (http.Header, *Error) {
 	metadata, failure := c.roundTrip(ctx, call, token)
-	// A member has answered here before, so the proxy is probably being reloaded. Earlier releases may lack a call.
-	if failure != nil && failure.fromProxy() && strings.Contains(c.cluster, "-") {
+	// The client has found its cluster, so the proxy is probably being reloaded.
+	if failure != nil && failure.fromProxy() && c.cluster != question {
 		failure.Code = Unavailable
 	}
 	return metadata, failure

@@ -3,11 +3,10 @@ package rpc
 import (
 	"net/netip"
 	"net/url"
-	"strings"
 )
 
-// An answer is what one address has said about its cluster, whose name is ID-INCARNATION, or only ID before release
-// 0.4.0. Silence has neither a cluster nor a failure.
+// An answer is what one address has said about its cluster, whose name is ID-INCARNATION. Silence has neither a
+// cluster nor a failure.
 type answer struct {
 	cluster string
 	failure *Error
@@ -15,10 +14,6 @@ type answer struct {
 
 // answers has those of all addresses of all endpoints.
 type answers map[*url.URL]map[netip.AddrPort]answer
-
-func sameCluster(one, other string) bool {
-	return one == other || strings.HasPrefix(one, other+"-") || strings.HasPrefix(other, one+"-")
-}
 
 // hasMajority reports whether most endpoints answer as the other cluster. The addresses atHome have lately reached the
 // client's own cluster, so they count against it.
@@ -31,7 +26,7 @@ func (a answers) hasMajority(other string, atHome map[netip.AddrPort]bool) bool 
 			vote := -1
 			if atHome[address] {
 				own++
-			} else if sameCluster(it.cluster, other) {
+			} else if it.cluster == other {
 				foreign++
 				vote = 1
 			}

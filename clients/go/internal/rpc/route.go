@@ -10,7 +10,6 @@ import (
 	"net/netip"
 	"net/url"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -115,8 +114,8 @@ func (c *Cluster) verify(ctx context.Context, conn *conn) *Error {
 		return failure.before()
 	}
 	c.mu.Lock()
-	if sameCluster(c.home, conn.cluster) {
-		c.home, c.absent, conn.generation = max(c.home, conn.cluster), nil, c.generation
+	if conn.cluster == c.home {
+		c.absent, conn.generation = nil, c.generation
 		c.mu.Unlock()
 		return nil
 	}
@@ -126,13 +125,11 @@ func (c *Cluster) verify(ctx context.Context, conn *conn) *Error {
 }
 
 // presume saves the question for calls without a password. They name the cluster, so a foreign member refuses them.
-// Releases without incarnations do not check the name.
 func (c *Cluster) presume(ctx context.Context, conn *conn) *Error {
-	home, generation := c.Home()
-	if conn.isIdentified.Load() || !strings.Contains(home, "-") {
+	if conn.isIdentified.Load() {
 		return c.verify(ctx, conn)
 	}
-	conn.cluster, conn.generation = home, generation
+	conn.cluster, conn.generation = c.Home()
 	return nil
 }
 
@@ -155,19 +152,13 @@ func (c *Cluster) identify(ctx context.Context, conn *conn) *Error {
 		defer cancel()
 	}
 	presumed := conn.cluster
-	conn.cluster = "?"
+	conn.cluster = question
 	_, failure := conn.unary(ctx, wire.GetLockMethod, nil)
 	if failure == nil || failure.Code == InvalidArgument {
-		// Before release 0.4.0, only this call has the id and needs no login.
-		var response []byte
-		if response, failure = conn.unary(ctx, wire.TxnMethod, nil); failure == nil {
-			conn.cluster = strconv.FormatUint(wire.DecodeClusterID(response), 16)
-		}
+		const text = "it names no cluster: it is not Holdfast, or a proxy removes metadata"
+		failure = &Error{Endpoint: conn.url.String(), Code: Unimplemented, Message: text}
 	}
-	if failure != nil {
-		conn.cluster = failure.Cluster
-	}
-	if conn.cluster == "" {
+	if conn.cluster = failure.Cluster; conn.cluster == "" {
 		conn.cluster = presumed
 		c.avoid(conn.address)
 		return failure
@@ -175,7 +166,7 @@ func (c *Cluster) identify(ctx context.Context, conn *conn) *Error {
 	conn.isIdentified.Store(true)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if sameCluster(c.home, conn.cluster) {
+	if conn.cluster == c.home {
 		c.noteAtHome(conn.address)
 	}
 	return nil
@@ -220,10 +211,10 @@ func (c *Cluster) findHome() *Error {
 	var home string
 	var found []string
 	for _, it := range first.named {
-		home = max(home, it.cluster)
+		home = it.cluster
 		found = append(found, it.host+" is in "+it.cluster)
 	}
-	if slices.ContainsFunc(first.named, func(it naming) bool { return !sameCluster(it.cluster, home) }) {
+	if slices.ContainsFunc(first.named, func(it naming) bool { return it.cluster != home }) {
 		slices.Sort(found)
 		text := "they belong to different clusters: " + strings.Join(slices.Compact(found), "; ")
 		return &Error{Endpoint: "the endpoints", Code: InvalidArgument, Message: text}

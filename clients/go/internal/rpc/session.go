@@ -243,7 +243,7 @@ func (c *Cluster) noteRefusal(line *Line, failure *Error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case failure.Cluster != "" && !line.isRetry && !sameCluster(c.home, failure.Cluster):
+	case failure.Cluster != "" && !line.isRetry && failure.Cluster != c.home:
 		c.suspect(failure.Cluster)
 	case failure.Cluster == "" && (failure.Reason != "" || failure.lacksLeader()):
 		c.noteAtHome(line.conn.address)

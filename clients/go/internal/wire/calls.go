@@ -48,11 +48,6 @@ func DecodeLock(data []byte) (lock Lock, hasLock bool, err error) {
 	return lock, response.has(2), *response.err
 }
 
-// DecodeClusterID returns the id in the header of a response.
-func DecodeClusterID(data []byte) uint64 {
-	return decode(data).message(1).uint(1)
-}
-
 // EncodeProclaim returns a ProclaimRequest.
 func EncodeProclaim(name string, term int64, value string) []byte {
 	return encoder{}.string(1, name).uint(2, uint64(term)).string(3, value)

@@ -125,7 +125,7 @@ type (
 	}
 	Left   struct{ ID uint64 }
 	Closed struct{}
-	Move   struct{ Stopping bool }
+	Move   struct{}
 )
 
 // A Command is the kind of request that was refused.
@@ -164,7 +164,7 @@ const (
 	CauseUnconfirmed Cause = 6
 )
 
-// DecodeResponse decodes a SessionResponse. KeepSpare, Stay and the variants of later releases give nil.
+// DecodeResponse decodes a SessionResponse. An unknown variant gives nil.
 func DecodeResponse(data []byte) (Response, error) {
 	outer := decode(data)
 	var response Response
@@ -202,5 +202,5 @@ var responseVariants = map[uint64]func(decoder) Response{
 	},
 	10: func(d decoder) Response { return Left{ID: d.uint(1)} },
 	11: func(decoder) Response { return Closed{} },
-	12: func(d decoder) Response { return Move{Stopping: d.uint(1) != 0} },
+	12: func(decoder) Response { return Move{} },
 }

@@ -72,10 +72,7 @@ func TestSessionResponsesOfTheServersCodeAreDecoded(t *testing.T) {
 		"lost":     Lost{id, 3, "stuck", "root"},
 		"left":     Left{id},
 		"closed":   Closed{},
-
-		"move":       Move{Stopping: true},
-		"keep_spare": nil,
-		"stay":       nil,
+		"move":     Move{},
 	} {
 		message := messages[name]
 		if got, err := DecodeResponse(message); err != nil || !reflect.DeepEqual(got, want) {
@@ -86,6 +83,12 @@ func TestSessionResponsesOfTheServersCodeAreDecoded(t *testing.T) {
 				t.Errorf("the first %d bytes of %s were accepted", size, name)
 			}
 		}
+	}
+}
+
+func TestAnUnknownSessionResponseIsIgnored(t *testing.T) {
+	if got, err := DecodeResponse(encoder{}.string(100, "new")); got != nil || err != nil {
+		t.Errorf("it is %+v, %v", got, err)
 	}
 }
 

@@ -1,20 +1,13 @@
 // Sends requests with the cluster's name and the login, and repeats them through outages.
 
 import { type Clock, newController, onAbort, pauseUntil } from "../clock.js";
-import {
-  LockLost,
-  messageOf,
-  OutcomeUnknown,
-  Unauthenticated,
-  Unavailable,
-  Unsupported,
-} from "../errors.js";
+import { LockLost, messageOf, OutcomeUnknown, Unauthenticated, Unavailable } from "../errors.js";
 import type { Home } from "./home.js";
 import { Lane, type Link, type Network } from "./lane.js";
 import type { Passwords } from "./passwords.js";
 import { callPatience, callPause } from "./timing.js";
 import type { Request, Response, Verdict } from "./wire.js";
-import { CLUSTER, clusterOf, judge, NEEDS_RELEASE, NotSent } from "./wire.js";
+import { CLUSTER, clusterOf, judge, NotSent } from "./wire.js";
 
 export interface Login {
   user: string;
@@ -153,12 +146,9 @@ export class Caller {
   }
 
   async #exchange(link: Link, request: Request, signal: AbortSignal): Promise<Verdict> {
-    const { optional, ...plain } = request;
-    const whole = optional ? { ...plain, body: { ...plain.body, ...optional } } : plain;
-    let response = await link.connection.send(whole, signal);
+    let response = await link.connection.send(request, signal);
     // A proxy may choose a member for each request, and a foreign one for every second.
-    if (clusterOf(response)) response = await link.connection.send(whole, signal);
-    if (optional && response.status === 400) return this.#exchange(link, plain, signal);
+    if (clusterOf(response)) response = await link.connection.send(request, signal);
     const other = clusterOf(response);
     if (!other) return judge(request, response);
     return { kind: "failure", text: this.#home.noteForeign(link.endpoint, other) };
@@ -166,7 +156,6 @@ export class Caller {
 
   #timeoutError(): Error {
     const { failure } = this.lane;
-    if (failure?.isOlder) return new Unsupported(`${NEEDS_RELEASE}: ${failure.text}`);
     return new Unavailable(`no member has answered in time${failure ? `: ${failure.text}` : ""}`);
   }
 }

@@ -4,7 +4,7 @@ import { type Clock, deferred, newController, pauseUntil } from "../clock.js";
 import { InvalidArgument, messageOf, Unavailable, Unsupported } from "../errors.js";
 import type { Settings } from "../settings.js";
 import { backoff } from "./timing.js";
-import { clusterOf, type Dial, NEEDS_RELEASE, NotSent, QUESTION } from "./wire.js";
+import { clusterOf, type Dial, NotSent, QUESTION } from "./wire.js";
 
 /** A sole address may be a proxy, so it is asked on this many connections. */
 const QUESTIONS_OF_SOLE = 5;
@@ -88,5 +88,6 @@ function connectionError(endpoint: string, error: unknown): Error {
 
 function namelessError(endpoint: string, status: number): Error {
   const text = `${endpoint} names no cluster, but answers with HTTP ${status}`;
-  return status >= 500 ? new Unavailable(text) : new Unsupported(`${text}: ${NEEDS_RELEASE}`);
+  if (status >= 500) return new Unavailable(text);
+  return new Unsupported(`${text}: the endpoint is not a member of Holdfast`);
 }

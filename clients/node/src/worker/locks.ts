@@ -123,7 +123,7 @@ export class Locks {
     const place = this.#places.get(hold);
     if (!place) return;
     this.#forget(place);
-    const request = () => ({ ...releaseOf(place), optional: parting });
+    const request = () => releaseOf(place, parting);
     const leaving = this.#leave(request, place.cluster, place.ttlMs);
     await isDoneBy(clock, clock.now() + settings.timeoutMs, leaving);
   }
@@ -180,8 +180,8 @@ export class Locks {
     };
     const withdraw = async () => {
       if (!wasSent) return;
-      const optional = body.once === undefined ? undefined : { unused: true };
-      const cancel = () => ({ path: "/v1/locks/cancel", body, optional });
+      const parting = body.once === undefined ? undefined : { unused: true };
+      const cancel = () => ({ path: "/v1/locks/cancel", body: { ...body, ...parting } });
       const leaving = this.#leave(cancel, home.name, settings.ttlMs);
       const patienceMs = Math.min(settings.timeoutMs, MAX_WITHDRAWAL_MS);
       // A process often exits after a cancellation, and the worker ends with it.
@@ -286,6 +286,6 @@ export class Locks {
   }
 }
 
-function releaseOf({ handle }: Place, outcome?: Outcome): Request {
-  return { path: "/v1/locks/release", body: { handle, ...outcome } };
+function releaseOf({ handle }: Place, end?: Outcome | Parting): Request {
+  return { path: "/v1/locks/release", body: { handle, ...end } };
 }

@@ -32,7 +32,6 @@ export function createService(settings: Settings, world: World): Service {
   return {
     async connect() {
       home.name = await findCluster(settings, dial, clock);
-      // An older member would grant a lock, and then refuse to renew it in this form.
       await caller.call({ request: () => GREETING, endAt: clock.now() + settings.timeoutMs });
     },
     acquire: (wish) => locks.acquire(wish),

@@ -14,8 +14,6 @@ import type { Ask, Holder } from "../messages.js";
 export interface Request {
   path: string;
   body?: object;
-  /** Further fields. Members of release 0.6.0 refuse them, and get the request without them. */
-  optional?: object;
   headers?: Record<string, string>;
 }
 
@@ -86,8 +84,6 @@ export interface Failure {
   kind: "failure";
   text: string;
   mayBeProcessed?: boolean;
-  /** The member is of an earlier release, or is not Holdfast. */
-  isOlder?: boolean;
 }
 
 export type Verdict =
@@ -96,13 +92,13 @@ export type Verdict =
   | Failure;
 
 export const CLUSTER = "holdfast-cluster";
-export const NEEDS_RELEASE = "all members must run Holdfast 0.6.0 or later";
 /** A member refuses it with the name of its cluster. That needs no login and no leader. */
 export const QUESTION: Request = { path: "/v1/locks/renew", headers: { [CLUSTER]: "?" } };
-/** It checks the login, the member's release, and that the member has a leader. */
+/** It checks the login, and that the member has a leader. */
 export const GREETING: Request = { path: "/v1/locks/renew", body: { handles: [] } };
 
-const OLDER = /^unknown field|^handle must be|invalid auth token$/;
+/** The password or the use of authentication has changed while the member had the request. */
+const OUTDATED_LOGIN = /invalid auth token$/;
 const NOT_PROCESSED =
   /(no leader|not supported for learner|too many requests|revision (of auth store|in header) is old)$/;
 const GRPC = {
@@ -124,11 +120,12 @@ export function clusterOf(response: Response): string | undefined {
 export function judge(request: Request, response: Response): Verdict {
   const { status, body } = response;
   const text = body.message ?? `the HTTP status is ${status}`;
-  if (status === 404 || ([400, 401].includes(status) && OLDER.test(text))) {
-    return { kind: "failure", text, isOlder: true };
+  // A proxy without a route answers 404, and has passed nothing on.
+  if (status === 404 || (status === 401 && OUTDATED_LOGIN.test(text))) {
+    return { kind: "failure", text };
   }
   const isJson = String(response.headers["content-type"]).startsWith("application/json");
-  if (!isJson) return judgeText(request, response);
+  if (!isJson) return judgeText(response);
   const isOfLocks = request.path.startsWith("/v1/locks/");
   const isAnswer = status === 200 || (isOfLocks && (status === 409 || status === 410));
   if (isAnswer) return { kind: "answer", ...response };
@@ -138,10 +135,8 @@ export function judge(request: Request, response: Response): Verdict {
 }
 
 /** With one exception, only a proxy answers without JSON. */
-function judgeText({ headers }: Request, { status, body }: Response): Verdict {
+function judgeText({ status, body }: Response): Verdict {
   if (body.message?.startsWith("CommonName of client")) {
-    // Only an older member refuses a certificate that comes with a password.
-    if (headers?.authorization) return { kind: "failure", text: body.message, isOlder: true };
     const text = "keys need a login by password, because their routes accept no certificate";
     return { kind: "refusal", error: new Unauthenticated(text) };
   }

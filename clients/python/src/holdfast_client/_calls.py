@@ -106,13 +106,8 @@ class Calls:
         async def attempt(connection: Connection, metadata: Metadata) -> None:
             with connection.open(method, (*metadata, ("holdfast-heartbeat", "true"))) as stream:
                 stream.send(_codec.encode(request), is_last=True)
-                try:
-                    while generation == self.generation:
-                        await receive(await stream.next(_SILENCE_SECONDS))
-                except errors.Silent:
-                    # Before release 0.4.0, a member has no incarnation to show, and no heartbeats.
-                    if "-" in connection.cluster or not stream.metadata:
-                        raise
+                while generation == self.generation:
+                    await receive(await stream.next(_SILENCE_SECONDS))
 
         await self._attempt(attempt)
 

@@ -79,7 +79,7 @@ class InvalidArgument(HoldfastError, ValueError):
 
 
 class Unsupported(HoldfastError):
-    """The endpoint is etcd, a proxy that removes fences, or Holdfast before release 0.3.0."""
+    """The endpoint is etcd or a proxy that removes metadata, or the cluster is too old."""
 
 
 class Refused(HoldfastError):

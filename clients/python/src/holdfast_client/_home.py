@@ -1,6 +1,6 @@
 """Which cluster a client belongs to, as pure rules.
 
-A cluster's name is `ID-INCARNATION`, or only `ID` if its member is older than release 0.4.0.
+A cluster's name is `ID-INCARNATION`.
 """
 
 from collections import Counter
@@ -10,10 +10,6 @@ from ._dial import Address
 
 #: What the addresses of one endpoint have answered. None is silence, or an error.
 Answers = Mapping[Address, str | None]
-
-
-def is_same(one: str, other: str) -> bool:
-    return one == other or one.partition("-")[0] == other or other.partition("-")[0] == one
 
 
 def has_majority(other: str, census: Collection[Answers], at_home: Collection[Address]) -> bool:
@@ -27,7 +23,7 @@ def has_majority(other: str, census: Collection[Answers], at_home: Collection[Ad
 def _answers_as(cluster: str, answers: Answers, at_home: Collection[Address]) -> bool:
     """Most addresses of one family decide, because members often listen on only one."""
     own = {address for address in answers if address in at_home}
-    foreign = {at for at, name in answers.items() if name and is_same(name, cluster)} - own
+    foreign = {at for at, name in answers.items() if name == cluster} - own
     lead: Counter[int] = Counter()
     for address in answers:
         family, _ = address

@@ -27,6 +27,9 @@ from ._waiting import Changes
 M = TypeVar("M")
 Metadata = tuple[tuple[str, str], ...]
 
+#: In place of a cluster's name. A member refuses such a call with the name of its own.
+QUESTION = "?"
+
 _LARGEST_ANSWER_BYTES = 64 << 20
 #: A member can send this much on a stream whose messages are not read.
 _STREAM_WINDOW_BYTES = 1 << 20
@@ -48,7 +51,7 @@ class Connection:
     ) -> None:
         self.loop, self.endpoint, self.address = loop, endpoint, address
         #: The cluster that its calls are meant for, and whether that has answered on it.
-        self.cluster, self.is_verified = "?", False
+        self.cluster, self.is_verified = QUESTION, False
         #: Whether it takes no more calls. It closes after the last.
         self.is_retired = False
         self.heard_at = loop.time()
@@ -70,6 +73,10 @@ class Connection:
         self.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW_BYTES})
         self.h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES)
         loop.sockets[connected] = self._on_ready
+
+    def has_cluster(self) -> bool:
+        """Whether its calls name a cluster, instead of asking for one."""
+        return self.cluster != QUESTION
 
     def open(self, method: str, metadata: Metadata = ()) -> "Stream":
         """Starts a call, which the end of a `with` block cancels."""
@@ -299,9 +306,9 @@ class Stream:
                 self.metadata.update((str(name), str(value)) for name, value in event.headers)
                 self.changes.notify()
                 if not self.metadata.get("content-type", "").startswith("application/grpc"):
-                    self.end(_status.error(self.metadata, "-" in self._connection.cluster))
+                    self.end(_status.error(self.metadata, self._connection.has_cluster()))
             case events.StreamEnded():
-                self.end(_status.error(self.metadata, "-" in self._connection.cluster))
+                self.end(_status.error(self.metadata, self._connection.has_cluster()))
             # A call whose answer has begun was processed, whatever the code of the reset.
             case events.StreamReset(error_code=ErrorCodes.REFUSED_STREAM) if not self.metadata:
                 self._connection.retire()

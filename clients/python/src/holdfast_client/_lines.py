@@ -130,8 +130,7 @@ class Lines:
     async def _prepare(self, line: Line) -> tuple[Connection, Metadata]:
         connection = line.connection = await self._connect(line)
         line.address = connection.address
-        # Before release 0.4.0, a member has no incarnation, and ignores the name in a call.
-        if line.attempt.need is Need.OPEN or "-" not in connection.cluster:
+        if line.attempt.need is Need.OPEN:
             await self._route.verify(connection)
         return connection, await self._choose_token(line, connection)
 

@@ -69,7 +69,7 @@ class LossReports:
             # The second follows at once, because the first has often only met an expired token.
             if attempt > 1:
                 await self._loop.sleep(_PAUSE_SECONDS)
-            # The application knows of the loss already. Members before 0.7.0 always refuse.
+            # The application knows of the loss already.
             with suppress(HoldfastError):
                 await self._loop.within(_CALL_SECONDS, self._call(request), errors.Silent())
                 return True

@@ -576,8 +576,8 @@ class Machine:
                     self._confirm(sent_at)
                     if was_overdue:
                         self._actions.append(Ready(attempt, self._lease))
-            case pb.Move(stopping):
-                if stopping and self._now >= self._stream.move_until:
+            case pb.Move():
+                if self._now >= self._stream.move_until:
                     self._stream.move_until = self._now + timing.MOVE_SECONDS
             case pb.Closed():
                 self._fail(attempt, errors.SessionEnded("the session is closed"))

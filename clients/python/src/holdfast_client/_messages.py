@@ -192,7 +192,7 @@ class Closed:
 
 @dataclass(frozen=True)
 class Move:
-    stopping: Annotated[bool, 1] = False
+    """The member is about to stop."""
 
 
 # Locks/Watch, and proto/holdfast/v1/elections.proto.
@@ -245,7 +245,6 @@ class ObserveRequest:
 @dataclass(frozen=True)
 class Header:
     revision: Annotated[int, 3] = 0
-    cluster_id: Annotated[int, 1] = 0
 
 
 @dataclass(frozen=True)

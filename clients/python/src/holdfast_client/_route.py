@@ -17,8 +17,8 @@ from . import _messages as pb
 from ._dial import Address, Dialer
 from ._errors import HoldfastError
 from ._events import Events
-from ._home import has_majority, is_same
-from ._http2 import Connection
+from ._home import has_majority
+from ._http2 import QUESTION, Connection
 from ._loop import Loop, Task
 from ._preference import LOOKUP_SECONDS, LookupPace
 from ._settings import Endpoint, Settings
@@ -89,7 +89,7 @@ class Route:
                     await self.dialer.addresses(first)
 
     def is_home(self, connection: Connection) -> bool:
-        return self.home is not None and is_same(connection.cluster, self.home)
+        return connection.cluster == self.home
 
     def note_attached(self, is_attached: bool) -> None:
         """An attached session proves that its cluster still serves."""
@@ -133,20 +133,15 @@ class Route:
         except (errors.Unauthenticated, errors.PermissionDenied, errors.Refused) as error:
             # No member refuses the question, and the refusal of a proxy may pass.
             raise errors.NotApplied(str(error)) from None
-        assert self.home
-        if not is_same(name, self.home):
+        if name != self.home:
             connection.retire()
             self.note_foreign(connection, name)
             raise errors.NotApplied(f"it belongs to the cluster {name}, not to {self.home}")
         connection.cluster, connection.is_verified = name, True
-        self.home = max(self.home, name, key=len)
         self.note_home(connection)
 
     def note_home(self, connection: Connection) -> None:
-        """Records an answer to a call that has named the cluster.
-
-        That does not verify the connection, because a foreign member of 0.3.0 ignores the name.
-        """
+        """Records an answer to a call that has named the cluster."""
         if self.is_home(connection):
             self._absent.clear()
             if self._is_inquiring():
@@ -154,7 +149,7 @@ class Route:
 
     def note_foreign(self, connection: Connection, name: str) -> None:
         """Records that a member of the cluster `name` has answered on it."""
-        if self.home and is_same(name, self.home):
+        if name == self.home:
             # The client has followed that cluster since it made the call.
             return
         self._note_stray(connection.endpoint, name)
@@ -221,8 +216,8 @@ class Route:
         await self.loop.until(census.changes, census.is_complete, patience)
         Task(self.loop, self._close_unused_later())
         named = dict.fromkeys(census.named)
-        home = max((name for _, name in named), key=len, default=None)
-        if home and not all(is_same(name, home) for _, name in named):
+        home = next((name for _, name in named), None)
+        if any(name != home for _, name in named):
             found = "; ".join(f"{endpoint.address} is in {name}" for endpoint, name in named)
             raise errors.InvalidArgument(f"the endpoints belong to different clusters: {found}")
         if not census.has_enough():
@@ -274,13 +269,13 @@ class Route:
 
 async def _ask(connection: Connection) -> str:
     """Returns the name of the member's cluster. The connection must have no other calls."""
-    named, connection.cluster = connection.cluster, "?"
+    named, connection.cluster = connection.cluster, QUESTION
     try:
         with suppress(errors.InvalidArgument):
             await connection.call("/holdfast.v1.Locks/Get", pb.Empty(), pb.Empty)
-        # Before release 0.4.0, only this call has the id and needs no login.
-        answer = await connection.call(pb.TXN, pb.Empty(), pb.TxnResponse)
-        return f"{(answer.header or pb.Header()).cluster_id % 2**64:x}"
+        raise errors.Unsupported(
+            "the endpoint names no cluster: it is not Holdfast, or a proxy removes metadata"
+        )
     except errors.OtherCluster as other:
         return other.cluster
     finally:

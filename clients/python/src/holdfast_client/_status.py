@@ -69,8 +69,8 @@ _BY_HTTP: dict[str, type[HoldfastError]] = {
 def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastError | None:
     """Returns the error of a call that has ended with these headers and trailers.
 
-    `has_member` means that a member which serves all calls has answered on the connection. The
-    refusal of a proxy then passes: it is probably being reloaded.
+    `has_member` means that the client has found its cluster. The refusal of a proxy then passes:
+    it is probably being reloaded.
     """
     if (code := metadata.get("grpc-status")) is None:
         http = metadata.get(":status", "")
@@ -82,9 +82,11 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
     if cluster := metadata.get("holdfast-cluster"):
         return errors.OtherCluster(text, cluster)
     if code == _Code.UNIMPLEMENTED:
-        if has_member and "holdfast-reason" not in metadata:
+        if "holdfast-reason" in metadata:
+            return errors.Unsupported(text)
+        if has_member:
             return errors.Unavailable(f"a proxy has no route to a member: {text}")
-        return errors.Unsupported(f"all members must run Holdfast 0.3.0 or later: {text}")
+        return errors.Unsupported(f"the endpoint is not a member of Holdfast: {text}")
     by_text = next((kind for end, kind in _BY_TEXT.items() if text.endswith(end)), None)
     kind = _BY_REASON.get(metadata.get("holdfast-reason", "")) or by_text
     return (kind or _BY_CODE.get(code, errors.Unavailable))(text)

@@ -34,7 +34,7 @@ class Member:
 
     def __init__(self) -> None:
         command = [os.environ.get("HOLDFAST_BIN") or "holdfast", "test-member"]
-        cure = "put Holdfast 0.4.0 or later on the path, or name it in HOLDFAST_BIN"
+        cure = "put the binary `holdfast` on the path, or name it in HOLDFAST_BIN"
         pipe = subprocess.PIPE
         try:
             self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0)

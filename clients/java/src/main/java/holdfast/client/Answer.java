@@ -16,14 +16,11 @@ import java.util.stream.Stream;
 /**
  * The end of one request, and what it means.
  *
- * @param status that of HTTP, or {@link #OLDER}, {@link #UNDONE} or {@link #BROKEN}
+ * @param status that of HTTP, or {@link #UNDONE} or {@link #BROKEN}
  * @param text the body, or what has failed
  * @param cluster the name that a member gives when the request has named another, or else empty
  */
 record Answer(int status, String text, Json json, String cluster, boolean isFenceChecked) {
-  /** The member has refused what a newer one would serve. */
-  static final int OLDER = -2;
-
   /** The request has certainly had no effect. */
   static final int UNDONE = -1;
 
@@ -37,8 +34,8 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
     SERVED,
     /** Nothing was done, and another member may serve the request. */
     UNDONE,
-    /** The same, because the member's release is too old. */
-    OLDER,
+    /** The same, because the endpoint lacks the routes for locks, as etcd does. */
+    NOT_HOLDFAST,
     /** The request may have had its effect. */
     UNKNOWN
   }
@@ -48,10 +45,10 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
   }
 
   Verdict verdict(Route route) {
-    if (status == UNDONE || !cluster.isEmpty()) {
+    if (status == UNDONE || !cluster.isEmpty() || isLoginOutdated()) {
       return Verdict.UNDONE;
-    } else if (isOlder(route)) {
-      return Verdict.OLDER;
+    } else if (status == 404 && route == Route.QUESTION) {
+      return Verdict.NOT_HOLDFAST;
     } else if (status == 200) {
       boolean isFromMember =
           route.proof.isEmpty() ? json.value() instanceof Map : json.has(route.proof);
@@ -112,7 +109,7 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
   }
 
   boolean isWrongPassword() {
-    return status == 401 && !says("invalid auth token");
+    return status == 401 && !isLoginOutdated();
   }
 
   String message() {
@@ -126,14 +123,9 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
     return whole.substring(0, Math.min(whole.length(), MAX_SHOWN_CHARS));
   }
 
-  private boolean isOlder(Route route) {
-    return switch (status) {
-      case OLDER -> true;
-      case 400 -> Stream.of("unknown field", "handle must be").anyMatch(message()::startsWith);
-      case 401 -> says("invalid auth token");
-      case 404 -> route == Route.QUESTION || route == Route.CANCEL;
-      default -> false;
-    };
+  /** The password or the use of authentication has changed while the member had the request. */
+  private boolean isLoginOutdated() {
+    return status == 401 && says("invalid auth token");
   }
 
   /** 15 is gRPC's DATA_LOSS. */
@@ -152,7 +144,7 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
     return status == 413 || "8".equals(json.text("code")) && !isOverload;
   }
 
-  boolean isCertificateRefused() {
+  private boolean isCertificateRefused() {
     return status == 400 && text.startsWith("CommonName");
   }
 

@@ -27,12 +27,9 @@ final class Cluster {
     var headers = new HashMap<>(request.headers());
     headers.put(Request.CLUSTER, home.name());
     headers.put("grpc-metadata-hasleader", "true");
-    Answer answer =
-        context.settings().user.isEmpty()
-            ? connection.send(request, headers)
-            : sendWithLogin(connection, request, headers);
-    boolean fallsBack = answer.status() == 400 && request.fallback() != null;
-    return fallsBack ? send(connection, request.fallback(), home) : answer;
+    return context.settings().user.isEmpty()
+        ? connection.send(request, headers)
+        : sendWithLogin(connection, request, headers);
   }
 
   /** Notes an answer from the endpoint with this index that has not served its request. */
@@ -56,10 +53,7 @@ final class Cluster {
       byte[] login = (context.settings().user + ":" + password).getBytes(UTF_8);
       headers.put("Authorization", "Basic " + Base64.getEncoder().encodeToString(login));
       answer = connection.send(request, headers);
-      if (answer.isCertificateRefused()) {
-        // Only an older member refuses a certificate that comes with a password.
-        return Answer.of(Answer.OLDER, answer.message());
-      } else if (!answer.isWrongPassword()) {
+      if (!answer.isWrongPassword()) {
         boolean isProven = answer.status() == 200 || answer.status() == 409;
         if (isProven && passwords.accepted(password, refused, clock.now())) {
           warnOfRefusal("the last one stays in use");

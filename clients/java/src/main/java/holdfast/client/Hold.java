@@ -205,7 +205,7 @@ final class Hold {
     if (isGone) {
       core.holds.leave();
     } else {
-      var request = Request.withOptional(Route.RELEASE, Map.of("handle", handle), describeEnd());
+      var request = new Request(Route.RELEASE, releaseFields());
       core.clock.awaitUninterruptibly(
           core.leave(name, request, this::requireHome), core.deadline());
     }
@@ -219,13 +219,13 @@ final class Hold {
     }
   }
 
-  /** The fields of the release that say how this hold has ended. */
-  private Map<String, ?> describeEnd() {
+  /** The handle, and how this hold has ended. */
+  private Map<String, ?> releaseFields() {
     if (isUnused) {
-      return isOnce ? Map.of("unused", true) : Map.of();
+      return isOnce ? Map.of("handle", handle, "unused", true) : Map.of("handle", handle);
     }
     String cause = lease.ownCause();
-    return cause == null ? Map.of() : Map.of("lost", cause);
+    return cause == null ? Map.of("handle", handle) : Map.of("handle", handle, "lost", cause);
   }
 
   private boolean isReplaced() {

@@ -35,7 +35,7 @@ public final class Holdfast implements AutoCloseable {
   /**
    * Finds the cluster, and checks the login.
    *
-   * @throws HoldfastException.Unsupported if the members are older than release 0.6.0
+   * @throws HoldfastException.Unsupported if the endpoints are not members of Holdfast
    */
   public static Holdfast connect(Options options) throws InterruptedException {
     var settings = new Settings(options, System.getenv());

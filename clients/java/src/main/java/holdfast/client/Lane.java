@@ -230,7 +230,7 @@ final class Lane {
   private void refused(Link link, Answer answer, Verdict verdict) {
     cluster.observe(link.address, answer);
     boolean isDirect = endpoints.size() >= Search.MIN_DIRECT_ADDRESSES;
-    boolean isWrongMember = verdict == Verdict.OLDER || !answer.cluster().isEmpty();
+    boolean isWrongMember = verdict == Verdict.NOT_HOLDFAST || !answer.cluster().isEmpty();
     // A proxy that takes turns could give each question to one member, and each request to another.
     if (!isDirect && isWrongMember && !link.hasMetWrongMember) {
       link.hasMetWrongMember = true;

@@ -1,16 +1,10 @@
 package holdfast.client;
 
-import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 
-/**
- * A POST with a JSON body, which the member may keep waiting for {@code waitSeconds}.
- *
- * @param fallback what to send to a member that refuses this body, or null
- */
-record Request(
-    Route route, String body, Map<String, String> headers, double waitSeconds, Request fallback) {
+/** A POST with a JSON body, which the member may keep waiting for {@code waitSeconds}. */
+record Request(Route route, String body, Map<String, String> headers, double waitSeconds) {
   static final String CLUSTER = "holdfast-cluster";
 
   /** Asks a member for the name of its cluster. It carries no password. */
@@ -20,7 +14,7 @@ record Request(
 
   enum Route {
     QUESTION("/v1/locks/renew", ""),
-    /** A renewal of no holds, which checks the login and the member's release. */
+    /** A renewal of no holds, which checks the login, and that the member has a leader. */
     GREETING("/v1/locks/renew", "holds"),
     RENEW("/v1/locks/renew", "holds"),
     ACQUIRE("/v1/locks/acquire", "handle"),
@@ -51,20 +45,5 @@ record Request(
 
   Request(Route route, Map<String, ?> fields) {
     this(route, Json.write(fields), Map.of(), 0);
-  }
-
-  Request(Route route, String body, Map<String, String> headers, double waitSeconds) {
-    this(route, body, headers, waitSeconds, null);
-  }
-
-  /** Members of release 0.6.0 refuse the optional fields, and get the request without them. */
-  static Request withOptional(Route route, Map<String, ?> fields, Map<String, ?> optional) {
-    var plain = new Request(route, fields);
-    if (optional.isEmpty()) {
-      return plain;
-    }
-    var all = new HashMap<String, Object>(fields);
-    all.putAll(optional);
-    return new Request(route, Json.write(all), Map.of(), 0, plain);
   }
 }

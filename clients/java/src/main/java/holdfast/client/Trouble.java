@@ -7,17 +7,17 @@ import holdfast.client.HoldfastException.Unsupported;
 /** The failures of one call, from which its error is made when its time is over. */
 final class Trouble {
   private String latest;
-  private boolean isOnlyOlder = true;
+  private boolean isNeverHoldfast = true;
 
   synchronized void add(Object endpoint, Answer answer, Verdict verdict) {
     latest = endpoint + ": " + answer.message();
-    isOnlyOlder &= verdict == Verdict.OLDER;
+    isNeverHoldfast &= verdict == Verdict.NOT_HOLDFAST;
   }
 
   /** The fallback describes a call without any answer. */
   synchronized HoldfastException toException(String fallback) {
-    if (latest != null && isOnlyOlder) {
-      return new Unsupported(latest + "; all members must run Holdfast 0.6.0 or later");
+    if (latest != null && isNeverHoldfast) {
+      return new Unsupported(latest + "; the endpoint is not a member of Holdfast");
     }
     return new Unavailable(
         "no member has served the call in time: " + (latest == null ? fallback : latest));

@@ -118,8 +118,11 @@ final class Wait implements Calls.Call {
 
   /** Removes the place, and a start of once that a member may have recorded for it. */
   private void withdraw(boolean isCancelled) {
-    Map<String, ?> optional = terms.containsKey("once") ? Map.of("unused", true) : Map.of();
-    var request = Request.withOptional(Route.CANCEL, terms, optional);
+    var fields = new HashMap<String, Object>(terms);
+    if (terms.containsKey("once")) {
+      fields.put("unused", true);
+    }
+    var request = new Request(Route.CANCEL, fields);
     CountDownLatch ended = core.leave(name, request, () -> {});
     // A process often exits after a cancellation, and the client's threads end with it.
     if (isCancelled) {

@@ -165,14 +165,9 @@ class CallsTest extends Scene {
   }
 
   @Test
-  void anOlderClusterIsUnsupported() {
-    when(
-        Route.GREETING,
-        request -> {
-          suspend(seen(Route.GREETING).size() > 1 ? 100 : 0);
-          return error(400, "bad_request", "unknown field \"handles\"");
-        });
-    assertTrue(assertThrows(Unsupported.class, this::connect).getMessage().contains("0.6.0"));
+  void aClientThatFailsToConnectLeavesNoConnection() {
+    when(Route.GREETING, request -> error(403, "denied", "permission denied"));
+    assertThrows(HoldfastException.PermissionDenied.class, this::connect);
     eventually(open::isEmpty);
   }
 
@@ -195,15 +190,6 @@ class CallsTest extends Scene {
   }
 
   @Test
-  void aWritePassesAnOlderMemberThatRefusesACertificateBesideThePassword() throws Exception {
-    options.user("name:password");
-    Held held = connect().lock("a").acquire();
-    when(it -> it.route() == Route.PUT && "a".equals(it.member()), request -> NO_CERTIFICATE);
-    held.put("key", "value");
-    assertEquals(List.of("a", "b"), seen(Route.PUT).stream().map(Seen::member).toList());
-  }
-
-  @Test
   void aCertificateAloneIsNoLoginForKeys() throws Exception {
     Holdfast client = connect();
     when(Route.GET, request -> NO_CERTIFICATE);
@@ -211,7 +197,7 @@ class CallsTest extends Scene {
   }
 
   @Test
-  void aRequestThatIsTooLargeIsNoSignOfAnOlderMember() throws Exception {
+  void aRequestThatIsTooLargeIsTheCallersError() throws Exception {
     Holdfast client = connect();
     String text = "the body is incomplete, or has more than 16384 bytes";
     when(Route.ACQUIRE, request -> error(400, "bad_request", text));

@@ -136,7 +136,7 @@ class RulesTest {
   @Test
   void onlyAMembersRefusalProvesThatNothingWasWritten() {
     assertEquals(Verdict.UNDONE, Scene.error(429, "", "too many requests").verdict(Route.PUT));
-    assertEquals(Verdict.OLDER, Scene.error(401, "", "invalid auth token").verdict(Route.PUT));
+    assertEquals(Verdict.UNDONE, Scene.error(401, "", "invalid auth token").verdict(Route.PUT));
     assertEquals(
         Verdict.SERVED, Scene.error(429, "", "database space exceeded").verdict(Route.PUT));
     assertEquals(Verdict.UNKNOWN, Scene.error(503, "", "request timed out").verdict(Route.PUT));

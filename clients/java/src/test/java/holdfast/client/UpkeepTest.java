@@ -320,10 +320,9 @@ class UpkeepTest extends Scene {
   }
 
   @Test
-  void aReleaseNamesTheFirstCauseOfALossAndFallsBackAtAnOlderMember() throws Exception {
+  void aReleaseNamesTheFirstCauseOfALoss() throws Exception {
     options.watchdog(Duration.ofSeconds(200));
     Holdfast client = connect();
-    when(it -> it.body().has("lost"), request -> error(400, "bad_request", "unknown field"));
     client.lock("kept").run(Held::check);
     assertThrows(
         LockLost.class,
@@ -338,7 +337,7 @@ class UpkeepTest extends Scene {
                     }));
     assertThrows(LockLost.class, () -> client.lock("paused").run(held -> suspend(STOP)));
     var causes = seen(Route.RELEASE).stream().map(it -> it.body().text("lost"));
-    assertEquals(List.of("", "watchdog", "", "unconfirmed", ""), causes.toList());
+    assertEquals(List.of("", "watchdog", "unconfirmed"), causes.toList());
   }
 
   @Test
