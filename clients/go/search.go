@@ -78,7 +78,7 @@ func (s *session) run(ctx context.Context, own *stream, plan rpc.Attempt) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		own.line = line
-		s.step(protocol.Connected{Stream: own.id, OnlyKeeps: line.OnlyKeeps})
+		s.step(protocol.Connected{Stream: own.id})
 	}
 	plan.Accepted = func() { s.lockAndStep(protocol.Accepted{Stream: own.id}) }
 	plan.Receive = func(message []byte) error {

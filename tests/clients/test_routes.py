@@ -78,14 +78,11 @@ def test_a_client_that_is_asked_to_move_works_until_a_member_accepts(scene: Scen
     assert scene.driver.result("status")
 
 
-@pytest.mark.parametrize("is_accepted", [True, False])
-def test_a_login_for_new_work_never_ends_held_work(scene: Scene, is_accepted: bool) -> None:
-    """Release 0.4.0 ends the stream at such an Enter, although the token can still renew."""
+def test_a_slow_login_delays_no_renewal_and_no_release(scene: Scene) -> None:
     scene.connect(login=True, ttl=SHORT_TTL, grace=1)
     held, enter = scene.hold("a", token=5)
     token = scene.stream.metadata["token"]
     scene.server.answers_logins.clear()
-    waiting, _ = scene.enter(lock("b"))
     stream = scene.interrupt(UNAUTHENTICATED)
     assert stream.metadata["token"] == token
     stream.grant(enter, token=5)
@@ -96,21 +93,9 @@ def test_a_login_for_new_work_never_ends_held_work(scene: Scene, is_accepted: bo
     if not stream.received("ping"):
         scene.jump(SHORT_TTL / 7)
     stream.expect("ping")
-    assert not stream.received("enter")
-
-    scene.server.passwords = {PASSWORD} if is_accepted else set()
-    scene.server.answers_logins.set()
-    if is_accepted:
-        stream = scene.accept("attach")
-        assert stream.metadata["token"] != token
-        stream.grant(enter, token=5)
-        stream.attached()
-        stream.grant(stream.expect("enter"), token=6)
-        waiting.granted()
-    else:
-        waiting.fails("unauthenticated")
     held.release().succeeds()
     assert stream.expect("leave").id == enter.id
+    scene.server.answers_logins.set()
 
 
 def test_a_refused_call_leaves_the_session_its_token(scene: Scene) -> None:

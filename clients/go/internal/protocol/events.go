@@ -37,11 +37,7 @@ type (
 	// NewPassword asks for one attempt to replace the token of an attached stream.
 	NewPassword struct{}
 	// Connected reports that an attempt has its connection and its token.
-	Connected struct {
-		Stream StreamID
-		// OnlyKeeps means that its token cannot enter requests.
-		OnlyKeeps bool
-	}
+	Connected struct{ Stream StreamID }
 	// Accepted reports the headers of the response.
 	Accepted struct{ Stream StreamID }
 	// Received is a message of an attempt or of the session's stream.

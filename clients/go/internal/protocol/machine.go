@@ -73,9 +73,8 @@ type Machine struct {
 	// mayBeInStep means that a fault may have given many clients the same renewalAt. The next Ping is pingJitter earlier.
 	mayBeInStep bool
 	pingJitter  time.Duration
-	// onlyKeeps means that the stream's token cannot enter requests, and hasOldPassword that one attempt to replace it
-	// is due.
-	onlyKeeps, hasOldPassword bool
+	// hasOldPassword means that one attempt to replace the stream's token is due.
+	hasOldPassword bool
 	// Until moveUntil, the client looks for another member.
 	moveUntil time.Duration
 	// named has the ids that the server has reported in answer to the current Attach.
@@ -142,7 +141,7 @@ func (m *Machine) Step(now time.Duration, event Event) []Action {
 		m.hasOldPassword = m.link == up
 	case Connected:
 		if a := m.attempt(event.Stream); a != nil {
-			a.isConnected, a.onlyKeeps = true, event.OnlyKeeps
+			a.isConnected = true
 		}
 	case Accepted:
 		if a := m.attempt(event.Stream); a != nil {

@@ -44,7 +44,7 @@ const (
 	NeedAttach
 	// NeedMove has a member that stops.
 	NeedMove
-	// NeedLogin has requests that the stream's token cannot enter, or a token from a former password.
+	// NeedLogin has a token from a former password.
 	NeedLogin
 	// NeedReturn has a stream that works, but not at the preferred address.
 	NeedReturn
@@ -68,7 +68,7 @@ type search struct {
 type attempt struct {
 	id                                       StreamID
 	isConnected, isAccepted, hasSent, isSlow bool
-	onlyKeeps, isForPreferred                bool
+	isForPreferred                           bool
 	beganAt, sentAt, slowAt, abandonAt       time.Duration
 }
 
@@ -88,7 +88,7 @@ func (m *Machine) need() Need {
 		return needNothing
 	case m.now < m.moveUntil:
 		return NeedMove
-	case m.onlyKeeps && len(m.window.unsent) > 0, m.hasOldPassword:
+	case m.hasOldPassword:
 		return NeedLogin
 	case m.now < m.preference.returnUntil && !m.closing:
 		return NeedReturn
@@ -286,7 +286,7 @@ func (m *Machine) openRace() {
 func (m *Machine) choose(a *attempt) {
 	m.remove(a)
 	m.dropAttempts()
-	m.link, m.stream, m.onlyKeeps = attaching, a.id, a.onlyKeeps
+	m.link, m.stream = attaching, a.id
 	m.sentAt, m.unanswered = m.now, true
 	m.search.nextAt, m.search.hasStayed = m.now, false
 	m.named = map[uint64]bool{}
@@ -300,7 +300,7 @@ func (m *Machine) attemptFailed(a *attempt, broken Broken) {
 	case m.search.need == NeedReturn:
 		m.returnRefused()
 	case m.search.need == NeedLogin:
-		m.loginFailed(broken)
+		m.hasOldPassword = false
 		m.backOff(true)
 	case broken.Fault == SessionEnded && !keepsStream && m.lease != 0:
 		m.hangUp()
@@ -319,18 +319,6 @@ func (m *Machine) attemptFailed(a *attempt, broken Broken) {
 	default:
 		m.backOff(broken.Fault == Rejected)
 	}
-}
-
-// loginFailed fails only the requests that have waited for the login, and only after a refusal.
-func (m *Machine) loginFailed(broken Broken) {
-	m.hasOldPassword = false
-	if broken.Fault == Doubt || !m.onlyKeeps {
-		return
-	}
-	for _, r := range m.window.unsent {
-		m.fail(r, broken.Err)
-	}
-	m.window.unsent = nil
 }
 
 // breakStream ends the stream after a fault. That starts a search, or is a failure of the one that has found it.

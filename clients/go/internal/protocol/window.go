@@ -58,7 +58,7 @@ func (w *window) answered(response wire.Response) {
 // sendEnters sends the waiters for which the window has room, each under a new id.
 func (m *Machine) sendEnters() {
 	w := &m.window
-	for !m.onlyKeeps && len(w.unsent) > 0 && len(w.unanswered) < maxUnanswered && w.bytes < maxUnansweredBytes {
+	for len(w.unsent) > 0 && len(w.unanswered) < maxUnanswered && w.bytes < maxUnansweredBytes {
 		r := w.unsent[0]
 		w.unsent = w.unsent[1:]
 		m.lastID++

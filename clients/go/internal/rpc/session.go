@@ -38,8 +38,6 @@ type Attempt struct {
 // A Line is a stream that is ready for its first message.
 type Line struct {
 	Outbox *Outbox
-	// OnlyKeeps means that its token cannot enter requests.
-	OnlyKeeps bool
 
 	id     protocol.StreamID
 	conn   *conn
@@ -94,9 +92,7 @@ func (c *Cluster) Adopt(line *Line) {
 	defer c.mu.Unlock()
 	line.wasAttached = true
 	c.current = line.member
-	if !line.OnlyKeeps {
-		c.session = sessionLogin{login: line.login, token: line.token}
-	}
+	c.session = sessionLogin{login: line.login, token: line.token}
 }
 
 // connectLine gives the line a connection, which the caller must dispose of.
@@ -194,17 +190,17 @@ func (c *Cluster) chooseToken(ctx context.Context, attempt Attempt, line *Line) 
 		line.token, failure = c.logIn(ctx, line)
 		return failure
 	}
-	line.token, line.OnlyKeeps = own.token, !own.refusedAt.IsZero()
+	line.token = own.token
 	briefly, cancel := context.WithDeadline(ctx, own.refusedAt.Add(attempt.LoginWait))
 	defer cancel()
 	if briefly.Err() != nil {
 		return nil
 	}
 	if token, failure := c.logIn(briefly, line); failure == nil {
-		line.token, line.OnlyKeeps = token, false
+		line.token = token
 		return nil
 	}
-	// The requests that need a login repeat it, and get its error. Only a foreign member ends this attempt.
+	// The old token may still attach. Only a foreign member ends this attempt.
 	return c.presume(ctx, line.conn)
 }
 

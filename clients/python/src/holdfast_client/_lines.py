@@ -99,7 +99,7 @@ class Lines:
         if line.connection:
             line.connection.is_verified = True
             self._route.note_home(line.connection)
-        if line.login and not line.attempt.only_keeps:
+        if line.login:
             self.login, self._token, self._refused_at = line.login, line.token, -inf
 
     def has_new_password(self) -> bool:
@@ -173,11 +173,10 @@ class Lines:
             return await self._log_in(login, connection)
         wait = refused_at + _LOGIN_WAIT * self._machine.ttl - self._loop.time()
         if wait > 0:
-            # If this fails, the requests that need a login repeat it, and get its error.
+            # If this fails, the old token may still attach. After its refusal, the login repeats.
             with suppress(HoldfastError):
                 renewal = self._log_in(login, connection)
                 return await self._loop.within(wait, renewal, errors.Silent())
-        line.attempt.only_keeps = refused_at > -inf
         return own
 
     async def _log_in(self, login: Login, connection: Connection) -> Metadata:

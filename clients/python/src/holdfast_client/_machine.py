@@ -364,8 +364,7 @@ class Machine:
             return None
         if self._now < stream.move_until:
             return Need.MOVE
-        is_blocked = self._only_keeps() and self._unentered()
-        if is_blocked or stream.has_old_password:
+        if stream.has_old_password:
             return Need.LOGIN
         return Need.RETURN if self._now < stream.return_until and not self._closing else None
 
@@ -375,9 +374,6 @@ class Machine:
         self._search.steer(self._now, self._need(), self.stream.endpoint if self.stream else None)
         if self._search.need:
             self._search.mark_stale(self._now, self.ttl, self._holds_end())
-
-    def _only_keeps(self) -> bool:
-        return self.stream is not None and self.stream.only_keeps
 
     def _is_wanted(self) -> bool:
         return bool(self._users) or any(not it.token for it in self._requests.values())
@@ -414,10 +410,7 @@ class Machine:
             self._break(error)
         elif isinstance(error, errors.Unavailable) and not isinstance(error, errors.SessionEnded):
             return
-        elif search.need is Need.LOGIN:
-            for request in self._unentered():
-                self._fail_waiter(request, error)
-        elif search.need is not Need.MOVE and not (self.stream and self._holding):
+        elif search.need not in (Need.MOVE, Need.LOGIN) and not (self.stream and self._holding):
             self._break(error)
 
     def _disconnect(self, error: HoldfastError | None) -> None:
@@ -496,7 +489,7 @@ class Machine:
             self.phase = Phase.SEARCHING
 
     def _enter(self, request: _Request) -> None:
-        if self.phase is Phase.ATTACHED and not self._only_keeps():
+        if self.phase is Phase.ATTACHED:
             self._last_id += 1
             request.id = self._last_id
             self._by_id[request.id] = request

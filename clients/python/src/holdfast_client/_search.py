@@ -34,7 +34,7 @@ class Need(Enum):
     ATTACH = auto()
     #: The member is about to stop.
     MOVE = auto()
-    #: The stream's token cannot enter the requests that wait, or is from a former password.
+    #: The stream's token is from a former password.
     LOGIN = auto()
     #: The stream works, but is not at the preferred address.
     RETURN = auto()
@@ -46,8 +46,6 @@ class Attempt:
 
     endpoint: Endpoint
     need: Need
-    #: Whether its token cannot enter requests.
-    only_keeps: bool = False
     #: When it has sent its Open or Attach, and when the first attempt of its race has.
     sent_at: float | None = None
     first_sent_at: float = -inf
