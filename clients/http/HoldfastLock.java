@@ -283,6 +283,9 @@ public final class HoldfastLock {
       if (line.isEmpty()) {
         throw new IOException("put it into the first line of " + cluster.passwordFile());
       }
+      if (line.contains("\0") || line.contains("\uFFFD")) {
+        throw new IOException(cluster.passwordFile() + " is not in UTF-8");
+      }
       return cluster.login() + ":" + line;
     }
   }

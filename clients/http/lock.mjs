@@ -167,6 +167,7 @@ async function fetchAs(login, file) {
   async function read() {
     const [line] = new TextDecoder().decode(await readFile(file)).split(/[\r\n]/, 1);
     if (!line) throw new Error(`put the password into the first line of ${file}`);
+    if (/[\0\ufffd]/.test(line)) throw new Error(`the password in ${file} is not in UTF-8`);
     newest = `${login}:${line}`;
   }
   if (file) await read();

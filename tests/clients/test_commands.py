@@ -103,7 +103,7 @@ def test_users_roles_leases_and_alarms(single: Cluster, tmp_path: Path) -> None:
     assert says(single, "alarm list") == says(single, "alarm disarm") != says(single, "alarm list")
     says(single, "compact now")
 
-    (file := tmp_path / "password").write_text("pass: word\r\n", encoding="utf-16")
+    (file := tmp_path / "password").write_text("pass: word\r\n", encoding="utf-8-sig")
     assert "user add root" in says(single, "auth enable", 1)
     says(single, "user add root --interactive=false <<< secret")
     says(single, f"user add app --prefix app/ --new-password-file {file}")

@@ -22,8 +22,6 @@ READ_SECONDS = 2
 FORMS = [
     "sé cret".encode(),
     "sé cret\r\nsecond\r\n".encode("utf-8-sig"),
-    "sé cret\r\n".encode("utf-16"),
-    "sé cret".encode("utf-16-be"),
     "sé cret \t\n".encode(),
     "sé cret\n".encode() + b"\xff" * 100_000,
 ]
@@ -32,7 +30,10 @@ FAULTS = {
     b"\nhidden": "empty",
     b"hidden" * 20_000: "too long",
     b"hidden\xff\n": "UTF-8",
-    "hidden".encode("utf-16")[:-1]: "UTF-8",
+    "hidden\r\n".encode("utf-16"): "UTF-8",
+    # Without a byte order mark, these are valid UTF-8.
+    "hidden\r\n".encode("utf-16-le"): "UTF-8",
+    "hidden\r\n".encode("utf-16-be"): "UTF-8",
 }
 
 
@@ -218,7 +219,9 @@ def test_a_client_does_not_start_with_an_unusable_file(client: str, file: Path) 
     assert "only one" in refusal(ETCDCTL_USER="app:hidden")
     for content, words in FAULTS.items():
         file.write_bytes(content)
-        assert words in refusal()
+        message = refusal()
+        assert words in message
+        assert str(file) in message
     file.unlink()
     assert str(file) in refusal()
 

@@ -44,6 +44,27 @@ def test_names_and_authorities_are_verified(tmp_path: Path) -> None:
         )
 
 
+def test_pem_files_as_people_save_them(tmp_path: Path) -> None:
+    with Cluster(members=1, client_certificates=True) as cluster:
+
+        def saved(variable: str, encoding: str) -> str:
+            text, copy = Path(cluster.variables[variable]).read_text(), tmp_path / encoding
+            copy.mkdir(exist_ok=True)
+            (copy / variable).write_text(text, encoding=encoding, newline="\r\n")
+            return str(copy / variable)
+
+        variables = ("ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY")
+        marked = {variable: saved(variable, "utf-8-sig") for variable in variables}
+        for client in CLIENTS:
+            driver = cluster.launch(client, None, **marked)
+            driver.run("connect", owner=client)
+            driver.hold(lock(client))
+        for variable in variables:
+            file = saved(variable, "utf-16")
+            drivers = [cluster.launch(client, None, **{variable: file}) for client in CLIENTS]
+            assert_no_lock_for_anyone(drivers, file)
+
+
 def test_holders_outlast_the_replacement_of_all_certificates() -> None:
     with Cluster(client_certificates=True) as cluster:
         holders = [driver.hold(lock(driver.client)) for driver in cluster.connect_all()]

@@ -44,6 +44,7 @@ test_overloaded_members = faults.test_clients_without_holds_keep_their_turns_at_
 test_leaders = faults.test_leaders_stop_without_a_quorum_and_campaign_again_after_a_restart
 test_an_outage_as_the_work_ends = jobs.test_an_outage_as_the_work_ends
 test_names_and_authorities_are_verified = security.test_names_and_authorities_are_verified
+test_pem_files = security.test_pem_files_as_people_save_them
 test_new_certificates = security.test_holders_outlast_the_replacement_of_all_certificates
 test_endpoints_of_two_clusters = clusters.test_endpoints_of_two_clusters_are_an_error
 test_a_replaced_cluster = replacement.test_a_holder_gives_up_a_replaced_cluster
@@ -186,6 +187,7 @@ def test_the_forms_and_faults_of_a_password_file(file: Path, client: str) -> Non
             file.write_bytes(content)
             message = connect().fails("invalid")["message"]
             assert words in message
+            assert str(file) in message
             assert "hidden" not in message
 
 

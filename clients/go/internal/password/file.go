@@ -3,14 +3,12 @@ package password
 // The format of a password file.
 
 import (
-	"encoding/binary"
 	"errors"
 	"io"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
-	"unicode/utf16"
 	"unicode/utf8"
 )
 
@@ -50,42 +48,20 @@ func read(path string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	line := strings.TrimPrefix(decode(data), "\uFEFF")
+	line := string(data)
 	if end := strings.IndexAny(line, "\r\n"); end >= 0 {
 		line = line[:end]
 	} else if len(data) == maxBytes {
 		return "", errors.New("its first line is too long; check that this is the right file")
 	}
-	if !utf8.ValidString(line) {
-		return "", errors.New("its first line is not text; save the file in UTF-8")
-	}
-	if line == "" {
+	switch line = strings.TrimPrefix(line, "\uFEFF"); {
+	case !utf8.ValidString(line):
+		return "", errors.New("its first line is not valid UTF-8; save the file in UTF-8")
+	// UTF-16 without a byte order mark is often valid UTF-8, and would become a wrong password.
+	case strings.ContainsRune(line, 0):
+		return "", errors.New("its first line has a NUL character; save the file in UTF-8")
+	case line == "":
 		return "", errors.New("its first line is empty; put the password there")
 	}
 	return line, nil
-}
-
-// decode takes UTF-8 or UTF-16, because editors save both. A fault in either becomes invalid UTF-8.
-func decode(data []byte) string {
-	const fault = "\xFF"
-	var order binary.ByteOrder
-	switch {
-	case len(data) < 2:
-		return string(data)
-	case data[0] == 0xFF && data[1] == 0xFE, data[0] != 0 && data[1] == 0:
-		order = binary.LittleEndian
-	case data[0] == 0xFE && data[1] == 0xFF, data[0] == 0 && data[1] != 0:
-		order = binary.BigEndian
-	default:
-		return string(data)
-	}
-	var units []uint16
-	for ; len(data) >= 2; data = data[2:] {
-		units = append(units, order.Uint16(data))
-	}
-	text := strings.ReplaceAll(string(utf16.Decode(units)), string(utf8.RuneError), fault)
-	if len(data) > 0 {
-		text += fault
-	}
-	return text
 }

@@ -1,6 +1,8 @@
 package rpc
 
 import (
+	"bytes"
+	"cmp"
 	"crypto/rsa"
 	"crypto/tls"
 	"crypto/x509"
@@ -26,6 +28,25 @@ type TLS struct {
 	CACert, Cert, Key string
 }
 
+// readPEM drops a byte order mark, behind which package pem would skip the first block.
+func readPEM(path string) ([]byte, error) {
+	content, err := os.ReadFile(path)
+	return bytes.TrimPrefix(content, []byte("\uFEFF")), err
+}
+
+func (t TLS) identity() (tls.Certificate, error) {
+	chain, chainErr := readPEM(t.Cert)
+	key, keyErr := readPEM(t.Key)
+	if err := cmp.Or(chainErr, keyErr); err != nil {
+		return tls.Certificate{}, err
+	}
+	identity, err := tls.X509KeyPair(chain, key)
+	if err != nil {
+		err = fmt.Errorf("%q and %q are not an unencrypted PEM pair: %w", t.Cert, t.Key, err)
+	}
+	return identity, err
+}
+
 func (t TLS) config(host string) (*tls.Config, error) {
 	config := &tls.Config{}
 	if t.Base != nil {
@@ -36,7 +57,7 @@ func (t TLS) config(host string) (*tls.Config, error) {
 		config.ServerName = host
 	}
 	if t.CACert != "" {
-		pem, err := os.ReadFile(t.CACert)
+		pem, err := readPEM(t.CACert)
 		if err != nil {
 			return nil, fmt.Errorf("cannot read the trusted authorities (CACert): %w", secret.Scrub(err))
 		}
@@ -49,7 +70,7 @@ func (t TLS) config(host string) (*tls.Config, error) {
 		return nil, errors.New("a client certificate and its key must be given together")
 	}
 	if t.Cert != "" {
-		identity, err := tls.LoadX509KeyPair(t.Cert, t.Key)
+		identity, err := t.identity()
 		if err != nil {
 			return nil, fmt.Errorf("cannot load the client certificate (Cert, Key): %w", secret.Scrub(err))
 		}

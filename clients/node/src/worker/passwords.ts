@@ -3,22 +3,32 @@
 import type { Log } from "../messages.js";
 
 export const MAX_FILE_BYTES = 64 << 10;
+const LINE_BREAKS = Buffer.from("\r\n");
 /** A refused password costs a member a hash, so its tries slow down. */
 const RETRY_MS = { first: 1_000, last: 30_000 };
 
 /** Returns the first line of a password file, or throws. */
 export function parsePassword(bytes: Uint8Array): string {
-  const [first, second] = bytes;
-  let encoding = "utf-8";
-  if ((first === 0xff && second === 0xfe) || (first && second === 0)) encoding = "utf-16le";
-  if ((first === 0xfe && second === 0xff) || (first === 0 && second)) encoding = "utf-16be";
-  const [line = "", ...rest] = new TextDecoder(encoding).decode(bytes).split(/[\r\n]/, 2);
-  if (rest.length === 0 && bytes.length >= MAX_FILE_BYTES) {
+  const end = bytes.findIndex((byte) => LINE_BREAKS.includes(byte));
+  if (end < 0 && bytes.length >= MAX_FILE_BYTES) {
     throw new Error("its first line is too long; check that this is the right file");
   }
-  if (line.includes("\ufffd")) throw new Error("its first line is not text; save it in UTF-8");
+  const line = decode(end < 0 ? bytes : bytes.subarray(0, end));
+  // UTF-16 without a byte order mark is often valid UTF-8, and would become a wrong password.
+  if (line.includes("\0")) {
+    throw new Error("its first line has a NUL character; save the file in UTF-8");
+  }
   if (!line) throw new Error("its first line is empty; put the password there");
   return line;
+}
+
+/** It drops a byte order mark. */
+function decode(line: Uint8Array): string {
+  try {
+    return new TextDecoder("utf-8", { fatal: true }).decode(line);
+  } catch {
+    throw new Error("its first line is not valid UTF-8; save the file in UTF-8");
+  }
 }
 
 export class Passwords {

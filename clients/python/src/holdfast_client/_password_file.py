@@ -40,25 +40,19 @@ def read(path: Path) -> str:
     with path.open("rb", buffering=0) as file:
         while more := file.read(_MOST_BYTES - len(data)):
             data += more
-    text, is_valid = _valid_start(data)
-    line, *rest = re.split("[\r\n]", text.removeprefix("\ufeff"), maxsplit=1)
-    if not rest and len(data) == _MOST_BYTES:
+    first = re.split(rb"[\r\n]", data, maxsplit=1)[0]
+    if len(first) == _MOST_BYTES:
         raise OSError("its first line is too long; check that this is the right file")
-    if not rest and not is_valid:
-        raise OSError("its first line is not text; save the file in UTF-8")
+    try:
+        line = first.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        # That error contains the password.
+        line = None
+    if line is None:
+        raise OSError("its first line is not valid UTF-8; save the file in UTF-8")
+    # UTF-16 without a byte order mark is often valid UTF-8, and would become a wrong password.
+    if "\0" in line:
+        raise OSError("its first line has a NUL character; save the file in UTF-8")
     if not line:
         raise OSError("its first line is empty; put the password there")
     return line
-
-
-def _valid_start(data: bytes) -> tuple[str, bool]:
-    """Decodes UTF-8 or UTF-16 up to the first fault. Also returns whether there was none."""
-    encoding = "utf-8"
-    if re.match(rb"\xff\xfe|[^\0]\0", data):
-        encoding = "utf-16-le"
-    elif re.match(rb"\xfe\xff|\0[^\0]", data):
-        encoding = "utf-16-be"
-    try:
-        return data.decode(encoding), True
-    except UnicodeDecodeError as error:
-        return data[: error.start].decode(encoding), False

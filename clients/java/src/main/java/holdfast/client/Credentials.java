@@ -1,14 +1,11 @@
 package holdfast.client;
 
-import static java.nio.charset.StandardCharsets.UTF_16BE;
-import static java.nio.charset.StandardCharsets.UTF_16LE;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import holdfast.client.HoldfastException.InvalidArgument;
 import java.io.IOException;
 import java.nio.ByteBuffer;
-import java.nio.CharBuffer;
-import java.nio.charset.Charset;
+import java.nio.charset.CharacterCodingException;
 import java.security.GeneralSecurityException;
 import java.util.Arrays;
 import java.util.stream.Stream;
@@ -74,28 +71,31 @@ final class Credentials {
     reportedFault = fault;
   }
 
-  /** Returns the first line of a file in UTF-8 or UTF-16. */
+  /** Returns the first line of a file in UTF-8. */
   static String firstLine(byte[] content) throws IOException {
-    var text = CharBuffer.allocate(content.length);
-    boolean isText =
-        !charset(content).newDecoder().decode(ByteBuffer.wrap(content), text, true).isError();
-    String[] lines = text.flip().toString().replaceFirst("^\uFEFF", "").split("[\r\n]", 2);
-    if (lines.length == 1 && content.length >= MAX_PASSWORD_BYTES) {
+    int end = 0;
+    while (end < content.length && content[end] != '\r' && content[end] != '\n') {
+      end++;
+    }
+    if (end == MAX_PASSWORD_BYTES) {
       throw new IOException("its first line is too long; check that this is the right file");
-    } else if (lines.length == 1 && !isText) {
-      throw new IOException("its first line is not text; save the file in UTF-8");
-    } else if (lines[0].isEmpty()) {
+    }
+    String line = decode(ByteBuffer.wrap(content, 0, end)).replaceFirst("^\uFEFF", "");
+    // UTF-16 without a byte order mark is often valid UTF-8, and would become a wrong password.
+    if (line.contains("\0")) {
+      throw new IOException("its first line has a NUL character; save the file in UTF-8");
+    } else if (line.isEmpty()) {
       throw new IOException("its first line is empty; put the password there");
     }
-    return lines[0];
+    return line;
   }
 
-  private static Charset charset(byte[] content) {
-    int start = content.length < 2 ? 0 : Short.toUnsignedInt(ByteBuffer.wrap(content).getShort());
-    if (start == 0xfffe || (start > 0xff && (start & 0xff) == 0)) {
-      return UTF_16LE;
+  private static String decode(ByteBuffer line) throws IOException {
+    try {
+      return UTF_8.newDecoder().decode(line).toString();
+    } catch (CharacterCodingException fault) {
+      throw new IOException("its first line is not valid UTF-8; save the file in UTF-8", fault);
     }
-    return start == 0xfeff || (start > 0 && start <= 0xff) ? UTF_16BE : UTF_8;
   }
 
   private String report(Threads threads, String event, Runnable read) {

@@ -109,9 +109,10 @@ class RulesTest {
   }
 
   @Test
-  void aPasswordIsTheFirstLineInAnyUsualEncoding() throws IOException {
-    for (var charset : List.of(UTF_8, UTF_16, UTF_16LE)) {
-      assertEquals("sé:cret ", Credentials.firstLine("sé:cret \r\nmore".getBytes(charset)));
+  void aPasswordIsTheFirstLineInUtf8() throws IOException {
+    assertEquals("sé:cret ", Credentials.firstLine("\uFEFFsé:cret \r\nmore".getBytes(UTF_8)));
+    for (var charset : List.of(UTF_16, UTF_16LE)) {
+      assertThrows(IOException.class, () -> Credentials.firstLine("secret\n".getBytes(charset)));
     }
     assertEquals("a", Credentials.firstLine(new byte[] {'a', '\n', -1}));
     for (byte[] wrong :
