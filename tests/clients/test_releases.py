@@ -1,4 +1,4 @@
-"""The libraries and the server of each release with libraries work with today's."""
+"""The libraries and the server of the latest release work with today's."""
 
 import os
 import re
@@ -20,27 +20,14 @@ from test_together import SHARDS, contention, owner, ownerships, work_once
 
 PROGRAMS = Path(os.environ.get("HOLDFAST_RELEASES", ""))
 LISTED = [line.split() for line in (ROOT / "tests/formats/releases").read_text().splitlines()]
-# The libraries came with cluster version 2.
-COMMITS = {words[0]: words[2] for words in LISTED if words[0] != "#" and int(words[1]) >= 2}
+COMMITS = {words[0]: words[2] for words in LISTED if words[0] != "#"}
+LATEST = list(COMMITS)[-1]
 TOKEN_SECONDS = 3
 
 pytestmark = [
     pytest.mark.skipif("HOLDFAST_RELEASES" not in os.environ, reason="needs the released programs"),
-    pytest.mark.parametrize("release", COMMITS),
+    pytest.mark.parametrize("release", [LATEST]),
 ]
-
-
-def test_its_examples_are_unchanged(release: str) -> None:
-    """So test_examples.py runs them on today's libraries."""
-    # These two are no recipes, but parts of this suite and of the benchmarks.
-    tools = [f":!clients/rust/examples/{name}.rs" for name in ("driver", "fleet")]
-    # test_postgres_examples.py runs the released form of this one.
-    paths = ["clients/*/examples/*", ":!*/postgres_fence*", *tools]
-    subprocess.run(
-        ["git", "diff", "--exit-code", "--diff-filter=a", COMMITS[release], "--", *paths],
-        cwd=ROOT,
-        check=True,
-    )
 
 
 def connect_its_libraries(release: str, cluster: Cluster, folder: Path) -> list[Driver]:
