@@ -265,7 +265,7 @@ stage_faults() {
 stage full overload 1 rust "holders on members with a tenth of a core, beside three noisy neighbours"
 stage_overload() { overload pages deletes sessions; }
 
-stage full api 2 code "the five libraries still have all that a release had"
+stage full api 2 code "the five libraries still have all that the latest release had, unless the changelog removes it"
 stage_api() {
     needs cc python micromamba apt java
     .ci/clients api
