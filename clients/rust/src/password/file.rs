@@ -53,34 +53,55 @@ impl fmt::Debug for Password {
 pub(super) fn read(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_BYTES as u64).read_to_end(&mut bytes)?;
-    let (text, is_valid) = valid_start(&bytes);
-    let text = text.strip_prefix('\u{FEFF}').unwrap_or(&text);
-    let line = text.split(['\r', '\n']).next().unwrap_or_default();
-    let has_end = line.len() < text.len();
-    let problem = if !has_end && bytes.len() == MAX_BYTES {
-        "its first line is too long; check that this is the right file"
-    } else if !has_end && !is_valid {
-        "its first line is not text; save the file in UTF-8"
-    } else if line.is_empty() {
-        "its first line is empty; put the password there"
-    } else {
-        return Ok(line.to_owned());
-    };
-    Err(io::Error::other(problem))
+    first_line(&bytes).map(str::to_owned).map_err(io::Error::other)
 }
 
-/// Decodes UTF-8 or UTF-16, because editors save both, up to the first fault. Also returns whether there was none.
-fn valid_start(bytes: &[u8]) -> (String, bool) {
-    let unit: fn([u8; 2]) -> u16 = match bytes {
-        [0xFF, 0xFE, ..] | [1..=255, 0, ..] => u16::from_le_bytes,
-        [0xFE, 0xFF, ..] | [0, 1..=255, ..] => u16::from_be_bytes,
-        _ => {
-            let text = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-            return (text.to_owned(), text.len() == bytes.len());
+fn first_line(bytes: &[u8]) -> Result<&str, String> {
+    let line = bytes.split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
+    if line.len() == MAX_BYTES {
+        return Err("its first line is too long; check that this is the right file".to_owned());
+    }
+    match decode(line)? {
+        "" => Err("its first line is empty; put the password there".to_owned()),
+        password => Ok(password),
+    }
+}
+
+/// The text of a file in UTF-8, without a byte order mark.
+fn decode(bytes: &[u8]) -> Result<&str, String> {
+    let text = str::from_utf8(bytes).map_err(|error| format!("{error}; save the file in UTF-8"))?;
+    // UTF-16 without a byte order mark is often valid UTF-8, and would silently become another text.
+    if text.contains('\0') {
+        return Err("it contains a NUL character; save the file in UTF-8".to_owned());
+    }
+    Ok(text.strip_prefix('\u{FEFF}').unwrap_or(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_password_is_the_first_line_in_utf8() {
+        for form in ["sé cret", "sé cret\n", "\u{FEFF}sé cret\r\nsecond\r\n"] {
+            assert_eq!(first_line(form.as_bytes()), Ok("sé cret"));
         }
-    };
-    let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-    let text: String = char::decode_utf16(units).map_while(Result::ok).collect();
-    let is_valid = 2 * text.encode_utf16().count() == bytes.len();
-    (text, is_valid)
+        assert_eq!(first_line(b"secret\n\xFF\0"), Ok("secret"));
+    }
+
+    #[test]
+    fn any_other_first_line_is_refused_with_its_cause() {
+        for (content, cause) in [
+            (&b""[..], "empty"),
+            (b"\xEF\xBB\xBF\nhidden", "empty"),
+            (&[b'h'; MAX_BYTES], "too long"),
+            (b"hidden\xFF\n", "UTF-8"),
+            (b"\xFF\xFEh\0i\0", "UTF-8"),
+            (b"h\0i\0\n\0", "UTF-8"),
+            (b"\0h\0i\0\n", "UTF-8"),
+        ] {
+            let error = first_line(content).unwrap_err();
+            assert!(error.contains(cause) && !error.contains("hidden"), "{error}");
+        }
+    }
 }
