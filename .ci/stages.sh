@@ -132,7 +132,7 @@ stage_lint() {
     if has "the lints of scripts" shellcheck; then
         local -a scripts=(.ci/{run,test-run,*.sh,as-stranger,etcd,java,node,platforms,released-drivers,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
-        scripts+=(deploy/{build-profiled,train,image-context,package,package-all,packaging.sh} tests/emulate tests/e2e/packages/refusals)
+        scripts+=(deploy/{build-profiled,train,image-context,package,package-all,package-rust,packaging.sh} tests/emulate tests/e2e/packages/refusals)
         scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})
         scripts+=(tests/clients/programs/*.sh deploy/{trial,trial-context} tests/e2e/packages/trial-from-source tests/faults/run)
         shellcheck --external-sources "${scripts[@]}"

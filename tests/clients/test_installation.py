@@ -3,8 +3,6 @@
 import shutil
 import subprocess
 import sys
-import tarfile
-import tomllib
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -81,15 +79,14 @@ def test_go_builds_with_the_module_and_nothing_else(cluster: Cluster, tmp_path: 
 
 def test_the_packaged_crate_has_every_file_of_its_build(tmp_path: Path) -> None:
     """Compiling it again would take minutes, so this compares it with cargo's list of inputs."""
-    options = ["--offline", "--no-verify", "--allow-dirty", "--exclude-lockfile"]
-    run(ROOT, "cargo", "package", "--package=holdfast-client", "--target-dir", tmp_path, *options)
-    (crate,) = tmp_path.glob("package/*.crate")
-    with tarfile.open(crate) as archive:
-        files = {name.partition("/")[2] for name in archive.getnames()}
-        manifest = archive.extractfile(f"{crate.stem}/Cargo.toml")
-        assert manifest
-        assert "holdfast" not in tomllib.load(manifest)["dependencies"]
-    inputs = (RUST_PROGRAMS / "singleton.d").read_text().partition(": ")[2].split()
-    needed = {path.rpartition("clients/rust/")[2] for path in inputs}
-    assert "src/lib.rs" in needed
-    assert needed <= files
+    run(ROOT, "deploy/package-rust", tmp_path)
+    (package,) = tmp_path.glob("holdfast-rust-*.tar.gz")
+    run(tmp_path, "tar", "--extract", "--file", package)
+    unpacked = tmp_path / package.name.removesuffix(".tar.gz")
+    # This reads the manifests, and fails if one needs the repository's workspace.
+    run(unpacked / "clients/rust", "cargo", "tree", "--offline", "--edges=no-dev")
+    listed = (RUST_PROGRAMS / "singleton.d").read_text().partition(": ")[2].split()
+    inputs = [Path(path).resolve() for path in listed]
+    needed = [path.relative_to(ROOT) for path in inputs if not path.is_relative_to(TARGET)]
+    assert Path("clients/rust/src/lib.rs") in needed
+    assert [path for path in needed if not (unpacked / path).exists()] == []

@@ -144,7 +144,7 @@ impl Session {
     /// As [`Client::queue`](crate::Client::queue).
     pub async fn queue(self: &Arc<Self>, name: Bytes) -> Result<Lock, Error> {
         let answer = self.call("/holdfast.v1.Locks/Get", Effect::Reads, GetRequest { name }, None);
-        let GetResponse { lock } = answer.await?.into_inner();
+        let GetResponse { lock, .. } = answer.await?.into_inner();
         let mut lock = lock.unwrap_or_default();
         if lock.holders.is_empty() {
             lock.holders.extend(lock.holder.clone());
@@ -180,7 +180,8 @@ impl Session {
                     let answer =
                         match read(&link, MAX_SILENCE, async { Ok(answers.next().await) }).await {
                             _ if session.route.generation() != generation => return None,
-                            Err(_) if !link.connection.has_heartbeats() => return None,
+                            // etcd sends no heartbeats.
+                            Err(_) if !link.connection.is_holdfast() => return None,
                             Err(silence) => Err(silence),
                             Ok(answer) => answer?,
                         };

@@ -6,12 +6,9 @@ use tonic::metadata::MetadataMap;
 use crate::calls::Effect;
 use crate::client::Client;
 use crate::error::Error;
-use crate::fallback;
 use crate::held::{Grant, Held};
 use crate::pb::holdfast::observe_response::Response;
-use crate::pb::holdfast::{
-    ObserveRequest, ObserveResponse, ProclaimRequest, ProclaimResponse, Reason,
-};
+use crate::pb::holdfast::{ObserveRequest, ObserveResponse, ProclaimRequest, ProclaimResponse};
 use crate::request::Request;
 use crate::tasks::Changes;
 
@@ -44,11 +41,7 @@ impl Client {
                     None => {}
                 }
             };
-            let name = request.name.clone();
-            match session.follow("/holdfast.v1.Elections/Observe", request, receive).await {
-                error if error.reason() != Reason::ClusterVersion => error,
-                _ => fallback::observe(&session, &name, report).await,
-            }
+            session.follow("/holdfast.v1.Elections/Observe", request, receive).await
         });
         Ok(Observer { changes, _client: self.clone() })
     }
@@ -118,7 +111,7 @@ impl Grant {
         self.check()?;
         let (name, value) =
             (self.places().swap_remove(0).name, Bytes::copy_from_slice(value.as_ref()));
-        let request = ProclaimRequest { name, term: self.token(), value: value.clone() };
+        let request = ProclaimRequest { name, term: self.token(), value };
         let path = "/holdfast.v1.Elections/Proclaim";
         let answer = self.view.session.call(
             path,
@@ -126,12 +119,7 @@ impl Grant {
             request,
             Some((self.clone(), MetadataMap::new())),
         );
-        match answer.await {
-            Err(error) if error.reason() == Reason::ClusterVersion => {
-                fallback::proclaim(self, value).await
-            }
-            answer => answer.map(drop::<tonic::Response<ProclaimResponse>>),
-        }
+        answer.await.map(drop::<tonic::Response<ProclaimResponse>>)
     }
 }
 

@@ -14,6 +14,9 @@ pub const CLUSTER: &str = "holdfast-cluster";
 const IN_DOUBT: &str = "the write may or may not take effect";
 /// The text of an anonymous call while authentication is enabled.
 pub const NO_USER: &str = "user name is empty";
+/// The text for a method that the server lacks. A member of Holdfast has all that the library calls.
+const NOT_HOLDFAST: &str = "the endpoint is etcd or etcd's gRPC proxy, which lacks Holdfast's API for locks and \
+    elections: connect to members of Holdfast, or use `etcdctl lock` or a client of etcd";
 /// The endings of etcd's texts for a token that a new login can replace.
 const TOKEN_ERRORS: [&str; 4] =
     ["invalid auth token", "revision of auth store is old", "revision in header is old", NO_USER];
@@ -141,7 +144,7 @@ impl Error {
         let message = status.message();
         let named = status.metadata().get("holdfast-reason").and_then(|name| name.to_str().ok());
         // etcd's services name no reason.
-        let reason = named.and_then(reason_named).unwrap_or_else(|| match status.code() {
+        let reason = named.and_then(Reason::from_str_name).unwrap_or_else(|| match status.code() {
             _ if status.metadata().contains_key(CLUSTER) => Reason::OutcomeUnknown,
             _ if is_token_error(status) => Reason::Unauthenticated,
             _ if is_wrong_password(status) => Reason::Unauthenticated,
@@ -150,6 +153,7 @@ impl Error {
             _ if message.ends_with("not supported for learner") => Reason::NoLeader,
             _ if message.ends_with("too many requests") => Reason::TooManyRequests,
             _ if message.ends_with("database space exceeded") => Reason::NoSpace,
+            Code::NotFound if message.ends_with("lease not found") => Reason::LeaseNotFound,
             Code::InvalidArgument => Reason::BadRequest,
             Code::PermissionDenied => Reason::PermissionDenied,
             Code::DataLoss => Reason::Corrupt,
@@ -164,20 +168,9 @@ impl Error {
             | Code::Unknown => Reason::OutcomeUnknown,
             _ => Reason::Unknown,
         });
-        match (reason, message) {
-            (Reason::ClusterVersion, "") => {
-                Error::refusal(reason, "this needs Holdfast 0.3.0 or later on every member")
-            }
-            _ => Error::refusal(reason, message),
-        }
+        let is_not_holdfast = reason == Reason::ClusterVersion && named.is_none();
+        Error::refusal(reason, if is_not_holdfast { NOT_HOLDFAST } else { message })
     }
-}
-
-/// The reason with this name in `proto/`, such as `NO_LEADER`.
-fn reason_named(name: &str) -> Option<Reason> {
-    let name = name.replace('_', "");
-    let mut reasons = (1..).map_while(|number| Reason::try_from(number).ok());
-    reasons.find(|reason| format!("{reason:?}").eq_ignore_ascii_case(&name))
 }
 
 /// Whether a new login may cure this failure.
@@ -315,9 +308,17 @@ mod tests {
         let anonymous = Status::invalid_argument("etcdserver: user name is empty");
         assert_eq!(reason(anonymous), Reason::Unauthenticated);
         assert_eq!(reason(Status::unavailable("etcdserver: no leader")), Reason::NoLeader);
-        assert_eq!(reason(Status::unimplemented("")), Reason::ClusterVersion);
+        let no_lease = Status::not_found("etcdserver: requested lease not found");
+        assert_eq!(reason(no_lease), Reason::LeaseNotFound);
         // Its write may still take effect, so it must not be repeated.
         let timed_out = Error::from_status(&Status::unavailable("etcdserver: request timed out"));
         assert!(matches!(timed_out, Error::Unavailable(_)) && !timed_out.is_transient());
+    }
+
+    #[test]
+    fn a_missing_service_is_reported_as_etcd_with_the_way_to_lock_there() {
+        let error = Error::from_status(&Status::unimplemented("unknown service holdfast.v1.Locks"));
+        assert_eq!(error.reason(), Reason::ClusterVersion);
+        assert!(error.to_string().contains("`etcdctl lock`"), "{error}");
     }
 }

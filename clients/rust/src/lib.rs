@@ -37,10 +37,10 @@
 //! No client can stop a process that is paused between its check and its write. So pass [`Grant::token`] to the store
 //! that the lock protects, and let it refuse smaller tokens. The example `postgres_fence` shows how.
 //!
-//! # etcd and earlier clusters
+//! # etcd
 //!
-//! Exclusive locks and elections also work on etcd, and on Holdfast before cluster version 2, even while that is
-//! upgraded. Other requests fail there with [`Reason::ClusterVersion`], and so do fenced calls on etcd.
+//! Locks, elections and published keys need Holdfast's sessions. On etcd they fail with [`Reason::ClusterVersion`], so
+//! use an etcd client there.
 //!
 //! # Runtimes
 //!
@@ -60,7 +60,6 @@ mod dial;
 mod election;
 mod error;
 mod events;
-mod fallback;
 mod flight;
 mod group;
 mod held;
@@ -69,10 +68,10 @@ pub mod internal;
 mod keys;
 mod link;
 mod login;
-pub mod machine;
+mod machine;
 mod once;
 mod password;
-pub mod pb;
+mod pb;
 mod redirect;
 mod request;
 mod route;
@@ -93,6 +92,6 @@ pub use held::{Grant, Held};
 pub use keys::{Snapshot, Txn, Update, View, Watch};
 pub use machine::{Asked, Closed, Lease, Status};
 pub use once::{Attempt, Done, Once, Retrying};
-pub use pb::holdfast::Reason;
 pub use pb::holdfast::session_response::Held as Place;
+pub use pb::holdfast::{Forced, Lock, Place as QueueEntry, Reason, ReleaseWish};
 pub use request::{Request, Waiter};

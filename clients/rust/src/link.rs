@@ -23,7 +23,7 @@ use tonic_prost::ProstCodec;
 use crate::error::{CLUSTER, Error, root_cause};
 use crate::login::{Login, TOKEN, Token};
 use crate::pb::etcd::TxnResponse;
-use crate::pb::holdfast::{Reason, SessionRequest, SessionResponseOrMove};
+use crate::pb::holdfast::{Reason, SessionRequest, SessionResponse};
 use crate::route::{Dialer, UNRESOLVED};
 
 /// Above the largest value that a cluster stores.
@@ -36,6 +36,8 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 const MAX_LASTING_STREAMS: usize = 80;
 pub(crate) const LOGIN_EXPIRED: &str = "the login has expired";
 const SPENT: &str = "the connection takes no more calls";
+const UNNAMED: &str = "the member does not name its cluster: let a proxy pass on the metadata holdfast-cluster, \
+    and upgrade the members before their clients";
 /// The beginning of the name of a cluster that does not have Holdfast's API.
 pub(crate) const ETCD: &str = "etcd";
 
@@ -124,20 +126,22 @@ impl Connection {
     pub async fn ask_for_cluster(&self) -> Result<String, Status> {
         let refusal =
             self.unary_once::<(), ()>("/holdfast.v1.Locks/Get", (), MetadataMap::new()).await.err();
-        let refusal = refusal.unwrap_or_else(|| Status::invalid_argument(""));
-        let kind = match refusal.metadata().get(CLUSTER).and_then(|name| name.to_str().ok()) {
-            Some(name) => return Ok(name.to_owned()),
-            None if refusal.code() == Code::InvalidArgument => "",
-            None if Error::from_status(&refusal).reason() == Reason::ClusterVersion => ETCD,
-            None => return Err(refusal),
+        let Some(refusal) = refusal.filter(|it| it.code() != Code::InvalidArgument) else {
+            return Err(Status::failed_precondition(UNNAMED));
         };
-        // On etcd and before release 0.4.0, only this call has the id and needs no login.
+        if let Some(name) = refusal.metadata().get(CLUSTER).and_then(|name| name.to_str().ok()) {
+            return Ok(name.to_owned());
+        }
+        if Error::from_status(&refusal).reason() != Reason::ClusterVersion {
+            return Err(refusal);
+        }
+        // On etcd, only this call has the id and needs no login.
         let answer: TxnResponse = self.anonymous("/etcdserverpb.KV/Txn", ()).await?;
-        Ok(format!("{kind} {:x}", answer.header.unwrap_or_default().cluster_id).trim().to_owned())
+        Ok(format!("{ETCD} {:x}", answer.header.unwrap_or_default().cluster_id))
     }
 
-    /// Whether the member sends heartbeats. Those that do also show their incarnation.
-    pub fn has_heartbeats(&self) -> bool {
+    /// Whether its cluster is known to be one of Holdfast. Only their names have an incarnation.
+    pub fn is_holdfast(&self) -> bool {
         self.cluster.contains('-')
     }
 
@@ -151,7 +155,7 @@ impl Connection {
         &self,
         metadata: MetadataMap,
         requests: impl Stream<Item = SessionRequest> + Send + 'static,
-    ) -> Result<BoxStream<'static, Result<SessionResponseOrMove, Status>>, Status> {
+    ) -> Result<BoxStream<'static, Result<SessionResponse, Status>>, Status> {
         self.streaming("/holdfast.v1.Locks/Session", metadata, requests.boxed()).await
     }
 
@@ -172,9 +176,9 @@ impl Connection {
     }
 
     /// Makes the refusal of a proxy one that passes, if a member has answered here before: the proxy is probably being
-    /// reloaded. A member with heartbeats serves all calls of this library, or names a reason.
+    /// reloaded. A member of Holdfast serves all calls of this library, or names a reason.
     fn excuse_proxy(&self) -> impl Fn(Status) -> Status + Copy + use<> {
-        let has_member = self.has_heartbeats();
+        let has_member = self.is_holdfast();
         move |status| if has_member && has_no_route(&status) { from_proxy() } else { status }
     }
 
@@ -184,7 +188,7 @@ impl Connection {
         begun: Result<Response<T>, Status>,
     ) -> Result<Response<T>, Status> {
         let response = begun.map_err(self.excuse_proxy())?;
-        if self.has_heartbeats() && !is_grpc(response.metadata().as_ref()) {
+        if self.is_holdfast() && !is_grpc(response.metadata().as_ref()) {
             return Err(from_proxy());
         }
         Ok(response)

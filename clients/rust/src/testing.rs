@@ -18,7 +18,7 @@ use crate::config::Config;
 use crate::flight::locked;
 use crate::redirect;
 
-const CURE: &str = "put Holdfast 0.4.0 or later on the path, or name it in HOLDFAST_BIN";
+const CURE: &str = "put the binary `holdfast` on the path, or name it in HOLDFAST_BIN";
 
 /// A cluster of one. It has no files, and ends when this is dropped, or with this process at the latest.
 ///

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use holdfast_client::internal::once::LOCK_VALUE;
 use holdfast_client::internal::{give_up, patient, with_grace};
-use holdfast_client::pb::holdfast;
-use holdfast_client::{Asked, Cause, Client, Closed, Error, Grant, Held, Loss, Request};
+use holdfast_client::{
+    Asked, Cause, Client, Closed, Error, Grant, Held, Loss, QueueEntry, Request,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -88,7 +89,7 @@ fn yields(wanted: &Wanted, Asked { by, reason, .. }: &Asked) -> bool {
 }
 
 /// The holder of a lock that was not acquired, for people.
-pub fn holder_text(holder: Option<holdfast::Place>, position: i64) -> String {
+pub fn holder_text(holder: Option<QueueEntry>, position: i64) -> String {
     let Some(holder) = holder else {
         return format!("it has no holder, {position} ahead in the queue");
     };
@@ -218,12 +219,16 @@ mod tests {
 
     #[test]
     fn the_holder_is_named_as_far_as_it_is_known() {
-        let key =
-            holdfast::Place { key: "jobs/1f".into(), token: 7, lease: 31, ..Default::default() };
-        let named =
-            holdfast::Place { owner: "host:1".into(), client: "10.0.0.1:5".into(), ..key.clone() };
-        let both = holdfast::Place { user: "alice".into(), ..named.clone() };
-        let user = holdfast::Place { owner: String::new(), limit: 2, ..both.clone() };
+        let place = |owner: &str, user: &str, client: &str, limit| {
+            let mut place = QueueEntry::default();
+            (place.key, place.token, place.lease, place.limit) = ("jobs/1f".into(), 7, 31, limit);
+            (place.owner, place.user, place.client) = (owner.into(), user.into(), client.into());
+            place
+        };
+        let key = place("", "", "", 1);
+        let named = place("host:1", "", "10.0.0.1:5", 1);
+        let both = place("host:1", "alice", "10.0.0.1:5", 1);
+        let user = place("", "alice", "10.0.0.1:5", 2);
         for (holder, expected) in [
             (key, "key jobs/1f, token 7, lease 1f"),
             (named, "host:1 at 10.0.0.1:5, token 7, lease 1f"),

@@ -19,7 +19,7 @@ use crate::link::{Link, from_proxy, has_no_route, is_grpc};
 use crate::login::{Login, TOKEN, Token};
 
 /// The calls of commands that keep running. Every member serves them, so UNIMPLEMENTED can only come from a proxy. For
-/// other calls, that answer shows a command what an earlier release lacks.
+/// other calls, that answer shows a command what the previous release lacks.
 const ALWAYS_SERVED: [&str; 4] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -78,7 +78,7 @@ impl Service<Request<Body>> for Channel {
             if !link.connection.cluster.is_empty() {
                 request.headers_mut().insert(CLUSTER, link.connection.cluster.parse()?);
             }
-            let expects_member = link.connection.has_heartbeats() && is_grpc(request.headers());
+            let expects_member = link.connection.is_holdfast() && is_grpc(request.headers());
             let is_always_served = ALWAYS_SERVED.contains(&request.uri().path());
             let mut response = link.connection.channel.clone().oneshot(request).await?;
             let is_unrouted = is_always_served

@@ -11,7 +11,7 @@ use super::members::{Members, PROBE_TIMEOUT, is_learner_error, is_retryable, wit
 use crate::Client;
 use crate::error::CLUSTER;
 use crate::link::{Connection, ETCD, is_from_stray};
-use crate::route::{Census, Inquiry, is_same};
+use crate::route::{Census, Inquiry};
 
 /// How long a silent endpoint delays a census.
 const STRAGGLERS: Duration = Duration::from_millis(200);
@@ -65,8 +65,7 @@ impl Members {
         if let Some(conflict) = conflict(&found.named) {
             return Err(Status::invalid_argument(conflict));
         }
-        let names = found.named.iter().map(|(_, name)| name);
-        let Some(name) = names.max_by_key(|name| name.len()) else { return Ok(()) };
+        let Some((_, name)) = found.named.first() else { return Ok(()) };
         if !found.has_enough {
             return Err(Status::unavailable(
                 "most connections get no answer; if it is a proxy, give the members' own addresses",
@@ -126,7 +125,7 @@ impl Members {
         while census.advance().await {}
         let names = census.named().map(|(_, name)| name.as_str());
         let (own, others): (BTreeSet<_>, BTreeSet<_>) =
-            names.partition(|name| is_same(without_kind(name), home));
+            names.partition(|name| without_kind(name) == home);
         // An inquiry compares names with their kind.
         let old = own.last().copied().unwrap_or(home);
         for new in others {
@@ -149,9 +148,9 @@ pub(super) async fn cluster_of(connection: &Connection) -> Result<Option<String>
     }
 }
 
-/// Fails as a member of another cluster does. etcd and releases before 0.4.0 would serve the call.
+/// Fails as a member of another cluster does. etcd would serve the call.
 pub(super) fn refuse_stray(connection: &Connection, name: Option<String>) -> Result<(), Status> {
-    let Some(name) = name.filter(|name| !is_same(name, &connection.cluster)) else { return Ok(()) };
+    let Some(name) = name.filter(|name| *name != connection.cluster) else { return Ok(()) };
     let mut status =
         Status::failed_precondition(format!("this member belongs to the cluster {name}"));
     status.metadata_mut().insert(CLUSTER, name.parse().expect("it has come from a header"));
@@ -160,11 +159,11 @@ pub(super) fn refuse_stray(connection: &Connection, name: Option<String>) -> Res
 
 /// Describes a census with more than one cluster.
 pub fn conflict(named: &[(String, String)]) -> Option<String> {
-    let longest = named.iter().map(|(_, name)| name).max_by_key(|name| name.len())?;
+    let (_, first) = named.first()?;
     let found =
         Vec::from_iter(named.iter().map(|(address, name)| format!("{address} is in {name}")))
             .join("; ");
-    (!named.iter().all(|(_, name)| is_same(name, longest))).then(|| {
+    named.iter().any(|(_, name)| name != first).then(|| {
         format!(
             "the endpoints belong to different clusters, so one lock can have two holders: {found}"
         )

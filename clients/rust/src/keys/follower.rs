@@ -14,6 +14,7 @@ use super::list::{Values, is_too_large, span};
 use super::{Keys, Update, copied, needing};
 use crate::calls::Backoff;
 use crate::error::Error;
+use crate::pb::etcd::watch_request::RequestUnion;
 use crate::pb::etcd::{RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::session::Session;
 
@@ -153,12 +154,16 @@ impl Follower {
     async fn follow(&mut self) -> Result<(), Error> {
         let (generation, revision) = self.locate().await?;
         let RangeRequest { key, range_end, .. } = span(&self.prefix);
-        let create_request =
-            Some(WatchCreateRequest { key, range_end, start_revision: revision + 1 });
+        let create = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: revision + 1,
+            ..WatchCreateRequest::default()
+        };
         let mut answers = self.session.answers(
             generation,
             "/etcdserverpb.Watch/Watch",
-            WatchRequest { create_request },
+            WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) },
         );
         let (mut received, mut heard_at) = (0_u64, Instant::now());
         while let Some(answer) = answers.next().await {

@@ -22,7 +22,6 @@ pub use self::watch::{Update, Watch};
 use crate::calls::Effect;
 use crate::client::Client;
 use crate::error::Error;
-use crate::fallback;
 use crate::held::Grant;
 use crate::pb::etcd::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, TxnRequest, TxnResponse,
@@ -213,7 +212,6 @@ impl Keys<'_> {
         let Some(grant) = self.holder else {
             return Ok(self.session.call(path, effect, request, None).await?.into_inner());
         };
-        let is_probed = fallback::probe_fences(grant).await?;
         let (places, mut fences) = (grant.places(), MetadataMap::new());
         for place in &places {
             let header =
@@ -224,7 +222,7 @@ impl Keys<'_> {
         let answer =
             self.session.call(path, effect, request, Some((grant.clone(), fences))).await?;
         let checked = answer.metadata().get("holdfast-fence-checked");
-        if !is_probed && checked.is_none_or(|checked| *checked != places.len().to_string()) {
+        if checked.is_none_or(|checked| *checked != places.len().to_string()) {
             let text = "the call took effect without its fence: only Holdfast checks fences";
             return Err(Error::refusal(Reason::ClusterVersion, text));
         }

@@ -24,12 +24,15 @@ use super::{Keys, PUT, TXN, copied, needing, txn};
 use crate::calls::Effect;
 use crate::client::Client;
 use crate::error::Error;
-use crate::fallback::{LeaseGrantRequest, LeaseRequest, LeaseResponse};
 use crate::flight::locked;
 use crate::pb::etcd::compare::{CompareTarget, TargetUnion};
 use crate::pb::etcd::request_op::Request;
 use crate::pb::etcd::response_op::Response;
-use crate::pb::etcd::{Compare, PutRequest, RequestOp, TxnRequest, TxnResponse};
+use crate::pb::etcd::{
+    Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, PutRequest, RequestOp,
+    TxnRequest, TxnResponse,
+};
+use crate::pb::holdfast::Reason;
 use crate::session::Session;
 
 /// A client with few keys then reads about as often as it renews.
@@ -154,9 +157,9 @@ impl<'a> Keys<'a> {
         let mut in_doubt = self.session.published.turn.lock().await;
         if let Some(id) = *in_doubt {
             // Repeating this is harmless.
-            let (path, request) = ("/etcdserverpb.Lease/LeaseRevoke", LeaseRequest { id });
+            let (path, request) = ("/etcdserverpb.Lease/LeaseRevoke", LeaseRevokeRequest { id });
             match self.session.call::<_, ()>(path, Effect::Reads, request, None).await {
-                Err(error) if !error.detail().ends_with("lease not found") => return Err(error),
+                Err(error) if error.reason() != Reason::LeaseNotFound => return Err(error),
                 _ => *in_doubt = None,
             }
         }
@@ -265,8 +268,8 @@ impl Sweeper<'_> {
         let lease = self.keys.lease().await?;
         let (missing, outdated) = self.judge(batch, &found, lease);
         if !missing.is_empty() {
-            let request = LeaseGrantRequest { ttl: TEMPORARY_TTL_SECONDS };
-            let temporary: LeaseResponse =
+            let request = LeaseGrantRequest { ttl: TEMPORARY_TTL_SECONDS, id: 0 };
+            let temporary: LeaseGrantResponse =
                 self.keys.call("/etcdserverpb.Lease/LeaseGrant", Effect::Writes, request).await?;
             *in_doubt = Some(temporary.id);
             self.put_each(&missing, temporary.id, |key, _| is_missing(key)).await?;

@@ -17,8 +17,6 @@ use crate::pb::holdfast::session_response::{Attached, Response};
 /// A stream that breaks sooner is a failure of the search that found it, so that a member which flaps causes a backoff.
 const STABLE_TIME: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The least time for [`Machine::connect_timeout`].
-const MIN_CONNECT_TIME: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default)]
 pub(super) struct Connection {
@@ -153,7 +151,7 @@ impl Machine {
             owner: self.settings.owner.clone(),
             ttl_seconds: self.settings.ttl.as_secs_f64().ceil() as i64,
         });
-        self.orders.push(Order::Begin { attempt: attempt.id, endpoint: attempt.endpoint, first });
+        self.orders.push(Order::Send(attempt.id, first));
     }
 
     /// Raises the epoch.
@@ -427,10 +425,5 @@ impl Machine {
             return None;
         }
         stream.asked_at.filter(|_| !stream.is_late)
-    }
-
-    /// The time limit for making a connection. It does not grow, because a member that is only slow accepts one.
-    pub fn connect_timeout(&self) -> Duration {
-        self.settings.answer_timeout.unwrap_or(self.ttl / 6).max(MIN_CONNECT_TIME)
     }
 }

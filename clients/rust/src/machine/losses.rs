@@ -3,11 +3,9 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-use prost::Message;
-
 use crate::error::{Cause, Loss};
 use crate::pb::holdfast::session_response::Granted;
+use crate::pb::holdfast::{LostHold, ReportLossesRequest, lost_hold};
 
 /// As many as a session has places. Further ones are not reported.
 const MAX_WAITING: usize = 10_000;
@@ -15,31 +13,6 @@ const MAX_WAITING: usize = 10_000;
 const MAX_HOLDS: usize = 256;
 /// A call takes no further name beyond this size, so that it delays no renewal.
 const MAX_BYTES: usize = 64 << 10;
-
-#[derive(Clone, Message)]
-pub(crate) struct ReportLossesRequest {
-    #[prost(message, repeated, tag = "1")]
-    holds: Vec<LostHold>,
-}
-
-#[derive(Clone, Message)]
-pub(super) struct LostHold {
-    #[prost(bytes = "bytes", tag = "1")]
-    name: Bytes,
-    #[prost(int64, tag = "2")]
-    token: i64,
-    #[prost(enumeration = "lost_hold::Cause", tag = "3")]
-    cause: i32,
-}
-
-mod lost_hold {
-    #[derive(Debug, Clone, Copy, prost::Enumeration)]
-    pub enum Cause {
-        Unknown = 0,
-        Unconfirmed = 1,
-        Watchdog = 2,
-    }
-}
 
 /// What to report of a hold that has ended with `loss`. Nothing, if that was orderly or the cluster's decision.
 pub(super) fn given_up(grant: &Granted, loss: &Loss) -> Vec<LostHold> {

@@ -1,6 +1,6 @@
-//! The client's side of `Locks/Session`, as a pure state machine: events and the time go in, actions come out.
+//! The client's side of `Locks/Session`, as a pure state machine: events and the time go in, orders come out.
 //!
-//! [`Client`](crate::Client) runs it, and applications need not. This file has its vocabulary and its main step.
+//! The module `session` runs it. This file has its vocabulary and its main step.
 //! `connection` keeps the session renewed, `search` finds its streams, `timing` has the times of both,
 //! `preference` keeps a fleet spread, and `requests` follows each request through its queue:
 //!
@@ -34,11 +34,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::connection::Connection;
-pub(crate) use self::losses::{ReportLossesRequest, Unreported};
+pub(crate) use self::losses::Unreported;
 use self::preference::Preference;
 use self::requests::Requests;
 use self::search::Search;
-pub(crate) use self::search::{FEWEST_MEMBERS, Need, Offer};
+pub(crate) use self::search::{FEWEST_MEMBERS, Need};
 pub(crate) use self::timing::{Grace, with_jitter};
 use crate::error::{Error, Loss};
 use crate::pb::holdfast::{session_request, session_response};
@@ -48,7 +48,6 @@ pub type Ticket = u64;
 
 /// The settings of a session. [`Config`](crate::Config) explains them.
 #[derive(Debug, Clone)]
-#[allow(missing_docs)]
 pub struct Settings {
     /// Not empty.
     pub endpoints: Vec<String>,
@@ -105,35 +104,31 @@ pub enum Event {
     Relax(Ticket, session_request::Relax),
     /// Ends all waits and cancels all work. The session ends after the last Leave.
     Close,
+    /// Does to one request what Close does to all.
+    Dismiss(Ticket),
+    /// The work of this holder has ended by itself, but it keeps its places for now.
+    Finished(Ticket),
+    /// The attempt of an [`Order::Dial`] is ready for its first request. If it `only_keeps` the session, its token
+    /// cannot enter requests.
+    Connected { attempt: u64, only_keeps: bool },
     /// A message on the stream of this attempt.
     Received(u64, session_response::Response),
     /// The stream of this attempt has ended, or could not be opened.
     Failed(u64, Error),
     /// As Failed, but the member follows a new leader. So the next attempt is at the same endpoint.
     Moved(u64, Error),
-}
-
-/// An input of a [`Client`](crate::Client) that the public [`Event`] lacks.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Signal {
-    /// The attempt of an [`Order::Dial`] is ready for its first request.
-    Connected(u64, Offer),
     /// The member of this attempt stops.
     Stopping(u64),
     /// Asks for one attempt to replace the token of an attached stream.
     NewPassword,
     /// Another cluster has replaced the session's own.
     ClusterReplaced,
-    /// Does to one request what [`Event::Close`] does to all.
-    Dismiss(Ticket),
-    /// The work of this holder has ended by itself, but it keeps its places for now.
-    Finished(Ticket),
 }
 
-/// An output for a [`Client`](crate::Client), which can run several attempts at once.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Order {
-    /// Connect, and answer with [`Signal::Connected`] or [`Event::Failed`].
+/// An output of the machine. Several attempts can run at once.
+#[derive(Debug)]
+pub enum Order {
+    /// Connect, and answer with [`Event::Connected`] or [`Event::Failed`].
     Dial {
         attempt: u64,
         endpoint: usize,
@@ -141,42 +136,16 @@ pub(crate) enum Order {
         /// Whether it goes to the client's preferred address, which is one of the first endpoint.
         is_for_preferred: bool,
     },
-    /// Open the attempt's stream with this request.
-    Begin {
-        attempt: u64,
-        endpoint: usize,
-        first: session_request::Request,
-    },
     /// End the attempt or its stream. If it `is_silent`, its member has left a renewal unanswered.
-    Drop {
-        attempt: u64,
-        is_silent: bool,
-    },
-    /// Send this on the stream of this attempt.
+    Drop { attempt: u64, is_silent: bool },
+    /// Send this on the stream of this attempt. The first one is Open or Attach.
     Send(u64, session_request::Request),
-    Update(Ticket, Update),
-}
-
-/// An output of the machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
-    /// Open a stream, on a new connection except after [`Event::Moved`]. Messages to send follow.
-    Connect {
-        /// Marks the events of this stream.
-        attempt: u64,
-        /// An index into the endpoints.
-        endpoint: usize,
-    },
-    /// Drop the stream and its connection.
-    Disconnect,
-    /// Send this on the stream.
-    Send(session_request::Request),
     /// Report this to the caller of a request.
     Update(Ticket, Update),
 }
 
 /// What has happened to a request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum Update {
     /// The work may start.
     Granted {
@@ -281,26 +250,15 @@ pub struct Machine {
     /// The time of the current step.
     now: Duration,
     orders: Vec<Order>,
-    /// The attempt of the latest [`Action::Connect`], until its [`Action::Disconnect`].
-    connected: Option<u64>,
 }
 
 impl Machine {
-    /// A machine that connects at its first [`Event::Start`] or [`Event::Enter`]. It has one stream at a time, so each
-    /// attempt replaces the one before.
+    /// A machine that connects at its first [`Event::Start`] or [`Event::Enter`].
     ///
     /// # Panics
     ///
     /// If there is no endpoint.
-    pub fn new(settings: Settings) -> Machine {
-        let grace = settings.grace;
-        let mut machine = Machine::racing(settings, Grace::new(move |_| grace));
-        machine.search.is_direct = true;
-        machine
-    }
-
-    /// A machine whose caller performs the orders of [`Machine::step`] and [`Machine::signal`].
-    pub(crate) fn racing(settings: Settings, grace: Grace) -> Machine {
+    pub fn new(settings: Settings, grace: Grace) -> Machine {
         assert!(!settings.endpoints.is_empty(), "a session needs an endpoint");
         Machine {
             ttl: settings.ttl,
@@ -314,34 +272,13 @@ impl Machine {
             unreported: Unreported::default(),
             now: Duration::ZERO,
             orders: Vec::new(),
-            connected: None,
         }
     }
 
-    /// Takes one step at `now`, which comes from a clock that counts suspension. Perform the actions in order.
-    pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
-        let mut actions = Vec::new();
-        for order in self.step(now, event) {
-            match order {
-                Order::Dial { .. } => unreachable!("the attempts of this machine are direct"),
-                Order::Begin { attempt, endpoint, first } => {
-                    self.connected = Some(attempt);
-                    actions.extend([Action::Connect { attempt, endpoint }, Action::Send(first)]);
-                }
-                Order::Drop { attempt, .. } => {
-                    let dropped = self.connected.take_if(|it| *it == attempt);
-                    actions.extend(dropped.map(|_| Action::Disconnect));
-                }
-                Order::Send(_, request) => actions.push(Action::Send(request)),
-                Order::Update(ticket, update) => actions.push(Action::Update(ticket, update)),
-            }
-        }
-        actions
-    }
-
-    /// As [`Machine::handle`].
-    pub(crate) fn step(&mut self, now: Duration, event: Event) -> Vec<Order> {
-        self.begin_step(now);
+    /// Takes one step at `now`, which comes from a clock that counts suspension. Perform the orders in sequence.
+    pub fn step(&mut self, now: Duration, event: Event) -> Vec<Order> {
+        self.now = self.now.max(now);
+        self.expire_requests();
         match event {
             Event::Tick => {}
             Event::Start => self.start(),
@@ -351,6 +288,9 @@ impl Machine {
             Event::Progress(ticket) => self.progress(ticket),
             Event::Relax(ticket, relax) => self.relax(ticket, relax),
             Event::Close => self.close(),
+            Event::Dismiss(ticket) => self.dismiss(ticket),
+            Event::Finished(ticket) => self.note_finished(ticket),
+            Event::Connected { attempt, only_keeps } => self.connected(attempt, only_keeps),
             Event::Received(attempt, response) => {
                 self.win(attempt);
                 if self.stream_id() == Some(attempt) {
@@ -359,22 +299,15 @@ impl Machine {
             }
             Event::Failed(attempt, error) => self.failed(attempt, error, false),
             Event::Moved(attempt, error) => self.failed(attempt, error, true),
+            Event::Stopping(attempt) => self.asked_to_move(attempt),
+            Event::NewPassword => self.note_new_password(),
+            Event::ClusterReplaced => self.give_up_cluster(),
         }
-        self.end_step()
-    }
-
-    /// As [`Machine::handle`].
-    pub(crate) fn signal(&mut self, now: Duration, signal: Signal) -> Vec<Order> {
-        self.begin_step(now);
-        match signal {
-            Signal::Connected(attempt, offer) => self.connected(attempt, offer),
-            Signal::Stopping(attempt) => self.asked_to_move(attempt),
-            Signal::NewPassword => self.note_new_password(),
-            Signal::ClusterReplaced => self.give_up_cluster(),
-            Signal::Dismiss(ticket) => self.dismiss(ticket),
-            Signal::Finished(ticket) => self.note_finished(ticket),
-        }
-        self.end_step()
+        self.advance_connection();
+        self.advance_requests();
+        self.advance_search();
+        self.note_expectation();
+        std::mem::take(&mut self.orders)
     }
 
     fn failed(&mut self, attempt: u64, error: Error, stays: bool) {
@@ -382,19 +315,6 @@ impl Machine {
             true => self.stream_failed(error, stays),
             false => self.attempt_failed(attempt, error, stays),
         }
-    }
-
-    fn begin_step(&mut self, now: Duration) {
-        self.now = self.now.max(now);
-        self.expire_requests();
-    }
-
-    fn end_step(&mut self) -> Vec<Order> {
-        self.advance_connection();
-        self.advance_requests();
-        self.advance_search();
-        self.note_expectation();
-        std::mem::take(&mut self.orders)
     }
 
     /// The time at which the machine needs an [`Event::Tick`], unless another event comes first.

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::losses::{LostHold, given_up};
+use super::losses::given_up;
 use super::window::{Window, size_bytes};
 use super::{Asked, Machine, Ticket, Update, Wish, quoted};
 use crate::defect::defect;
 use crate::error::{Busy, Cause, Error, Loss};
-use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::{Enter, Leave, Relax, Request};
 use crate::pb::holdfast::session_response::refused::Command;
 use crate::pb::holdfast::session_response::{Granted, Refused, Relaxed, Response};
+use crate::pb::holdfast::{LostHold, Reason};
 
 const MAX_NAMES: usize = 16;
 /// For the names and values of one request. A member ends the whole stream at a message that is too large.
@@ -227,8 +227,8 @@ impl Machine {
     /// The id has no places any more. `cause` says why, if that was not its Leave.
     fn left(&mut self, id: u64, cause: Option<Cause>) {
         let Some(left) = self.requests.leaving.remove(&id) else { return };
-        // The cluster has recorded any other cause itself. The caller of a direct machine makes no further calls.
-        if cause.is_none() && !self.search.is_direct {
+        // The cluster has recorded any other cause itself.
+        if cause.is_none() {
             self.unreported.add(left.given_up);
         }
         if let Some((ticket, loss)) = left.caller {
@@ -396,7 +396,8 @@ impl Machine {
             Response::Refused(refused) => self.refused(&refused),
             Response::Relaxed(relaxed) => self.relaxed(&relaxed),
             Response::Left(left) => self.left(left.id, None),
-            Response::Attached(_) | Response::Renewed(_) | Response::Closed(_) => {}
+            // The others are about the session.
+            _ => {}
         }
     }
 

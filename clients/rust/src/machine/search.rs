@@ -1,7 +1,7 @@
 //! The search for the session's next stream: hedged attempts that race, and a backoff after failures.
 //!
 //! ```text
-//!          Dial            Connected: Begin(Attach)          the first message
+//!          Dial            Connected: Send(Attach)           the first message
 //! due ------------> dialling ------------------------> racing -----------------> the session's stream
 //!  ^-------------------'---------------------------------'
 //!       a failure: at once, or after a round with a backoff
@@ -48,19 +48,8 @@ impl Need {
     }
 }
 
-/// What an attempt offers once it is connected.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Offer {
-    /// Its token cannot enter requests.
-    pub only_keeps: bool,
-    /// It takes the place of the attempts that have begun, because its Attach has no epoch that a cluster checks.
-    pub runs_alone: bool,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Search {
-    /// Whether each attempt is connected at once, and runs alone.
-    pub is_direct: bool,
     /// The number of addresses behind the endpoints, if that is known.
     pub addresses: usize,
     need: Option<Need>,
@@ -263,12 +252,7 @@ impl Machine {
         if !matches!(need, Need::Login | Need::Return) {
             self.hedge();
         }
-        match self.search.is_direct {
-            true => self.connected(id, Offer { only_keeps: false, runs_alone: true }),
-            false => {
-                self.orders.push(Order::Dial { attempt: id, endpoint, need, is_for_preferred })
-            }
-        }
+        self.orders.push(Order::Dial { attempt: id, endpoint, need, is_for_preferred });
     }
 
     fn hedge(&mut self) {
@@ -276,9 +260,9 @@ impl Machine {
     }
 
     /// Leaves the present stream, and lets the attempt send its first request.
-    pub(super) fn connected(&mut self, id: u64, offer: Offer) {
+    pub(super) fn connected(&mut self, id: u64, only_keeps: bool) {
         let Some(attempt) = self.search.attempts.iter_mut().find(|it| it.id == id) else { return };
-        (attempt.since, attempt.only_keeps) = (self.now, offer.only_keeps);
+        (attempt.since, attempt.only_keeps) = (self.now, only_keeps);
         let attempt = *attempt;
         let Some(lease) = self.status.lease else {
             // Each Open creates a lease, so it cannot race.
@@ -287,11 +271,7 @@ impl Machine {
             return self.open(attempt);
         };
         let has_racers = self.search.has_racers();
-        // As for an Open, the next one gets twice the time of the one that it replaces.
-        if let Some(race) = self.search.race.as_ref().filter(|_| has_racers && offer.runs_alone) {
-            self.connection.last_answer_time = self.now - race.first_sent_at;
-        }
-        let joins = |race: &Race| has_racers && !race.is_superseded && !offer.runs_alone;
+        let joins = |race: &Race| has_racers && !race.is_superseded;
         let race = self.search.race.take().filter(joins).unwrap_or_else(|| {
             self.drop_stream();
             self.drop_attempts(|it| it.is_racing);
@@ -301,11 +281,9 @@ impl Machine {
         let first = Request::Attach(race.attach.clone());
         self.search.race = Some(race);
         self.search.attempts.iter_mut().for_each(|it| it.is_racing |= it.id == id);
-        self.orders.push(Order::Begin { attempt: id, endpoint: attempt.endpoint, first });
+        self.orders.push(Order::Send(id, first));
         let before = self.search.need.replace(Need::Attach);
-        if offer.runs_alone {
-            self.search.next_at = Some(self.late_after(self.now));
-        } else if before != Some(Need::Attach) || self.search.next_at.is_none() {
+        if before != Some(Need::Attach) || self.search.next_at.is_none() {
             self.hedge();
         }
     }
@@ -371,7 +349,7 @@ impl Machine {
             }
         }
         // A client stays only once on a connection, so that needs no backoff.
-        match stays && !self.search.is_direct {
+        match stays {
             true => self.search.resume(self.now),
             false => self.count_failure(is_refused),
         }

@@ -42,7 +42,7 @@ impl Window {
             Response::Left(it) => it.id,
             Response::Asked(it) => it.id,
             Response::Relaxed(it) => it.id,
-            Response::Attached(_) | Response::Renewed(_) | Response::Closed(_) => return,
+            _ => return,
         };
         self.bytes -= self.bytes_by_id.remove(&id).unwrap_or(0);
     }

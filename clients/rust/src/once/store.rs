@@ -15,15 +15,16 @@ use super::patience::MAX_REFUSED;
 use super::record::{Plan, Record, SEPARATOR, State};
 use crate::calls::{Backoff, Effect};
 use crate::error::Error;
-use crate::fallback::{LeaseGrantRequest, LeaseRequest, LeaseResponse};
 use crate::flight::locked;
 use crate::held::Grant;
 use crate::pb::etcd::compare::{CompareTarget, TargetUnion};
 use crate::pb::etcd::request_op::Request;
 use crate::pb::etcd::response_op::Response;
 use crate::pb::etcd::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use crate::pb::holdfast::Reason;
 
 /// How long the removal of an empty lease may delay the caller.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -125,7 +126,7 @@ impl Store {
             let lease = self.lease_for(record.state).await?;
             let request = self.write_request(Some(value.clone()), lease);
             match self.repeat(|| self.fence.raw_txn(Effect::Writes, request.clone())).await {
-                Err(error) if is_lease_gone(&error) => self.lease = None,
+                Err(error) if error.reason() == Reason::LeaseNotFound => self.lease = None,
                 answer => break answer?,
             }
             backoff.pause().await;
@@ -158,7 +159,8 @@ impl Store {
         while let Some(RecordLease { id, renewed_at }) = self.lease {
             sleep_until(renewed_at + self.session_ttl()).await;
             self.lease = Some(RecordLease { id, renewed_at: Instant::now() });
-            let renewed = self.repeat(|| self.call_lease(RENEW, LeaseRequest { id })).await?;
+            let renewed: LeaseKeepAliveResponse =
+                self.repeat(|| self.call_lease(RENEW, LeaseKeepAliveRequest { id })).await?;
             if renewed.ttl <= 0 {
                 self.overwrite(started).await?;
             }
@@ -168,7 +170,8 @@ impl Store {
 
     /// Removes an empty lease. If that fails, it expires by itself.
     pub async fn revoke(&self, id: i64) {
-        _ = timeout(REVOKE_TIMEOUT, self.call_lease(REVOKE, LeaseRequest { id })).await;
+        _ = timeout(REVOKE_TIMEOUT, self.call_lease::<_, ()>(REVOKE, LeaseRevokeRequest { id }))
+            .await;
     }
 
     /// Why a write that was given up has not succeeded.
@@ -224,9 +227,10 @@ impl Store {
                 // One TTL lies between two renewals, and another between a crash and the next holder.
                 ttl += 2 * self.session_ttl();
             }
-            let request = LeaseGrantRequest { ttl: ttl.as_secs_f64().ceil() as i64 };
+            let request = LeaseGrantRequest { ttl: ttl.as_secs_f64().ceil() as i64, id: 0 };
             let renewed_at = Instant::now();
-            let granted = self.repeat(|| self.call_lease(GRANT, request.clone())).await?;
+            let granted: LeaseGrantResponse =
+                self.repeat(|| self.call_lease(GRANT, request)).await?;
             self.lease = Some(RecordLease { id: granted.id, renewed_at });
         }
         Ok(self.lease.map_or(0, |lease| lease.id))
@@ -237,9 +241,10 @@ impl Store {
     }
 
     /// These calls may be repeated like reads. At worst that leaves an empty lease, which expires.
-    async fn call_lease<Q>(&self, path: &'static str, request: Q) -> Result<LeaseResponse, Error>
+    async fn call_lease<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Error>
     where
         Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
     {
         let answer = self.fence.view.session.call(path, Effect::Reads, request, None).await?;
         Ok(answer.into_inner())
@@ -260,7 +265,7 @@ impl Store {
             let error = match call().await {
                 Ok(answer) => return Ok(answer),
                 Err(error @ (Error::Stale | Error::Lost(_) | Error::Closed)) => return Err(error),
-                Err(error) if is_lease_gone(&error) => return Err(error),
+                Err(error) if error.reason() == Reason::LeaseNotFound => return Err(error),
                 Err(Error::Denied(text)) => {
                     let prefix = format!("{}{SEPARATOR}", self.plan.name);
                     Error::Denied(format!(
@@ -289,8 +294,4 @@ impl Store {
             backoff.pause().await;
         }
     }
-}
-
-fn is_lease_gone(error: &Error) -> bool {
-    error.detail().ends_with("lease not found")
 }

@@ -1,6 +1,6 @@
 //! Asks all addresses of all endpoints for their cluster, on fresh connections.
 //!
-//! A cluster's name is `ID-INCARNATION`, or only `ID` if its member is older than release 0.4.0.
+//! A cluster's name is `ID-INCARNATION`, or `etcd ID` if it is one of etcd.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -40,11 +40,6 @@ pub(crate) struct Census {
 enum Finding {
     Addresses { endpoint: usize, found: Result<Vec<SocketAddr>, Status> },
     Cluster { endpoint: usize, question: usize, opened: Result<Box<Connection>, Status> },
-}
-
-/// Whether two names can be those of one cluster.
-pub fn is_same(one: &str, other: &str) -> bool {
-    one == other || one.split('-').next() == Some(other) || other.split('-').next() == Some(one)
 }
 
 impl Census {
@@ -149,8 +144,8 @@ impl Census {
     /// If two clusters of Holdfast have answered, or too few connections to a sole address.
     pub fn home(&self) -> Result<Option<String>, Status> {
         let own: Vec<_> = self.named().filter(|(_, name)| !name.starts_with(ETCD)).collect();
-        let home = own.iter().map(|(_, name)| *name).max();
-        if home.is_some_and(|home| !own.iter().all(|(_, name)| is_same(name, home))) {
+        let home = own.first().map(|(_, name)| *name);
+        if own.iter().any(|(_, name)| Some(*name) != home) {
             let mut found = Vec::new();
             for text in own.iter().map(|(url, name)| format!("{url} is in {name}")) {
                 if !found.contains(&text) {

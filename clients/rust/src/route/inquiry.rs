@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::Dialer;
-use super::census::{Answers, Census, is_same};
+use super::census::{Answers, Census};
 use crate::flight::locked;
 
 const ROUNDS: usize = 16;
@@ -61,7 +61,7 @@ impl Inquiry {
 
     /// Notes that a connection has reached the cluster `name`.
     pub fn note(&self, url: &Uri, address: SocketAddr, name: &str) {
-        if is_same(name, &self.old) {
+        if name == self.old {
             locked(&self.reached_old).insert((url.to_string(), address));
         }
     }
@@ -90,7 +90,7 @@ impl Inquiry {
         for (address, name) in answers {
             if reached_old.contains(&(url.to_string(), *address)) {
                 old += 1;
-            } else if name.as_ref().is_ok_and(|name| is_same(name, &self.new)) {
+            } else if name.as_ref().is_ok_and(|name| *name == self.new) {
                 new.push(address);
             }
         }

@@ -23,13 +23,12 @@ pub(crate) use self::addresses::UNRESOLVED;
 pub use self::addresses::with_default_port;
 pub(crate) use self::census::Census;
 use self::census::first_failure;
-pub use self::census::is_same;
 pub(crate) use self::dialer::Dialer;
 pub(crate) use self::inquiry::Inquiry;
 use crate::dial::Connector;
 use crate::error::Error;
 use crate::flight::{Flight, locked};
-use crate::link::Connection;
+use crate::link::{Connection, ETCD};
 use crate::machine::FEWEST_MEMBERS;
 use crate::session::Session;
 use crate::tasks::Task;
@@ -96,7 +95,7 @@ impl Route {
     }
 
     pub fn is_home(&self, connection: &Connection) -> bool {
-        locked(&self.state).home.as_ref().is_some_and(|home| is_same(home, &connection.cluster))
+        locked(&self.state).home.as_ref() == Some(&connection.cluster)
     }
 
     /// How often the client has followed a new cluster.
@@ -149,9 +148,9 @@ impl Session {
             }
             state.absent.remove(&url.to_string()).map_or(Ok(()), Err)?;
         }
-        // Members whose name has no incarnation do not check the cluster that a call names.
+        // etcd does not check the cluster that a call names.
         let only_attaches = matches!(purpose, Purpose::Session { only_attaches: true, .. });
-        let assumed = self.route.home().filter(|home| only_attaches && home.contains('-'));
+        let assumed = self.route.home().filter(|home| only_attaches && !home.starts_with(ETCD));
         // No member refuses the question, and the refusal of a proxy may pass.
         let passing = |status| Status::unavailable(Error::from_status(&status).detail());
         let connection = self.unused_or_new(url, purpose, assumed.as_deref()).await;
@@ -217,8 +216,7 @@ impl Session {
         if let Some((inquiry, _)) = &state.inquiry {
             inquiry.note(url, *address, name);
         }
-        if is_same(&home, name) {
-            state.home = Some(home.max(name.clone()));
+        if home == *name {
             state.absent.clear();
             return Ok(());
         }

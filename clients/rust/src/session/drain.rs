@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::Session;
-use crate::machine::Signal;
+use crate::machine::Event;
 use crate::state::{SharedState, State};
 use crate::work::Role;
 
@@ -24,7 +24,7 @@ impl Session {
         self.is_draining.send_replace(true);
         let ending = core.requests.iter().filter(|(_, state)| !outlasts_drain(&state.borrow()));
         for ticket in Vec::from_iter(ending.map(|(ticket, _)| *ticket)) {
-            self.signal(&mut core, Signal::Dismiss(ticket));
+            self.step(&mut core, Event::Dismiss(ticket));
         }
         drop(core);
         let session = self.clone();

@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use futures::StreamExt;
+use futures::{StreamExt, stream};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use super::{Core, Session};
 use crate::error::{CLUSTER, Error};
-use crate::fallback::{Requests, receive};
 use crate::flight::locked;
 use crate::link::{Connection, LOGIN_EXPIRED, Link, with_token};
 use crate::login::{Login, Token};
-use crate::machine::{Event, Need, Offer, Signal};
-use crate::pb::holdfast::Reason;
+use crate::machine::{Event, Need};
 use crate::pb::holdfast::session_response::Response;
+use crate::pb::holdfast::{Reason, SessionRequest};
 use crate::route::Purpose;
 
 /// The trailer by which a member asks for the next Attach on the same connection.
@@ -25,6 +25,9 @@ const CAN_MOVE: &str = "holdfast-can-move";
 const DEFAULT_TTL: &str = "holdfast-default-ttl";
 /// For the TTL divided by this, a session waits for a new token before it attaches with its old one.
 const LOGIN_WAIT: u32 = 20;
+
+/// The messages that the machine sends on the stream of one attempt.
+pub(super) type Requests = mpsc::UnboundedReceiver<SessionRequest>;
 
 /// An attempt that the machine has ordered.
 pub(super) struct Attempt {
@@ -180,31 +183,32 @@ impl Session {
     }
 
     fn offer(&self, line: &Line) {
-        let offer = Offer { only_keeps: line.only_keeps, runs_alone: self.fallback.is_played() };
         let mut core = self.core();
         core.machine.set_cluster(self.route.home());
-        self.signal(&mut core, Signal::Connected(line.id, offer));
+        let connected = Event::Connected { attempt: line.id, only_keeps: line.only_keeps };
+        self.step_search(&mut core, connected);
     }
 
-    async fn converse(&self, line: &mut Line, requests: Requests) -> Result<(), Status> {
-        let metadata = self.metadata(&line.token);
+    async fn converse(&self, line: &mut Line, mut requests: Requests) -> Result<(), Status> {
+        let requests = stream::poll_fn(move |context| requests.poll_recv(context));
+        let opening = line.link.connection.session(self.metadata(&line.token), requests);
         let mut responses = if line.need.is_voluntary() {
             // A stream that works is left only for a member that has a leader and room for the session.
-            let responses = line.link.connection.session(metadata, receive(requests)).await?;
+            let responses = opening.await?;
             self.offer(line);
             responses
         } else {
             self.offer(line);
-            self.fallback.open(&line.link, metadata, requests).await?
+            opening.await?
         };
         while let Some(message) = responses.next().await {
-            let message = message?;
+            // The messages of a later release are empty here.
+            let Some(response) = message?.response else { continue };
             let mut core = self.core();
-            if message.r#move.is_some_and(|asked| asked.stopping) {
-                self.signal(&mut core, Signal::Stopping(line.id));
+            if let Response::Move(_) = response {
+                self.step_search(&mut core, Event::Stopping(line.id));
+                continue;
             }
-            // Hints, and the messages of a later release, are empty here.
-            let Some(response) = message.response else { continue };
             let confirms = matches!(response, Response::Attached(_) | Response::Renewed(_));
             if confirms {
                 core.machine.set_away(self.is_away(&line.link.connection));
@@ -225,16 +229,15 @@ impl Session {
         core.lines.present = Some((line.id, line.link.connection.clone()));
         core.lines.kept = None;
         if !line.only_keeps {
-            let is_remembered = line.link.login.is_some() && !self.fallback.is_played();
             core.lines.login = line.link.login.clone();
-            core.lines.token = is_remembered.then(|| line.token.clone());
+            core.lines.token = line.link.login.is_some().then(|| line.token.clone());
             core.lines.refused_at = None;
         }
         if let Some(login) = &line.link.login {
             login.set_patience(core.machine.ttl());
         }
         self.link.send_replace(Some(line.link.clone()));
-        core.report_link = Some(line.link.clone()).filter(|_| !self.fallback.is_played());
+        core.report_link = Some(line.link.clone());
         locked(&self.calls).endpoint = line.endpoint;
         self.route.end_inquiry();
         self.route.close_unused();

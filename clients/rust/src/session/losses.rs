@@ -7,7 +7,8 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 
 use super::Session;
-use crate::machine::{ReportLossesRequest, Unreported};
+use crate::machine::Unreported;
+use crate::pb::holdfast::ReportLossesRequest;
 
 const REPORT: &str = "/holdfast.v1.Losses/Report";
 /// Each of them logs in again if its token has expired.
@@ -56,7 +57,7 @@ impl Session {
         request
     }
 
-    /// A failure is not logged: the application knows of the loss already, and members before 0.7.0 always refuse.
+    /// A failure is not logged: the application has already received the loss.
     async fn send_report(&self, request: ReportLossesRequest) -> bool {
         for attempt in 1..=ATTEMPTS {
             let link = self.core().report_link.clone();

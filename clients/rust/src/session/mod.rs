@@ -23,19 +23,18 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 
 use self::drain::outlasts_drain;
-use self::line::{Attempt, Lines};
+use self::line::{Attempt, Lines, Requests};
 use self::waits::{Reads, Waits};
 use crate::calls::Calls;
 use crate::dial::Connector;
 use crate::error::Error;
 use crate::events::{Events, Reporter};
-use crate::fallback::{Fallback, Requests};
 use crate::flight::locked;
 use crate::keys::Published;
 use crate::link::Link;
 use crate::login::Login;
 use crate::machine::{
-    Closed, Event, Grace, Machine, Order, Settings, Signal, Status, Ticket, Update, Wish,
+    Closed, Event, Grace, Machine, Order, Settings, Status, Ticket, Update, Wish,
 };
 use crate::password::Password;
 use crate::pb::holdfast::SessionRequest;
@@ -81,7 +80,6 @@ pub(crate) struct Session {
     pub status: watch::Sender<Status>,
     /// The connection on which the session is attached.
     pub link: watch::Sender<Option<Link>>,
-    pub fallback: Fallback,
     pub route: Route,
     pub calls: Mutex<Calls>,
     /// Started by its first use, and dropped when the client is closed.
@@ -147,7 +145,7 @@ impl Session {
             login.set_patience(setup.settings.ttl);
         }
         let core = Core {
-            machine: Machine::racing(setup.settings.clone(), setup.grace.clone()),
+            machine: Machine::new(setup.settings.clone(), setup.grace.clone()),
             reporter: Reporter::default(),
             lines: Lines::default(),
             report_link: None,
@@ -165,7 +163,6 @@ impl Session {
             runtime,
             status: watch::Sender::default(),
             link: watch::Sender::default(),
-            fallback: Fallback::default(),
             worker: Mutex::default(),
             calls: Mutex::default(),
             published: Published::default(),
@@ -232,7 +229,7 @@ impl Session {
         if core.machine.status().endpoint.is_none() {
             core.lines.kept = None;
             self.route.close_unused();
-            self.signal(&mut core, Signal::ClusterReplaced);
+            self.step_search(&mut core, Event::ClusterReplaced);
             follow();
         }
     }
@@ -309,9 +306,7 @@ impl Session {
     }
 
     pub fn note_finished(&self, ticket: Ticket) {
-        if !self.is_inherited() {
-            self.signal(&mut self.core(), Signal::Finished(ticket));
-        }
+        self.handle(Event::Finished(ticket));
     }
 
     pub fn handle(&self, event: Event) {
@@ -331,19 +326,14 @@ impl Session {
         locked(&self.core)
     }
 
-    fn step(&self, core: &mut Core, event: Event) {
-        let orders = core.machine.step((self.setup.clock)(), event);
-        self.conclude(core, orders);
-    }
-
-    fn signal(&self, core: &mut Core, signal: Signal) {
-        // A lookup may have found more.
+    /// A step whose event may start or continue a search. A lookup may have found more addresses since the last one.
+    fn step_search(&self, core: &mut Core, event: Event) {
         core.machine.set_addresses(self.count_addresses());
-        let orders = core.machine.signal((self.setup.clock)(), signal);
-        self.conclude(core, orders);
+        self.step(core, event);
     }
 
-    fn conclude(&self, core: &mut Core, mut orders: Vec<Order>) {
+    fn step(&self, core: &mut Core, event: Event) {
+        let mut orders = core.machine.step((self.setup.clock)(), event);
         // Before the status, so that a close waits for the report.
         if !core.machine.unreported.is_empty() {
             self.is_reporting.send_replace(true);
@@ -375,7 +365,6 @@ impl Session {
                 let attempt = Attempt { id, endpoint, need, is_for_preferred };
                 core.unstarted.push((attempt, requests, registration));
             }
-            Order::Begin { attempt, first, .. } => core.send(attempt, first),
             Order::Send(attempt, request) => core.send(attempt, request),
             Order::Drop { attempt, is_silent } => {
                 core.running.remove(&attempt).expect("it was dialled").abort.abort();

@@ -17,10 +17,9 @@ const MAX_LOOKUP_INTERVAL: Duration = Duration::from_secs(300);
 
 impl Session {
     /// Whether the client prefers another address than that of `connection`. It prefers none among proxies, which choose
-    /// the member themselves, or among etcd's members, which cannot accept a session in advance.
+    /// the member themselves.
     pub(super) fn is_away(&self, connection: &Connection) -> bool {
-        let has_choice = self.count_addresses() >= FEWEST_MEMBERS && !self.fallback.is_played();
-        if self.setup.has_listed_order || !has_choice {
+        if self.setup.has_listed_order || self.count_addresses() < FEWEST_MEMBERS {
             return false;
         }
         let (addresses, first) = (&self.route.dialer.addresses, &self.urls()[0]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use log::Level;
 
 use super::Session;
-use crate::machine::Signal;
+use crate::machine::Event;
 
 /// No event of a file system covers all ways to replace a file, so it is read this often.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ impl Session {
             reported = trouble;
             let mut core = self.core();
             if core.lines.token.as_ref().is_some_and(|token| own.should_replace(token)) {
-                self.signal(&mut core, Signal::NewPassword);
+                self.step_search(&mut core, Event::NewPassword);
             }
         }
     }

@@ -29,10 +29,9 @@ fn settings() -> Settings {
     }
 }
 
-/// The machine as a client uses it.
-fn racing(settings: Settings) -> Machine {
+fn machine(settings: Settings) -> Machine {
     let grace = settings.grace;
-    Machine::racing(settings, Grace::new(move |_| grace))
+    Machine::new(settings, Grace::new(move |_| grace))
 }
 
 fn lock(name: &'static str) -> Wish {

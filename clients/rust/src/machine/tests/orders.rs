@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::scene::{Scene, renewed};
-use super::{attached, granted, lock, settings};
+use super::{attached, granted, lock, machine, settings};
 use crate::error::{Cause, Error, Loss};
-use crate::machine::{Action, Closed, Event, Machine, Settings, Update, Wish};
+use crate::machine::{Closed, Event, Order, Settings, Update, Wish};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::{Relax, Request};
 use crate::pb::holdfast::session_response::refused::Command;
@@ -278,9 +278,9 @@ fn wrong_requests_fail_without_a_connection() {
     let changed = |change: fn(&mut Wish)| {
         let mut wish = lock("x");
         change(&mut wish);
-        let actions = Machine::new(settings()).handle(Duration::ZERO, Event::Enter(1, wish));
-        let [Action::Update(1, Update::Failed(Error::Invalid(text)))] = &actions[..] else {
-            panic!("{actions:?}");
+        let orders = machine(settings()).step(Duration::ZERO, Event::Enter(1, wish));
+        let [Order::Update(1, Update::Failed(Error::Invalid(text)))] = &orders[..] else {
+            panic!("{orders:?}");
         };
         text.clone()
     };

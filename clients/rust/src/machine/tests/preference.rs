@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::scene::{Scene, renewed};
-use super::{granted, lock, racing, settings};
-use crate::machine::{Event, Settings, Signal};
+use super::{granted, lock, machine, settings};
+use crate::machine::{Event, Settings};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::Request;
 use crate::pb::holdfast::session_response::{Attached, Response};
@@ -15,7 +15,7 @@ fn with_hold(lease: i64, ttl_seconds: i64) -> Response {
 
 /// A holder that has failed over to the second endpoint, whose stream is attempt 2.
 fn displaced(settings: Settings, lease: i64, ttl_seconds: i64) -> Scene {
-    let mut scene = Scene::new(racing(settings));
+    let mut scene = Scene::new(machine(settings));
     scene.step(Event::Enter(1, lock("x")));
     scene.receive(Response::Attached(Attached { lease, epoch: 1, ttl_seconds, granted: vec![] }));
     assert_eq!(scene.receive(granted(1, 5)), "1 granted");
@@ -95,7 +95,7 @@ fn returns_back_off_up_to_a_cap_unless_they_are_refused() {
 fn a_search_begins_at_the_preferred_address_unless_that_has_just_flapped() {
     assert_eq!(displaced(settings(), 7, 60).at(3.0).fail(Reason::NoLeader), "drop 2, connect 0");
     let mut scene = displaced(settings(), 7, 60);
-    assert_eq!(scene.signal(Signal::Stopping(2)), "connect 0");
+    assert_eq!(scene.step(Event::Stopping(2)), "connect 0");
     assert_eq!(scene.fail(Reason::NoLeader), "drop 3, connect 2");
 
     let mut scene = returning();

@@ -11,9 +11,9 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{TTL, attached, granted, lock, racing, settings};
+use super::{TTL, attached, granted, lock, machine, settings};
 use crate::error::Error;
-use crate::machine::{Action, Event, Machine, Offer, Order, Signal, Ticket, Update, Wish};
+use crate::machine::{Event, Machine, Order, Ticket, Update, Wish};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::{Enter, Request};
 use crate::pb::holdfast::session_response::{Busy, Left, Lost, Queued, Renewed, Response};
@@ -150,8 +150,6 @@ struct World {
     now: Duration,
     machine: Machine,
     cluster: Cluster,
-    /// Whether the machine is that of `Machine::new`, and not that of a client.
-    is_direct: bool,
     /// The attempts that are not connected yet.
     dialling: BTreeSet<u64>,
     /// Those that have a stream, and whose messages the client reads.
@@ -167,31 +165,12 @@ struct World {
 
 impl World {
     fn step(&mut self, event: Event) {
-        if !self.is_direct {
-            let orders = self.machine.step(self.now, event);
-            return self.perform(orders);
-        }
-        for action in self.machine.handle(self.now, event) {
-            match action {
-                Action::Connect { attempt, .. } => {
-                    assert!(self.open.is_empty(), "it has one stream at a time");
-                    self.begin(attempt);
-                }
-                Action::Disconnect => _ = self.open.pop_first().expect("it has a stream"),
-                Action::Send(request) => self.send(*self.open.first().unwrap(), request),
-                Action::Update(ticket, update) => self.update(ticket, update),
-            }
-        }
-        self.check();
-    }
-
-    fn signal(&mut self, signal: Signal) {
-        let orders = self.machine.signal(self.now, signal);
+        let orders = self.machine.step(self.now, event);
         self.perform(orders);
     }
 
     fn connect(&mut self, attempt: u64) {
-        self.signal(Signal::Connected(attempt, Offer::default()));
+        self.step(Event::Connected { attempt, only_keeps: false });
     }
 
     fn begin(&mut self, attempt: u64) {
@@ -204,7 +183,7 @@ impl World {
         for order in orders {
             match order {
                 Order::Dial { attempt, .. } => _ = self.dialling.insert(attempt),
-                Order::Begin { attempt, first, .. } => {
+                Order::Send(attempt, first @ (Request::Open(_) | Request::Attach(_))) => {
                     assert!(self.dialling.remove(&attempt), "attempt {attempt} was not dialled");
                     self.begin(attempt);
                     self.send(attempt, first);
@@ -325,8 +304,8 @@ impl World {
                 }
             }
             90 if random.random_bool(0.3) => {
-                if let Some(&attempt) = self.open.first().filter(|_| !self.is_direct) {
-                    self.signal(Signal::Stopping(attempt));
+                if let Some(&attempt) = self.open.first() {
+                    self.step(Event::Stopping(attempt));
                 }
             }
             90 if !self.cluster.places.is_empty() => {
@@ -367,17 +346,16 @@ impl World {
     }
 }
 
-/// Returns the number of attempts that have raced.
-fn run_seeds(is_direct: bool) -> usize {
+#[test]
+fn holders_are_safe_under_faults_and_nothing_remains_afterwards() {
     let (mut grants, mut losses, mut races) = (0, 0, 0);
     for seed in 0..SEEDS {
         println!("seed {seed}");
         let mut world = World {
             random: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
-            machine: if is_direct { Machine::new(settings()) } else { racing(settings()) },
+            machine: machine(settings()),
             cluster: Cluster::default(),
-            is_direct,
             dialling: BTreeSet::new(),
             open: BTreeSet::new(),
             races: 0,
@@ -396,16 +374,5 @@ fn run_seeds(is_direct: bool) -> usize {
         races += world.races;
     }
     assert!(grants > 1000 && losses > 100, "only {grants} grants and {losses} losses");
-    races
-}
-
-#[test]
-fn holders_are_safe_under_faults_and_nothing_remains_afterwards() {
-    let races = run_seeds(false);
     assert!(races > 100, "only {races} attempts have raced");
-}
-
-#[test]
-fn so_they_are_with_one_stream_at_a_time() {
-    run_seeds(true);
 }

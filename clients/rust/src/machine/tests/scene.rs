@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{attached, granted, lock, racing};
+use super::{attached, granted, lock, machine};
 use crate::error::Error;
-use crate::machine::{Event, Machine, Offer, Order, Settings, Signal, Update, Wish};
+use crate::machine::{Event, Machine, Order, Settings, Update, Wish};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::{Relax, Request};
 use crate::pb::holdfast::session_response::refused::Command;
@@ -27,7 +27,7 @@ impl Scene {
 
     /// A session that was opened at time 0.
     pub fn open(settings: Settings) -> Scene {
-        let mut scene = Scene::new(racing(settings));
+        let mut scene = Scene::new(machine(settings));
         assert_eq!(scene.step(Event::Start), "connect 0, open");
         assert_eq!(scene.receive(attached(7, 1)), "");
         scene
@@ -54,13 +54,8 @@ impl Scene {
         self.perform(orders)
     }
 
-    pub fn signal(&mut self, signal: Signal) -> String {
-        let orders = self.machine.signal(self.now, signal);
-        self.perform(orders)
-    }
-
     pub fn connect(&mut self, attempt: u64) -> String {
-        self.signal(Signal::Connected(attempt, Offer::default()))
+        self.step(Event::Connected { attempt, only_keeps: false })
     }
 
     fn perform(&mut self, orders: Vec<Order>) -> String {
@@ -75,7 +70,7 @@ impl Scene {
                 }
                 Order::Drop { attempt, .. } if self.is_manual => format!("drop {attempt}"),
                 Order::Drop { .. } => "disconnect".to_owned(),
-                Order::Begin { first: request, .. } | Order::Send(_, request) => {
+                Order::Send(_, request) => {
                     self.last_sent = Some(request.clone());
                     describe_request(request)
                 }

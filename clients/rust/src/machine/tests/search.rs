@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::scene::{Scene, renewed};
-use super::{attached, granted, lock, racing, settings};
+use super::{attached, granted, lock, machine, settings};
 use crate::error::Error;
-use crate::machine::{Event, Grace, Machine, Offer, Settings, Signal};
+use crate::machine::{Event, Grace, Machine, Settings};
 use crate::pb::holdfast::Reason;
 use crate::pb::holdfast::session_request::Request;
 use crate::pb::holdfast::session_response::{Attached, Queued, Response};
@@ -54,7 +54,7 @@ fn a_queued_waiter_keeps_the_clock_of_a_holder() {
 fn the_clock_and_the_grace_follow_the_granted_ttl() {
     for (ttl, ping_at, cancel_at) in [(30, 7_500, 22_500), (600, 15_000, 450_000)] {
         let asked = Settings { ttl: Duration::from_secs(10), ..settings() };
-        let mut scene = Scene::new(Machine::racing(asked, Grace::new(|ttl| ttl / 5)));
+        let mut scene = Scene::new(Machine::new(asked, Grace::new(|ttl| ttl / 5)));
         scene.step(Event::Enter(1, lock("x")));
         assert!(matches!(&scene.last_sent, Some(Request::Open(it)) if it.ttl_seconds == 10));
         let opened = Attached { lease: 7, epoch: 1, ttl_seconds: ttl, granted: Vec::new() };
@@ -142,22 +142,9 @@ fn the_epoch_rises_if_the_winner_of_a_superseded_attempt_does_not_appear() {
 }
 
 #[test]
-fn an_attempt_that_runs_alone_replaces_the_racers() {
-    let mut scene = late_holder();
-    scene.connect(2);
-    scene.advance();
-    let offer = Offer { only_keeps: false, runs_alone: true };
-    assert_eq!(scene.signal(Signal::Connected(3, offer)), "drop 2, attach 3");
-    // It gets twice the 6.7 s of its predecessor, although the hedging delay is 4.4 s by now.
-    let began = scene.now;
-    scene.advance();
-    assert_eq!((scene.now - began).as_secs(), 13);
-}
-
-#[test]
 fn a_supervised_grace_paces_the_search_but_cancels_nothing() {
     let grace = Grace::new(|_| Duration::from_secs(12)).supervised();
-    let mut scene = Scene::new(Machine::racing(settings(), grace));
+    let mut scene = Scene::new(Machine::new(settings(), grace));
     scene.step(Event::Enter(1, lock("x")));
     scene.receive(attached(7, 1));
     assert_eq!(scene.receive(granted(1, 5)), "1 granted");
@@ -256,7 +243,7 @@ fn closing_ends_a_backoff() {
 
 #[test]
 fn an_open_does_not_race_and_gets_twice_the_time_when_it_is_repeated() {
-    let mut scene = Scene::new(racing(settings()));
+    let mut scene = Scene::new(machine(settings()));
     scene.step(Event::Start);
     let times = (0..7).map(|_| {
         let began = scene.now;
@@ -278,18 +265,18 @@ fn a_session_that_ended_during_the_outage_is_opened_without_a_backoff() {
 #[test]
 fn a_stopping_member_is_left_only_for_one_that_accepts() {
     let mut scene = manual(Scene::holding(settings()));
-    assert_eq!(scene.signal(Signal::Stopping(1)), "connect 1");
+    assert_eq!(scene.step(Event::Stopping(1)), "connect 1");
     assert_eq!(scene.fail(Reason::NoLeader), "drop 2, connect 2");
     assert_eq!(scene.step(refusal(3, Reason::NoLeader)), "drop 3");
     assert_eq!(scene.advance(), "ping 1");
-    assert_eq!(scene.signal(Signal::Stopping(1)), "connect 1");
+    assert_eq!(scene.step(Event::Stopping(1)), "connect 1");
     assert_eq!(scene.connect(4), "drop 1, attach 2");
 }
 
 #[test]
 fn an_attempt_to_move_goes_on_when_the_stream_breaks() {
     let mut scene = manual(Scene::holding(settings()));
-    assert_eq!(scene.at(2.0).signal(Signal::Stopping(1)), "connect 1");
+    assert_eq!(scene.at(2.0).step(Event::Stopping(1)), "connect 1");
     assert!(!scene.step(refusal(1, Reason::Stopping)).contains("drop 2"));
     assert_eq!(scene.connect(2), "attach 2");
 }
