@@ -41,8 +41,6 @@ pub(super) struct Stream {
     /// That of its attempt.
     pub id: u64,
     pub endpoint: usize,
-    /// Whether its token cannot enter requests.
-    pub only_keeps: bool,
     pub has_old_password: bool,
     /// The answer to the open question is late.
     pub is_late: bool,
@@ -164,7 +162,6 @@ impl Machine {
         self.connection.stream = Some(Stream {
             id: attempt.id,
             endpoint: attempt.endpoint,
-            only_keeps: attempt.only_keeps,
             has_old_password: false,
             is_late: false,
             move_until: Duration::ZERO,

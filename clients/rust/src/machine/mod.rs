@@ -108,9 +108,8 @@ pub enum Event {
     Dismiss(Ticket),
     /// The work of this holder has ended by itself, but it keeps its places for now.
     Finished(Ticket),
-    /// The attempt of an [`Order::Dial`] is ready for its first request. If it `only_keeps` the session, its token
-    /// cannot enter requests.
-    Connected { attempt: u64, only_keeps: bool },
+    /// The attempt of an [`Order::Dial`] is ready for its first request.
+    Connected(u64),
     /// A message on the stream of this attempt.
     Received(u64, session_response::Response),
     /// The stream of this attempt has ended, or could not be opened.
@@ -290,7 +289,7 @@ impl Machine {
             Event::Close => self.close(),
             Event::Dismiss(ticket) => self.dismiss(ticket),
             Event::Finished(ticket) => self.note_finished(ticket),
-            Event::Connected { attempt, only_keeps } => self.connected(attempt, only_keeps),
+            Event::Connected(attempt) => self.connected(attempt),
             Event::Received(attempt, response) => {
                 self.win(attempt);
                 if self.stream_id() == Some(attempt) {

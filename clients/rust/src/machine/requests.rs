@@ -104,10 +104,6 @@ impl Requests {
         self.entries.len() > self.holding.len() + self.stopping
     }
 
-    pub(super) fn has_unsent(&self) -> bool {
-        !self.unsent.is_empty()
-    }
-
     pub(super) fn has_places(&self) -> bool {
         !self.tickets.is_empty()
     }
@@ -498,16 +494,7 @@ impl Machine {
 
     /// The cluster refuses the session for a reason that trying again does not cure.
     pub(super) fn refuse_waiters(&mut self, error: &Error) {
-        self.refuse(self.requests.waiters(), error);
-    }
-
-    /// The cluster refuses the login that new requests need.
-    pub(super) fn refuse_unsent(&mut self, error: &Error) {
-        self.refuse(self.requests.unsent.clone(), error);
-    }
-
-    fn refuse(&mut self, waiters: impl IntoIterator<Item = Ticket>, error: &Error) {
-        for ticket in waiters {
+        for ticket in self.requests.waiters() {
             if !(error.is_alarm() && self.requests.entry(ticket).wish.persistent) {
                 self.reject(ticket, error.clone());
             }
@@ -580,10 +567,8 @@ impl Machine {
         else {
             return;
         };
-        let only_keeps = self.connection.stream.as_ref().is_some_and(|stream| stream.only_keeps);
         let mut after = Unbounded;
         while self.requests.resend_at.is_none()
-            && !only_keeps
             && self.requests.window.has_room()
             && let Some(&ticket) = self.requests.unsent.range((after, Unbounded)).next()
         {

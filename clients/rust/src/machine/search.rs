@@ -35,7 +35,7 @@ pub(crate) enum Need {
     Attach,
     /// The member stops.
     Move,
-    /// The stream's token cannot enter the requests that wait, or is from a former password.
+    /// The stream's token is from a former password.
     Login,
     /// The stream works, but not at the preferred address.
     Return,
@@ -74,7 +74,6 @@ pub(super) struct Search {
 pub(crate) struct Attempt {
     pub id: u64,
     pub endpoint: usize,
-    pub only_keeps: bool,
     /// When it was dialled, or has sent its first request.
     pub since: Duration,
     dialled_at: Duration,
@@ -154,7 +153,6 @@ impl Machine {
             Some(_) if !self.is_attached() => None,
             Some(stream) if self.now < stream.move_until => Some(Need::Move),
             Some(stream) if stream.has_old_password => Some(Need::Login),
-            Some(stream) if stream.only_keeps && self.requests.has_unsent() => Some(Need::Login),
             Some(stream) => {
                 stream.return_until.filter(|_| !self.is_closing()).map(|_| Need::Return)
             }
@@ -245,8 +243,7 @@ impl Machine {
         self.search.last_id += 1;
         let id = self.search.last_id;
         let (since, dialled_at) = (self.now, self.now);
-        let attempt =
-            Attempt { id, endpoint, only_keeps: false, since, dialled_at, is_racing: false };
+        let attempt = Attempt { id, endpoint, since, dialled_at, is_racing: false };
         self.search.attempts.push(attempt);
         // A login uses the present connection, where a second one would not be faster. A return has one address.
         if !matches!(need, Need::Login | Need::Return) {
@@ -260,9 +257,9 @@ impl Machine {
     }
 
     /// Leaves the present stream, and lets the attempt send its first request.
-    pub(super) fn connected(&mut self, id: u64, only_keeps: bool) {
+    pub(super) fn connected(&mut self, id: u64) {
         let Some(attempt) = self.search.attempts.iter_mut().find(|it| it.id == id) else { return };
-        (attempt.since, attempt.only_keeps) = (self.now, only_keeps);
+        attempt.since = self.now;
         let attempt = *attempt;
         let Some(lease) = self.status.lease else {
             // Each Open creates a lease, so it cannot race.
@@ -327,7 +324,6 @@ impl Machine {
             self.search.give_turn_to(attempt.endpoint);
         }
         match self.search.need {
-            Some(Need::Login) if is_refused || has_ended => self.refuse_unsent(&error),
             Some(Need::Login | Need::Move) | None => {}
             Some(_) if error.reason() == Reason::Superseded && self.search.has_racers() => {
                 // The winner's answer may be under way.

@@ -44,8 +44,6 @@ struct Line {
     need: Need,
     link: Link,
     token: Token,
-    /// Whether its token cannot enter requests.
-    only_keeps: bool,
     /// Whether it needs no login, so that its connection may not have been asked for the cluster.
     only_attaches: bool,
     /// Whether the attempt before it has failed on the same connection.
@@ -134,7 +132,6 @@ impl Session {
             need,
             link: Link { connection, login },
             token: token.flatten(),
-            only_keeps: false,
             only_attaches,
             is_repeated,
             was_attached: false,
@@ -161,12 +158,12 @@ impl Session {
             return Ok(());
         };
         let deadline = refused_at + self.ttl() / LOGIN_WAIT;
-        (line.token, line.only_keeps) = (own, true);
-        // If this fails, the requests that need a login repeat it, and get its error.
+        line.token = own;
+        // If this fails, the old token may still attach. After its refusal, the login is repeated.
         if Instant::now() < deadline
             && let Ok(Ok(new)) = timeout_at(deadline, line.link.token()).await
         {
-            (line.token, line.only_keeps) = (new, false);
+            line.token = new;
         }
         Ok(())
     }
@@ -185,8 +182,7 @@ impl Session {
     fn offer(&self, line: &Line) {
         let mut core = self.core();
         core.machine.set_cluster(self.route.home());
-        let connected = Event::Connected { attempt: line.id, only_keeps: line.only_keeps };
-        self.step_search(&mut core, connected);
+        self.step_search(&mut core, Event::Connected(line.id));
     }
 
     async fn converse(&self, line: &mut Line, mut requests: Requests) -> Result<(), Status> {
@@ -228,11 +224,9 @@ impl Session {
         line.was_attached = true;
         core.lines.present = Some((line.id, line.link.connection.clone()));
         core.lines.kept = None;
-        if !line.only_keeps {
-            core.lines.login = line.link.login.clone();
-            core.lines.token = line.link.login.is_some().then(|| line.token.clone());
-            core.lines.refused_at = None;
-        }
+        core.lines.login = line.link.login.clone();
+        core.lines.token = line.link.login.is_some().then(|| line.token.clone());
+        core.lines.refused_at = None;
         if let Some(login) = &line.link.login {
             login.set_patience(core.machine.ttl());
         }

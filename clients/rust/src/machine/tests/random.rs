@@ -170,7 +170,7 @@ impl World {
     }
 
     fn connect(&mut self, attempt: u64) {
-        self.step(Event::Connected { attempt, only_keeps: false });
+        self.step(Event::Connected(attempt));
     }
 
     fn begin(&mut self, attempt: u64) {

@@ -55,7 +55,7 @@ impl Scene {
     }
 
     pub fn connect(&mut self, attempt: u64) -> String {
-        self.step(Event::Connected { attempt, only_keeps: false })
+        self.step(Event::Connected(attempt))
     }
 
     fn perform(&mut self, orders: Vec<Order>) -> String {
