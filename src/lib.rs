@@ -5,9 +5,3 @@
 //! shows how they fit together.
 
 pub mod cli;
-mod compat;
-
-pub use compat::released_paths::{
-    api, backup, clock, concurrency, config, dial, machine, metrics, node, pb, raft, server,
-    storage, telemetry, tls, types, vfs, watch,
-};

@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
-use holdfast::clock::SystemClock;
-use holdfast::config::{
+use holdfast::cli;
+use holdfast_client::internal::secrets::hide;
+use holdfast_service::config::{
     self, CommandLine, Config, ENVIRONMENT_HELP, InvokedAs, ServerArgs, one_line,
 };
-use holdfast::metrics::{memory_limit_bytes, return_expired_memory, use_huge_pages};
-use holdfast::server::{self, ServerError};
-use holdfast::{cli, telemetry};
-use holdfast_client::internal::secrets::hide;
+use holdfast_service::server::{self, ServerError};
+use holdfast_service::telemetry;
+use holdfast_state::clock::SystemClock;
+use holdfast_state::metrics::{memory_limit_bytes, return_expired_memory, use_huge_pages};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
@@ -157,7 +158,7 @@ fn complete(shell: Shell) -> ExitCode {
 
 /// Prints the version in the format that scripts expect from `etcd --version`.
 fn print_etcd_version() -> ExitCode {
-    let (etcd, own) = (holdfast::api::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+    let (etcd, own) = (holdfast_service::api::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
     match writeln!(io::stdout(), "etcd Version: {etcd}\nHoldfast Version: {own}") {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => exit_with_error(error),

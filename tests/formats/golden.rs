@@ -15,25 +15,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::executor::block_on;
-use holdfast::concurrency::server::{Place, WaitResult};
-use holdfast::machine::{
-    Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, CommandEntry,
-    Compare, CompareResult, CompareTarget, DeleteRange, Enqueue, Enter, ExpiredLease, Fence,
-    Fenced, Force, Join, JoinKind, JoinWithClaim, KvWrite, Machine, Note, Origin, PasswordHash,
-    Permission, PermissionKind, Position, Principal, Proclaim, Put, Range, Relax, Release,
-    ReleaseFrom, ReleaseHold, RequestRelease, SessionAction, SessionCommand, Txn, TxnOp, Want,
-    WriteFrom,
+use holdfast_member::concurrency::leader::{QueuedKey as Place, WaitResult};
+use holdfast_replication::raft::log_store::{LogOptions, LogStore, WriterMode};
+use holdfast_replication::raft::snapshot::RaftState;
+use holdfast_replication::raft::types::{
+    LogEntry, LogId, Payload, PeerNode, Raft, SnapshotMeta, Vote,
 };
-use holdfast::pb::peer::Frame;
-use holdfast::raft::frame;
-use holdfast::raft::log_store::{LogOptions, LogStore, WriterMode};
-use holdfast::raft::snapshot::RaftState;
-use holdfast::raft::types::{LogEntry, LogId, Payload, PeerNode, Raft, SnapshotMeta, Vote};
-use holdfast::raft::wire;
-use holdfast::storage::{Batch, Engine, Memory};
-use holdfast::types::{KeyRange, LeaseId, MemberId, Timestamp};
-use holdfast::vfs::{MemVfs, Vfs};
-use holdfast_state::machine::{Ending, EndingCall, GiveUpCause, GivenUpHold};
+use holdfast_replication::raft::{frame, wire};
+use holdfast_rpc::pb::peer::Frame;
+use holdfast_state::machine::{
+    Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, CommandEntry,
+    Compare, CompareResult, CompareTarget, DeleteRange, Ending, EndingCall, Enqueue, Enter,
+    ExpiredLease, Fence, Fenced, Force, GiveUpCause, GivenUpHold, Join, JoinKind, JoinWithClaim,
+    KvWrite, Machine, Note, Origin, PasswordHash, Permission, PermissionKind, Position, Principal,
+    Proclaim, Put, Range, Relax, Release, ReleaseFrom, ReleaseHold, RequestRelease, SessionAction,
+    SessionCommand, Txn, TxnOp, Want, WriteFrom,
+};
+use holdfast_state::storage::{Batch, Engine, Memory};
+use holdfast_state::types::{KeyRange, LeaseId, MemberId, Timestamp};
+use holdfast_state::vfs::{MemVfs, Vfs};
 use openraft::alias::{CommittedLeaderIdOf, StoredMembershipOf};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
@@ -214,7 +214,7 @@ fn later_commands() -> Vec<(&'static str, Command)> {
     let release = ReleaseHold { name: bytes("lock"), token: 9, hold: "backup".to_owned() };
     let version = ClusterVersion {
         number: 1,
-        release: holdfast::types::Release { major: 0, minor: 2, patch: 0 },
+        release: holdfast_state::types::Release { major: 0, minor: 2, patch: 0 },
     };
     let write = Fenced { fences: Vec::new(), write: KvWrite::Put(put()) };
     let write_from = WriteFrom { client: client.clone(), write };
@@ -300,7 +300,8 @@ fn a_session_and_its_place() {
 
 #[test]
 fn the_tombstone_of_a_place() {
-    let key = holdfast::machine::schema::record_key(holdfast::types::Revision::first_of(3));
+    let key =
+        holdfast_state::machine::schema::record_key(holdfast_state::types::Revision::first_of(3));
     let values =
         [2, 3].map(|version| (format!("r-value-{version}"), stored_history(version, &key)));
     compare("stored_tombstones.txt", &values.into());

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast::api::grpc::connection::Tracked;
-use holdfast::clock::{Clock, SeededEntropy};
-use holdfast::config::ServerArgs;
-use holdfast::dial::{Dial, DialFuture, Stream};
-use holdfast::node::{Platform, Sizes, data_memory_limit, process_memory_limit};
-use holdfast::server::{self, Incoming, Ports, Server};
-use holdfast::storage::MemoryEngines;
-use holdfast::vfs::MemVfs;
+use holdfast_member::node::{Platform, Sizes, data_memory_limit, process_memory_limit};
+use holdfast_replication::dial::{Dial, DialFuture, Stream};
+use holdfast_service::api::grpc::connection::Tracked;
+use holdfast_service::config::ServerArgs;
+use holdfast_service::server::{self, Incoming, Ports, Server};
+use holdfast_state::clock::{Clock, SeededEntropy};
+use holdfast_state::storage::MemoryEngines;
+use holdfast_state::vfs::MemVfs;
 use turmoil::net::{TcpListener, TcpStream};
 
 use crate::throttle::Throttled;

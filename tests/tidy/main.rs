@@ -86,7 +86,6 @@ const CONFINED: [Confined; 4] = [
             "service/server/discovery.rs",
             "state/status.rs",
             "replication/budget/status.rs",
-            "compat/released_paths.rs",
         ],
         reason: "the public protobuf types stop at api, which turns them into checked types",
     },
@@ -95,7 +94,6 @@ const CONFINED: [Confined; 4] = [
         places: &[
             "cli/",
             "rpc/",
-            "compat/released_paths.rs",
             "state/status.rs",
             "replication/budget/status.rs",
             "replication/raft/",

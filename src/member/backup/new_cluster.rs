@@ -52,19 +52,8 @@ pub struct RestoredMember {
     pub summary: StateSummary,
 }
 
-/// Completes the directory, whose state was copied from `archive` and is described by `summary`.
-pub fn finish(
-    builder: DataDirBuilder,
-    member: &NewMember,
-    summary: StateSummary,
-    archive: &Archive,
-    rebase: RestoreRebase,
-) -> Result<RestoredMember, BuildError> {
-    finish_at(builder, member, summary, archive, rebase, FirstRevision::Bumped)
-}
-
-/// As [`finish`], for a state that was made for `first`.
-pub(super) fn finish_at(
+/// Completes the directory, whose state was copied from `archive` and is described by `summary`. It was made for `first`.
+pub(super) fn finish(
     builder: DataDirBuilder,
     member: &NewMember,
     summary: StateSummary,

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::archive::{Archive, ArchiveError};
 use super::dropped_runs::DroppedRuns;
 use super::format::Header;
-use super::new_cluster::{FirstRevision, NewMember, RestoredMember, finish_at};
+use super::new_cluster::{FirstRevision, NewMember, RestoredMember, finish};
 use super::summary::{Pairs, StateSummary, Summarizer};
 use crate::node::restore::{BuildError, DataDirBuilder};
 use holdfast_state::machine::{Fault, HashKv, LeasedKeys, Machine, Pair, RestoreRebase};
@@ -156,7 +156,7 @@ fn restore_from(
     builder.write(keeping.keep_mark(summary.compacted == summary.revision))?;
     let header = archive.header().clone();
     check_revision(&header, summary.revision - rebase.bump_revision)?;
-    let restored_member = finish_at(builder, member, summary, &archive, rebase, first)?;
+    let restored_member = finish(builder, member, summary, &archive, rebase, first)?;
     let (is_from_etcd, hash_checked) = (archive.is_from_etcd(), archive.is_hash_checked());
     let orphans = archive.orphans();
     let dropped_runs = DroppedRuns::among(leased_keys.iter().flat_map(LeasedKeys::keys));

@@ -88,15 +88,6 @@ impl SnapshotStreamer {
     pub fn begin(
         &self,
         node: &Arc<Node>,
-    ) -> Result<impl Stream<Item = Result<Piece, Failure>> + Send + 'static, Failure> {
-        self.begin_with(node, History::Kept)
-    }
-
-    /// As [`SnapshotStreamer::begin`], with or without the history.
-    #[doc(hidden)]
-    pub fn begin_with(
-        &self,
-        node: &Arc<Node>,
         history: History,
     ) -> Result<impl Stream<Item = Result<Piece, Failure>> + Send + 'static, Failure> {
         let mut stopping = node.stopping();

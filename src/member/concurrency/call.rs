@@ -608,16 +608,11 @@ async fn renew_while_connected(
     }
 }
 
-/// Releases a lock.
+/// Releases a lock. `client` is the caller's address.
 ///
 /// Returns whether a key was deleted. With [`UnlockRule::Strict`], only the key of a place in a queue is
 /// deleted.
-pub async fn unlock(queues: &QueueServices, caller: Caller, key: Bytes) -> Result<bool, Failure> {
-    unlock_from(queues, caller, key, String::new()).await
-}
-
-/// As [`unlock`], for a caller with the address `client`.
-pub async fn unlock_from(
+pub async fn unlock(
     queues: &QueueServices,
     caller: Caller,
     key: Bytes,

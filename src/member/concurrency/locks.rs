@@ -284,17 +284,8 @@ pub enum ReleaseHoldResult {
     Gone,
 }
 
-/// Releases one hold of a reentrant lock. Idempotent.
+/// Releases one hold of a reentrant lock. Idempotent. `client` is the caller's address.
 pub async fn release_hold(
-    node: &Node,
-    caller: Caller,
-    release: ReleaseHold,
-) -> Result<ReleaseHoldResult, Failure> {
-    release_hold_from(node, caller, release, String::new()).await
-}
-
-/// As [`release_hold`], for a caller with the address `client`.
-pub async fn release_hold_from(
     node: &Node,
     caller: Caller,
     release: ReleaseHold,

@@ -330,7 +330,6 @@ impl Node {
     }
 
     /// For tests: the machine itself.
-    #[doc(hidden)]
     pub fn inspect(&self) -> MutexGuard<'_, Machine> {
         self.replica.machine()
     }

@@ -95,7 +95,6 @@ impl Waiters {
     }
 
     /// For tests: the number of keys with waiting calls.
-    #[doc(hidden)]
     pub fn keys(&self) -> usize {
         locked(&self.by_key).len()
     }

@@ -193,7 +193,6 @@ impl Applier {
     }
 
     /// Lets writes wait for the removal of compacted records while `frees_first` returns true.
-    #[doc(hidden)]
     pub fn freeing_first_if(self, frees_first: Box<dyn Fn() -> bool + Send + Sync>) -> Applier {
         Applier { frees_first, ..self }
     }

@@ -54,10 +54,6 @@ pub async fn read_raft_state<T: Send + 'static>(
     value.await.ok()
 }
 
-/// The type of an unused field of [`PeerService`].
-#[derive(Clone, Default)]
-pub struct SnapshotBarrier(());
-
 pub struct PeerService {
     pub raft: RaftHandle,
     pub contact: Arc<LeaderContact>,
@@ -71,9 +67,6 @@ pub struct PeerService {
     /// Set once this member is found to lack entries that it has confirmed.
     pub lost_acked_entries: watch::Sender<bool>,
     pub consistency: Arc<ConsistencyCheck>,
-    /// Unused. Programs that were written for earlier releases may name it.
-    #[doc(hidden)]
-    pub snapshot_barrier: SnapshotBarrier,
     pub slow_transfers: Arc<SlowTransfers>,
     pub audience: Arc<Audience>,
 }

@@ -64,7 +64,7 @@ impl Drop for StagedSnapshot {
 }
 
 /// Stages an image of a state in the same process. Each chunk is an operation of `work`.
-pub fn stage(image: Image, home: &StateDir, work: &DiskActivity) -> io::Result<StagedState> {
+pub(super) fn stage(image: Image, home: &StateDir, work: &DiskActivity) -> io::Result<StagedState> {
     let mut staged = home.stage()?;
     for (number, chunk) in (1..).zip(image) {
         work.begin(chunk.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum());

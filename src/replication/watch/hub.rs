@@ -247,7 +247,6 @@ impl Hub {
     }
 
     /// For tests: how many watchers receive events as they are applied.
-    #[doc(hidden)]
     pub fn live_watchers(&self) -> usize {
         self.lock().index.len()
     }

@@ -45,7 +45,6 @@ pub use self::error::ServerError;
 pub use self::lifecycle::{Ports, Server};
 pub use self::prepare::discover_members;
 pub use self::settings::settings;
-#[doc(hidden)]
 pub use self::test_member::run_test_member;
 pub use self::transport::Incoming;
 

@@ -32,7 +32,6 @@ mod apply;
 mod auth;
 mod codec;
 mod digest;
-mod former;
 mod group;
 mod incarnation;
 mod lease;

@@ -356,7 +356,6 @@ impl Machine {
     }
 
     /// Whether [`Machine::scrub`] would make progress now.
-    #[doc(hidden)]
     pub fn can_scrub(&self) -> bool {
         self.scrubber.has_work(&self.history) && !self.history.is_pinned()
     }
@@ -445,7 +444,6 @@ impl Machine {
     }
 
     /// For tests: removes a key without an entry, to simulate divergence.
-    #[doc(hidden)]
     pub fn lose(&mut self, key: &[u8]) {
         assert!(self.keys.get(key).is_some(), "the key to remove exists");
         self.keys.remove(key);

@@ -121,7 +121,6 @@ pub trait Engine: Send {
     }
 
     /// As [`Engine::write_batch`] for all of `parts` together.
-    #[doc(hidden)]
     fn write_flat(&mut self, parts: &[FlatBatch]) -> io::Result<()> {
         let mut batch = Batch::default();
         for part in parts.iter().flat_map(FlatBatch::parts) {
@@ -140,19 +139,16 @@ pub trait Engine: Send {
     fn flush(&mut self) -> io::Result<()>;
 
     /// Whether the process would come close to its memory limit if the engine took `bytes` more.
-    #[doc(hidden)]
     fn lacks_memory_for(&self, _bytes: usize) -> bool {
         false
     }
 
     /// Empties the engine's cache if the process is short of memory. This may flush it.
-    #[doc(hidden)]
     fn relieve_memory(&mut self) -> io::Result<()> {
         Ok(())
     }
 
     /// Ends a load. Fails with `InvalidData` if the engine detects that it has returned other pairs than were stored.
-    #[doc(hidden)]
     fn verify(&self) -> io::Result<()> {
         Ok(())
     }

@@ -231,7 +231,6 @@ impl StateWriter {
     /// # Errors
     ///
     /// The fault, if the engine has failed.
-    #[doc(hidden)]
     pub async fn drain(&self) -> io::Result<()> {
         let _guard = WaitGuard::begin(&self.waits);
         self.written().await

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use holdfast::pb::etcdserverpb as etcd;
-use holdfast::pb::holdfastpb::hold_request::{Open, Request as HoldMessage};
-use holdfast::pb::holdfastpb::locks_client::LocksClient;
-use holdfast::pb::holdfastpb::{AcquireRequest, ForceReleaseRequest, HoldRequest};
 use holdfast_harness::Cluster;
 use holdfast_harness::program::{command, program};
 use holdfast_harness::wait::eventually;
+use holdfast_rpc::pb::etcdserverpb as etcd;
+use holdfast_rpc::pb::holdfastpb::hold_request::{Open, Request as HoldMessage};
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::holdfastpb::{AcquireRequest, ForceReleaseRequest, HoldRequest};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 

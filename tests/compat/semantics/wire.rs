@@ -9,15 +9,15 @@ use bytes::Bytes;
 use futures::future::join_all;
 use h2::RecvStream;
 use h2::client::SendRequest;
-use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast::pb::etcdserverpb::{
-    LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-};
-use holdfast::pb::v3electionpb::{
-    CampaignRequest, CampaignResponse, LeaderRequest, ProclaimRequest,
-};
 use holdfast_harness::Cluster;
 use holdfast_harness::program::{etcd, program};
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::etcdserverpb::{
+    LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use holdfast_rpc::pb::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderRequest, ProclaimRequest,
+};
 use http::HeaderMap;
 use prost::Message;
 use tokio::net::TcpStream;

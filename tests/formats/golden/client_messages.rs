@@ -3,11 +3,11 @@
 //! The tests of those clients read `client_messages.txt` and repeat the values below. Responses also have the
 //! fields that clients skip.
 
-use holdfast::pb::holdfastpb::{
+use holdfast_rpc::pb::holdfastpb::{
     self as pb, hold_response, observe_response, session_request as request,
     session_response as response,
 };
-use holdfast::pb::{etcdserverpb as etcd, mvccpb};
+use holdfast_rpc::pb::{etcdserverpb as etcd, mvccpb};
 use prost::Message;
 
 use crate::bytes;

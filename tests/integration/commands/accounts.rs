@@ -1,9 +1,9 @@
 //! A cluster with authentication.
 
-use holdfast::pb::authpb::Permission;
-use holdfast::pb::authpb::permission::Type;
-use holdfast::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast::pb::etcdserverpb::{
+use holdfast_rpc::pb::authpb::Permission;
+use holdfast_rpc::pb::authpb::permission::Type;
+use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_rpc::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest,
 };

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast::pb::etcdserverpb::alarm_request::AlarmAction;
-use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use holdfast_harness::Cluster;
+use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 
 use clap::{Arg, Args, Subcommand};
-use holdfast::config::ServerArgs;
 use holdfast_harness::ports::Port;
+use holdfast_service::config::ServerArgs;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 

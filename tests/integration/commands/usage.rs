@@ -1,14 +1,14 @@
 //! An administrator finds the user or the prefix that fills the cluster, and revokes that user's leases.
 
 use futures::future::try_join_all;
-use holdfast::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast::pb::etcdserverpb::kv_client::KvClient;
-use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast::pb::etcdserverpb::{AuthenticateRequest, LeaseGrantRequest, PutRequest};
-use holdfast::pb::holdfastpb::RevokeLeasesRequest;
-use holdfast::pb::holdfastpb::usage_client::UsageClient;
 use holdfast_harness::Cluster;
 use holdfast_harness::wait::eventually;
+use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::{AuthenticateRequest, LeaseGrantRequest, PutRequest};
+use holdfast_rpc::pb::holdfastpb::RevokeLeasesRequest;
+use holdfast_rpc::pb::holdfastpb::usage_client::UsageClient;
 use serde_json::{Value, json};
 use tonic::{Code, Request};
 

@@ -6,7 +6,7 @@ use tonic::Code;
 use super::*;
 use holdfast_member::backup::new_cluster::NewMember;
 use holdfast_member::backup::restore;
-use holdfast_member::backup::save::{MAX_CONCURRENT_SAVES, Piece, SnapshotStreamer};
+use holdfast_member::backup::save::{History, MAX_CONCURRENT_SAVES, Piece, SnapshotStreamer};
 use holdfast_member::node::Failure;
 use holdfast_rpc::pb::etcdserverpb::SnapshotRequest;
 use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -75,16 +75,17 @@ async fn a_snapshot_does_not_change_while_its_member_accepts_writes() {
 async fn the_number_of_simultaneous_snapshots_is_limited() {
     let member = filled().await;
     let saves = SnapshotStreamer::default();
-    let mut running: Vec<_> =
-        (0..MAX_CONCURRENT_SAVES).map(|_| Box::pin(saves.begin(member.node()).unwrap())).collect();
-    assert!(matches!(saves.begin(member.node()), Err(Failure::TooManyRequests)));
+    let mut running: Vec<_> = (0..MAX_CONCURRENT_SAVES)
+        .map(|_| Box::pin(saves.begin(member.node(), History::Kept).unwrap()))
+        .collect();
+    assert!(matches!(saves.begin(member.node(), History::Kept), Err(Failure::TooManyRequests)));
     let refused = tonic::Status::from(Failure::TooManyRequests);
     assert_eq!(refused.code(), Code::ResourceExhausted);
 
     // One client disconnects, and another one reads to the end.
     drop(running.pop());
     within("another snapshot is allowed", async {
-        while saves.begin(member.node()).is_err() {
+        while saves.begin(member.node(), History::Kept).is_err() {
             tokio::task::yield_now().await;
         }
     })
@@ -108,7 +109,7 @@ async fn a_snapshot_fails_if_its_client_stops_reading_or_its_member_stops() {
     let member = filled().await;
     let node = member.node();
     let impatient = SnapshotStreamer::with_timeout(Duration::from_millis(50));
-    let ignored = impatient.begin(node).unwrap();
+    let ignored = impatient.begin(node, History::Kept).unwrap();
     within("the end of the unread snapshot", async {
         while !node.background().is_empty() {
             tokio::task::yield_now().await;
@@ -118,11 +119,14 @@ async fn a_snapshot_fails_if_its_client_stops_reading_or_its_member_stops() {
     let pieces: Vec<_> = within("what was sent", ignored.collect()).await;
     assert!(matches!(pieces.last(), Some(Err(Failure::TimedOut))), "{:?}", pieces.last());
 
-    let cut_off = SnapshotStreamer::default().begin(node).unwrap();
+    let cut_off = SnapshotStreamer::default().begin(node, History::Kept).unwrap();
     node.stop();
     let pieces: Vec<_> = within("what was sent", cut_off.collect()).await;
     assert!(matches!(pieces.last(), Some(Err(Failure::Stopping))), "{:?}", pieces.last());
-    assert!(matches!(SnapshotStreamer::default().begin(node), Err(Failure::Stopping)));
+    assert!(matches!(
+        SnapshotStreamer::default().begin(node, History::Kept),
+        Err(Failure::Stopping)
+    ));
     member.kill().await;
 }
 
@@ -132,7 +136,8 @@ async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
     let member = filled().await;
     let saved = TempDir::new().unwrap();
     let path = saved.path().join("file");
-    let mut pieces = Box::pin(SnapshotStreamer::default().begin(member.node()).unwrap());
+    let mut pieces =
+        Box::pin(SnapshotStreamer::default().begin(member.node(), History::Kept).unwrap());
     let mut file = Vec::new();
     while let Some(piece) = within("a piece", pieces.next()).await {
         file.extend(piece.unwrap().bytes);

@@ -145,6 +145,6 @@ async fn a_follower_that_cannot_catch_up_does_not_call_a_new_token_invalid() {
     };
     assert_eq!(grant("invented.999999").await.unwrap_err(), tonic::Code::Unauthenticated);
     cluster.set_lagging(true);
-    let token = within("a login", leader.node().log_in("u", "u's password".into())).await.unwrap();
+    let token = within("a login", leader.node().log_in(None, "u", "u's password")).await.unwrap();
     assert_eq!(grant(&token).await.unwrap_err(), tonic::Code::Unavailable);
 }

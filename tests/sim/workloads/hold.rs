@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use futures::channel::mpsc;
-use holdfast::pb::etcdserverpb::ResponseHeader;
-use holdfast::pb::holdfastpb::hold_request::{self, GiveUp, Open, Ping};
-use holdfast::pb::holdfastpb::hold_response::{Granted, Response as Message};
-use holdfast::pb::holdfastpb::locks_client::LocksClient;
-use holdfast::pb::holdfastpb::{AcquireRequest, Header, HoldRequest, HoldResponse, ReleaseRequest};
+use holdfast_rpc::pb::etcdserverpb::ResponseHeader;
+use holdfast_rpc::pb::holdfastpb::hold_request::{self, GiveUp, Open, Ping};
+use holdfast_rpc::pb::holdfastpb::hold_response::{Granted, Response as Message};
+use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_rpc::pb::holdfastpb::{
+    AcquireRequest, Header, HoldRequest, HoldResponse, ReleaseRequest,
+};
 use holdfast_rules::{Call, Request, Response, Wait};
 use rand::Rng;
 use tonic::{Status, Streaming};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use holdfast::pb::etcdserverpb::kv_client::KvClient;
-use holdfast::pb::etcdserverpb::{Compare, RangeRequest, TxnRequest};
-use holdfast::pb::v3lockpb::lock_client::LockClient;
-use holdfast::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::{Compare, RangeRequest, TxnRequest};
+use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
+use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
 use holdfast_rules::{Request, Response, Wait};
 use rand::Rng;
 

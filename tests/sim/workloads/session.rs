@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use holdfast::pb::etcdserverpb::kv_client::KvClient;
-use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast::pb::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest};
 use holdfast_client::Config;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest};
 use holdfast_rules::{Call, Request, Response};
 use holdfast_workloads::{Process, Programs, Recorder, Settings};
 use rand::Rng;
@@ -18,10 +18,9 @@ use turmoil::Sim;
 use super::lock::NAME;
 use super::login::{PASSWORD, USER};
 use crate::client::{Client, done};
-use crate::determinism;
 use crate::member::{self, PASSWORD_PORT};
 use crate::record::Record;
-use crate::retransmission;
+use crate::{determinism, retransmission};
 
 const PROCESSES: usize = 3;
 /// The other clients hold their lock for seconds, so most requests go to other names.

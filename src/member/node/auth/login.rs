@@ -77,13 +77,8 @@ impl Attempt<'_> {
 }
 
 impl Logins {
-    /// Verifies the password, and issues a token.
-    pub async fn log_in(&self, name: &str, password: String) -> Result<String, LoginFailure> {
-        self.log_in_from(None, name, &password).await
-    }
-
-    /// As [`Logins::log_in`], for the caller at the address `client`.
-    pub async fn log_in_from(
+    /// Verifies the password, and issues a token. `client` is the caller's address.
+    pub async fn log_in(
         &self,
         client: Option<SocketAddr>,
         name: &str,

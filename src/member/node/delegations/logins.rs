@@ -15,17 +15,13 @@ use holdfast_state::machine::{
 use holdfast_state::types::LeaseId;
 
 impl Node {
-    pub async fn log_in(&self, name: &str, password: String) -> Result<String, LoginFailure> {
-        self.logins.log_in(name, password).await
-    }
-
-    pub async fn log_in_from(
+    pub async fn log_in(
         &self,
         client: Option<SocketAddr>,
         name: &str,
         password: &str,
     ) -> Result<String, LoginFailure> {
-        self.logins.log_in_from(client, name, password).await
+        self.logins.log_in(client, name, password).await
     }
 
     pub async fn caller_by_password(
@@ -46,7 +42,6 @@ impl Node {
         self.logins.is_password_of(name, password).await
     }
 
-    #[doc(hidden)]
     pub fn password_checks(&self) -> usize {
         self.logins.password_checks()
     }
@@ -139,7 +134,6 @@ impl Node {
         self.logins.new_login(login, lease)
     }
 
-    #[doc(hidden)]
     pub fn expire_tokens(&self) {
         self.logins.expire_tokens()
     }
@@ -152,7 +146,6 @@ impl Node {
         self.logins.present_rights(user)
     }
 
-    #[doc(hidden)]
     pub fn voucher(&self, caller: &Caller) -> Option<String> {
         self.logins.voucher(caller)
     }

@@ -23,18 +23,15 @@ impl Node {
     }
 
     /// Whether a full or stalled disk keeps this member from serving clients.
-    #[doc(hidden)]
     pub fn is_out_of_service(&self) -> bool {
         self.replica.is_out_of_service()
     }
 
-    #[doc(hidden)]
     pub fn watch_out_of_service(&self) -> watch::Receiver<bool> {
         self.replica.out_of_service.subscribe()
     }
 
     /// True while this member is out of service, and another one can serve its waiters.
-    #[doc(hidden)]
     pub fn watch_left_behind(&self) -> watch::Receiver<bool> {
         self.disk_guard.watch_left_behind()
     }

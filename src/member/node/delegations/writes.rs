@@ -15,7 +15,6 @@ use holdfast_state::memory::store_size::StoreSize;
 use holdfast_state::types::LeaseId;
 
 impl Node {
-    #[doc(hidden)]
     pub fn occupy_write_limit(&self) -> fair::Permit {
         self.write_limit.occupy_write_limit()
     }
@@ -69,7 +68,6 @@ impl Node {
     }
 
     /// The size at which the store is expected to be full. It is less than its limit if the memory ends first.
-    #[doc(hidden)]
     pub fn expected_limit_bytes(&self) -> Option<u64> {
         self.memory_guard.expected_limit_bytes()
     }

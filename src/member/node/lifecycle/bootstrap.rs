@@ -41,7 +41,7 @@ use holdfast_replication::raft::log_retention::LogRetention;
 use holdfast_replication::raft::log_store::LogStore;
 use holdfast_replication::raft::network::NetworkFactory;
 use holdfast_replication::raft::peer_service::{
-    AppendAdmission, LeaderContact, PeerService, RaftHandle, SnapshotBarrier,
+    AppendAdmission, LeaderContact, PeerService, RaftHandle,
 };
 use holdfast_replication::raft::transfer::SnapshotReceiver;
 use holdfast_replication::watch::Hub;
@@ -325,7 +325,6 @@ async fn assemble(
         },
         lost_acked_entries: watch::Sender::new(false),
         consistency,
-        snapshot_barrier: SnapshotBarrier::default(),
         audience: node.traffic().audience.clone(),
         slow_transfers: node.traffic().slow_transfers.clone(),
     });

@@ -189,7 +189,7 @@ impl Auth for AuthService {
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let (_, extensions, AuthenticateRequest { name, password }) = request.into_parts();
         let client = Connection::from_extensions(&extensions).peer;
-        let token = self.node.log_in_from(client, &name, &password).await?;
+        let token = self.node.log_in(client, &name, &password).await?;
         Ok(Response::new(AuthenticateResponse { header: self.header(), token }))
     }
 

@@ -75,8 +75,7 @@ impl Lock for LockService {
             return Err(as_unknown(Refusal::EmptyKey));
         }
         let caller = callers::caller(&self.queues.node, &metadata).await.map_err(as_unknown)?;
-        let released =
-            call::unlock_from(&self.queues, caller, key, client).await.map_err(as_unknown)?;
+        let released = call::unlock(&self.queues, caller, key, client).await.map_err(as_unknown)?;
         let header = Some(header::current(&self.queues.node));
         let mut response = Response::new(UnlockResponse { header });
         let text = if released { "true" } else { "false" };

@@ -187,7 +187,7 @@ impl Maintenance for MaintenanceService {
         let (timings, started_at) = (self.timings.clone(), self.timings.now());
         let omits_history = request.metadata().contains_key(NO_HISTORY);
         let history = if omits_history { History::Omitted } else { History::Kept };
-        let pieces = self.saves.begin_with(&self.node, history)?;
+        let pieces = self.saves.begin(&self.node, history)?;
         let responses = pieces.map(move |piece| {
             let piece = piece?;
             if piece.remaining_bytes == 0 {

@@ -293,7 +293,7 @@ impl Locks for LocksService {
             (release_and_log(node, caller, release).await?, false)
         } else {
             let release = ReleaseHold { name, token, hold };
-            let left = locks::release_hold_from(node, caller, release, client)
+            let left = locks::release_hold(node, caller, release, client)
                 .await
                 .map_err(status::holdfast_status)?;
             (left == ReleaseHoldResult::Last, left == ReleaseHoldResult::StillHeld)

@@ -146,7 +146,6 @@ impl Machine {
     }
 
     /// Whether `commands` would delete `keys` or more, if each were the next one.
-    #[doc(hidden)]
     pub fn would_delete<'a>(
         &self,
         commands: impl Iterator<Item = &'a Command> + Clone,

@@ -239,7 +239,6 @@ impl MemVfs {
     /// # Panics
     ///
     /// Without [`MemVfs::simulate_time`].
-    #[doc(hidden)]
     pub fn delay_syncs(&self, added: Duration) {
         self.disk().latency.as_mut().expect("time is simulated").added = added;
     }

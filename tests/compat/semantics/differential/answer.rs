@@ -21,9 +21,8 @@
 //! - Transactions that change a key twice, which etcd should refuse and does not, are not made: see
 //!   [`super::duplicates`].
 
-use holdfast::pb::etcdserverpb as pb;
-use holdfast::pb::etcdserverpb::response_op;
-use holdfast::pb::mvccpb;
+use holdfast_rpc::pb::etcdserverpb::response_op;
+use holdfast_rpc::pb::{etcdserverpb as pb, mvccpb};
 
 use super::operation::PICKED;
 

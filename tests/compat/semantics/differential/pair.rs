@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use holdfast::pb::etcdserverpb as pb;
-use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast_harness::program::{etcd, program};
+use holdfast_rpc::pb::etcdserverpb as pb;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
 
 use super::answer::Answer;
 use super::duplicates::only_etcd_accepts;

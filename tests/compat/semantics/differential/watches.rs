@@ -16,10 +16,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 
-use holdfast::pb::etcdserverpb as pb;
-use holdfast::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast::pb::mvccpb;
+use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::{etcdserverpb as pb, mvccpb};
 
 use super::answer::{comparable_event, comparable_watch};
 use super::operation::Revisions;

@@ -7,23 +7,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
-use holdfast::api::etcd::convert::{self, AlarmOperation};
-use holdfast::api::etcd::header::inside_txn;
-use holdfast::api::etcd::watch::WatchService;
-use holdfast::machine::{
-    Command, CommandEntry, ExpiredLease, Machine, Origin, Outcome, Position, Reply,
-};
-use holdfast::node::LeaseInfo;
-use holdfast::pb::etcdserverpb::{
+use holdfast_member::node::LeaseInfo;
+use holdfast_replication::watch::Hub;
+use holdfast_rpc::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AuthStatusResponse, CompactionRequest, CompactionResponse,
     DeleteRangeRequest, DeleteRangeResponse, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse,
     LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, ResponseHeader, StatusResponse, TxnRequest, TxnResponse,
 };
-use holdfast::storage::Batch;
-use holdfast::types::{LeaseId, Timestamp};
-use holdfast::watch::Hub;
+use holdfast_service::api::etcd::convert::{self, AlarmOperation};
+use holdfast_service::api::etcd::header::inside_txn;
+use holdfast_service::api::etcd::watch::WatchService;
+use holdfast_state::machine::{
+    Command, CommandEntry, ExpiredLease, Machine, Origin, Outcome, Position, Reply,
+};
+use holdfast_state::storage::Batch;
+use holdfast_state::types::{LeaseId, Timestamp};
 use prost::Message;
 use tokio::sync::watch;
 use tonic::Status;

@@ -6,15 +6,16 @@ use bytes::{Buf, BufMut, Bytes};
 use futures::channel::mpsc;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast::pb::etcdserverpb::alarm_request::AlarmAction;
-use holdfast::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast::pb::etcdserverpb::kv_client::KvClient;
-use holdfast::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast::pb::etcdserverpb::request_op::Request as Operation;
-use holdfast::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast::pb::etcdserverpb::{
+use holdfast_harness::Cluster;
+use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_rpc::pb::etcdserverpb::request_op::Request as Operation;
+use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_rpc::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AuthStatusRequest, AuthStatusResponse,
     AuthenticateRequest, CompactionRequest, CompactionResponse, DeleteRangeRequest,
     DeleteRangeResponse, HashKvRequest, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse,
@@ -23,7 +24,6 @@ use holdfast::pb::etcdserverpb::{
     MemberListRequest, MemberListResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
 };
-use holdfast_harness::Cluster;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::channel::mpsc::UnboundedSender;
 use futures::{Stream, StreamExt};
-use holdfast::pb::etcdserverpb::request_op::Request;
-use holdfast::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast::pb::etcdserverpb::{
+use holdfast_rpc::pb::etcdserverpb::request_op::Request;
+use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_rpc::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AuthStatusResponse, CompactionRequest, CompactionResponse,
     DeleteRangeRequest, DeleteRangeResponse, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse,
     LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse, LeaseTimeToLiveRequest,
@@ -478,8 +478,9 @@ impl WatchStream {
     fn take_events(&mut self, answer: &WatchResponse, names: &Names) {
         let id = answer.watch_id;
         let queue = self.received.entry(id).or_default();
-        let revision =
-            |event: &holdfast::pb::mvccpb::Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        let revision = |event: &holdfast_rpc::pb::mvccpb::Event| {
+            event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+        };
         for (index, event) in answer.events.iter().enumerate() {
             let mut line = format!("{}.{id} {}", self.name, print::event(event, names));
             if index == 0 && self.open_revision.get(&id) == Some(&revision(event)) {

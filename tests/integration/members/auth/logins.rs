@@ -111,7 +111,7 @@ async fn a_changed_password_is_refused_although_it_is_cached_or_being_checked() 
     guard(&member.connect().await).await;
     let former = node.auth().user("u").unwrap().password_hash.clone().unwrap();
     change_password(node).await;
-    assert_eq!(node.log_in("u", PASSWORD.into()).await, Err(LoginFailure::Wrong));
+    assert_eq!(node.log_in(None, "u", PASSWORD).await, Err(LoginFailure::Wrong));
 
     let threads = occupy_password_threads(node);
     abandon_login(member, "new").await;
