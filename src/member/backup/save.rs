@@ -90,7 +90,7 @@ impl SnapshotStreamer {
         node: &Arc<Node>,
         history: History,
     ) -> Result<impl Stream<Item = Result<Piece, Failure>> + Send + 'static, Failure> {
-        let mut stopping = node.stopping();
+        let mut stopping = node.replica.stopping();
         if *stopping.borrow() {
             return Err(Failure::Stopping);
         }
@@ -99,11 +99,12 @@ impl SnapshotStreamer {
         let (image, applied_index) = node.image();
         let image = history.select(image);
         let header = build_header(node, image.revision(), applied_index);
-        let (send_timeout, in_etcd_format) = (self.send_timeout, node.supports(ETCD_FORMAT_SINCE));
+        let (send_timeout, in_etcd_format) =
+            (self.send_timeout, node.replica.supports(ETCD_FORMAT_SINCE));
         let (pieces, receiver) = mpsc::channel(MAX_BUFFERED_PIECES);
         let (end, ended) = oneshot::channel();
         let node = node.clone();
-        node.clone().spawn(async move {
+        node.clone().replica.spawn(async move {
             let pieces = PieceSender::new(pieces, send_timeout);
             let sent = async {
                 match in_etcd_format {
@@ -135,8 +136,8 @@ fn build_header(node: &Node, revision: i64, applied_index: u64) -> Header {
         cluster_id: node.identity().cluster_id.to_string(),
         revision,
         applied_index,
-        term: node.role().term,
-        members: node.members().into_iter().map(SavedMember::from).collect(),
+        term: node.replica.role().term,
+        members: node.replica.members().into_iter().map(SavedMember::from).collect(),
     }
 }
 
@@ -200,10 +201,11 @@ async fn step<S: Send + 'static, T: Send + 'static>(
     work: impl FnOnce(&mut S) -> Result<T, Fault> + Send + 'static,
 ) -> Result<(S, T), Failure> {
     if sender.pieces.is_closed() {
-        node.in_background(move || drop(state)).await?;
+        node.replica.in_background(move || drop(state)).await?;
         return Err(Failure::Stopping);
     }
-    let stepped = node.in_background(move || work(&mut state).map(|done| (state, done))).await?;
+    let stepped =
+        node.replica.in_background(move || work(&mut state).map(|done| (state, done))).await?;
     stepped.map_err(|fault| {
         tracing::error!(%fault, "the state cannot be saved");
         Failure::Unknown
@@ -232,7 +234,7 @@ async fn send(
     let (mut encoding, mut next) = ((image, encoder), Some(first));
     while let Some(bytes) = next {
         if let Err(failure) = sender.put(bytes).await {
-            return node.in_background(move || drop(encoding)).await.and(Err(failure));
+            return node.replica.in_background(move || drop(encoding)).await.and(Err(failure));
         }
         let encode = |(image, encoder): &mut (Image, Encoder)| {
             Ok(image.next().map(|chunk| encoder.block(&chunk)))
@@ -240,7 +242,7 @@ async fn send(
         (encoding, next) = step(node, &sender, encoding, encode).await?;
     }
     let (image, encoder) = encoding;
-    node.in_background(move || drop(image)).await?;
+    node.replica.in_background(move || drop(image)).await?;
     sender.put(encoder.end()).await
 }
 
@@ -274,7 +276,7 @@ async fn send_in_etcd_format(
         encoder = next;
         let sent = sender.put(bytes).await;
         if is_done || sent.is_err() {
-            return node.in_background(move || drop(encoder)).await.and(sent);
+            return node.replica.in_background(move || drop(encoder)).await.and(sent);
         }
     }
 }

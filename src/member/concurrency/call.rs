@@ -101,7 +101,7 @@ impl GrantUndo {
         if mutant::is("late-grant-stays") {
             return;
         }
-        node.spawn(undoing);
+        node.replica.spawn(undoing);
     }
 }
 
@@ -132,11 +132,11 @@ pub async fn enter(
         is_sent_away: is_sent_away.clone(),
     };
     let node = &queues.node;
-    let (needs_leader, mut leaderless) = (!request.kind.is_etcd(), node.watch_leaderless());
+    let (needs_leader, mut leaderless) = (!request.kind.is_etcd(), node.replica.watch_leaderless());
     if needs_leader && *leaderless.borrow() {
         return Err(EnterFailure::Failed(Failure::NoLeader));
     }
-    node.spawn(task.run(request, response));
+    node.replica.spawn(task.run(request, response));
     let stopped = |_| Err(EnterFailure::Failed(Failure::Stopping));
     let (granted, undo, ack) = tokio::select! {
         biased;
@@ -302,7 +302,7 @@ impl Task {
         let (left, _) = share.grant(place.create_revision);
         if !left.is_empty() {
             let node = self.node.clone();
-            self.node.spawn(async move { withdraw(&node, left).await });
+            self.node.replica.spawn(async move { withdraw(&node, left).await });
         }
     }
 
@@ -339,8 +339,13 @@ impl Task {
         loop {
             let since = Instant::now();
             let exists = match has_new_lease {
-                true => self.node.lease_renew_for(lease, &place.key).await.map(|ttl| ttl.is_some()),
-                false => self.node.read_barrier().await.map(|()| true),
+                true => self
+                    .node
+                    .leases
+                    .lease_renew_for(lease, &place.key)
+                    .await
+                    .map(|ttl| ttl.is_some()),
+                false => self.node.reader.read_barrier().await.map(|()| true),
             };
             match exists {
                 Ok(true) if self.is_attached_locally(place, lease) => {
@@ -361,7 +366,7 @@ impl Task {
     /// Whether the key of `place` exists on this member and is attached to `lease`. A key that is first
     /// stays the first as long as it exists.
     fn is_attached_locally(&self, place: &QueuedKey, lease: LeaseId) -> bool {
-        let record = self.node.view().get(&place.key);
+        let record = self.node.replica.view().get(&place.key);
         let record = record.filter(|record| record.create_revision() == place.create_revision);
         if mutant::is("grant-without-lease") && record.is_some() {
             return true;
@@ -382,11 +387,11 @@ impl Task {
         loop {
             let id = self.node.new_lease_id();
             let ttl_seconds = ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
-            let grant = match self.node.supports(OWNERS_SINCE) {
+            let grant = match self.node.replica.supports(OWNERS_SINCE) {
                 true => Command::LeaseGrantForLock { id, ttl_seconds },
                 false => Command::LeaseGrant { id, ttl_seconds },
             };
-            match self.node.propose_for(request.caller.clone(), grant).await {
+            match self.node.logins.propose_for(request.caller.clone(), grant).await {
                 Ok(_) => {
                     self.session = Some(id);
                     if request.kind.is_etcd() {
@@ -411,7 +416,8 @@ impl Task {
         let claim = claimed.claim.clone();
         let command = Command::JoinWithClaim(claimed);
         loop {
-            let applied = match self.node.propose_untimed_for(caller, command.clone()).await {
+            let applied = match self.node.logins.propose_untimed_for(caller, command.clone()).await
+            {
                 Ok(applied) => applied,
                 Err(Failure::Rejected(Rejection::LeaseNotFound(_))) => {
                     return Err(EnterFailure::LeaseNotFound);
@@ -434,7 +440,7 @@ impl Task {
             let place = QueuedKey {
                 key: queued.key,
                 create_revision: queued.create_revision,
-                index: self.node.applied_index(),
+                index: self.node.replica.applied_index(),
             };
             if let Some(share) = &self.share {
                 let (key, create_revision) = (place.key.clone(), place.create_revision);
@@ -469,8 +475,8 @@ impl Task {
     }
 
     async fn wait_on_leaders(&self, place: &QueuedKey) -> Result<i64, EnterFailure> {
-        let mut roles = self.node.watch_role();
-        let mut stopping = self.node.stopping();
+        let mut roles = self.node.replica.watch_role();
+        let mut stopping = self.node.replica.stopping();
         loop {
             let role = *roles.borrow_and_update();
             let result = tokio::select! {
@@ -486,7 +492,7 @@ impl Task {
             match result {
                 WaitResult::Granted { revision, index } => {
                     // Catch up first, so that the client's reads on this member reflect the grant.
-                    let applied = self.node.wait_applied_with_timeout(index).await;
+                    let applied = self.node.replica.wait_applied_with_timeout(index).await;
                     return applied.map(|()| revision).map_err(EnterFailure::Failed);
                 }
                 WaitResult::Gone => return Err(EnterFailure::Expired),
@@ -500,12 +506,12 @@ impl Task {
     }
 
     async fn wait_on_current_leader(&self, place: &QueuedKey) -> WaitResult {
-        let Some(leader) = self.node.role().leader else { return WaitResult::NotLeader };
+        let Some(leader) = self.node.replica.role().leader else { return WaitResult::NotLeader };
         if leader == self.node.identity().member_id {
             return leader::wait(&self.node, place).await;
         }
         let response = async {
-            let mut client = self.node.links_to(leader)?.queue();
+            let mut client = self.node.replica.links_to(leader)?.queue();
             let response = client.wait(frame::encode(place).ok()?).await.ok()?;
             frame::decode(response.get_ref()).ok()
         };
@@ -522,11 +528,11 @@ impl Task {
         if mutant::is("cancelled-waiter-stays") {
             return;
         }
-        let mut is_stopping = *self.node.stopping().borrow();
+        let mut is_stopping = *self.node.replica.stopping().borrow();
         if mutant::is("stopping-member-leaves") {
             is_stopping = false;
         }
-        let is_sent_away = is_stopping || self.node.is_out_of_service();
+        let is_sent_away = is_stopping || self.node.replica.is_out_of_service();
         let left = self.share.take().map(ClaimRef::end).unwrap_or_default();
         match self.session.filter(|_| !self.session_revealed) {
             Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,
@@ -546,7 +552,7 @@ async fn propose_undo(node: &Node, command: Command) {
     let attempts = async {
         loop {
             let by = Some(Principal::Server);
-            match node.propose_untimed(by, command.clone()).await {
+            match node.proposer.propose_untimed(by, command.clone()).await {
                 Ok(_) | Err(Failure::Rejected(_) | Failure::Stopping) => return,
                 Err(failure) => tracing::debug!(%failure, "queue key not yet removed"),
             }
@@ -573,7 +579,7 @@ async fn renew_while_waiting<T>(node: &Node, lease: LeaseId, ttl_seconds: i64, i
     let mut pause = if is_new { interval } else { Duration::ZERO };
     loop {
         tokio::time::sleep(std::mem::replace(&mut pause, interval)).await;
-        if let Err(failure) = node.lease_renew(lease).await {
+        if let Err(failure) = node.leases.lease_renew(lease).await {
             tracing::debug!(%failure, "lease of a waiting call not renewed");
             pause = RETRY_DELAY;
         }
@@ -588,7 +594,7 @@ async fn renew_while_connected(
     held: &Granted,
     mut lifetime: ConnectionLifetime,
 ) {
-    let mut stopping = node.stopping();
+    let mut stopping = node.replica.stopping();
     loop {
         tokio::select! {
             // Nothing is ever sent on it. It closes with the connection.
@@ -596,11 +602,11 @@ async fn renew_while_connected(
             () = until_true(&mut stopping) => return,
             () = tokio::time::sleep(RENEW_INTERVAL) => {}
         }
-        let record = node.view().get(&held.key);
+        let record = node.replica.view().get(&held.key);
         if record.is_none_or(|record| record.create_revision() != held.create_revision) {
             return;
         }
-        match node.lease_renew(lease).await {
+        match node.leases.lease_renew(lease).await {
             Ok(Some(_)) => {}
             Ok(None) => return,
             Err(failure) => tracing::debug!(%failure, "lease of a connection not renewed"),
@@ -626,7 +632,7 @@ pub async fn unlock(
         UnlockRule::Etcd => {
             let range = KeyRange::One(key.clone());
             let delete = DeleteRange { range, prev_kv: false };
-            if node.supports(WriteFrom::SINCE) {
+            if node.replica.supports(WriteFrom::SINCE) {
                 let write = Fenced { fences: Vec::new(), write: KvWrite::DeleteRange(delete) };
                 Command::WriteFrom(WriteFrom { client, write })
             } else {
@@ -634,7 +640,7 @@ pub async fn unlock(
             }
         }
     };
-    let released = match node.propose_for(caller, command).await?.reply {
+    let released = match node.logins.propose_for(caller, command).await?.reply {
         Reply::Left(left) => left,
         Reply::DeleteRange(reply) => reply.deleted > 0,
         other => unreachable!("an unlock was answered with {other:?}"),
@@ -652,7 +658,7 @@ pub async fn unlock(
 
 /// Whether `key` is in a queue but not attached to its lease.
 fn is_detached(node: &Node, key: &[u8]) -> bool {
-    let record = node.view().get(key);
+    let record = node.replica.view().get(key);
     record.is_some_and(|record| node.is_place(&record) && !names_lease(key, record.lease()))
 }
 
@@ -662,7 +668,7 @@ pub async fn proclaim(
     caller: Caller,
     proclaim: Proclaim,
 ) -> Result<(bool, i64), Failure> {
-    let applied = node.propose_for(caller, Command::Proclaim(proclaim)).await?;
+    let applied = node.logins.propose_for(caller, Command::Proclaim(proclaim)).await?;
     match applied.reply {
         Reply::Proclaimed(is_leader) => Ok((is_leader, applied.revision)),
         other => unreachable!("a proclamation was answered with {other:?}"),

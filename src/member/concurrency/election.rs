@@ -16,7 +16,7 @@ use holdfast_state::machine::{
 
 /// The leader of election `name`, which is the first key of its queue unless that is shared, and the revision of the store.
 pub async fn leader(node: &Node, name: &[u8]) -> Result<(Option<Record>, i64), Failure> {
-    node.read_barrier().await?;
+    node.reader.read_barrier().await?;
     let queue = node.queue_position(name, None);
     Ok((
         queue.first.filter(|first| first.is_exclusive()).map(|first| first.record),
@@ -44,7 +44,8 @@ impl Candidates {
         revision: i64,
     ) -> Result<Option<(Candidates, i64)>, Failure> {
         match node
-            .long_range(node.view(), Range { revision, ..Range::all(queue_range(name)) })
+            .replica
+            .long_range(node.replica.view(), Range { revision, ..Range::all(queue_range(name)) })
             .await
         {
             Ok((reply, now)) => {
@@ -144,7 +145,7 @@ impl Observer {
     /// Continues after `revision`, on any member. Starts with the current state if `revision` is unreadable
     /// or zero.
     pub async fn begin_after(node: &Node, name: Bytes, revision: i64) -> Result<Observer, Failure> {
-        node.read_barrier().await?;
+        node.reader.read_barrier().await?;
         let known = match revision {
             1.. => Candidates::at(node, &name, revision).await?,
             _ => None,
@@ -184,7 +185,7 @@ impl Observer {
         self,
         node: Arc<Node>,
     ) -> impl Stream<Item = Result<ElectionState, Failure>> + Send {
-        let mut stopping = node.stopping();
+        let mut stopping = node.replica.stopping();
         // Reuse one shutdown future: creating one per response would double the cost of a response.
         let stopped = Box::pin(async move { until_true(&mut stopping).await });
         futures::stream::unfold(Some(Box::new((self, node, stopped))), |state| async move {
@@ -283,7 +284,7 @@ async fn wait_until_dequeued(node: &Node, record: Option<&Record>) {
     let mut waiter = node.waiters().listen(Bytes::copy_from_slice(record.key()));
     loop {
         waiter.key_status.borrow_and_update();
-        let now = node.view().get(record.key());
+        let now = node.replica.view().get(record.key());
         let exists = now.is_some_and(|it| it.create_revision() == record.create_revision());
         if exists && !node.is_place(record) {
             return;

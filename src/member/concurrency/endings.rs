@@ -5,7 +5,7 @@ use holdfast_state::machine::{Command, ENDINGS_SINCE, Ending, EndingCall, GivenU
 
 /// The command for `call` from the address `client`. Earlier cluster versions omit the address.
 pub fn command(node: &Node, call: EndingCall, client: String) -> Command {
-    match node.supports(ENDINGS_SINCE) {
+    match node.replica.supports(ENDINGS_SINCE) {
         true => Command::Ending(Ending::Call { client, call }),
         false => call.without_client(),
     }
@@ -17,13 +17,13 @@ pub async fn report(
     caller: Caller,
     mut holds: Vec<GivenUpHold>,
 ) -> Result<(), Failure> {
-    if !node.supports(ENDINGS_SINCE) {
+    if !node.replica.supports(ENDINGS_SINCE) {
         return Ok(());
     }
     // A repeated report, or one of holds that have expired, costs no entry.
     holds.retain(|hold| node.is_recorded_as_released(hold, caller.user().unwrap_or_default()));
     if !holds.is_empty() {
-        node.propose_for(caller, Command::Ending(Ending::GivenUp(holds))).await?;
+        node.logins.propose_for(caller, Command::Ending(Ending::GivenUp(holds))).await?;
     }
     Ok(())
 }

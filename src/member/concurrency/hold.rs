@@ -116,7 +116,7 @@ pub async fn run<A>(
 where
     A: Stream<Item = FromClient> + Unpin + Send,
 {
-    let _open = queues.node.meters().sessions.enter();
+    let _open = queues.node.replica.meters().sessions.enter();
     let mut session = Session {
         node: queues.node.clone(),
         name: open.name.clone(),
@@ -191,7 +191,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
             Wait::Never | Wait::Unbounded => None,
         };
         let mut entering = pin!(call::enter(queues, request(open, joined)));
-        let mut stopping = self.node.stopping();
+        let mut stopping = self.node.replica.stopping();
         let mut position_timer = tokio::time::interval(POSITION_INTERVAL);
         position_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut awaits_place = true;
@@ -277,11 +277,11 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
     /// Renews the client's own lease before the grant is sent. Returns `None` if the client disconnects, but does
     /// not release the lock, because the client may have held it before this stream.
     async fn confirm(&mut self, granted: &Granted) -> Result<Option<Instant>, EnterFailure> {
-        let mut leaderless = self.node.watch_leaderless();
+        let mut leaderless = self.node.replica.watch_leaderless();
         loop {
             let started_at = Instant::now();
             let renewed = tokio::select! {
-                renewed = self.node.lease_renew_for(granted.lease, &granted.key) => renewed,
+                renewed = self.node.leases.lease_renew_for(granted.lease, &granted.key) => renewed,
                 () = self.to_client.closed() => return Ok(None),
                 () = until_true(&mut leaderless) => return Err(EnterFailure::Failed(Failure::NoLeader)),
             };
@@ -304,7 +304,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         let ttl = seconds(granted.lease_ttl_seconds);
         // Subscribe before reading the state, so that no change is missed in between.
         let mut waiter = node.waiters().listen(granted.key.clone());
-        let mut stopping = node.stopping();
+        let mut stopping = node.replica.stopping();
         if self.report_if_lost(&granted, &waiter).await {
             return Ok(());
         }
@@ -336,7 +336,7 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
             if renewal.is_none()
                 && let Some(ping) = next_ping.take()
             {
-                let tick = node.renewal_tick(&mut cadence);
+                let tick = node.leases.renewal_tick(&mut cadence);
                 let pause = tick.map_or(Duration::ZERO, |tick| tick - Instant::now());
                 renewal = Some(renew(&node, &granted, ping, pause));
             }
@@ -413,10 +413,11 @@ impl<A: Stream<Item = FromClient> + Unpin + Send> Session<A> {
         let release = Command::Release(release);
         // Retried until it succeeds, even if the client has disconnected. Proposed with the server's permissions,
         // because a stream may always release its own lock, even if the user's permissions have changed.
-        let released = match self.node.propose_untimed(Some(Principal::Server), release).await {
-            Ok(applied) => held && applied.reply == Reply::Left(true),
-            Err(failure) => return Err(EnterFailure::Failed(failure)),
-        };
+        let released =
+            match self.node.proposer.propose_untimed(Some(Principal::Server), release).await {
+                Ok(applied) => held && applied.reply == Reply::Left(true),
+                Err(failure) => return Err(EnterFailure::Failed(failure)),
+            };
         self.send(ToClient::Released { released }).await;
         Ok(())
     }
@@ -444,7 +445,7 @@ fn renew(node: &Arc<Node>, granted: &Granted, ping: u64, pause: Duration) -> Pen
         if mutant::is("hold-renewal-unproposed") {
             return Ok(Some(ttl_seconds));
         }
-        node.lease_renew_for(lease, &key).await
+        node.leases.lease_renew_for(lease, &key).await
     };
     PendingRenewal { ping, started_at: Instant::now(), result: result.boxed() }
 }
@@ -453,9 +454,9 @@ fn renew(node: &Arc<Node>, granted: &Granted, ping: u64, pause: Duration) -> Pen
 fn report_delivery(node: &Arc<Node>, granted: &Granted) {
     let Granted { key, create_revision, .. } = granted.clone();
     let proposing = node.clone();
-    node.spawn(async move {
+    node.replica.spawn(async move {
         let command = Command::AckReleaseRequest { key, create_revision };
-        if let Err(failure) = proposing.propose(None, command).await {
+        if let Err(failure) = proposing.proposer.propose(None, command).await {
             tracing::debug!(%failure, "the receipt of a release request was not recorded");
         }
     });
@@ -463,7 +464,7 @@ fn report_delivery(node: &Arc<Node>, granted: &Granted) {
 
 /// Why the holder has lost the lock; `None` while it holds it.
 fn find_loss(node: &Node, name: &Bytes, granted: &Granted, was_released: bool) -> Option<Loss> {
-    let record = node.view().get(&granted.key);
+    let record = node.replica.view().get(&granted.key);
     if let Some(record) = record.filter(|it| it.create_revision() == granted.create_revision) {
         let is_detached = record.lease() != granted.lease;
         return is_detached

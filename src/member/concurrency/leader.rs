@@ -34,14 +34,15 @@ pub enum WaitResult {
 
 /// Waits until `place` is first in its queue. Read-only, so it is safe to retry, even on several members.
 pub async fn wait(node: &Node, place: &QueuedKey) -> WaitResult {
-    let role = node.role();
-    if role.leading.is_none() || node.wait_applied_with_timeout(place.index).await.is_err() {
+    let role = node.replica.role();
+    if role.leading.is_none() || node.replica.wait_applied_with_timeout(place.index).await.is_err()
+    {
         return WaitResult::NotLeader;
     }
     // Subscribe before reading the state, so that no change is missed in between.
     let mut waiter = node.waiters().listen(place.key.clone());
-    let mut roles = node.watch_role();
-    let mut stopping = node.stopping();
+    let mut roles = node.replica.watch_role();
+    let mut stopping = node.replica.stopping();
     loop {
         // Treat a notification only as a hint to read the state: the channel keeps just the latest one, which may
         // concern a later key with the same name.

@@ -66,7 +66,7 @@ impl LockState {
 }
 
 pub async fn get(node: &Node, name: &Bytes) -> Result<LockState, Failure> {
-    let now = node.read_time().await?;
+    let now = node.reader.read_time().await?;
     let state = LockState::read_local(node, name, MAX_WAITERS_SHOWN);
     Ok(LockState { now, forced: node.forced_releases(name, None, MAX_FORCED_SHOWN), ..state })
 }
@@ -86,7 +86,7 @@ pub async fn list(
     after: Option<Bytes>,
     max_locks: usize,
 ) -> Result<LockList, Failure> {
-    let read_at = node.read_time().await?;
+    let read_at = node.reader.read_time().await?;
     let (max_queues, max_keys) = (MAX_QUEUES_SCANNED, 1 + MAX_WAITERS_LISTED);
     let page = node.lock_page(LockQuery { prefix, after, max_locks, max_queues, max_keys }).await;
     let now = read_at.max(node.cluster_time());
@@ -144,11 +144,11 @@ pub async fn busy(
     name: &Bytes,
     lease: LeaseId,
 ) -> Result<Option<NotGranted>, EnterFailure> {
-    node.read_barrier().await.map_err(EnterFailure::Failed)?;
+    node.reader.read_barrier().await.map_err(EnterFailure::Failed)?;
     let own = queue_key(name, lease);
     let is_busy = node.would_wait(name, &own);
     // Another call with this lease may be in the queue.
-    let token = node.view().get(&own).map(|own| own.create_revision());
+    let token = node.replica.view().get(&own).map(|own| own.create_revision());
     Ok(is_busy.then(|| NotGranted::read_local(node, name, token)))
 }
 
@@ -221,7 +221,7 @@ pub enum TokenStatus {
 }
 
 pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<TokenStatus, Failure> {
-    node.read_barrier().await?;
+    node.reader.read_barrier().await?;
     let QueuePosition { first, own, ahead, view, .. } = node.queue_position(name, Some(token));
     let has_turn =
         |own: &QueueKey| ahead == Some(0) || own.share().is_some_and(|it| it.slot.is_some());
@@ -261,11 +261,11 @@ pub async fn release(
     caller: Caller,
     release: ReleaseFrom,
 ) -> Result<ReleaseResult, Failure> {
-    let command = match node.supports(ReleaseFrom::SINCE) {
+    let command = match node.replica.supports(ReleaseFrom::SINCE) {
         true => Command::ReleaseFrom(release),
         false => Command::Release(release.release),
     };
-    match node.propose_for(caller, command).await?.reply {
+    match node.logins.propose_for(caller, command).await?.reply {
         Reply::Left(true) => Ok(ReleaseResult::Done),
         Reply::ReleasedByOther => Ok(ReleaseResult::OwnedByOther),
         Reply::Left(false) => Ok(ReleaseResult::Gone),
@@ -292,7 +292,7 @@ pub async fn release_hold(
     client: String,
 ) -> Result<ReleaseHoldResult, Failure> {
     let command = super::endings::command(node, EndingCall::ReleaseHold(release), client);
-    match node.propose_for(caller, command).await?.reply {
+    match node.logins.propose_for(caller, command).await?.reply {
         Reply::Left(true) => Ok(ReleaseHoldResult::Last),
         Reply::StillClaimed => Ok(ReleaseHoldResult::StillHeld),
         Reply::Left(false) => Ok(ReleaseHoldResult::Gone),
@@ -317,7 +317,7 @@ pub async fn request_release(
     request: RequestRelease,
 ) -> Result<Option<ReleaseRequestResult>, Failure> {
     let name = request.name.clone();
-    let reply = node.propose_for(caller, Command::RequestRelease(request)).await?.reply;
+    let reply = node.logins.propose_for(caller, Command::RequestRelease(request)).await?.reply;
     let Reply::ReleaseRequested(reply) = reply else {
         unreachable!("a request for a release is answered with the holder")
     };
@@ -388,7 +388,7 @@ pub enum WatchFailure {
 impl LockWatch {
     pub async fn begin(node: &Node, scope: Scope) -> Result<LockWatch, WatchFailure> {
         let failed = WatchFailure::Failed;
-        let started_at = node.read_time().await.map_err(failed)?;
+        let started_at = node.reader.read_time().await.map_err(failed)?;
         // Read before the scan, so that the watch reports what changes during it.
         let revision = node.store().revision();
         let names = match &scope {

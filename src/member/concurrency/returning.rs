@@ -18,6 +18,6 @@ pub async fn admit(
     }
     let Err(refusal) = check_share() else { return Ok(()) };
     // Another member may have created the place a moment ago.
-    _ = Box::pin(node.read_barrier()).await;
+    _ = Box::pin(node.reader.read_barrier()).await;
     if has_place() { Ok(()) } else { Err(refusal) }
 }

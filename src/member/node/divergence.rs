@@ -181,7 +181,7 @@ fn compare_checkpoints(
 }
 
 /// Compares this member's state with that of the others.
-pub(in crate::node) struct Divergence {
+pub struct Divergence {
     replica: Arc<Replica>,
     proposer: Arc<Proposer>,
     leadership: Arc<Leadership>,

@@ -1,7 +1,7 @@
 //! One member of the cluster.
 //!
 //! [`Node`] provides everything that clients and operators can request from a member. It wires its parts together, and
-//! most of its methods are [`delegations`]. Each part owns its state and its background tasks. It is handed the
+//! services call those directly. Each part owns its state and its background tasks. It is handed the
 //! [`Replica`], and otherwise only parts from earlier rows:
 //!
 //! | part | module | | is handed |
@@ -41,7 +41,6 @@ mod auth;
 mod compaction;
 #[cfg(test)]
 mod crash_tests;
-mod delegations;
 mod disk;
 mod divergence;
 mod drift;
@@ -74,7 +73,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use auth::SessionLogin;
+pub use auth::SessionLogin;
 pub use auth::jwt::{Jwt, JwtError, JwtOptions, methods as jwt_methods};
 pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure};
 pub use compaction::auto::AutoCompaction;
@@ -245,26 +244,26 @@ pub struct Status {
 thread_safe!(
     /// This member. Used behind an `Arc`.
     pub struct Node {
-        replica: Arc<Replica>,
-        reader: Arc<Reader>,
-        write_limit: Arc<WriteLimit>,
+        pub replica: Arc<Replica>,
+        pub reader: Arc<Reader>,
+        pub write_limit: Arc<WriteLimit>,
         router: Arc<Router>,
-        compactor: Arc<Compactor>,
-        memory_guard: Arc<MemoryGuard>,
-        proposer: Arc<Proposer>,
+        pub compactor: Arc<Compactor>,
+        pub memory_guard: Arc<MemoryGuard>,
+        pub proposer: Arc<Proposer>,
         auto_compactor: Arc<AutoCompactor>,
-        logins: Arc<Logins>,
-        leases: Arc<Leases>,
+        pub logins: Arc<Logins>,
+        pub leases: Arc<Leases>,
         pinger: Arc<Pinger>,
-        wall_clock: Arc<WallClock>,
-        leadership: Arc<Leadership>,
-        members: Arc<Members>,
-        upgrade: Arc<Upgrade>,
-        divergence: Arc<Divergence>,
-        disk_guard: Arc<DiskGuard>,
-        drift: DriftCheck,
-        intake: SessionIntake,
-        certificates: Certificates,
+        pub wall_clock: Arc<WallClock>,
+        pub leadership: Arc<Leadership>,
+        pub members: Arc<Members>,
+        pub upgrade: Arc<Upgrade>,
+        pub divergence: Arc<Divergence>,
+        pub disk_guard: Arc<DiskGuard>,
+        pub drift: DriftCheck,
+        pub intake: SessionIntake,
+        pub certificates: Certificates,
         last_backup: Arc<LastBackup>,
         hub: Hub,
         waiters: Arc<Waiters>,
@@ -289,7 +288,7 @@ impl Node {
             cluster_id: self.replica.identity.cluster_id,
             member_id: self.replica.identity.member_id,
             revision: self.replica.store.revision(),
-            raft_term: client_term(self.role().term),
+            raft_term: client_term(self.replica.role().term),
         }
     }
 
@@ -361,7 +360,7 @@ impl Node {
         let metrics = metrics.borrow_watched();
         let in_use = self.replica.shared.space.used_bytes();
         Status {
-            leader: self.leader(),
+            leader: self.replica.leader(),
             raft_term: client_term(metrics.current_term),
             raft_index: metrics.last_log_index.unwrap_or(0),
             applied_index: *self.replica.shared.applied.borrow(),

@@ -13,7 +13,7 @@ pub const MAX_STREAMS: usize = holdfast_replication::budget::MAX_LOCK_STREAMS;
 pub const DEFAULT_SESSION_TTL_SECONDS: i64 = 10;
 
 /// What this member offers to new sessions.
-pub(in crate::node) struct SessionIntake {
+pub struct SessionIntake {
     replica: Arc<Replica>,
     client_budget: Arc<Budget>,
     welcomes_sessions: AtomicBool,

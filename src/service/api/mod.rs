@@ -120,7 +120,7 @@ impl Api {
         let calls = Arc::new(CallMetrics::new(node.clock().clone(), options.extensive_metrics));
         let timings = Arc::new(Timings::new(node.clock().clone()));
         let queues = QueueServices::new(node.clone(), options.lock_rules);
-        let movable = Arc::new(MovableStreams::new(node.session_move_requests().clone()));
+        let movable = Arc::new(MovableStreams::new(node.intake.session_move_requests().clone()));
         let http_locks = Arc::new(http::locks::Locks::new(node.clone()));
         Api {
             node,
@@ -197,10 +197,10 @@ impl Api {
 
     fn gate_state(&self) -> GateState {
         GateState {
-            has_leader: self.node.has_leader(),
-            leaderless: self.node.watch_leaderless(),
+            has_leader: self.node.replica.has_leader(),
+            leaderless: self.node.replica.watch_leaderless(),
             election_timeout: self.node.limits().election_timeout,
-            learner: self.node.learner(),
+            learner: self.node.members.learner(),
             calls: self.calls.clone(),
             limits: RequestLimits {
                 max_message_bytes: self.receive_bytes(),
@@ -333,7 +333,7 @@ fn watch_service(api: &Api) -> etcd::watch::WatchService {
             let (node, metadata) = (token_node.clone(), metadata.clone());
             async move { callers::wait_for_token(&node, &metadata).await }.boxed()
         }),
-        stopping: node.stopping(),
+        stopping: node.replica.stopping(),
         max_request_bytes: node.limits().max_request_bytes,
         packed_events: Arc::default(),
         progress_interval: api.options.progress_interval,

@@ -87,7 +87,7 @@ impl Certificates {
     pub fn watch(mut self, node: Arc<Node>, mut hangups: Signal) {
         let mut pause = self.publish(&node);
         tokio::spawn(async move {
-            let mut stopping = node.stopping();
+            let mut stopping = node.replica.stopping();
             loop {
                 tokio::select! {
                     () = tokio::time::sleep(pause), if !self.known.is_empty() || self.ports[1].connector.is_some() => {}
@@ -98,7 +98,8 @@ impl Certificates {
                     () = until_true(&mut stopping) => return,
                 }
                 self.reload().await;
-                node.set_refused_files(self.ports.iter().any(|port| !port.refused.is_empty()));
+                node.certificates
+                    .set_refused_files(self.ports.iter().any(|port| !port.refused.is_empty()));
                 pause = self.publish(&node);
             }
         });
@@ -142,9 +143,9 @@ impl Certificates {
             expires_at: expiry.expires_at,
             warn_at: expiry.warn_at,
         });
-        node.set_certificates(published.collect());
+        node.certificates.set_certificates(published.collect());
         let origins = self.ports[0].origins.as_ref();
-        node.set_foreign_certificate(origins.is_some_and(|it| it.on_disk.is_foreign));
+        node.drift.set_foreign_certificate(origins.is_some_and(|it| it.on_disk.is_foreign));
         let left = in_use.values().filter_map(|expiry| expiry.expires_at.checked_sub(now)).min();
         for (file, expiry) in in_use {
             let first = || Known { expiry: expiry.clone(), reported: None };

@@ -44,10 +44,10 @@ fn expectations(config: &Config) -> Expectations {
 
 /// Keeps the findings of `node` and its file up to date, and logs new findings, until it stops.
 pub(super) fn watch(config: &Config, node: Arc<Node>, dial: Arc<dyn Dial>) {
-    node.set_expectations(expectations(config));
+    node.drift.set_expectations(expectations(config));
     let file = config.data_dir.join(FACTS_FILE);
     tokio::spawn(async move {
-        let mut stopping = node.stopping();
+        let mut stopping = node.replica.stopping();
         tokio::select! {
             () = keep_file(&node, file) => {}
             () = probe_and_log(&node, &dial) => {}
@@ -67,7 +67,7 @@ async fn keep_file(node: &Node, file: PathBuf) {
     }
     let (mut written, mut has_failed) = (None, false);
     loop {
-        let facts = node.cluster_facts();
+        let facts = node.drift.cluster_facts();
         if written.as_ref() != Some(&facts) {
             let bytes = serde_json::to_vec(&facts).expect("the facts have no map");
             let path = file.clone();
@@ -89,8 +89,8 @@ async fn probe_and_log(node: &Node, dial: &Arc<dyn Dial>) {
     let mut logged = Vec::new();
     loop {
         next_tick(node).await;
-        node.probe_peers(dial).await;
-        let found = node.drift();
+        node.drift.probe_peers(dial).await;
+        let found = node.drift.drift();
         for drift in found.iter().filter(|it| !logged.contains(&it.to_string())) {
             tracing::warn!("{}", drift.detailed());
         }

@@ -73,7 +73,7 @@ impl<S: Stream + 'static> Server<S> {
         ports: Ports<S>,
         metrics: MetricsPorts,
     ) -> Server<S> {
-        member.node.set_default_session_ttl_seconds(config.default_session_ttl_seconds);
+        member.node.intake.set_default_session_ttl_seconds(config.default_session_ttl_seconds);
         let api = Api::new(member.node.clone(), api_options(config))
             .with_jobs(config.watched_jobs.clone());
         let metrics = metrics.hand_over(&api);
@@ -85,9 +85,12 @@ impl<S: Stream + 'static> Server<S> {
             urls: config.advertise_client_urls.join(","),
             grpc_ports: ports.clients,
             http_ports: ports.http,
-            transport: Transport::for_clients(config, member.node.client_budget().clone())
-                .with_scheduler(member.node.scheduler().clone())
-                .with_audience(member.node.traffic().audience.clone()),
+            transport: Transport::for_clients(
+                config,
+                member.node.memory_guard.client_budget().clone(),
+            )
+            .with_scheduler(member.node.replica.scheduler().clone())
+            .with_audience(member.node.replica.traffic().audience.clone()),
             is_ready: false,
         };
         Server { member, faults, clients, peers, metrics }
@@ -109,7 +112,7 @@ impl<S: Stream + 'static> Server<S> {
         &mut self,
         terminated: impl Future<Output = ()>,
     ) -> Result<(), ServerError> {
-        let mut removed = self.member.node.removed();
+        let mut removed = self.member.node.members.removed();
         tokio::select! {
             biased;
             reason = self.faults.wait() => Err(ServerError::Fault(reason)),
@@ -139,13 +142,13 @@ impl<S: Stream + 'static> Server<S> {
         tracing::info!("stopping");
         service_manager::notify(State::Stopping);
         let node = &self.member.node;
-        node.set_welcomes_sessions(false);
-        node.hand_over().await;
+        node.intake.set_welcomes_sessions(false);
+        node.leadership.leave().await;
         tokio::select! {
             biased;
             has_waited = moves::dismiss(node, &self.clients.api.movable) => if has_waited {
                 // This member may have been elected meanwhile.
-                node.hand_over().await;
+                node.leadership.leave().await;
             },
             reason = self.faults.wait() => tracing::error!(reason, "a fault ends the wait for sessions to move"),
         }
@@ -193,7 +196,7 @@ impl<S: Stream + 'static> ClientSide<S> {
         let node = self.node.clone();
         let mut recovered = pin!(async {
             node.recovered().await?;
-            node.wait_until_compared().await;
+            node.divergence.wait_until_compared().await;
             Ok::<(), Failure>(())
         });
         let has_recovered = tokio::select! {
@@ -213,10 +216,10 @@ impl<S: Stream + 'static> ClientSide<S> {
             member_id = %node.identity().member_id,
             cluster_id = %node.identity().cluster_id,
             client_urls = %self.urls,
-            leader = node.leader().map(|id| node.member_name(id)),
+            leader = node.replica.leader().map(|id| node.replica.member_name(id)),
             "ready to serve client requests"
         );
-        node.set_welcomes_sessions(true);
+        node.intake.set_welcomes_sessions(true);
         self.is_ready = true;
         // A script that restarts one member after another continues when the service manager reports this one as started.
         node.caught_up().await?;
@@ -241,7 +244,7 @@ impl<S: Stream + 'static> ClientSide<S> {
         self.http_ports.clear();
         self.transport.close();
         let is_drained = self.transport.drains_within(GOAWAY_DELAY).await;
-        self.node.stop();
+        self.node.replica.stop();
         if !is_drained && !self.transport.drains_within(GRACE).await {
             tracing::warn!(
                 "shutdown grace period is over: cancelling the calls that are still running"

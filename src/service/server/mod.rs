@@ -136,7 +136,7 @@ async fn start(
     let node = started.0.node.clone();
     certificates.watch(node.clone(), hangups);
     drift::watch(config, node.clone(), dial.clone());
-    node.client_budget().set_max_connections(connections_per_group(&listeners, limit));
+    node.memory_guard.client_budget().set_max_connections(connections_per_group(&listeners, limit));
     let mut server = Server::new(config, started, ports(listeners, limit), metrics);
     let is_restored = DataDir::is_restored(&OsVfs, &config.data_dir);
     let estranged = tokio::select! {

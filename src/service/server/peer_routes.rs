@@ -51,12 +51,12 @@ pub fn peer_routes(member: &RunningMember, tls: Option<&ServerTls>) -> Routes {
     let membership = MembershipServer::new(MembersService { node: member.node.clone() });
     let reports = ReportsServer::new(ReportService { node: member.node.clone() });
     let introduction = IntroductionServer::new(IntroductionService { node: member.node.clone() });
-    let traffic = member.node.traffic();
+    let traffic = member.node.replica.traffic();
     let checked = |check: PeerCheck| tonic::service::InterceptorLayer::new(check);
     let raft = Incoming::new(raft, traffic.clone());
     let node = member.node.clone();
     let raft = InterceptedService::new(raft, move |request: tonic::Request<()>| {
-        node.check_candidate(request.metadata())?;
+        node.members.check_candidate(request.metadata())?;
         Ok(request)
     });
     let forward = Incoming::new(forward, traffic.clone());
@@ -92,7 +92,7 @@ fn with_ping_examination(
         if request.uri().path() == PING_PATH {
             // A member can have a plain listener beside the secure one.
             let is_secure = Connection::from_extensions(request.extensions()).is_secure;
-            node.examine_ping(&request, is_plain || (verifies_callers && is_secure));
+            node.members.examine_ping(&request, is_plain || (verifies_callers && is_secure));
         }
         request
     }))

@@ -88,7 +88,7 @@ pub(super) async fn guard(channel: &Channel) -> (String, String) {
 }
 
 async fn apply(node: &Node, change: AuthChange) {
-    node.propose(Some(Principal::Server), Command::Auth(change)).await.unwrap();
+    node.proposer.propose(Some(Principal::Server), Command::Auth(change)).await.unwrap();
 }
 
 /// Gives `u` the password `new`.
@@ -130,12 +130,12 @@ async fn keep_alives_of_a_stream_share_entries_with_authentication_enabled() {
     let (root, _) = guard(&channel).await;
     let mut leases = LeaseClient::new(channel);
     leases.lease_grant(by(&root, LeaseGrantRequest { id: 1, ttl: 600 })).await.unwrap();
-    let before = cluster[0].node().applied_index();
+    let before = cluster[0].node().replica.applied_index();
     let asked = tokio_stream::iter([LeaseKeepAliveRequest { id: 1 }; RENEWALS]);
     let answers = leases.lease_keep_alive(by(&root, asked)).await.unwrap().into_inner();
     let renewed = answers.filter(|answer| ready(answer.as_ref().is_ok_and(|it| it.ttl == 600)));
     assert_eq!(renewed.count().await, RENEWALS);
-    let entries = cluster[0].node().applied_index() - before;
+    let entries = cluster[0].node().replica.applied_index() - before;
     assert!(entries < RENEWALS as u64 / 3, "{entries} entries");
 }
 
@@ -458,7 +458,7 @@ async fn the_key_of_a_cancelled_call_is_deleted_even_if_its_user_was_removed() {
         LockClient::new(waiting).lock(by(&token, lock)).await
     });
     let node = cluster[1].node();
-    let is_queued = || node.view().get(b"rw/77").is_some();
+    let is_queued = || node.replica.view().get(b"rw/77").is_some();
     eventually(node, "the waiter is queued", || is_queued().then_some(())).await;
     let mut auth = AuthClient::new(channel);
     auth.user_delete(by(&root, AuthUserDeleteRequest { name: "u".into() })).await.unwrap();

@@ -40,7 +40,7 @@ pub(super) fn id(member: &Running) -> MemberId {
 
 /// Returns when a write through `member` has succeeded.
 pub(super) async fn write(member: &Running) {
-    let put = || member.node().propose(None, Command::Put(testing::put("k", "v")));
+    let put = || member.node().proposer.propose(None, Command::Put(testing::put("k", "v")));
     within("a write", async {
         while put().await.is_err() {
             tokio::task::yield_now().await;
@@ -52,7 +52,7 @@ pub(super) async fn write(member: &Running) {
 /// Writes through `writer`, and waits until `followers` have that entry, and have received its commit.
 async fn replicate(writer: &Running, followers: &[&Running]) {
     write(writer).await;
-    let index = writer.node().applied_index();
+    let index = writer.node().replica.applied_index();
     for node in followers.iter().map(|it| it.node()) {
         let has_it = || node.status().raft_index.min(node.committed_index()) >= index;
         seen("the entry arrives", || has_it().then_some(())).await;
@@ -62,9 +62,9 @@ async fn replicate(writer: &Running, followers: &[&Running]) {
 /// Waits until `member` leads and serves. Returns its term.
 async fn takes_over(member: &Running) -> u64 {
     let node = member.node();
-    seen("the member leads", || node.role().leading).await;
+    seen("the member leads", || node.replica.role().leading).await;
     write(member).await;
-    node.role().term
+    node.replica.role().term
 }
 
 /// Three members. `sound` avoids leading, so `late` is preferred unless its backlog counts.
@@ -89,14 +89,14 @@ impl Trio {
             }
         })
         .await;
-        let leads = |member: &Running| member.node().role().leading.is_some();
+        let leads = |member: &Running| member.node().replica.role().leading.is_some();
         let leader_at = seen("a keen leader", || members[..2].iter().position(leads)).await;
         assert_eq!(leader_of(&members).await, leader_at);
         for member in &members {
             latest(member).await;
         }
         let (sound, leader) = (members.remove(Trio::SOUND_AT), members.remove(leader_at));
-        let term = leader.node().role().term;
+        let term = leader.node().replica.role().term;
         Trio { leader, late: members.remove(0), sound, term, network, leader_at }
     }
 
@@ -117,7 +117,7 @@ async fn a_stopping_leader_hands_over_to_the_member_that_has_applied_its_log() {
     assert_eq!(takes_over(&trio.sound).await, trio.term + 1);
     // A tie-breaker looks for a better leader twice in this time.
     tokio::time::sleep(trio.sound.node().limits().election_timeout / 2).await;
-    assert_eq!(trio.sound.node().role().term, trio.term + 1);
+    assert_eq!(trio.sound.node().replica.role().term, trio.term + 1);
 }
 
 #[tokio::test]
@@ -126,10 +126,10 @@ async fn the_leadership_is_moved_to_a_member_only_when_it_has_caught_up() {
     let trio = Trio::start(&["--election-timeout=2000"]).await;
     let pause = trio.delay_late().await;
     let (leader, target) = (trio.leader.node(), id(&trio.late));
-    assert_eq!(leader.move_leader(target).await, Err(MoveFailure::TooSlow));
-    assert_eq!(leader.role().term, trio.term);
+    assert_eq!(leader.leadership.move_leader(target).await, Err(MoveFailure::TooSlow));
+    assert_eq!(leader.replica.role().term, trio.term);
     drop(pause);
-    assert_eq!(leader.move_leader(target).await, Ok(()));
+    assert_eq!(leader.leadership.move_leader(target).await, Ok(()));
 }
 
 #[tokio::test]
@@ -171,8 +171,10 @@ async fn a_member_that_is_handed_the_leadership_while_it_is_behind_passes_it_on(
     let raft = &trio.leader.server.member.peer_service.raft;
     raft.trigger().transfer_leader(id(&trio.late).0).await.unwrap();
     let node = trio.leader.node();
-    seen("it leads again", || node.role().leading.filter(|_| node.role().term > trio.term + 1))
-        .await;
+    seen("it leads again", || {
+        node.replica.role().leading.filter(|_| node.replica.role().term > trio.term + 1)
+    })
+    .await;
     write(&trio.sound).await;
 }
 
@@ -187,11 +189,11 @@ async fn if_all_are_behind_one_leads_until_another_has_caught_up() {
     let node = members[0].node();
     // Only a leader commits, and each begins with an entry.
     let committed = node.committed_index();
-    let is_led = || node.role().term > trio.term && node.committed_index() > committed;
+    let is_led = || node.replica.role().term > trio.term && node.committed_index() > committed;
     seen("a new leader", || is_led().then_some(())).await;
-    let (leader, term) = (leader_of(&members).await, node.role().term);
+    let (leader, term) = (leader_of(&members).await, node.replica.role().term);
     tokio::time::sleep(3 * node.limits().election_timeout).await;
-    assert_eq!(node.role().term, term);
+    assert_eq!(node.replica.role().term, term);
     drop(pauses.remove(1 - leader));
     assert_eq!(takes_over(&members[1 - leader]).await, term + 1);
 }

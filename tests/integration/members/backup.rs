@@ -29,7 +29,7 @@ async fn filled() -> Running {
     let member = cluster(1, &[]).await.pop().unwrap();
     latest(&member).await;
     for n in 0..4 {
-        member.node().propose(None, put(&format!("big/{n}"), VALUE_BYTES)).await.unwrap();
+        member.node().proposer.propose(None, put(&format!("big/{n}"), VALUE_BYTES)).await.unwrap();
     }
     member
 }
@@ -45,10 +45,10 @@ async fn a_snapshot_does_not_change_while_its_member_accepts_writes() {
     let first = within("the first piece", stream.message()).await.unwrap().unwrap();
     // Overwrite, delete and compact everything that the snapshot has yet to send.
     for n in 0..4 {
-        node.propose(None, put(&format!("big/{n}"), 1)).await.unwrap();
+        node.proposer.propose(None, put(&format!("big/{n}"), 1)).await.unwrap();
     }
-    let compacted = node.propose(None, put("more", 1)).await.unwrap().revision;
-    node.propose(None, Command::Compact { revision: compacted }).await.unwrap();
+    let compacted = node.proposer.propose(None, put("more", 1)).await.unwrap().revision;
+    node.proposer.propose(None, Command::Compact { revision: compacted }).await.unwrap();
 
     let mut left = first.remaining_bytes;
     let mut file = first.blob.to_vec();
@@ -120,7 +120,7 @@ async fn a_snapshot_fails_if_its_client_stops_reading_or_its_member_stops() {
     assert!(matches!(pieces.last(), Some(Err(Failure::TimedOut))), "{:?}", pieces.last());
 
     let cut_off = SnapshotStreamer::default().begin(node, History::Kept).unwrap();
-    node.stop();
+    node.replica.stop();
     let pieces: Vec<_> = within("what was sent", cut_off.collect()).await;
     assert!(matches!(pieces.last(), Some(Err(Failure::Stopping))), "{:?}", pieces.last());
     assert!(matches!(
@@ -144,7 +144,7 @@ async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
     }
     std::fs::write(&path, &file).unwrap();
     let revision = member.node().header().revision;
-    let index = member.node().applied_index();
+    let index = member.node().replica.applied_index();
     member.kill().await;
 
     let data_dir = saved.path().join("data");
@@ -163,10 +163,10 @@ async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
         assert_eq!(member.node.identity().cluster_id, restored_member.cluster_id);
         assert_ne!(restored_member.cluster_id, config.cluster_id());
         assert!(
-            member.node.applied_index() > index,
+            member.node.replica.applied_index() > index,
             "leases refer to indexes, so they must continue"
         );
-        let put = member.node.propose(None, put("new", 1)).await.unwrap();
+        let put = member.node.proposer.propose(None, put("new", 1)).await.unwrap();
         // Another cluster restored from the same file may have used the first revisions, so they are skipped.
         let skipped = put.revision - start;
         assert!(skipped > revision + 1_000 && *first.get_or_insert(skipped) == skipped);

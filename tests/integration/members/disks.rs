@@ -27,7 +27,7 @@ async fn leave(member: &Running, disk: &Stalling, room: DiskSpace) {
         DiskSpace::Enough => 1_000,
     };
     *disk.free_bytes.lock().unwrap() = Some(free_mib << 20);
-    seen("the free space", || (member.node().disk().room == room).then_some(())).await;
+    seen("the free space", || (member.node().replica.disk().room == room).then_some(())).await;
 }
 
 async fn put(member: &Running) -> Result<(), Status> {
@@ -92,7 +92,8 @@ async fn a_full_follower_sends_its_clients_away_with_their_places_and_returns() 
         request.metadata_mut().insert("hasleader", requires_leader.parse().unwrap());
         watches.push(WatchClient::new(full.connect().await).watch(request).await.unwrap());
     }
-    let token = |member: &Running| member.node().view().get(b"m/2").map(|it| it.create_revision());
+    let token =
+        |member: &Running| member.node().replica.view().get(b"m/2").map(|it| it.create_revision());
     let fill = async {
         let queued = eventually(full.node(), "the waiter", || token(full)).await;
         leave(full, disk, DiskSpace::Full).await;
@@ -137,12 +138,13 @@ async fn a_low_majority_refuses_growth_and_still_serves_locks() {
         assert!(put(member).await.unwrap_err().message().ends_with("database space exceeded"));
         grant(member, lease).await;
         let key = lock(member, lease).await.unwrap();
-        assert_eq!(member.node().lease_renew(LeaseId(lease)).await, Ok(Some(600)));
+        assert_eq!(member.node().leases.lease_renew(LeaseId(lease)).await, Ok(Some(600)));
         unlock(member, key).await;
     }
     leave(&members[freed], &disks[freed], DiskSpace::Enough).await;
     let successor = Some(members[freed].node().identity().member_id);
-    seen("the hand-over", || (members[leader].node().leader() == successor).then_some(())).await;
+    seen("the hand-over", || (members[leader].node().replica.leader() == successor).then_some(()))
+        .await;
     leave(&members[other], &disks[other], DiskSpace::Enough).await;
     accepts_puts(&members[leader]).await;
 }
@@ -158,8 +160,8 @@ async fn a_low_disk_gives_up_history_although_that_does_not_end_the_shortage() {
         kv.put(PutRequest { key: "k".into(), value, ..Default::default() }).await.unwrap();
     }
     leave(&members[0], &disk, DiskSpace::Low).await;
-    let used_mib = || members[0].node().store_size().used_bytes >> 20;
-    assert!(members[0].node().store_size().compacts);
+    let used_mib = || members[0].node().compactor.store_size().used_bytes >> 20;
+    assert!(members[0].node().compactor.store_size().compacts);
     seen("a compaction", || (used_mib() < 10).then_some(())).await;
     assert!(used_mib() > 5, "the newest history stays");
 }
@@ -175,11 +177,12 @@ async fn a_member_that_keeps_all_history_refuses_locks_before_its_disk_is_full()
     grant(member, 1).await;
     let key = lock(member, 1).await.unwrap();
     *disk.free_bytes.lock().unwrap() = Some(150 << 20);
-    seen("less space", || (member.node().disk().free_bytes == 150 << 20).then_some(())).await;
+    seen("less space", || (member.node().replica.disk().free_bytes == 150 << 20).then_some(()))
+        .await;
     // A result with a retention needs a lease.
     grant(member, 2).await;
     assert!(lock(member, 2).await.unwrap_err().message().ends_with("database space exceeded"));
-    assert_eq!(member.node().lease_renew(LeaseId(1)).await, Ok(Some(600)));
+    assert_eq!(member.node().leases.lease_renew(LeaseId(1)).await, Ok(Some(600)));
     unlock(member, key).await;
 }
 
@@ -197,8 +200,10 @@ async fn waits_outlast(members: &[Running], outage: impl Future<Output = ()>) {
     let others = async {
         for (member, lease) in members.iter().zip(1..) {
             let key = format!("m/{lease}");
-            eventually(member.node(), "the waiter", || member.node().view().get(key.as_bytes()))
-                .await;
+            eventually(member.node(), "the waiter", || {
+                member.node().replica.view().get(key.as_bytes())
+            })
+            .await;
         }
         outage.await;
         for member in members {
@@ -226,7 +231,7 @@ async fn a_freeze_of_all_disks_ends_no_wait() {
     waits_outlast(&members, async {
         disks.0.iter().for_each(|disk| disk.stall(true));
         for member in &members {
-            seen("the stall", || member.node().disk_stalled().then_some(())).await;
+            seen("the stall", || member.node().replica.disk_stalled().then_some(())).await;
         }
         tokio::time::sleep(LONG_OUTAGE).await;
         disks.0.iter().for_each(|disk| disk.stall(false));
@@ -260,12 +265,12 @@ async fn a_member_that_is_about_to_stop_does_not_get_the_leadership_back() {
         leave(&members[follower], &disks[follower], DiskSpace::Low).await;
     }
     let node = members[leader].node();
-    node.hand_over().await;
+    node.leadership.leave().await;
     let is_other = |id: &_| *id != node.identity().member_id;
-    let successor = seen("a successor", || node.leader().filter(is_other)).await;
+    let successor = seen("a successor", || node.replica.leader().filter(is_other)).await;
     // A low leader looks for a better one four times in this time.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(node.role().leader, Some(successor));
+    assert_eq!(node.replica.role().leader, Some(successor));
 }
 
 #[tokio::test]
@@ -279,7 +284,8 @@ async fn members_that_are_all_full_can_be_read_and_saved_and_recover_with_a_majo
         leave(member, disk, DiskSpace::Full).await;
     }
     for member in &members {
-        seen("the end of its service", || member.node().is_out_of_service().then_some(())).await;
+        seen("the end of its service", || member.node().replica.is_out_of_service().then_some(()))
+            .await;
         let channel = member.connect().await;
         let (mut kv, mut maintenance) =
             (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
@@ -309,6 +315,6 @@ async fn the_only_voter_keeps_its_holders_on_a_full_disk() {
     let key = lock(member, 1).await.unwrap();
     leave(member, &disk, DiskSpace::Full).await;
     assert_eq!(put(member).await.unwrap_err().code(), Code::ResourceExhausted);
-    assert_eq!(member.node().lease_renew(LeaseId(1)).await, Ok(Some(600)));
+    assert_eq!(member.node().leases.lease_renew(LeaseId(1)).await, Ok(Some(600)));
     unlock(member, key).await;
 }

@@ -28,7 +28,7 @@ fn alarms(node: &Node) -> Vec<Alarm> {
 
 /// The position of the leader in `cluster`.
 fn leader(cluster: &[Running]) -> usize {
-    let leader = cluster[0].node().leader().expect("a leader");
+    let leader = cluster[0].node().replica.leader().expect("a leader");
     let leads = |member: &Running| member.node().identity().member_id == leader;
     cluster.iter().position(leads).expect("a member of the cluster")
 }
@@ -54,7 +54,7 @@ async fn a_diverged_member_stops_and_the_others_continue() {
     for differing_leads in [false, true] {
         let mut cluster = cluster(3, &[]).await;
         for member in &cluster {
-            let supports = || (member.node().cluster_version().number > 0).then_some(());
+            let supports = || (member.node().replica.cluster_version().number > 0).then_some(());
             eventually(member.node(), "a cluster version with the alarm", supports).await;
         }
         let leads = leader(&cluster);
@@ -70,7 +70,7 @@ async fn a_diverged_member_stops_and_the_others_continue() {
 
         let reason = within("the end of the member", differing.server.faults.wait()).await;
         assert!(reason.contains("differs from the majority's"), "{reason}");
-        assert!(*node.stopping().borrow(), "it serves clients");
+        assert!(*node.replica.stopping().borrow(), "it serves clients");
         for member in &cluster {
             let raised = || (alarms(member.node()) == [alarm]).then_some(());
             eventually(member.node(), "only this alarm", raised).await;
@@ -108,19 +108,19 @@ async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_rep
 
         let reason = within("the end of the member", differing.server.faults.wait()).await;
         assert!(reason.contains("differs from the majority's"), "{reason}");
-        assert!(*node.stopping().borrow(), "it serves clients");
+        assert!(*node.replica.stopping().borrow(), "it serves clients");
         for member in &cluster {
             let node = member.node();
             let raised = || (alarms(node) == [alarm]).then_some(());
             eventually(node, "only this alarm", raised).await;
             let refused = refused(member.connect().await).await;
             assert_eq!(refused, (Code::DataLoss, "etcdserver: corrupt cluster".to_owned()));
-            assert_ne!(node.leader(), Some(alarm.member));
+            assert_ne!(node.replica.leader(), Some(alarm.member));
         }
 
         differing.kill().await;
         let remove = Change::Remove { id: alarm.member };
-        within("its removal", cluster[0].node().change_members(remove)).await.unwrap();
+        within("its removal", cluster[0].node().members.change_members(remove)).await.unwrap();
         let replacement = join(&cluster[0], "another").await;
         let raised = || (alarms(replacement.node()) == [alarm]).then_some(());
         eventually(replacement.node(), "the alarm, which is still active", raised).await;
@@ -129,9 +129,9 @@ async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_rep
         kv.put(put("k")).await.expect("all members agree");
         for member in &cluster {
             let node = member.node();
-            eventually(node, "the write", || node.view().get(b"k")).await;
+            eventually(node, "the write", || node.replica.view().get(b"k")).await;
             // Returns early only if a majority agrees. Otherwise the alarm is raised again before it returns.
-            within("a comparison", node.wait_until_compared()).await;
+            within("a comparison", node.divergence.wait_until_compared()).await;
             assert_eq!(alarms(node), []);
         }
     }
@@ -145,7 +145,7 @@ async fn two_diverged_members_both_raise_the_alarm_and_continue() {
     let mut kv = KvClient::new(channel.clone());
     kv.put(put("k")).await.unwrap();
     let node = cluster[1].node();
-    eventually(node, "the key", || node.view().get(b"k")).await;
+    eventually(node, "the key", || node.replica.view().get(b"k")).await;
     node.inspect().lose(b"k");
     kv.put(put("k")).await.expect("not detected yet");
     let mut both = [corrupt(&cluster[0]), corrupt(&cluster[1])];
@@ -155,7 +155,7 @@ async fn two_diverged_members_both_raise_the_alarm_and_continue() {
         eventually(node, "both alarms", || (alarms(node) == both).then_some(())).await;
         let refused = refused(member.connect().await).await;
         assert_eq!(refused, (Code::DataLoss, "etcdserver: corrupt cluster".to_owned()));
-        assert!(!*node.stopping().borrow(), "neither state is known to be wrong");
+        assert!(!*node.replica.stopping().borrow(), "neither state is known to be wrong");
     }
 }
 
@@ -203,7 +203,7 @@ async fn all_members_return_the_same_hash_for_every_readable_revision() {
     });
     within("the writes", futures::future::join_all(writers)).await;
     for member in &cluster {
-        member.node().read_barrier().await.unwrap();
+        member.node().reader.read_barrier().await.unwrap();
     }
     let mut clients = Vec::new();
     for member in &cluster {
@@ -220,11 +220,11 @@ async fn all_members_return_the_same_hash_for_every_readable_revision() {
         hashes.dedup();
         assert_eq!(hashes.len(), 1, "at revision {revision}");
     }
-    let applied = cluster.iter().map(|member| member.node().applied_index()).max().unwrap();
+    let applied = cluster.iter().map(|member| member.node().replica.applied_index()).max().unwrap();
     let mut digests = Vec::new();
     for member in &cluster {
-        member.node().wait_applied_with_timeout(applied).await.unwrap();
-        digests.push((member.node().applied_index(), member.node().inspect().digest()));
+        member.node().replica.wait_applied_with_timeout(applied).await.unwrap();
+        digests.push((member.node().replica.applied_index(), member.node().inspect().digest()));
     }
     digests.dedup();
     assert_eq!(digests.len(), 1);

@@ -62,10 +62,11 @@ async fn a_leader_that_rewrites_its_state_hands_over_and_serves() {
     let (broken, switch) = (&members[leader], &switches[leader].0);
     switch.store(true, Ordering::Relaxed);
     write(broken).await;
-    seen("another leader", || broken.node().leader().filter(|next| *next != id(broken))).await;
+    seen("another leader", || broken.node().replica.leader().filter(|next| *next != id(broken)))
+        .await;
     write(broken).await;
 
     switch.store(false, Ordering::Relaxed);
     within("the new state is durable", broken.node().flush_state()).await.unwrap();
-    assert_eq!(broken.node().meters().engine_defects.get(), 1);
+    assert_eq!(broken.node().replica.meters().engine_defects.get(), 1);
 }

@@ -32,8 +32,8 @@ pub(super) async fn seen<T>(what: &str, mut found: impl FnMut() -> Option<T>) ->
 /// The position of the leader in `members`, once all of them report the same one.
 pub(super) async fn leader_of(members: &[Running]) -> usize {
     seen("a leader", || {
-        let leader = members[0].node().leader()?;
-        let agreed = members.iter().all(|member| member.node().leader() == Some(leader));
+        let leader = members[0].node().replica.leader()?;
+        let agreed = members.iter().all(|member| member.node().replica.leader() == Some(leader));
         let leads = |member: &Running| member.node().identity().member_id == leader;
         agreed.then(|| members.iter().position(leads)).flatten()
     })
@@ -50,7 +50,7 @@ async fn broken_connections_do_not_depose_a_running_leader() {
     // A check of the leader may take a tenth of the election timeout, and this machine may be busy.
     let (members, proxies) = proxied(&["--election-timeout=10000"]).await;
     let leader = leader_of(&members).await;
-    let role = members[leader].node().role();
+    let role = members[leader].node().replica.role();
     let followers: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
     let channel = members[followers[0]].connect().await;
     // First one follower's connections, then those of both at the same time.
@@ -68,7 +68,7 @@ async fn broken_connections_do_not_depose_a_running_leader() {
         put(&channel, &format!("k{round}")).await;
     }
     for member in &members {
-        let now = member.node().role();
+        let now = member.node().replica.role();
         assert_eq!((now.term, now.leader), (role.term, role.leader));
         assert_eq!(member.node().failover().pre_vote_rounds.get(), 0);
     }
@@ -82,7 +82,7 @@ async fn a_dead_leader_is_replaced_before_the_election_timeout() {
     let mut members = cluster(3, &["--election-timeout=10000"]).await;
     let leader = leader_of(&members).await;
     let dead = members.remove(leader);
-    let (gone, term) = (id(&dead), dead.node().role().term);
+    let (gone, term) = (id(&dead), dead.node().replica.role().term);
     // Calls that the followers accept now are answered by the next leader.
     let mut calls = JoinSet::new();
     for member in &members {
@@ -93,14 +93,14 @@ async fn a_dead_leader_is_replaced_before_the_election_timeout() {
     dead.kill().await;
     calls.join_all().await;
     seen("another leader", || {
-        let leader = members[0].node().leader()?;
+        let leader = members[0].node().replica.leader()?;
         (leader != gone).then_some(())
     })
     .await;
     let channel = members[1].connect().await;
     put(&channel, "l").await;
     assert!(died.elapsed() < TIMEOUT, "elected by timeout after {:?}", died.elapsed());
-    assert!(members[0].node().role().term > term);
+    assert!(members[0].node().replica.role().term > term);
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn an_isolated_member_does_not_raise_the_term() {
     let dead = members.remove(leader);
     let other = members.remove(0);
     let isolated = members.remove(0);
-    let term = isolated.node().role().term;
+    let term = isolated.node().replica.role().term;
     // Kill the leader last, so that no other one can be elected.
     other.kill().await;
     dead.kill().await;
@@ -275,19 +275,19 @@ async fn a_leader_with_a_stalled_disk_is_replaced_and_later_follows() {
     let stalled = members[leader].node();
     // The leader can commit without its own disk.
     put(&channel, "a").await;
-    seen("the stall is detected", || stalled.disk_stalled().then_some(())).await;
+    seen("the stall is detected", || stalled.replica.disk_stalled().then_some(())).await;
     let next = seen("another leader", || {
-        members[follower].node().leader().filter(|next| *next != id(&members[leader]))
+        members[follower].node().replica.leader().filter(|next| *next != id(&members[leader]))
     })
     .await;
     put(&channel, "b").await;
     // openraft waits for the disk before it follows another leader.
-    seen("it has no leader", || stalled.leader().is_none().then_some(())).await;
-    assert_eq!(stalled.meters().disk_stalls.get(), 1);
+    seen("it has no leader", || stalled.replica.leader().is_none().then_some(())).await;
+    assert_eq!(stalled.replica.meters().disk_stalls.get(), 1);
 
     disks.0[leader].stall(false);
-    seen("the disk makes progress", || (!stalled.disk_stalled()).then_some(())).await;
-    seen("it follows", || (stalled.leader() == Some(next)).then_some(())).await;
+    seen("the disk makes progress", || (!stalled.replica.disk_stalled()).then_some(())).await;
+    seen("it follows", || (stalled.replica.leader() == Some(next)).then_some(())).await;
     let own = members[leader].connect().await;
     put(&own, "c").await;
     let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
@@ -305,7 +305,7 @@ async fn slow_disks_do_not_change_the_leader() {
     const VALUE_BYTES: usize = 64 << 10;
     let (members, disks) = with_disks().await;
     let leader = leader_of(&members).await;
-    let role = members[leader].node().role();
+    let role = members[leader].node().replica.role();
     for disk in &disks {
         disk.bytes_per_second.store(BYTES_PER_SECOND, Ordering::Relaxed);
     }
@@ -327,9 +327,9 @@ async fn slow_disks_do_not_change_the_leader() {
     let written: usize = clients.join_all().await.into_iter().sum();
     assert!(written >= CLIENTS, "{written} puts");
     for member in &members {
-        let now = member.node().role();
+        let now = member.node().replica.role();
         assert_eq!((now.term, now.leader), (role.term, role.leader));
-        assert_eq!(member.node().meters().disk_stalls.get(), 0);
+        assert_eq!(member.node().replica.meters().disk_stalls.get(), 0);
     }
 }
 
@@ -340,17 +340,17 @@ async fn a_follower_with_a_stalled_disk_serves_reads_and_writes() {
     let disks = UnblockOnDrop(disks);
     let leader = leader_of(&members).await;
     let follower = (leader + 1) % 3;
-    let term = members[leader].node().role().term;
+    let term = members[leader].node().replica.role().term;
     let channel = members[follower].connect().await;
     disks.0[follower].stall(true);
     put(&channel, "a").await;
     let stalled = members[follower].node();
-    seen("the stall is detected", || stalled.disk_stalled().then_some(())).await;
+    seen("the stall is detected", || stalled.replica.disk_stalled().then_some(())).await;
     put(&channel, "b").await;
     let one = RangeRequest { key: "b".into(), ..RangeRequest::default() };
     let found = within("a linearizable read", KvClient::new(channel).range(one)).await.unwrap();
     assert_eq!(found.into_inner().count, 1);
-    let now = members[leader].node().role();
+    let now = members[leader].node().replica.role();
     assert_eq!((now.term, now.leader), (term, Some(id(&members[leader]))));
 }
 
@@ -360,11 +360,11 @@ async fn a_follower_with_a_stalled_disk_serves_reads_and_writes() {
 async fn a_leader_writes_again_after_a_transfer_that_cannot_succeed() {
     let members = cluster(1, &["--election-timeout=500"]).await;
     let node = members[0].node();
-    let term = node.role().term;
-    node.begin_transfer(node.identity().member_id.0 ^ 1).await.unwrap();
-    let write = node.propose_untimed(None, holdfast_state::machine::Command::Tick);
+    let term = node.replica.role().term;
+    node.leadership.begin_transfer(node.identity().member_id.0 ^ 1).await.unwrap();
+    let write = node.proposer.propose_untimed(None, holdfast_state::machine::Command::Tick);
     within("the write", write).await.unwrap();
-    assert!(node.role().term > term);
+    assert!(node.replica.role().term > term);
 }
 
 /// The first such sync cannot be told from a stall, so the leader may change at the beginning.
@@ -376,10 +376,10 @@ async fn leadership_does_not_go_round_when_all_syncs_exceed_the_election_timeout
     disks.iter().for_each(|disk| disk.latency_ms.store(1_500, Ordering::Relaxed));
     let node = members[0].node();
     let mut terms = Vec::new();
-    while !terms.ends_with(&[Some(node.role().term); WRITES_IN_ONE_TERM]) {
+    while !terms.ends_with(&[Some(node.replica.role().term); WRITES_IN_ONE_TERM]) {
         assert!(terms.len() < 5 * WRITES_IN_ONE_TERM, "the writes had the terms {terms:?}");
-        let written = node.propose(None, holdfast_state::machine::Command::Tick).await;
-        terms.push(written.ok().map(|_| node.role().term));
+        let written = node.proposer.propose(None, holdfast_state::machine::Command::Tick).await;
+        terms.push(written.ok().map(|_| node.replica.role().term));
     }
     disks.iter().for_each(|disk| disk.latency_ms.store(0, Ordering::Relaxed));
 }
@@ -391,13 +391,14 @@ async fn a_leader_reports_that_it_commits_nothing_although_its_heartbeats_are_an
     let disks = UnblockOnDrop(disks);
     let leader = leader_of(&members).await;
     let node = members[leader].node();
-    assert!(!node.commits_nothing());
+    assert!(!node.leadership.commits_nothing());
     (1..3).for_each(|n| disks.0[(leader + n) % 3].stall(true));
-    node.propose(None, holdfast_state::machine::Command::Tick)
+    node.proposer
+        .propose(None, holdfast_state::machine::Command::Tick)
         .await
         .expect_err("no follower stores it");
-    seen("the report", || node.commits_nothing().then_some(())).await;
+    seen("the report", || node.leadership.commits_nothing().then_some(())).await;
     drop(disks);
     put(&members[leader].connect().await, "a").await;
-    seen("the end of the report", || (!node.commits_nothing()).then_some(())).await;
+    seen("the end of the report", || (!node.leadership.commits_nothing()).then_some(())).await;
 }

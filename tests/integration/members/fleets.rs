@@ -119,7 +119,7 @@ async fn the_receiving_member_raises_only_a_marked_ttl_and_a_difference_is_noted
         notes.iter().any(|note| note.starts_with("the default TTL of sessions differs (10s at "))
     };
     assert!(!is_noted().await);
-    fleet.members[0].node().set_default_session_ttl_seconds(10);
+    fleet.members[0].node().intake.set_default_session_ttl_seconds(10);
     assert_eq!(granted(0, true, 10).await.unwrap(), 10);
     assert_eq!(granted(1, true, 10).await.unwrap(), 30);
     assert!(is_noted().await);
@@ -134,13 +134,13 @@ async fn routine_renewals_share_entries() {
     // A renewal is routine after a quiet second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let leader = fleet.members[0].node();
-    let (began, before) = (tokio::time::Instant::now(), leader.applied_index());
+    let (began, before) = (tokio::time::Instant::now(), leader.replica.applied_index());
     let renewals = sessions.iter_mut().zip(0..).map(async |(session, number)| {
         tokio::time::sleep(number * Duration::from_millis(15)).await;
         session.renew().await;
     });
     join_all(renewals).await;
-    let entries = leader.applied_index() - before;
+    let entries = leader.replica.applied_index() - before;
     let allowed = 10 + began.elapsed().as_millis() as u64 / 40;
     assert!((1..=allowed).contains(&entries), "{entries} entries, not {allowed}");
 }
@@ -223,7 +223,10 @@ async fn full_members_warn_and_refuse_new_sessions_but_not_living_ones() {
     }
     assert_eq!(overview().await.warnings, [""; 0]);
 
-    fleet.members.iter().for_each(|it| it.node().client_budget().set_session_pool(150 << 10, 0));
+    fleet
+        .members
+        .iter()
+        .for_each(|it| it.node().memory_guard.client_budget().set_session_pool(150 << 10, 0));
     let overview = overview().await;
     assert!(overview.warnings[0].contains("only 4 of the 6 sessions"), "{overview:?}");
     assert_eq!(overview.problems, [""; 0]);

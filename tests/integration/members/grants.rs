@@ -70,7 +70,7 @@ async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
         leases.lease_revoke(LeaseRevokeRequest { id: late }).await.unwrap();
         lock(channel.clone(), next).await.unwrap();
         let (node, key) = (follower.node(), format!("m/{next:x}"));
-        eventually(node, "the next holder", || node.view().get(key.as_bytes())).await;
+        eventually(node, "the next holder", || node.replica.view().get(key.as_bytes())).await;
         tokio::time::sleep_until(joined + held_back).await;
         proxy.hold_answers(false);
         let refused = within("an answer", call).await.unwrap().unwrap_err();
@@ -94,7 +94,7 @@ async fn a_member_that_stops_keeps_the_keys_of_waiting_calls_that_have_a_lease()
     let later = lease(&channel, 60).await;
     let after = waits(&members[1], later, 4).await;
     let key = format!("m/{mine:x}");
-    let place = members[0].node().view().get(key.as_bytes()).expect("its place");
+    let place = members[0].node().replica.view().get(key.as_bytes()).expect("its place");
 
     within("the member stops", stops.terminate()).await;
     for call in [call, leaseless] {
@@ -109,7 +109,7 @@ async fn a_member_that_stops_keeps_the_keys_of_waiting_calls_that_have_a_lease()
         (node.inspect().queue(b"m", 1).1 == 3).then_some(())
     })
     .await;
-    assert_eq!(node.view().get(key.as_bytes()), Some(place), "the key is kept");
+    assert_eq!(node.replica.view().get(key.as_bytes()), Some(place), "the key is kept");
     // The client repeats its call on another member, and is next in the queue.
     let again = tokio::spawn(lock(members[1].connect().await, mine));
     unlock(&channel, first).await;

@@ -151,7 +151,7 @@ async fn a_member_without_a_leader_is_live_and_not_ready() {
     for other in cluster {
         other.kill().await;
     }
-    let mut has_leader = member.node().has_leader();
+    let mut has_leader = member.node().replica.has_leader();
     within("the leader is lost", has_leader.wait_for(|has_leader| !has_leader)).await.unwrap();
     let no_leader = "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n";
     check(

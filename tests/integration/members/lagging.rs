@@ -44,10 +44,10 @@ async fn a_lagging_follower_renews_a_lease_that_it_has_not_applied() {
     let cluster = Proxied::start().await;
     let [leader, follower] = [cluster.leader, cluster.follower].map(|n| cluster.members[n].node());
     cluster.set_lagging(true);
-    within("a lease", leader.propose(None, grant(7, 600))).await.unwrap();
+    within("a lease", leader.proposer.propose(None, grant(7, 600))).await.unwrap();
     let renewed_at = || leader.inspect().leases().get(LeaseId(7)).unwrap().renewed_at_index;
     let granted_at = renewed_at();
-    let renewals = [7, 8, 7].map(|id| follower.lease_renew(LeaseId(id)));
+    let renewals = [7, 8, 7].map(|id| follower.leases.lease_renew(LeaseId(id)));
     let renewed = within("the renewals", futures::future::try_join_all(renewals)).await;
     assert_eq!(renewed.unwrap(), [Some(600), None, Some(600)]);
     assert!(renewed_at() > granted_at);
@@ -69,13 +69,15 @@ async fn no_renewal_of_a_hold_overtakes_the_loss_of_its_key() {
     assert!(matches!(hold.next().await, Response::Renewed(_)), "the key is unchanged");
 
     let delete = DeleteRange { range: KeyRange::One(granted.key), prev_kv: false };
-    within("the delete", leader.propose(None, Command::DeleteRange(delete))).await.unwrap();
-    let deleted_at = leader.applied_index();
+    within("the delete", leader.proposer.propose(None, Command::DeleteRange(delete)))
+        .await
+        .unwrap();
+    let deleted_at = leader.replica.applied_index();
     hold.send(Request::Ping(Ping { id: 2 }));
     let is_renewed = || leader.inspect().leases().get(lease).unwrap().renewed_at_index > deleted_at;
     eventually(leader, "the renewal", || is_renewed().then_some(())).await;
     // Its answer follows that of the ping's renewal.
-    within("another renewal", follower.node().lease_renew(lease)).await.unwrap();
+    within("another renewal", follower.node().leases.lease_renew(lease)).await.unwrap();
     cluster.set_lagging(false);
     let next = hold.next().await;
     assert!(matches!(next, Response::Lost(_)), "{next:?}");
@@ -92,16 +94,17 @@ async fn a_renewal_waits_for_only_one_of_the_large_writes_of_all_members() {
     let hold = |held| [1, 2].map(|n| cluster.proxies[(cluster.leader + n) % 3].hold_requests(held));
     hold(true);
     let writes = nodes.iter().cycle().take(9);
-    let writes = writes.map(|node| node.propose(None, Command::Put(put("k", &"x".repeat(LARGE)))));
+    let writes =
+        writes.map(|node| node.proposer.propose(None, Command::Put(put("k", &"x".repeat(LARGE)))));
     let renewal = async {
         let has_arrived = || {
-            let peers = leader.traffic().all();
+            let peers = leader.replica.traffic().all();
             peers.iter().all(|(_, traffic)| traffic.received_bytes.get() > LARGE as u64)
         };
         while !has_arrived() || leader.status().raft_index == index {
             tokio::task::yield_now().await;
         }
-        let renewal = leader.propose(None, Command::LeaseRenew { ids: vec![LeaseId(7)] });
+        let renewal = leader.proposer.propose(None, Command::LeaseRenew { ids: vec![LeaseId(7)] });
         tokio::join!(biased; renewal, async { hold(false) }).0
     };
     let all = async { tokio::join!(futures::future::try_join_all(writes), renewal) };
@@ -137,7 +140,7 @@ async fn a_follower_that_cannot_catch_up_does_not_call_a_new_token_invalid() {
     let cluster = Proxied::start_with("--election-timeout=3000").await;
     let (leader, follower) = (&cluster.members[cluster.leader], &cluster.members[cluster.follower]);
     guard(&leader.connect().await).await;
-    within("the users", follower.node().read_barrier()).await.unwrap();
+    within("the users", follower.node().reader.read_barrier()).await.unwrap();
     let mut leases = LeaseClient::new(follower.connect().await);
     let mut grant = async |token: &str| {
         let request = by(token, LeaseGrantRequest { id: 0, ttl: 600 });
@@ -145,6 +148,7 @@ async fn a_follower_that_cannot_catch_up_does_not_call_a_new_token_invalid() {
     };
     assert_eq!(grant("invented.999999").await.unwrap_err(), tonic::Code::Unauthenticated);
     cluster.set_lagging(true);
-    let token = within("a login", leader.node().log_in(None, "u", "u's password")).await.unwrap();
+    let token =
+        within("a login", leader.node().logins.log_in(None, "u", "u's password")).await.unwrap();
     assert_eq!(grant(&token).await.unwrap_err(), tonic::Code::Unavailable);
 }

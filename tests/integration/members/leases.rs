@@ -68,7 +68,7 @@ impl Woken {
 
 impl Wake for Woken {
     fn wake(self: Arc<Self>) {
-        self.applied.store(self.node.applied_index(), Ordering::Relaxed);
+        self.applied.store(self.node.replica.applied_index(), Ordering::Relaxed);
         self.again.notify_one();
     }
 }
@@ -82,7 +82,7 @@ async fn the_applied_index_includes_an_entry_when_its_caller_is_woken() {
     let woken = Woken::on(node);
     let waker = Waker::from(woken.clone());
     let grant = Command::LeaseGrant { id: LeaseId(1), ttl_seconds: 60 };
-    let mut granting = pin!(node.propose(None, grant));
+    let mut granting = pin!(node.proposer.propose(None, grant));
     within("the lease", async {
         while granting.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
             woken.again.notified().await;
@@ -103,10 +103,10 @@ async fn a_renewal_ends_when_the_member_stops() {
         other.kill().await;
     }
     let node = member.node().clone();
-    let renewal = node.lease_renew(LeaseId(1));
+    let renewal = node.leases.lease_renew(LeaseId(1));
     member.kill().await;
     within("the end", renewal).await.unwrap_err();
-    within("a refusal", node.lease_renew(LeaseId(1))).await.unwrap_err();
+    within("a refusal", node.leases.lease_renew(LeaseId(1))).await.unwrap_err();
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn long_lists_of_leases_and_of_their_keys_are_complete() {
     let puts = keys.iter().map(|key| Command::Put(put_on(key, "", 1))).collect();
     for commands in [grants, puts] {
         let proposals =
-            commands.into_iter().map(|command| members[0].node().propose(None, command));
+            commands.into_iter().map(|command| members[0].node().proposer.propose(None, command));
         within("the writes", futures::future::try_join_all(proposals)).await.unwrap();
     }
     let mut leases = LeaseClient::new(members[0].connect().await);

@@ -31,7 +31,8 @@ fn put(key: String) -> TxnOp {
 /// Proposes a transaction with these operations.
 async fn write(member: &Running, success: Vec<TxnOp>) -> Result<Reply, Failure> {
     let txn = Txn { compares: vec![], success, failure: vec![] };
-    let applied = within("an answer", member.node().propose(None, Command::Txn(txn))).await;
+    let applied =
+        within("an answer", member.node().proposer.propose(None, Command::Txn(txn))).await;
     applied.map(|applied| applied.reply)
 }
 

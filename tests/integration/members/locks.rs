@@ -606,6 +606,6 @@ async fn a_holder_is_warned_in_time_when_no_leader_can_confirm_its_lease() {
     let (cause, user) = (Cause::Unconfirmed.into(), String::new());
     assert_eq!(alice.next().await, HoldEvent::Lost(hold_response::Lost { reason, cause, user }));
     alice.ended().await;
-    let view = cluster[0].node().view();
+    let view = cluster[0].node().replica.view();
     assert!(view.get(&held.key).is_some(), "no other client can have the lock yet");
 }

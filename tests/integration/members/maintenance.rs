@@ -16,11 +16,12 @@ async fn answers_have_headers_like_in_etcd_and_all_members_return_the_same_hash(
         lease: Some(LeaseId::NONE),
         prev_kv: false,
     };
-    let revision = cluster[0].node().propose(None, Command::Put(put)).await.unwrap().revision;
+    let revision =
+        cluster[0].node().proposer.propose(None, Command::Put(put)).await.unwrap().revision;
     let mut hashes = Vec::new();
     for member in &cluster {
         let node = member.node();
-        within("the key", node.read_barrier()).await.unwrap();
+        within("the key", node.reader.read_barrier()).await.unwrap();
         let mut client = MaintenanceClient::new(member.connect().await);
         let hashed = client.hash(HashRequest {}).await.unwrap().into_inner();
         let header = hashed.header.expect("a header");

@@ -16,7 +16,7 @@ async fn simultaneous_changes_are_made_one_after_another() {
     let cluster = cluster(3, &["--strict-reconfig-check=false"]).await;
     let calls = (0..3 * EACH).map(|n| {
         let node = cluster[n % 3].node().clone();
-        async move { node.change_members(add(n + 1, false)).await }
+        async move { node.members.change_members(add(n + 1, false)).await }
     });
     let made = within("the changes", futures::future::join_all(calls)).await;
     let mut ids: Vec<_> = made.into_iter().map(|changed| changed.unwrap().id).collect();
@@ -24,8 +24,8 @@ async fn simultaneous_changes_are_made_one_after_another() {
     ids.dedup();
     assert_eq!(ids.len(), 3 * EACH);
     for member in &cluster {
-        member.node().read_barrier().await.unwrap();
-        let members = member.node().members();
+        member.node().reader.read_barrier().await.unwrap();
+        let members = member.node().replica.members();
         assert_eq!(members.len(), 3 + 3 * EACH);
         let unstarted = members.iter().filter(|member| member.name.is_empty());
         assert_eq!(unstarted.count(), 3 * EACH);
@@ -34,7 +34,7 @@ async fn simultaneous_changes_are_made_one_after_another() {
     let removals = cluster.iter().map(|member| {
         let node = member.node().clone();
         let id = ids[0];
-        async move { node.change_members(Change::Remove { id }).await }
+        async move { node.members.change_members(Change::Remove { id }).await }
     });
     let removals = within("the removals", futures::future::join_all(removals)).await;
     let refused = ChangeFailure::Refused(ChangeRefusal::NotFound);
@@ -54,7 +54,7 @@ async fn rules_also_apply_to_simultaneous_changes() {
     let cluster = cluster(3, &flags).await;
     let calls = (0..6).map(|n| {
         let node = cluster[n % 3].node().clone();
-        async move { node.change_members(add(n + 1, true)).await }
+        async move { node.members.change_members(add(n + 1, true)).await }
     });
     let made = within("the changes", futures::future::join_all(calls)).await;
     assert_eq!(made.iter().filter(|made| made.is_ok()).count(), 2, "{made:?}");
@@ -78,8 +78,8 @@ async fn a_member_that_is_back_is_not_treated_as_one_that_is_down() {
     cluster.settle().await;
     // The next ping follows half a second later.
     cluster.third.script.send_modify(|script| script.pings = true);
-    let id = node.members().into_iter().find(|member| member.name == "m2").unwrap().id;
-    let removed = within("an answer", node.change_members(Change::Remove { id })).await;
+    let id = node.replica.members().into_iter().find(|member| member.name == "m2").unwrap().id;
+    let removed = within("an answer", node.members.change_members(Change::Remove { id })).await;
     assert_eq!(removed.err(), Some(ChangeFailure::Refused(ChangeRefusal::Unhealthy)));
     cluster.member.stop().await;
 }

@@ -192,7 +192,8 @@ async fn join(member: &Running, name: &str) -> Running {
     let (clients, peers) = (bind().await.unwrap(), bind().await.unwrap());
     let setup = MemberSetup::new(peers.local_addr().unwrap());
     let add = Change::Add { peer_urls: vec![setup.peer_url.clone()], learner: false };
-    let added = within("the member is added", member.node().change_members(add)).await.unwrap();
+    let added =
+        within("the member is added", member.node().members.change_members(add)).await.unwrap();
     let initial = added.members.iter().map(|member| {
         let name = if member.id == added.id { name } else { &member.name };
         format!("{name}={}", member.peer_urls[0])
@@ -255,7 +256,7 @@ async fn run_on(
 /// Waits until the cluster has the latest version that this release supports.
 async fn latest(member: &Running) {
     let node = member.node();
-    let is_latest = || (node.cluster_version() == ClusterVersion::SUPPORTED).then_some(());
+    let is_latest = || (node.replica.cluster_version() == ClusterVersion::SUPPORTED).then_some(());
     eventually(node, "the latest cluster version", is_latest).await;
 }
 
@@ -263,11 +264,11 @@ async fn latest(member: &Running) {
 async fn eventually<T>(node: &Node, what: &str, mut found: impl FnMut() -> Option<T>) -> T {
     within(what, async {
         loop {
-            let seen = node.applied_index();
+            let seen = node.replica.applied_index();
             if let Some(value) = found() {
                 return value;
             }
-            node.wait_applied_with_timeout(seen + 1).await.ok();
+            node.replica.wait_applied_with_timeout(seen + 1).await.ok();
         }
     })
     .await

@@ -23,22 +23,22 @@ fn delete(key: &'static str) -> DeleteRange {
 async fn renewals_and_unlocks_do_not_wait_for_other_writes() {
     let members = cluster(1, &[]).await;
     let node = members[0].node();
-    let propose = |command| within("an outcome", node.propose(None, command));
+    let propose = |command| within("an outcome", node.proposer.propose(None, command));
     propose(Command::LeaseGrant { id: LEASE, ttl_seconds: 600 }).await.unwrap();
     for command in [put("a", LEASE), put("b", LEASE), put("free", LeaseId::NONE)] {
         propose(command).await.unwrap();
     }
 
-    let in_flight = node.occupy_write_limit();
+    let in_flight = node.write_limit.occupy_write_limit();
     let waiting = [put("c", LEASE), Command::DeleteRange(delete("free"))];
     let waiting = waiting.map(|command| {
         let node = node.clone();
-        tokio::spawn(async move { node.propose(None, command).await })
+        tokio::spawn(async move { node.proposer.propose(None, command).await })
     });
     while node.stats().writes_waiting < waiting.len() {
         tokio::task::yield_now().await;
     }
-    assert_eq!(within("a renewal", node.lease_renew(LEASE)).await, Ok(Some(600)));
+    assert_eq!(within("a renewal", node.leases.lease_renew(LEASE)).await, Ok(Some(600)));
     let deleted = propose(Command::DeleteRange(delete("a"))).await.unwrap().reply;
     assert!(matches!(deleted, Reply::DeleteRange(reply) if reply.deleted == 1));
     let success = vec![TxnOp::DeleteRange(delete("b"))];

@@ -71,7 +71,8 @@ async fn a_key_that_lost_its_lease_is_not_granted_and_a_waiter_cannot_proclaim()
     let waits = tokio::spawn(async move { waiting.campaign(campaign(bob, "bob")).await });
     let key = format!("e/{bob:x}");
     let node = cluster[0].node();
-    let queued = eventually(node, "the candidate", || node.view().get(key.as_bytes())).await;
+    let queued =
+        eventually(node, "the candidate", || node.replica.view().get(key.as_bytes())).await;
     let rev = queued.create_revision();
     let leader = LeaderKey { name: "e".into(), key: key.clone().into(), rev, lease: bob };
     let proclaim = |leader| ProclaimRequest { leader: Some(leader), value: "said".into() };
@@ -110,7 +111,8 @@ async fn a_key_that_lost_its_lease_is_not_granted_and_a_waiter_cannot_proclaim()
 async fn a_call_whose_key_was_replaced_ends() {
     let cluster = cluster(1, &[]).await;
     let node = cluster[0].node();
-    let propose = async |command| node.propose(None, command).await.expect("applied").reply;
+    let propose =
+        async |command| node.proposer.propose(None, command).await.expect("applied").reply;
     let join = async |lease| {
         let (name, lease, value) = ("m".into(), LeaseId(lease), "".into());
         let enqueue = Enqueue { name, lease, value, rewrite: false };
@@ -124,8 +126,11 @@ async fn a_call_whose_key_was_replaced_ends() {
     }
     let (first, _) = join(1).await;
     let (key, create_revision) = join(2).await;
-    let place =
-        leader::QueuedKey { key: key.clone(), create_revision, index: node.applied_index() };
+    let place = leader::QueuedKey {
+        key: key.clone(),
+        create_revision,
+        index: node.replica.applied_index(),
+    };
     let mut waits = pin!(leader::wait(node, &place));
     assert!(futures::poll!(&mut waits).is_pending());
     propose(Command::Unlock { key }).await;
@@ -144,7 +149,7 @@ async fn unlock_deletes_any_key_only_if_configured_like_etcd() {
         let mut locks = LockClient::new(channel);
         let answer = locks.unlock(UnlockRequest { key: "a".into() }).await.unwrap();
         assert_eq!(answer.metadata().get("holdfast-released").unwrap(), deleted);
-        assert_eq!(cluster[0].node().view().get(b"a").is_none(), deleted == "true");
+        assert_eq!(cluster[0].node().replica.view().get(b"a").is_none(), deleted == "true");
     }
 }
 

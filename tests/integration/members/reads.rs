@@ -20,7 +20,7 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
     let cluster = ScriptedCluster::new().await;
     let follower = &cluster.second;
     let node = &cluster.member.node;
-    let last = node.applied_index();
+    let last = node.replica.applied_index();
     follower
         .script
         .send_modify(|script| (script.entries_up_to, script.heartbeats_up_to) = (last, 0));
@@ -28,7 +28,7 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
         let node = node.clone();
         let value = Some(key.into());
         let put = Put { key: key.into(), value, lease: Some(LeaseId::NONE), prev_kv: false };
-        tokio::spawn(async move { node.propose(None, Command::Put(put)).await.unwrap() })
+        tokio::spawn(async move { node.proposer.propose(None, Command::Put(put)).await.unwrap() })
     };
     let first = put("a");
     follower.wait_for("the first entry", |received| received.last_entry > last).await;
@@ -37,7 +37,7 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
 
     // The follower votes for another leader at this point.
     let reading = node.clone();
-    let read = tokio::spawn(async move { reading.read_barrier().await });
+    let read = tokio::spawn(async move { reading.reader.read_barrier().await });
     cluster.settle().await;
     let commits = follower.received.borrow().lone_commits;
     follower.script.send_modify(|script| script.entries_up_to = last + 1);
@@ -48,12 +48,12 @@ async fn an_answer_from_before_an_election_does_not_confirm_a_later_read() {
     cluster.settle().await;
     assert!(!read.is_finished(), "a majority follows another leader");
 
-    let newer = Vote::new(node.role().term + 1, 7);
+    let newer = Vote::new(node.replica.role().term + 1, 7);
     follower.script.send_modify(|script| {
         (script.heartbeats_up_to, script.follows) = (usize::MAX, Some(newer))
     });
     let me = node.identity().member_id;
-    let mut role = node.watch_role();
+    let mut role = node.replica.watch_role();
     within("its end", role.wait_for(|role| role.leader != Some(me))).await.unwrap();
     cluster.settle().await;
     assert!(!read.is_finished());
@@ -76,7 +76,7 @@ async fn the_late_answer_to_a_heartbeat_does_not_confirm_a_later_read() {
     answer_and_await_next(0).await;
     let before_read = follower.received.borrow().heartbeats;
     let node = cluster.member.node.clone();
-    let read = tokio::spawn(async move { node.read_barrier().await });
+    let read = tokio::spawn(async move { node.reader.read_barrier().await });
     answer_and_await_next(0).await;
     answer_and_await_next(before_read).await;
     cluster.settle().await;
@@ -92,18 +92,19 @@ async fn the_late_answer_to_a_heartbeat_does_not_confirm_a_later_read() {
 async fn a_follower_confirms_its_own_read_only_as_a_voter_of_the_same_term() {
     let cluster = ScriptedCluster::new().await;
     let node = &cluster.member.node;
-    let (term, last) = (node.role().term, node.applied_index());
+    let (term, last) = (node.replica.role().term, node.replica.applied_index());
     cluster
         .second
         .script
         .send_modify(|script| (script.entries_up_to, script.heartbeats_up_to) = (last, 0));
-    let mut members = node.members().into_iter().map(|member| member.id);
+    let mut members = node.replica.members().into_iter().map(|member| member.id);
     let voter = members.find(|id| *id != node.identity().member_id).unwrap();
     let unconfirmed = [(voter, 0), (voter, term + 1), (MemberId(7), term)].map(|(member, term)| {
         let node = node.clone();
-        tokio::spawn(async move { node.confirm_for_follower(member, term).await })
+        tokio::spawn(async move { node.reader.confirm_for_follower(member, term).await })
     });
-    let point = within("a read without heartbeats", node.confirm_for_follower(voter, term)).await;
+    let point =
+        within("a read without heartbeats", node.reader.confirm_for_follower(voter, term)).await;
     assert!(point.unwrap().index >= last);
     cluster.settle().await;
     for read in unconfirmed {

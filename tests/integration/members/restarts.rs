@@ -184,12 +184,12 @@ impl Started {
     }
 
     async fn write(&self, command: Command) {
-        within("a write", self.node().propose(None, command)).await.unwrap();
+        within("a write", self.node().proposer.propose(None, command)).await.unwrap();
     }
 
     async fn has(&self, wanted: &str) -> bool {
-        within("a read", self.node().read_barrier()).await.unwrap();
-        self.node().view().get(wanted.as_bytes()).is_some()
+        within("a read", self.node().reader.read_barrier()).await.unwrap();
+        self.node().replica.view().get(wanted.as_bytes()).is_some()
     }
 
     async fn end(self) {
@@ -255,7 +255,7 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
     // Avoids elections on a busy machine.
     founders.flags = &["--election-timeout=10000"];
     let mut members = founders.start_all().await.map(Some);
-    let leader = members[0].as_ref().unwrap().node().leader();
+    let leader = members[0].as_ref().unwrap().node().replica.leader();
     let leads = |member: &Option<Started>| {
         member.as_ref().map(|member| member.node().identity().member_id) == leader
     };
@@ -275,8 +275,8 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
         let others: Vec<&Node> = members.iter().flatten().map(|it| it.node()).collect();
         let next = others.iter().find(|node| Some(node.identity().member_id) != leader).unwrap();
         let led = others.iter().find(|node| Some(node.identity().member_id) == leader).unwrap();
-        led.move_leader(next.identity().member_id).await.unwrap();
-        within("a write", next.propose(None, put("later"))).await.unwrap();
+        led.leadership.move_leader(next.identity().member_id).await.unwrap();
+        within("a write", next.proposer.propose(None, put("later"))).await.unwrap();
     }
 
     founders.wipe(reverted);
@@ -284,7 +284,7 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
     let mut member = founders.start(reverted).await;
     let stopped = within("its end", member.server.faults.wait()).await;
     assert!(stopped.contains("lacks entries that it has confirmed"), "{stopped}");
-    assert_eq!(member.node().role().leader, None, "it would send proposals there");
+    assert_eq!(member.node().replica.role().leader, None, "it would send proposals there");
     member.end().await;
     for member in members.iter().flatten() {
         assert!(member.has("last").await, "the other members still work");
@@ -300,15 +300,16 @@ async fn restart_with_an_earlier_copy(leader_changes: bool) {
 async fn a_clone_at_another_address_does_not_publish_its_client_url() {
     let mut founders = Founders::new().await;
     let mut members = Vec::from(founders.start_all().await);
-    let cloned = members.iter().position(|it| it.node().role().leading.is_none()).unwrap();
+    let cloned = members.iter().position(|it| it.node().replica.role().leading.is_none()).unwrap();
     members.remove(cloned).end().await;
     founders.flags =
         &["--advertise-client-urls=http://127.0.7.9:2379", "--listen-peer-urls=http://127.0.7.9:0"];
     let clone = founders.start(cloned).await;
     within("the clone finds no leader", clone.node().leaderless()).await.unwrap();
     members[0].put("later").await;
-    let urls =
-        Vec::from_iter(members[0].node().members().into_iter().flat_map(|it| it.client_urls));
+    let urls = Vec::from_iter(
+        members[0].node().replica.members().into_iter().flat_map(|it| it.client_urls),
+    );
     assert!(urls.len() == 3 && !urls.iter().any(|url| url.contains("127.0.7.9")), "{urls:?}");
     for member in members.into_iter().chain([clone]) {
         member.end().await;
@@ -369,7 +370,7 @@ async fn founders_that_lost_their_data_wait_for_the_one_that_has_it() {
     let two = founders.start(2).await;
     let stopped = within("its end", zero.server.faults.wait()).await;
     assert!(stopped.contains("lost its data"), "{stopped}");
-    assert!(two.node().view().get(b"kept").is_some());
+    assert!(two.node().replica.view().get(b"kept").is_some());
     for member in [zero, one, two] {
         member.end().await;
     }
@@ -384,7 +385,7 @@ async fn a_founder_that_waits_can_be_restarted_with_other_founders() {
     founders.start(0).await.end().await;
     founders.others = "";
     for member in founders.start_all().await {
-        assert_eq!(member.node().members().len(), 3);
+        assert_eq!(member.node().replica.members().len(), 3);
         member.end().await;
     }
 }
@@ -403,7 +404,7 @@ async fn founders_restart_with_a_longer_initial_cluster() {
     let members = founders.start_all().await;
     for member in &members {
         assert!(member.has("kept").await);
-        assert_eq!(member.node().members().len(), 3);
+        assert_eq!(member.node().replica.members().len(), 3);
     }
     for member in members {
         member.end().await;

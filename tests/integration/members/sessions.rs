@@ -274,7 +274,7 @@ async fn streams_outlive_their_leaders_and_each_command_takes_effect_once() {
         .1
         .unwrap();
     }
-    members[0].node().read_barrier().await.unwrap();
+    members[0].node().reader.read_barrier().await.unwrap();
     assert_eq!(members[0].node().store().revision(), 1 + 3 * 40 * 2);
 }
 
@@ -287,14 +287,15 @@ fn too_large_for_a_full_log(id: u64) -> Enter {
 async fn requests_that_arrive_one_by_one_at_a_full_log_share_one_turn() {
     let members = cluster(1, &[]).await;
     let (mut stream, node) = (Stream::open(&members[0]).await, members[0].node());
-    let mut full = node.occupy_write_limit();
+    let mut full = node.write_limit.occupy_write_limit();
     for id in 1..=5 {
         stream.send(Request::Enter(too_large_for_a_full_log(id)));
         assert!(matches!(stream.ask(Request::Ping(Ping { id })).await, Response::Renewed(_)));
     }
     for (neighbour, ids) in [("one", 1..=1), ("another", 2..=5)] {
         // Fills the log again as soon as the waiting proposal has passed.
-        let next = node.scheduler().flow(neighbour).request(Resource::Log, WRITE_UNITS, false);
+        let next =
+            node.replica.scheduler().flow(neighbour).request(Resource::Log, WRITE_UNITS, false);
         drop(std::mem::replace(&mut full, next));
         for id in ids {
             assert!(matches!(stream.next().await, Response::Granted(it) if it.id == id));
@@ -308,7 +309,7 @@ async fn a_ping_and_a_release_pass_the_waiting_requests_of_their_stream() {
     let members = cluster(1, &[]).await;
     let mut stream = Stream::open(&members[0]).await;
     stream.take(1, &[("held", WRITE)]).await;
-    let _full = members[0].node().occupy_write_limit();
+    let _full = members[0].node().write_limit.occupy_write_limit();
     stream.send(Request::Enter(too_large_for_a_full_log(2)));
     let node = members[0].node();
     while node.stats().writes_waiting == 0 {
@@ -328,8 +329,9 @@ async fn unread_answers_count_against_the_budgets_of_follower_and_leader() {
     (2..60).for_each(|id| {
         stream.send(Request::Enter(Enter { only_if_free: true, ..enter(id, &[(&name, WRITE)]) }))
     });
-    let are_counted =
-        || members[..2].iter().all(|it| it.node().client_budget().used_bytes() > 3 << 20);
+    let are_counted = || {
+        members[..2].iter().all(|it| it.node().memory_guard.client_budget().used_bytes() > 3 << 20)
+    };
     within("both budgets count them", async {
         while !are_counted() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
@@ -360,8 +362,8 @@ async fn the_latest_of_several_requests_to_release_is_sent() {
             create_revision: held.token,
         };
         tokio::try_join!(
-            node.propose(None, Command::RequestRelease(ask)),
-            node.propose(None, late)
+            node.proposer.propose(None, Command::RequestRelease(ask)),
+            node.proposer.propose(None, late)
         )
         .unwrap();
         assert!(matches!(stream.next().await, Response::Asked(it) if it.by == by));
@@ -376,7 +378,7 @@ async fn the_last_token_of_a_session_serves_only_it_until_the_password_changes()
     let (root, user) = guard(&member.connect().await).await;
     let mut first = Stream::open_as(member, &user).await;
     first.take(1, &[("rw", WRITE)]).await;
-    node.expire_tokens();
+    node.logins.expire_tokens();
     let refused = (Code::Unauthenticated, Reason::Unauthenticated);
     for other in [&root, ""] {
         assert_eq!(code_and_reason(Stream::attach(member, other, first.lease, 2).await), refused);
@@ -397,7 +399,7 @@ async fn the_last_token_of_a_session_serves_only_it_until_the_password_changes()
         name: "u".into(),
         password_hash: PasswordHash(String::new()),
     };
-    node.propose(Some(Principal::Server), Command::Auth(change)).await.unwrap();
+    node.proposer.propose(Some(Principal::Server), Command::Auth(change)).await.unwrap();
     stream.send(Request::Ping(Ping { id: 2 }));
     assert_eq!(stream.end().await, refused);
     assert_eq!(code_and_reason(Stream::attach(member, &user, first.lease, 4).await), refused);
@@ -435,7 +437,7 @@ async fn a_user_without_rights_is_neither_granted_nor_renewed_but_holds_until_it
     stream.take(1, &[("rw held", WRITE)]).await;
     stream.queue(2, &[("rw later", WRITE)]).await;
     let revoke = AuthChange::UserRevokeRole { user: "u".into(), role: "r".into() };
-    member.node().propose(Some(Principal::Server), Command::Auth(revoke)).await.unwrap();
+    member.node().proposer.propose(Some(Principal::Server), Command::Auth(revoke)).await.unwrap();
     admin.leave(1).await;
     assert!(matches!(stream.next().await, Response::Lost(it) if it.id == 2));
     stream.send(Request::Ping(Ping { id: 1 }));
@@ -504,7 +506,12 @@ async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
     }
     // The alarm holds up each Leave, and the commands with its id behind it. They exceed the connection's window.
     let alarm = Alarm { member: members[0].node().identity().member_id, kind: AlarmKind::Corrupt };
-    members[0].node().propose(None, Command::Alarm(AlarmAction::Raise(alarm))).await.unwrap();
+    members[0]
+        .node()
+        .proposer
+        .propose(None, Command::Alarm(AlarmAction::Raise(alarm)))
+        .await
+        .unwrap();
     let name = "n".repeat(100_000);
     for stream in &busy {
         stream.send(Request::Leave(Leave { id: 1 }));
@@ -723,7 +730,7 @@ async fn a_session_belongs_to_its_user() {
 #[ignore = "real clock"]
 async fn a_client_at_the_peer_port_is_sent_to_the_client_port() {
     let members = cluster(1, &[]).await;
-    let url = members[0].node().members()[0].peer_urls[0].clone();
+    let url = members[0].node().replica.members()[0].peer_urls[0].clone();
     let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy();
     let refused = LocksClient::new(channel).list(ListRequest::default()).await.unwrap_err();
     assert!(refused.message().contains("use its client port"), "{refused:?}");

@@ -19,7 +19,7 @@ async fn post(member: &Running, verb: &str, body: &Value) -> Value {
 #[ignore = "real clock"]
 async fn a_repeated_poll_keeps_its_place_and_finds_its_grant() {
     let members = cluster(1, &[]).await;
-    let (member, budget) = (&members[0], members[0].node().client_budget());
+    let (member, budget) = (&members[0], members[0].node().memory_guard.client_budget());
     latest(member).await;
     let poll = async |id: u32| {
         let id = format!("{id:016}");
@@ -53,7 +53,7 @@ async fn a_hold_with_its_own_lease_is_new_work_unless_it_has_a_place() {
     let mut first = hold("held").await;
     let token = first.granted().await.token;
 
-    member.node().client_budget().set_max_connections(2);
+    member.node().memory_guard.client_budget().set_max_connections(2);
     let refusal = hold("other").await.responses.message().await.unwrap_err();
     assert!(refusal.message().contains("has its share"), "{refusal}");
     assert_eq!(hold("held").await.granted().await.token, token);

@@ -53,7 +53,7 @@ async fn a_full_store_refuses_writes_until_it_is_compacted() {
     let no_space =
         (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded".to_owned());
     // Writes through a follower, so that a member other than the leader raises the alarm.
-    let leads = |n: usize| cluster[n].node().role().leader;
+    let leads = |n: usize| cluster[n].node().replica.role().leader;
     let asked = (0..3).find(|n| leads(*n) != Some(cluster[*n].node().identity().member_id));
     let asked = asked.expect("a follower");
     let mut kv = KvClient::new(channels[asked].clone());
@@ -82,7 +82,7 @@ async fn a_full_store_refuses_writes_until_it_is_compacted() {
             code_and_message(KvClient::new(channel.clone()).put(put("s", 0)).await.unwrap_err()),
             no_space
         );
-        assert_eq!(member.node().used_bytes(), cluster[asked].node().used_bytes());
+        assert_eq!(member.node().replica.used_bytes(), cluster[asked].node().replica.used_bytes());
     }
 
     // Commands that free space work immediately.
@@ -190,11 +190,11 @@ async fn a_burst_of_large_writes_on_all_members_waits_for_compactions() {
     });
     futures::future::join_all(writers).await;
     let node = cluster[0].node();
-    node.read_barrier().await.unwrap();
+    node.reader.read_barrier().await.unwrap();
     assert_eq!(node.alarms(), []);
-    let is_below = || (node.used_bytes() < QUOTA_BYTES as u64 * 8 / 10).then_some(());
+    let is_below = || (node.replica.used_bytes() < QUOTA_BYTES as u64 * 8 / 10).then_some(());
     eventually(node, "the leader compacts below 80 %", is_below).await;
-    assert!(node.used_bytes() > QUOTA_BYTES as u64 / 2, "recent history is kept");
+    assert!(node.replica.used_bytes() > QUOTA_BYTES as u64 / 2, "recent history is kept");
 }
 
 #[tokio::test]
@@ -304,7 +304,7 @@ async fn compacted_data_is_removed_from_disk_without_a_restart() {
     let backup = cluster[0].node().image();
     kv.compact(CompactionRequest { revision: after, physical: false }).await.unwrap();
     assert!(status(&channel).await.db_size_in_use < 10_000, "at once");
-    let is_removing = || cluster[0].node().meters().removing_history.get() == 1;
+    let is_removing = || cluster[0].node().replica.meters().removing_history.get() == 1;
     let begun = async {
         while !is_removing() {
             status(&channel).await;
@@ -339,7 +339,7 @@ async fn puts_that_keep_their_value_count_it_against_the_quota() {
     });
     let answers = within("the answers", futures::future::join_all(puts)).await;
     assert!(answers.iter().any(Result::is_ok));
-    let used_bytes = cluster[0].node().used_bytes() as usize;
+    let used_bytes = cluster[0].node().replica.used_bytes() as usize;
     // Those in flight may exceed it.
     assert!(used_bytes < QUOTA_BYTES as usize + 17 * VALUE_BYTES, "{used_bytes}");
 }

@@ -166,7 +166,7 @@ impl Polled {
             return Ok(Acquired::Settled(verdict));
         }
         let (answer, answered) = oneshot::channel();
-        self.node.clone().spawn(async move {
+        self.node.clone().replica.spawn(async move {
             self.serve(&wish, Answer(Some(answer))).await;
             drop(permit);
         });
@@ -184,7 +184,7 @@ impl Polled {
         };
         // How long the place stays unless the caller receives a grant. With `None`, this attempt must not remove it.
         let mut keep = self.granted().is_none().then_some(wish.keep);
-        let mut stopping = self.node.stopping();
+        let mut stopping = self.node.replica.stopping();
         let waited = tokio::select! {
             biased;
             () = until_true(&mut stopping) => Err(Failure::Stopping),
@@ -244,18 +244,18 @@ impl Polled {
     /// During an outage this answers the caller in time, and continues to wait for the outcome. If the Attach succeeds
     /// after all, the earlier attempt can no longer remove the place, so this one has to.
     async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<u64, Failure> {
-        self.node.check_lease(&self.caller, Right::Write, self.lease)?;
+        self.node.logins.check_lease(&self.caller, Right::Write, self.lease)?;
         // A member of release 0.4.0 takes the stored epoch plus one for its own, even if its Attach was lost.
         let mut epoch = self.new_epoch().max(stored.saturating_add(2));
         if mutant::is("lost-attach-owns-epoch") {
             epoch = stored + 1;
         }
         let attach = self.command(epoch, SessionAction::Attach { client: wish.client.clone() });
-        let mut attaching = Box::pin(self.node.propose_untimed_for(&self.caller, attach));
+        let mut attaching = Box::pin(self.node.logins.propose_untimed_for(&self.caller, attach));
         tokio::select! {
             biased;
             attached = &mut attaching => return attached.map(|_| epoch),
-            () = self.node.call_timeout() => answer.send(Err(Failure::TimedOut)),
+            () = self.node.replica.call_timeout() => answer.send(Err(Failure::TimedOut)),
         };
         let attached = timeout(CLOSE_TIMEOUT, attaching).await.map_err(|_| Failure::TimedOut)?;
         if mutant::is("lost-attach-owns-epoch") {
@@ -268,7 +268,7 @@ impl Polled {
     /// Attach once the caller has repeated its request.
     fn new_epoch(&self) -> u64 {
         let random = self.node.new_claim() >> (u64::BITS - EPOCH_RANDOM_BITS);
-        FIRST_EPOCH | self.node.applied_index() << EPOCH_RANDOM_BITS | random
+        FIRST_EPOCH | self.node.replica.applied_index() << EPOCH_RANDOM_BITS | random
     }
 
     async fn wait(&self, wish: &Wish, epoch: u64, deadline: Instant) -> Result<Acquired, Failure> {
@@ -287,7 +287,8 @@ impl Polled {
         }
         self.remember_login(epoch).await?;
         let interval = Duration::from_secs(wish.ttl_seconds.unsigned_abs()) / 3;
-        let (mut renew_at, mut leaderless) = (Instant::now() + interval, node.watch_leaderless());
+        let (mut renew_at, mut leaderless) =
+            (Instant::now() + interval, node.replica.watch_leaderless());
         loop {
             let is_over = Instant::now() >= deadline;
             if is_over || Instant::now() >= renew_at {
@@ -321,7 +322,7 @@ impl Polled {
     /// stays for the caller's next poll, or until its lease ends.
     async fn close_after(&self, keep: Duration, epoch: u64) {
         let due = Instant::now() + keep;
-        let mut stopping = self.node.stopping();
+        let mut stopping = self.node.replica.stopping();
         let changes = self.node.changed_requests(self.lease);
         while self.check_epoch(epoch).is_ok() && Instant::now() < due {
             tokio::select! {
@@ -340,11 +341,11 @@ impl Polled {
     async fn close(&self, epoch: u64) {
         while self.check_epoch(epoch).is_ok() {
             let close = self.command(epoch, SessionAction::Close);
-            let mut closed = self.node.propose_untimed_for(&self.caller, close).await;
+            let mut closed = self.node.logins.propose_untimed_for(&self.caller, close).await;
             if let Err(Failure::InvalidToken | Failure::Rejected(Rejection::Auth(_))) = closed {
                 // The login has ended meanwhile. This needs none, and keeps a waiter from being granted.
                 let detach = self.command(epoch, SessionAction::Detach);
-                closed = self.node.propose_untimed(None, detach).await;
+                closed = self.node.proposer.propose_untimed(None, detach).await;
             }
             match closed {
                 Ok(_) | Err(Failure::Rejected(Rejection::Session(_)) | Failure::Stopping) => return,
@@ -356,7 +357,7 @@ impl Polled {
     /// Removes the place, whether it waits or holds, if there is one. With the plan of an `unused` call of `once`, it
     /// first takes back the start of that place.
     pub async fn cancel(&self, unused: Option<&Plan>) -> Result<(), Failure> {
-        self.node.read_barrier().await?;
+        self.node.reader.read_barrier().await?;
         let Some(epoch) = self.node.session_epoch(self.lease) else { return Ok(()) };
         let unused = unused.zip(self.state().map(|state| state.token));
         if let Some((plan, token)) = unused {
@@ -383,7 +384,7 @@ impl Polled {
             return Ok(false);
         };
         let command = Command::AckReleaseRequest { key: key.clone(), create_revision: state.token };
-        Box::pin(self.node.propose(None, command)).await?;
+        Box::pin(self.node.proposer.propose(None, command)).await?;
         Ok(true)
     }
 
@@ -393,14 +394,14 @@ impl Polled {
             return Ok(());
         }
         let credentials = Credentials { token: self.login_token.as_deref(), certified: None };
-        if let Some(action) = self.node.new_login(credentials.into(), self.lease) {
+        if let Some(action) = self.node.logins.new_login(credentials.into(), self.lease) {
             self.propose(epoch, action).await?;
         }
         Ok(())
     }
 
     fn holds_here(&self, token: i64) -> Result<bool, Failure> {
-        let owner = self.node.session_user(self.lease).filter(|user| !user.is_empty());
+        let owner = self.node.logins.session_user(self.lease).filter(|user| !user.is_empty());
         if owner.zip(self.caller.user()).is_some_and(|(owner, user)| owner != user) {
             return Err(Rejection::from(AuthRejection::PermissionDenied).into());
         }
@@ -424,8 +425,8 @@ impl Polled {
 
     /// On return, this member has applied everything before the renewal.
     async fn renew_lease(&self) -> Result<Option<i64>, Failure> {
-        let ttl_seconds = self.node.lease_renew(self.lease).await?;
-        self.node.read_barrier().await.map(|()| ttl_seconds)
+        let ttl_seconds = self.node.leases.lease_renew(self.lease).await?;
+        self.node.reader.read_barrier().await.map(|()| ttl_seconds)
     }
 
     fn state(&self) -> Option<RequestState> {
@@ -452,7 +453,8 @@ impl Polled {
     }
 
     async fn propose(&self, epoch: u64, action: SessionAction) -> Result<Reply, Failure> {
-        let proposed = self.node.propose_for(self.caller.clone(), self.command(epoch, action));
+        let proposed =
+            self.node.logins.propose_for(self.caller.clone(), self.command(epoch, action));
         Ok(Box::pin(proposed).await?.reply)
     }
 }
@@ -460,13 +462,13 @@ impl Polled {
 impl Hold {
     /// Ends the hold. Returns whether it had lasted until now.
     pub async fn release(&self) -> Result<bool, Failure> {
-        self.session.node.read_barrier().await?;
+        self.session.node.reader.read_barrier().await?;
         self.release_here().await
     }
 
     /// As [`Hold::release`], and first takes back the start of `run`, whose work will never begin.
     pub async fn release_unused(&self, run: &Run) -> Result<bool, Failure> {
-        self.session.node.read_barrier().await?;
+        self.session.node.reader.read_barrier().await?;
         if self.session.holds_here(self.token)? {
             self.session.take_back(&run.plan, self.token).await?;
         }
@@ -476,11 +478,11 @@ impl Hold {
     /// As [`Hold::release`], and then records that the caller had given the hold up.
     pub async fn release_lost(&self, cause: GiveUpCause) -> Result<bool, Failure> {
         let node = &self.session.node;
-        node.read_barrier().await?;
+        node.reader.read_barrier().await?;
         let hold = Hold { session: self.session.clone(), token: self.token, run: self.run.clone() };
         let (answer, released) = oneshot::channel();
         // The caller may hang up, and a repetition of its call would no longer find the name.
-        node.spawn(hold.release_and_report(cause, answer));
+        node.replica.spawn(hold.release_and_report(cause, answer));
         released.await.unwrap_or(Err(Failure::Stopping))
     }
 

@@ -114,7 +114,7 @@ impl Polled {
     /// Checks the rights to the record, and spares the queue to a caller without a place if its id has succeeded.
     pub(super) async fn find_success(&self, plan: &Plan) -> Result<Option<Verdict>, Failure> {
         self.check_rights(plan)?;
-        self.node.read_barrier().await?;
+        self.node.reader.read_barrier().await?;
         let record = self.read(plan).record();
         let success = record.filter(|record| record.state == State::Succeeded && !self.exists());
         Ok(success.map(|record| Verdict::Done { attempt: record.attempt }))
@@ -137,7 +137,7 @@ impl Polled {
             let (attempt, crashed) = match own {
                 Some(own) if own.state == State::Started => {
                     if let Some(lease) = self.lease_of_start(plan, token) {
-                        self.node.lease_renew(lease).await?;
+                        self.node.leases.lease_renew(lease).await?;
                     }
                     (own.attempt, None)
                 }
@@ -169,7 +169,11 @@ impl Polled {
     }
 
     fn is_unused(&self, grant: &Grant) -> bool {
-        self.node.view().get(&grant.place.key).is_some_and(|place| UNUSED_VALUE == place.value())
+        self.node
+            .replica
+            .view()
+            .get(&grant.place.key)
+            .is_some_and(|place| UNUSED_VALUE == place.value())
     }
 
     /// Writes the start of `run` again, if it has disappeared with its lease.
@@ -225,7 +229,7 @@ impl Polled {
         let before =
             Range { revision: stored.revision - 1, ..Range::all(KeyRange::One(key.clone())) };
         let earlier =
-            self.node.view().range(&before).ok().and_then(|mut found| found.records.pop());
+            self.node.replica.view().range(&before).ok().and_then(|mut found| found.records.pop());
         let value = earlier.map_or_else(
             || compacted_failure(start.attempt - 1).to_bytes().into(),
             |pair| Bytes::copy_from_slice(pair.value()),
@@ -238,8 +242,9 @@ impl Polled {
         let lease = self.lease_of_start(plan, token);
         let Some(id) = lease.filter(|_| self.read(plan).lease != lease) else { return };
         let (node, caller) = (self.node.clone(), self.caller.clone());
-        self.node.spawn(async move {
-            if let Err(failure) = node.propose_for(caller, Command::LeaseRevoke { id }).await {
+        self.node.replica.spawn(async move {
+            if let Err(failure) = node.logins.propose_for(caller, Command::LeaseRevoke { id }).await
+            {
                 tracing::debug!(%failure, "the empty lease of a record stays until it expires");
             }
         });
@@ -266,7 +271,7 @@ impl Polled {
     }
 
     fn read(&self, plan: &Plan) -> Stored {
-        let found = self.node.view().get(plan.key().as_bytes());
+        let found = self.node.replica.view().get(plan.key().as_bytes());
         found.map_or_else(Stored::default, |pair| Stored {
             value: Some(Bytes::copy_from_slice(pair.value())),
             revision: pair.mod_revision().main,
@@ -315,7 +320,7 @@ impl Polled {
         let fences =
             Vec::from_iter(fence.map(|token| Fence { name: plan.name.clone().into(), token }));
         let command = Command::Fenced(Fenced { fences, write: KvWrite::Txn(txn) });
-        match Box::pin(self.node.propose_for(self.caller.clone(), command)).await {
+        match Box::pin(self.node.logins.propose_for(self.caller.clone(), command)).await {
             Ok(Applied { reply: Reply::Txn(reply), .. }) => Ok(reply.succeeded),
             Ok(other) => unreachable!("a transaction was answered with {:?}", other.reply),
             Err(Failure::Rejected(Rejection::LeaseNotFound(_))) => Ok(false),
@@ -331,7 +336,7 @@ impl Polled {
         let Some(retention) = plan.retention else { return Ok(LeaseId::NONE) };
         let is_start = record.state == State::Started;
         let id = self.record_lease(record.token, is_start);
-        if self.node.has_lease(id) && self.node.lease_renew(id).await?.is_some() {
+        if self.node.has_lease(id) && self.node.leases.lease_renew(id).await?.is_some() {
             return Ok(id);
         }
         let mut ttl_seconds = retention.as_secs().cast_signed();
@@ -342,7 +347,7 @@ impl Polled {
         }
         let ttl_seconds = ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
         let grant = Command::LeaseGrant { id, ttl_seconds };
-        match Box::pin(self.node.propose_for(self.caller.clone(), grant)).await {
+        match Box::pin(self.node.logins.propose_for(self.caller.clone(), grant)).await {
             Ok(_) | Err(Failure::Rejected(Rejection::LeaseExists(_))) => Ok(id),
             Err(failure) => Err(failure),
         }
@@ -362,7 +367,7 @@ impl Hold {
         keeps_lock: bool,
     ) -> Result<Recorded, Failure> {
         self.session.check_rights(&run.plan)?;
-        self.session.node.read_barrier().await?;
+        self.session.node.reader.read_barrier().await?;
         let recorded = self.record_result(run, failure).await?;
         if matches!(recorded, Recorded::Yes) && !keeps_lock {
             self.release_here().await?;

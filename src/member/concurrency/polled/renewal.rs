@@ -47,13 +47,13 @@ pub async fn renew(node: &Node, holds: &[Hold], pacing: Pacing) -> Result<Vec<Re
     }
     let tick = match pacing {
         Pacing::AtOnce => None,
-        Pacing::Routine => node.renewal_tick(&mut Cadence::default()),
+        Pacing::Routine => node.leases.renewal_tick(&mut Cadence::default()),
     };
     let renewed_at = Instant::now();
     let renewable = holds.iter().zip(&checks).filter(|(_, check)| **check == Ok(true));
     let renewals = Vec::from_iter(renewable.map(|(hold, _)| hold.queue_renewal(tick)));
     let mut leases = try_join_all(renewals).await?.into_iter();
-    node.read_barrier().await?;
+    node.reader.read_barrier().await?;
 
     let mut answers = Vec::with_capacity(holds.len());
     let mut upkeep = Vec::new();
@@ -84,7 +84,7 @@ impl Hold {
         if !session.holds_here(self.token)? {
             return Ok(false);
         }
-        session.node.check_lease(&session.caller, Right::Write, session.lease)?;
+        session.node.logins.check_lease(&session.caller, Right::Write, session.lease)?;
         Ok(true)
     }
 
@@ -94,13 +94,13 @@ impl Hold {
         tick: Option<Instant>,
     ) -> impl Future<Output = Result<Leases, Failure>> + use<> {
         let Hold { session, token, run } = self;
-        let place = session.node.lease_renew_by(session.lease, tick);
+        let place = session.node.leases.lease_renew_by(session.lease, tick);
         let mut record_lease =
             run.as_ref().and_then(|run| session.lease_of_start(&run.plan, *token));
         if mutant::is("record-lease-unrenewed") {
             record_lease = None;
         }
-        let record = record_lease.map(|lease| session.node.lease_renew_by(lease, tick));
+        let record = record_lease.map(|lease| session.node.leases.lease_renew_by(lease, tick));
         async move {
             let ttl_seconds = place.await?;
             let record = OptionFuture::from(record).await.transpose()?;

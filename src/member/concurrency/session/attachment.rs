@@ -49,24 +49,23 @@ impl<'a> Attachment<'a> {
             Begin::Open { owner, ttl_seconds } => {
                 let ttl_seconds = node.limits().min_lease_ttl_seconds.max(*ttl_seconds);
                 (
-                    node.caller(credentials).await?,
+                    node.logins.caller(credentials).await?,
                     SessionAction::Open { ttl_seconds, owner: owner.clone(), client },
                 )
             }
             Begin::Attach { .. } => {
-                node.catch_up_with_token(credentials.token).await?;
+                node.logins.catch_up_with_token(credentials.token).await?;
                 // The token that an HTTP hold remembers must not turn it into a session that takes further locks.
                 if node.session_epoch(self.lease).is_some_and(polled::is_polled_epoch) {
-                    node.caller_now(credentials)?;
+                    node.logins.caller_now(credentials)?;
                 }
                 (self.renewer()?, SessionAction::Attach { client })
             }
             Begin::Resume { .. } => {
                 self.check_epoch()?;
-                let is_own = self
-                    .renewer()?
-                    .user()
-                    .is_none_or(|user| node.session_user(self.lease).as_deref() == Some(user));
+                let is_own = self.renewer()?.user().is_none_or(|user| {
+                    node.logins.session_user(self.lease).as_deref() == Some(user)
+                });
                 return if is_own {
                     Ok(0)
                 } else {
@@ -74,14 +73,14 @@ impl<'a> Attachment<'a> {
                 };
             }
         };
-        let ttl_seconds = match node.propose_for(caller.clone(), self.command(action)).await?.reply
-        {
-            Reply::LeaseGranted { ttl_seconds, .. } => ttl_seconds,
-            Reply::LeaseRenewed(ttls) => ttls[0].expect("a session has a lease"),
-            other => unreachable!("a session began with {other:?}"),
-        };
+        let ttl_seconds =
+            match node.logins.propose_for(caller.clone(), self.command(action)).await?.reply {
+                Reply::LeaseGranted { ttl_seconds, .. } => ttl_seconds,
+                Reply::LeaseRenewed(ttls) => ttls[0].expect("a session has a lease"),
+                other => unreachable!("a session began with {other:?}"),
+            };
         if let Some(action) = self.new_login() {
-            node.propose_for(caller, self.command(action)).await?;
+            node.logins.propose_for(caller, self.command(action)).await?;
         }
         if mutant::is("ttl-overstated") {
             return Ok(2 * ttl_seconds);
@@ -91,7 +90,7 @@ impl<'a> Attachment<'a> {
 
     /// Set unless the session remembers the token of this stream, or cannot.
     pub fn new_login(&self) -> Option<SessionAction> {
-        self.node.new_login(self.login, self.lease)
+        self.node.logins.new_login(self.login, self.lease)
     }
 
     pub fn command(&self, action: SessionAction) -> Command {
@@ -101,20 +100,20 @@ impl<'a> Attachment<'a> {
     /// A login can end while the stream lasts, so it is checked for each command.
     pub fn caller_for(&self, action: &SessionAction) -> Result<Caller, Failure> {
         if mutant::is("enter-needs-fresh-token") && matches!(action, SessionAction::Enter(_)) {
-            return self.node.caller_now(self.client.credentials);
+            return self.node.logins.caller_now(self.client.credentials);
         }
-        self.node.session_caller_for(self.login, self.lease)
+        self.node.logins.session_caller(self.login, self.lease)
     }
 
     /// The caller, if it has the rights that LeaseKeepAlive needs.
     pub fn renewer(&mut self) -> Result<Caller, Failure> {
-        let revision = self.node.auth_enabled().then(|| self.node.auth().revision());
-        let caller = self.node.session_caller_for(self.login, self.lease)?;
+        let revision = self.node.logins.auth_enabled().then(|| self.node.logins.auth().revision());
+        let caller = self.node.logins.session_caller(self.login, self.lease)?;
         if mutant::is("renewed-without-rights") {
             return Ok(caller);
         }
         if revision != self.checked_at {
-            self.node.check_lease(&caller, Right::Write, self.lease)?;
+            self.node.logins.check_lease(&caller, Right::Write, self.lease)?;
             self.checked_at = revision;
         }
         Ok(caller)

@@ -86,7 +86,7 @@ pub async fn serve(
 ) -> Result<(), Failure> {
     let role =
         Role { term: client.term, leader: Some(node.identity().member_id), ..Role::default() };
-    if !Box::pin(node.wait_until_leading(role.term)).await {
+    if !Box::pin(node.replica.wait_until_leading(role.term)).await {
         return Err(Failure::NoLeader);
     }
     tokio::select! {
@@ -100,7 +100,7 @@ pub async fn serve(
             }
             Ok(())
         } => result,
-        () = node.other_leader_than(role) => Err(Failure::NoLeader),
+        () = node.replica.other_leader_than(role) => Err(Failure::NoLeader),
     }
 }
 
@@ -308,8 +308,8 @@ impl<'a> SessionStream<'a> {
                 self.in_flight.push(propose(self.session, action, None).map(Done::Login).boxed());
             }
             self.is_renewing = true;
-            let tick = self.node.renewal_tick(&mut self.cadence);
-            let renewal = self.node.lease_renew_by(self.session.lease, tick);
+            let tick = self.node.leases.renewal_tick(&mut self.cadence);
+            let renewal = self.node.leases.lease_renew_by(self.session.lease, tick);
             self.in_flight
                 .push(renewal.map(move |ttl_seconds| Done::Renewal { ping, ttl_seconds }).boxed());
         }
@@ -364,7 +364,7 @@ impl<'a> SessionStream<'a> {
         let several = orders.iter().filter(|_| orders.len() > 1);
         let commands =
             Vec::from_iter(several.map(|order| self.session.command(self.action(*order))));
-        if commands.is_empty() || !self.node.accepts_series(&commands) {
+        if commands.is_empty() || !self.node.proposer.accepts_series(&commands) {
             orders.iter().for_each(|order| self.propose_alone(*order));
             return Ok(());
         }
@@ -372,7 +372,10 @@ impl<'a> SessionStream<'a> {
         let (node, term, turn, orders) =
             (self.node, self.session.client.term, self.turn(orders[0]), orders.to_vec());
         self.in_flight.push(Box::pin(async move {
-            Done::Series(orders, node.propose_series(term, principal, commands, turn.await).await)
+            Done::Series(
+                orders,
+                node.proposer.propose_series(term, principal, commands, turn.await).await,
+            )
         }));
         Ok(())
     }
@@ -418,7 +421,7 @@ impl<'a> SessionStream<'a> {
             Done::Renewal { ping, ttl_seconds } => {
                 ttl_seconds?.ok_or(Rejection::from(SessionRejection::Ended))?;
                 // In another term, a new leader may have answered for entries that are not applied here yet.
-                if self.node.role().term != self.session.client.term {
+                if self.node.replica.role().term != self.session.client.term {
                     return Err(Failure::NoLeader);
                 }
                 self.is_renewing = false;
@@ -522,7 +525,7 @@ impl<'a> SessionStream<'a> {
             let asked = state.filter(|_| may_ask).and_then(|state| self.reports.asked(id, &state));
             if let Some((message, record)) = asked {
                 self.unsent.push(message);
-                let recorded = self.node.propose(None, record);
+                let recorded = self.node.proposer.propose(None, record);
                 self.in_flight
                     .push(recorded.map(move |recorded| Done::Delivery { id, recorded }).boxed());
             }
@@ -532,7 +535,7 @@ impl<'a> SessionStream<'a> {
 
     /// Marks the session as absent, unless it is attached again in time. Time without a quorum does not count.
     async fn detach_later(self) -> Result<(), Failure> {
-        let now = || self.node.role().leading.map(|it| it.now(self.node.clock().as_ref()));
+        let now = || self.node.replica.role().leading.map(|it| it.now(self.node.clock().as_ref()));
         let due = now().ok_or(Failure::NoLeader)?.plus(ABSENT_AFTER);
         while let Some(now) = now().filter(|now| *now < due) {
             tokio::select! {
@@ -541,7 +544,11 @@ impl<'a> SessionStream<'a> {
                 () = tokio::time::sleep(due.since(now).max(ABSENT_AFTER / 30)) => {}
             }
         }
-        self.node.propose(None, self.session.command(SessionAction::Detach)).await.map(drop)
+        self.node
+            .proposer
+            .propose(None, self.session.command(SessionAction::Detach))
+            .await
+            .map(drop)
     }
 }
 
@@ -555,6 +562,7 @@ async fn propose(
             (session.caller_for(&action)?.principal().cloned(), session.command(action.clone()));
         match session
             .node
+            .proposer
             .propose_in_term(session.client.term, principal, command, turn.take())
             .await
         {

@@ -45,7 +45,7 @@ use self::jwt::{Bearer, Jwt};
 pub use self::login::{LoginFailure, PasswordFailure};
 use self::pacing::Pacer;
 use self::passwords::Passwords;
-pub(crate) use self::sessions::SessionLogin;
+pub use self::sessions::SessionLogin;
 use self::tokens::{MAX_TOKENS, TokenHash, Tokens, hash_token};
 use super::{Failure, locked};
 use crate::node::proposals::propose::Proposer;
@@ -299,7 +299,7 @@ fn standing(auth: &Auth, name: &str) -> Standing {
 }
 
 /// Logs users in, authenticates callers, and proposes commands in their name.
-pub(super) struct Logins {
+pub struct Logins {
     replica: Arc<Replica>,
     reader: Arc<Reader>,
     proposer: Arc<Proposer>,

@@ -12,7 +12,7 @@ use holdfast_state::types::LeaseId;
 
 /// The credentials of a session's client, with the hash of its token. A stream needs that for each command.
 #[derive(Clone, Copy)]
-pub(crate) struct SessionLogin<'a> {
+pub struct SessionLogin<'a> {
     credentials: Credentials<'a>,
     token_sha256: Option<TokenHash>,
 }

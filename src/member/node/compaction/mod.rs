@@ -17,7 +17,7 @@ use crate::node::proposals::Router;
 use crate::node::replica::Replica;
 
 /// Compacts the key history and purges the log.
-pub(super) struct Compactor {
+pub struct Compactor {
     replica: Arc<Replica>,
     router: Arc<Router>,
     memory: Arc<Memory>,

@@ -37,7 +37,7 @@ const BEHIND_AFTER_TIMEOUTS: u32 = 2;
 /// How often a member that applies nothing asks the others.
 const QUESTIONS_PER_ELECTION_TIMEOUT: u32 = 4;
 
-pub(in crate::node) struct DiskGuard {
+pub struct DiskGuard {
     replica: Arc<Replica>,
     leadership: Arc<Leadership>,
     is_left_behind: watch::Sender<bool>,

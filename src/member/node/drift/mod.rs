@@ -77,7 +77,7 @@ impl Drift {
 }
 
 /// Finds this member's [`Drift`].
-pub(in crate::node) struct DriftCheck {
+pub struct DriftCheck {
     replica: Arc<Replica>,
     contacts: Arc<Contacts>,
     auth: Arc<AuthState>,

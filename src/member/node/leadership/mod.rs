@@ -37,7 +37,7 @@ use holdfast_replication::raft::confirmations::Confirmations;
 use holdfast_replication::raft::failover::FastFailover;
 
 /// Tracks the leader, and begins, keeps and ends this member's leadership.
-pub(super) struct Leadership {
+pub struct Leadership {
     replica: Arc<Replica>,
     pinger: Arc<Pinger>,
     contacts: Arc<Contacts>,

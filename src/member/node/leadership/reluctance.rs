@@ -15,7 +15,7 @@ use holdfast_state::types::MemberId;
 const METADATA: &str = "holdfast-reluctance";
 pub(super) const AVOIDS: u64 = u64::MAX;
 
-pub(in crate::node) struct Reluctance {
+pub struct Reluctance {
     own: u64,
     /// That of a member of an earlier release.
     assumed: u64,

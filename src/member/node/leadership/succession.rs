@@ -68,7 +68,7 @@ impl Leadership {
     }
 
     /// Hands the leadership over before this member stops, and keeps the others from handing it back.
-    pub(in crate::node) async fn leave(&self) {
+    pub async fn leave(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
         self.hand_over().await;
     }

@@ -17,7 +17,7 @@ const TOLERANCE_MS: u64 = 1_000;
 impl Node {
     /// Runs as long as the member.
     pub(in crate::node) async fn run_wall_clock_notes(self: Arc<Self>) {
-        let mut role = self.watch_role();
+        let mut role = self.replica.watch_role();
         while role.wait_for(|role| role.leading.is_some()).await.is_ok() {
             self.wall_clock.note_wall_clock().await;
             // It shares this timer, so that an idle leader does not wake more often.
@@ -28,7 +28,7 @@ impl Node {
 }
 
 /// Relates cluster time to the time of day.
-pub(in crate::node) struct WallClock {
+pub struct WallClock {
     replica: Arc<Replica>,
     proposer: Arc<Proposer>,
 }

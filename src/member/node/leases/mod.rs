@@ -32,7 +32,7 @@ pub struct LeaseInfo {
 }
 
 /// Renews, expires and reads leases.
-pub(super) struct Leases {
+pub struct Leases {
     replica: Arc<Replica>,
     reader: Arc<Reader>,
     proposer: Arc<Proposer>,

@@ -320,13 +320,13 @@ async fn assemble(
         incarnation,
         admission: AppendAdmission {
             has_disk_space: Arc::new(move || disk_state.borrow().room > DiskSpace::Full),
-            is_stalled: Arc::new(move || stalled.disk_stalled()),
+            is_stalled: Arc::new(move || stalled.replica.disk_stalled()),
             accepted_bytes: Arc::default(),
         },
         lost_acked_entries: watch::Sender::new(false),
         consistency,
-        audience: node.traffic().audience.clone(),
-        slow_transfers: node.traffic().slow_transfers.clone(),
+        audience: node.replica.traffic().audience.clone(),
+        slow_transfers: node.replica.traffic().slow_transfers.clone(),
     });
     Ok((node, peer_service, tasks, participation))
 }
@@ -358,7 +358,7 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.compactor.clone().remove_compacted_history(compacted));
     tasks.spawn(node.compactor.clone().run_log_purge(log, log_retention, settings.sizes.clone()));
     tasks.spawn(node.memory_guard.clone().run_memory_check());
-    tasks.spawn(node.client_budget().clone().keep_descriptors_free());
+    tasks.spawn(node.memory_guard.client_budget().clone().keep_descriptors_free());
     tasks.spawn(node.memory_guard.clone().run_space_check());
     tasks.spawn(node.pinger.clone().run_contact_check());
     tasks.spawn(node.pinger.clone().ping_retired_members());

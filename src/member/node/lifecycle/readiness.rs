@@ -87,11 +87,11 @@ impl Node {
         client_urls: Vec<String>,
         root: Option<PasswordHash>,
     ) {
-        let mut stopping = self.stopping();
+        let mut stopping = self.replica.stopping();
         let me = self.replica.identity.member_id;
         let attempts = async {
             // A recent clone passes the checks at the start, but the leader only contacts the original.
-            until_true(&mut self.has_leader()).await;
+            until_true(&mut self.replica.has_leader()).await;
             if let Some(hash) = &root {
                 self.logins.create_root(hash).await;
             }
@@ -105,7 +105,7 @@ impl Node {
                 let name = self.replica.identity.name.clone();
                 let client_urls = client_urls.clone();
                 let command = Command::PublishMember { id: me, name, client_urls };
-                if let Err(failure) = self.propose(None, command).await {
+                if let Err(failure) = self.proposer.propose(None, command).await {
                     tracing::debug!(%failure, "client URLs are not published yet; trying again");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }

@@ -6,7 +6,7 @@ impl Member {
     /// Ends the member's tasks, and makes the log and the batches of the state writer durable. The caller must have stopped serving clients
     /// and peers.
     pub async fn stop(mut self) {
-        self.node.stop();
+        self.node.replica.stop();
         if self.writer.written().await.is_ok() && self.writer.has_defect() {
             // The next start may not be able to read the files, and only the applier can replace them.
             tokio::select! {

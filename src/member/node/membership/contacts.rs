@@ -133,7 +133,7 @@ impl Contacts {
 }
 
 /// Pings the other members, and records their answers in the [`Contacts`].
-pub(in crate::node) struct Pinger {
+pub struct Pinger {
     pub(super) replica: Arc<Replica>,
     router: Arc<Router>,
     pub contacts: Arc<Contacts>,

@@ -23,9 +23,9 @@ impl Node {
         is_restored: bool,
     ) -> Option<Vec<String>> {
         let is_alone = settings.initial_members.len() > 1
-            && self.voters_in_log() == [self.replica.identity.member_id]
+            && self.replica.voters_in_log() == [self.replica.identity.member_id]
             && self.recovered().await.is_ok()
-            && self.members().len() == 1
+            && self.replica.members().len() == 1
             && self.replica.machine().retired_members().is_empty();
         let own =
             settings.initial_members.get(&settings.identity.member_id.0).filter(|_| is_alone)?;

@@ -125,7 +125,7 @@ enum Attempt {
 }
 
 /// Changes the membership, and answers founders and members that start.
-pub(super) struct Members {
+pub struct Members {
     replica: Arc<Replica>,
     reader: Arc<Reader>,
     proposer: Arc<Proposer>,

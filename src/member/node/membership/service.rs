@@ -53,7 +53,7 @@ impl membership_server::Membership for MembersService {
 
     async fn support(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
-        frame::encode(&self.node.support()).map(Response::new)
+        frame::encode(&self.node.upgrade.support()).map(Response::new)
     }
 
     async fn confirmed(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
@@ -76,8 +76,8 @@ impl introduction_server::Introduction for IntroductionService {
         let Some(at) = at else {
             return Err(Status::unavailable("this member has not received the membership yet"));
         };
-        let (cluster, members) = (self.node.identity().cluster_id, self.node.members());
-        let voters = self.node.voters_in_log();
+        let (cluster, members) = (self.node.identity().cluster_id, self.node.replica.members());
+        let voters = self.node.replica.voters_in_log();
         frame::encode(&Introduction { cluster, at, members, voters }).map(Response::new)
     }
 }

@@ -32,7 +32,7 @@ use holdfast_state::metrics::{anonymous_memory_bytes, return_unused_memory};
 
 /// The latest sample of this member, from which anyone can get a decision without waiting for the applier.
 #[derive(Default)]
-pub(in crate::node) struct Memory {
+pub struct Memory {
     capacity: Capacity,
     /// `None`: as the cluster does by default.
     compact_when_full: Option<bool>,
@@ -142,7 +142,7 @@ fn saturating_usize(bytes: u64) -> usize {
 }
 
 /// Carries out the decisions of the policy, and refuses commands for which there is no space.
-pub(super) struct MemoryGuard {
+pub struct MemoryGuard {
     replica: Arc<Replica>,
     reader: Arc<Reader>,
     router: Arc<Router>,

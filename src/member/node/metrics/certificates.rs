@@ -16,7 +16,7 @@ pub struct CertificateExpiry {
 }
 
 #[derive(Default)]
-pub(in crate::node) struct Certificates {
+pub struct Certificates {
     expiries: Mutex<Vec<CertificateExpiry>>,
     has_refused_files: AtomicBool,
 }

@@ -62,8 +62,8 @@ impl Node {
         self.record_backup();
         let note = Note::Backup { unix_seconds: self.replica.clock.wall_ms() / 1_000 };
         async move {
-            if self.supports(NOTES_SINCE) {
-                self.propose(None, Command::Note(note)).await?;
+            if self.replica.supports(NOTES_SINCE) {
+                self.proposer.propose(None, Command::Note(note)).await?;
             }
             Ok(())
         }

@@ -47,12 +47,12 @@ impl Node {
             let known = metrics.cluster_committed.map(|committed| committed.index);
             known.unwrap_or(0).max(status.applied_index)
         };
-        let role = self.role();
+        let role = self.replica.role();
         let (keys, alarms, history_holds) = {
             let machine = self.replica.machine();
             (machine.live_keys(), machine.alarms().collect(), machine.history_pins())
         };
-        let others = self.members().into_iter().map(|member| member.id);
+        let others = self.replica.members().into_iter().map(|member| member.id);
         let others = others.filter(|id| *id != self.replica.identity.member_id);
         let peers = others.map(|id| (id, self.pinger.contacts.since(id).is_some())).collect();
         NodeStats {
@@ -73,7 +73,7 @@ impl Node {
             compacted: self.replica.store.compacted(),
             keys,
             watches: self.hub().stats(),
-            disk: self.disk(),
+            disk: self.replica.disk(),
             peers,
             history_holds,
         }

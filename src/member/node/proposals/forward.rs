@@ -262,7 +262,7 @@ impl forward_server::Forward for ForwardService {
             *newest
         };
         let (node, slow_transfers) =
-            (self.node.clone(), self.node.traffic().slow_transfers.clone());
+            (self.node.clone(), self.node.replica.traffic().slow_transfers.clone());
         let receipts =
             receipts::for_request(&request).inspect_ok(move |it| slow_transfers.observe(it));
         let run = async move {
@@ -280,7 +280,7 @@ impl forward_server::Forward for ForwardService {
     async fn read_index(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         frame::decode::<()>(request.get_ref())?;
         let (follower, term) = (links::origin_of(&request), request.get_ref().follows_term);
-        let point = self.node.confirm_for_follower(follower, term).await;
+        let point = self.node.reader.confirm_for_follower(follower, term).await;
         let point = point.map_err(|failure| Status::unavailable(failure.to_string()))?;
         frame::encode(&point).map(Response::new)
     }

@@ -36,7 +36,7 @@ use holdfast_replication::raft::types::OnRefused;
 
 thread_safe!(
     /// Puts commands into the log, through the leader, and returns their outcomes.
-    pub(super) struct Router {
+    pub struct Router {
         replica: Arc<Replica>,
         reader: Arc<Reader>,
         write_limit: Arc<WriteLimit>,

@@ -16,7 +16,7 @@ use holdfast_state::machine::{Command, CommandEntry, Cost, Origin, Principal, SE
 pub(in crate::node) type Turn = Option<futures::channel::oneshot::Sender<()>>;
 
 /// Proposes the commands that this member has the version, the space and the memory for.
-pub(in crate::node) struct Proposer {
+pub struct Proposer {
     replica: Arc<Replica>,
     router: Arc<Router>,
     write_limit: Arc<WriteLimit>,

@@ -44,7 +44,7 @@ impl From<fair::Permit> for Permit {
 }
 
 /// Makes writes wait while too many are in flight.
-pub(in crate::node) struct WriteLimit {
+pub struct WriteLimit {
     replica: Arc<Replica>,
     auth: Arc<AuthState>,
     pub(super) window: Arc<Window>,

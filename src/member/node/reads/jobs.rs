@@ -56,7 +56,7 @@ impl Node {
         for mut rest in ranges {
             loop {
                 let query = Range { limit: KEYS_PER_STEP, ..Range::all(rest.clone()) };
-                let (mut page, _) = self.long_range(self.view(), query).await?;
+                let (mut page, _) = self.replica.long_range(self.replica.view(), query).await?;
                 visited += page.records.len();
                 let last = page.records.last().filter(|_| page.more);
                 let next = last.map(|last| Bytes::from([last.key(), b"\0"].concat()));
@@ -80,7 +80,7 @@ impl Node {
     fn with_crash(&self, mut job: Job) -> Job {
         if job.state == JobState::Running {
             let holder = self.first_in_queue(job.name()).map(|it| it.record.create_revision());
-            let revision = self.view().get(job.latest.key()).map(|it| it.mod_revision());
+            let revision = self.replica.view().get(job.latest.key()).map(|it| it.mod_revision());
             let holds = holder == parse(&job.latest).map(|it| it.token);
             if !holds && revision == Some(job.latest.mod_revision()) {
                 job.state = JobState::Crashed;

@@ -85,7 +85,7 @@ impl Node {
         let _guard = ScanGuard(lister);
         let mut began = self.replica.clock.monotonic();
         loop {
-            self.give_way(began).await;
+            self.replica.give_way(began).await;
             began = self.replica.clock.monotonic();
             let machine = self.replica.machine();
             let mut scan = locked(&lister.scan);

@@ -41,7 +41,7 @@ impl Node {
         let mut rest = KeyRange::prefix(prefix);
         loop {
             let query = Range { limit: KEYS_PER_STEP, ..Range::all(rest.clone()) };
-            let (page, _) = self.long_range(self.view(), query).await?;
+            let (page, _) = self.replica.long_range(self.replica.view(), query).await?;
             for record in &page.records {
                 let own_bytes = (record.key().len() + record.value().len()) as u64;
                 tally.add(&record.key()[prefix.len()..], own_bytes + RECORD_OVERHEAD_BYTES);

@@ -71,9 +71,9 @@ impl Node {
 
     /// The hash of the history up to `revision` on this member. Zero or less: up to the present revision.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Failure> {
-        let (view, version) = (self.view(), self.cluster_version());
+        let (view, version) = (self.replica.view(), self.replica.cluster_version());
         // Runs on a blocking thread, because it reads the whole store.
-        let hashed = self.in_background(move || view.hash_kv(revision, version)).await?;
+        let hashed = self.replica.in_background(move || view.hash_kv(revision, version)).await?;
         Ok(hashed?)
     }
 
@@ -110,14 +110,14 @@ impl Node {
             ahead,
             length,
             now: machine.now(),
-            view: self.view(),
+            view: self.replica.view(),
         }
     }
 
     /// The state of the `key` that was created at `create_revision`, with the present revision and its index in the log.
     pub fn place_state(&self, key: &[u8], create_revision: i64) -> (PlaceState, i64, u64) {
         let machine = self.replica.machine();
-        let view = self.view();
+        let view = self.replica.view();
         let record = view.get(key).filter(|it| it.create_revision() == create_revision);
         let state = match (record, machine.holders_beside(key).filter(|it| it.has_turn(key))) {
             (None, _) => PlaceState::Deleted,

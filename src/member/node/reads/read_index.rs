@@ -34,7 +34,7 @@ const SLOW_ROUND: Duration = Duration::from_millis(500);
 type PendingRead = oneshot::Sender<Result<ReadPoint, Failure>>;
 
 /// The read barrier: one round with the leader confirms all reads that wait.
-pub(in crate::node) struct Reader {
+pub struct Reader {
     replica: Arc<Replica>,
     waiting: Mutex<Vec<PendingRead>>,
     arrived: Notify,

@@ -69,12 +69,12 @@ impl Node {
 
     /// The open connections of clients to this member, by the user of their latest call.
     pub async fn connections_by_user(&self) -> Result<BTreeMap<String, u64>, Failure> {
-        let budget = self.client_budget().clone();
-        self.in_background(move || budget.connections_by_user()).await
+        let budget = self.memory_guard.client_budget().clone();
+        self.replica.in_background(move || budget.connections_by_user()).await
     }
 
     async fn walk_leases<V: Visitor>(&self, mut visitor: V) -> Result<V, Failure> {
-        let mut walk = Walk { leases: self.lease_list().await?, after: None };
+        let mut walk = Walk { leases: self.leases.lease_list().await?, after: None };
         while !walk.leases.is_empty() {
             walk.step(&self.replica.machine(), &mut visitor);
             tokio::task::yield_now().await;

@@ -39,7 +39,7 @@ const MAX_SLOW_CALL: Duration = Duration::from_secs(600);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_safe!(
-    pub(super) struct Replica {
+    pub struct Replica {
         pub identity: Identity,
         pub limits: Limits,
         pub clock: Arc<dyn Clock>,
@@ -272,7 +272,12 @@ impl Replica {
         !self.disk_stalled() && !self.is_too_full()
     }
 
+    /// Whether a full or stalled disk keeps this member from serving clients.
     pub fn is_out_of_service(&self) -> bool {
         *self.out_of_service.borrow()
+    }
+
+    pub fn watch_out_of_service(&self) -> watch::Receiver<bool> {
+        self.out_of_service.subscribe()
     }
 }

@@ -18,7 +18,7 @@ use holdfast_state::machine::{ClusterVersion, Machine};
 use holdfast_state::types::MemberId;
 
 /// Can be read without locking the machine.
-pub(in crate::node) struct Shared {
+pub struct Shared {
     pub role: RoleTracker,
     /// The index of the newest entry applied here.
     pub applied: watch::Sender<u64>,

@@ -92,7 +92,7 @@ fn common_version(
 }
 
 /// Asks the members for their releases, and raises the cluster version.
-pub(super) struct Upgrade {
+pub struct Upgrade {
     replica: Arc<Replica>,
     proposer: Arc<Proposer>,
     wall_clock: Arc<WallClock>,

@@ -59,7 +59,7 @@ impl AuthService {
     ) -> Result<Option<ResponseHeader>, Status> {
         let caller = self.caller(metadata).await?;
         let audit = Audit::begin(&caller, extensions, (&change).into());
-        let applied = self.node.change_auth(caller, change).await;
+        let applied = self.node.logins.change_auth(caller, change).await;
         audit.end(applied.as_ref().map(|_| true));
         Ok(Some(header::at(&self.node, applied?.revision)))
     }
@@ -69,8 +69,8 @@ impl AuthService {
         &self,
         metadata: &MetadataMap,
     ) -> Result<(Arc<holdfast_state::machine::Auth>, Caller), Status> {
-        self.node.read_barrier().await?;
-        Ok((self.node.auth(), self.caller(metadata).await?))
+        self.node.reader.read_barrier().await?;
+        Ok((self.node.logins.auth(), self.caller(metadata).await?))
     }
 
     /// Returns the tables if the caller is an administrator.
@@ -189,7 +189,7 @@ impl Auth for AuthService {
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let (_, extensions, AuthenticateRequest { name, password }) = request.into_parts();
         let client = Connection::from_extensions(&extensions).peer;
-        let token = self.node.log_in(client, &name, &password).await?;
+        let token = self.node.logins.log_in(client, &name, &password).await?;
         Ok(Response::new(AuthenticateResponse { header: self.header(), token }))
     }
 
@@ -204,7 +204,7 @@ impl Auth for AuthService {
         let passwordless = request.options.is_some_and(|options| options.no_password);
         let password_hash = match passwordless {
             true => None,
-            false => Some(self.node.hash_password(request.password).await?),
+            false => Some(self.node.logins.hash_password(request.password).await?),
         };
         let add = AuthChange::UserAdd { name: request.name, password_hash };
         let header = self.change(&metadata, &extensions, add).await?;
@@ -254,7 +254,7 @@ impl Auth for AuthService {
         self.caller(&metadata).await?.check_admin()?;
         let password_hash = match request.password.is_empty() {
             true => given_hash(&request.hashed_password).ok_or_else(status::malformed_hash)?,
-            false => self.node.hash_password(request.password).await?,
+            false => self.node.logins.hash_password(request.password).await?,
         };
         let change = AuthChange::UserChangePassword { name: request.name, password_hash };
         let header = self.change(&metadata, &extensions, change).await?;

@@ -54,7 +54,7 @@ impl ClusterService {
         let caller = callers::caller(&self.node, &metadata).await?;
         caller.check_admin()?;
         let mut audit = Audit::begin(&caller, &extensions, self.subject(&change));
-        let changed = self.node.change_members(change).await;
+        let changed = self.node.members.change_members(change).await;
         audit.subject.member_id = changed.as_ref().map(|it| it.id).ok().or(audit.subject.member_id);
         audit.end(match &changed {
             Ok(_) => Ok(true),
@@ -80,7 +80,7 @@ impl ClusterService {
             }
             Change::Promote { id } => ("a member was promoted", Some(*id), None),
         };
-        let member = member_id.map(|id| self.node.member_name(id));
+        let member = member_id.map(|id| self.node.replica.member_name(id));
         let peer_urls = peer_urls.map(|urls| urls.join(","));
         Subject { done, member, member_id, peer_urls, ..Subject::default() }
     }
@@ -129,11 +129,11 @@ impl Cluster for ClusterService {
     ) -> Result<Response<MemberListResponse>, Status> {
         callers::caller(&self.node, request.metadata()).await?.check_user()?;
         if request.into_inner().linearizable {
-            self.node.read_barrier().await?;
+            self.node.reader.read_barrier().await?;
         }
         Ok(Response::new(MemberListResponse {
             header: Some(header::without_revision(&self.node)),
-            members: convert::members(self.node.members()),
+            members: convert::members(self.node.replica.members()),
         }))
     }
 

@@ -127,7 +127,7 @@ impl Election for ElectionService {
         let caller = self.authorize_read(request.metadata(), &request.get_ref().name).await?;
         let name = request.into_inner().name;
         let (leader, revision) = election::leader(&self.node, &name).await.map_err(as_unknown)?;
-        self.node.check_auth_unchanged(&caller).map_err(as_unknown)?;
+        self.node.logins.check_auth_unchanged(&caller).map_err(as_unknown)?;
         let record = leader.ok_or(Refusal::NoElectionLeader)?;
         let header = Some(header::at(&self.node, revision));
         Ok(Response::new(LeaderResponse { header, kv: Some(convert::key_value(&record)) }))
@@ -148,7 +148,7 @@ impl Election for ElectionService {
         let range = queue_range(&request.get_ref().name);
         let observer = Observer::begin(&self.node, request.into_inner().name).await;
         let observer = observer.and_then(|it| it.within(charge)).map_err(as_unknown)?;
-        self.node.check_auth_unchanged(&caller).map_err(as_unknown)?;
+        self.node.logins.check_auth_unchanged(&caller).map_err(as_unknown)?;
         let node = self.node.clone();
         let responses = observer.follow(node.clone()).filter_map(move |state| {
             let response = match state {
@@ -181,7 +181,8 @@ impl Election for ElectionService {
         let leader = leader_key(request.leader)?;
         let caller = self.caller(&metadata).await?;
         let leave = EndingCall::Leave { key: leader.key, create_revision: leader.rev };
-        let left = self.node.propose_for(caller, endings::command(&self.node, leave, client)).await;
+        let left =
+            self.node.logins.propose_for(caller, endings::command(&self.node, leave, client)).await;
         let revision = left.map_err(as_unknown)?.revision;
         let header = Some(header::at(&self.node, revision));
         Ok(Response::new(ResignResponse { header }))

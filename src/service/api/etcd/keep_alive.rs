@@ -89,7 +89,8 @@ where
     S: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Unpin,
 {
     pub fn new(node: Arc<Node>, metadata: MetadataMap, requests: S) -> KeepAlives<S> {
-        let requests = Requests { stream: requests, stopping: Stopping::new(node.stopping()) };
+        let requests =
+            Requests { stream: requests, stopping: Stopping::new(node.replica.stopping()) };
         let (metadata, requests) = (Arc::new(metadata), Some(PollOnWake::new(requests)));
         let in_flight = VecDeque::new();
         let cadence = Cadence::since(Instant::now());
@@ -101,8 +102,8 @@ where
             Ok(request) => LeaseId(request.id),
             Err(error) => return KeepAlive::Refused(Some(error)),
         };
-        let tick = self.node.renewal_tick(&mut self.cadence);
-        if !self.node.auth_enabled() {
+        let tick = self.node.leases.renewal_tick(&mut self.cadence);
+        if !self.node.logins.auth_enabled() {
             return KeepAlive::Renewing(renew(&self.node, id, tick));
         }
         let (node, metadata) = (self.node.clone(), self.metadata.clone());
@@ -110,7 +111,7 @@ where
             // Renewing a lease preserves its keys, so it needs the caller's permissions.
             let caller = callers::caller(&node, &metadata).await?;
             caller.check_user()?;
-            node.check_lease(&caller, Right::Write, id)?;
+            node.logins.check_lease(&caller, Right::Write, id)?;
             Ok(renew(&node, id, tick))
         }))
     }
@@ -121,7 +122,7 @@ fn renew(node: &Node, id: LeaseId, tick: Option<Instant>) -> PendingRenewal {
     PendingRenewal {
         id,
         header,
-        renewal: node.lease_renew_by(id, tick),
+        renewal: node.leases.lease_renew_by(id, tick),
         started_at,
         is_repeated: false,
     }

@@ -57,7 +57,7 @@ impl Kv for KvService {
     ) -> Result<Response<RangeResponse>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let serializable = request.serializable;
-        if !serializable && *self.node.learner().borrow() {
+        if !serializable && *self.node.members.learner().borrow() {
             return Err(
                 status::Refusal::on_learner_for("etcdserverpb.KV", metadata.as_ref()).into()
             );
@@ -74,11 +74,11 @@ impl Kv for KvService {
         let caller = callers::caller(&self.node, &metadata).await?;
         caller.access()?.range(Right::Read, &range.range)?;
         let started_at = self.timings.now();
-        let read = self.pool.read(self.node.view(), usize::MAX, range, View::range_within);
+        let read = self.pool.read(self.node.replica.view(), usize::MAX, range, View::range_within);
         let read = read.await;
         self.timings.ranges.observe(self.timings.since(started_at), read.is_ok());
         let (reply, revision) = read?;
-        self.node.check_auth_unchanged(&caller)?;
+        self.node.logins.check_auth_unchanged(&caller)?;
         let header = header::at(&self.node, revision);
         let size = AnswerSize::of(&reply.records, reply.keys_only);
         size.reserve(&call_memory(&extensions)).await?;
@@ -98,19 +98,19 @@ impl Kv for KvService {
         self.wait_for_revision(range.revision, serializable).await?;
         let caller = callers::caller(&self.node, &metadata).await?;
         caller.access()?.range(Right::Read, &range.range)?;
-        let view = self.node.view();
+        let view = self.node.replica.view();
         let node = self.node.clone();
         let header = move |revision| header::at(&node, revision);
         // As in Range, a target without an order still sorts, which requires reading all pairs.
         if range.target != SortTarget::Key && !range.count_only {
             let read = self.pool.read(view, usize::MAX, range, View::range_within);
             let (reply, revision) = read.await?;
-            self.node.check_auth_unchanged(&caller)?;
+            self.node.logins.check_auth_unchanged(&caller)?;
             return Ok(Response::new(
                 range_stream::sorted_within(memory, reply, revision, header).boxed(),
             ));
         }
-        self.node.check_auth_unchanged(&caller)?;
+        self.node.logins.check_auth_unchanged(&caller)?;
         let responses =
             range_stream::responses_within(memory, view, range, self.pool.clone(), header);
         Ok(Response::new(responses.boxed()))
@@ -173,11 +173,11 @@ impl Kv for KvService {
             self.wait_for_revision(newest_revision(&txn), serializable).await?;
             let caller = callers::caller(&self.node, &metadata).await?;
             caller.check_reads(&txn)?;
-            let view = self.node.view();
+            let view = self.node.replica.view();
             let max = view.max_txn_steps();
             let read = self.pool.read(view, max, txn, View::read_txn_within);
             let (reply, revision) = read.await?;
-            self.node.check_auth_unchanged(&caller)?;
+            self.node.logins.check_auth_unchanged(&caller)?;
             let size = AnswerSize::of_txn(&reply);
             size.reserve(&memory).await?;
             return self.txn_response(reply, size, revision).await;
@@ -207,7 +207,7 @@ impl Kv for KvService {
         let (metadata, _, request) = request.into_parts();
         let caller = callers::caller(&self.node, &metadata).await?;
         let compact = Command::Compact { revision: request.revision };
-        let applied = self.node.propose_for(caller, compact).await?;
+        let applied = self.node.logins.propose_for(caller, compact).await?;
         tracing::info!(revision = request.revision, "compacted the history at a client's request");
         let header = header::at(&self.node, applied.revision);
         Ok(Response::new(CompactionResponse { header: Some(header) }))
@@ -236,12 +236,12 @@ impl KvService {
     /// member that is ahead. Then this member gets up to one election timeout to catch up.
     async fn wait_for_revision(&self, revision: i64, serializable: bool) -> Result<(), Failure> {
         if !serializable {
-            return self.node.read_barrier().await;
+            return self.node.reader.read_barrier().await;
         }
-        if revision > self.node.view().revision() {
+        if revision > self.node.replica.view().revision() {
             let limit = self.node.limits().election_timeout;
             // If this times out, the read reports that the revision does not exist yet.
-            _ = tokio::time::timeout(limit, self.node.read_barrier()).await;
+            _ = tokio::time::timeout(limit, self.node.reader.read_barrier()).await;
         }
         Ok(())
     }
@@ -258,7 +258,7 @@ impl KvService {
     ) -> Result<Applied, Status> {
         convert::check_size(request_bytes, self.node.limits().max_request_bytes)?;
         let command = writes::fenced_command(&self.node, fences, write, client(extensions));
-        match self.node.propose_for(caller, command).await? {
+        match self.node.logins.propose_for(caller, command).await? {
             // Writes in flight have made it too large. A retry is checked against their result.
             Applied { reply: Reply::Busy, .. } => Err(Failure::TooManyRequests.into()),
             applied => Ok(applied),
@@ -269,7 +269,7 @@ impl KvService {
     /// keep all results of its ranges, now and at each restart before the next snapshot. So one that
     /// scans many keys also waits for the memory of these results.
     async fn check_txn_cost(&self, txn: Txn, memory: &CallMemory) -> Result<Txn, Status> {
-        let view = self.node.view();
+        let view = self.node.replica.view();
         let (max, txn) = (view.max_txn_steps(), Arc::new(txn));
         // Returns a number of steps that suffices, and is at most four times as high as necessary.
         let estimate_cost = |view: &View, max: usize, txn: &Arc<Txn>| {

@@ -76,7 +76,7 @@ impl Lease for LeaseService {
         let client = Connection::from_extensions(request.extensions()).peer_address();
         let id = LeaseId(request.into_inner().id);
         let revoke = endings::command(&self.node, EndingCall::LeaseRevoke { id }, client);
-        let applied = self.node.propose_for(caller, revoke).await?;
+        let applied = self.node.logins.propose_for(caller, revoke).await?;
         let header = header::at(&self.node, applied.revision);
         Ok(Response::new(LeaseRevokeResponse { header: Some(header) }))
     }
@@ -99,14 +99,14 @@ impl Lease for LeaseService {
         let (metadata, extensions, request) = request.into_parts();
         let caller = callers::up_to_date(&self.node, &metadata).await?;
         caller.check_user()?;
-        let info = self.node.lease_info(LeaseId(request.id), request.keys).await?;
+        let info = self.node.leases.lease_info(LeaseId(request.id), request.keys).await?;
         let access = caller.access()?;
         let keys = info.as_ref().map_or(&[][..], |info| &info.keys);
         let size = AnswerSize::of_items(keys.len(), keys.iter().map(|key| 2 * key.len()).sum());
         size.reserve(&call_memory(&extensions)).await?;
         check_in_steps(keys, |key| Ok(access.range(Right::Read, &KeyRange::One(key.clone()))?))
             .await?;
-        self.node.check_auth_unchanged(&caller)?;
+        self.node.logins.check_auth_unchanged(&caller)?;
         let header = header::current(&self.node);
         let is_small = keys.len() <= ITEMS_PER_STEP;
         let response = move || convert::lease_time_to_live_response(request.id, info, header);
@@ -119,15 +119,17 @@ impl Lease for LeaseService {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let caller = callers::up_to_date(&self.node, request.metadata()).await?;
         caller.check_user()?;
-        let mut leases = self.node.lease_list().await?;
+        let mut leases = self.node.leases.lease_list().await?;
         AnswerSize::of_items(leases.len(), 0).reserve(&call_memory(request.extensions())).await?;
         if request.metadata().contains_key(READABLE_ONLY) {
             leases = self.readable(&caller, &leases).await?;
         } else {
-            check_in_steps(&leases, |lease| self.node.check_lease(&caller, Right::Read, *lease))
-                .await?;
+            check_in_steps(&leases, |lease| {
+                self.node.logins.check_lease(&caller, Right::Read, *lease)
+            })
+            .await?;
         }
-        self.node.check_auth_unchanged(&caller)?;
+        self.node.logins.check_auth_unchanged(&caller)?;
         let header = Some(header::current(&self.node));
         let is_small = leases.len() <= ITEMS_PER_STEP;
         let response = move || LeaseLeasesResponse {
@@ -146,8 +148,9 @@ impl LeaseService {
         let is_other = |user: &str| caller.user().is_some_and(|own| own != user);
         let mut readable = Vec::new();
         let collect = |&lease: &LeaseId| {
-            let is_foreign = self.node.session_user(lease).is_some_and(|user| is_other(&user));
-            if !is_foreign && self.node.check_lease(caller, Right::Read, lease).is_ok() {
+            let is_foreign =
+                self.node.logins.session_user(lease).is_some_and(|user| is_other(&user));
+            if !is_foreign && self.node.logins.check_lease(caller, Right::Read, lease).is_ok() {
                 readable.push(lease);
             }
             Ok(())
@@ -165,14 +168,14 @@ impl LeaseService {
     ) -> Result<Applied, Failure> {
         if !wanted.is_none() {
             let grant = Command::LeaseGrant { id: wanted, ttl_seconds };
-            return self.node.propose_for(caller, grant).await;
+            return self.node.logins.propose_for(caller, grant).await;
         }
         let mut attempts = 0;
         loop {
             attempts += 1;
             let id = self.node.new_lease_id();
             let grant = Command::LeaseGrant { id, ttl_seconds };
-            match self.node.propose_for(caller.clone(), grant).await {
+            match self.node.logins.propose_for(caller.clone(), grant).await {
                 Err(Failure::Rejected(Rejection::LeaseExists(_))) if attempts < ID_ATTEMPTS => {}
                 other => return other,
             }

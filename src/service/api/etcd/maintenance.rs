@@ -53,7 +53,7 @@ impl MaintenanceService {
             AlarmAction::Clear(alarm) => ("an alarm was disarmed", alarm),
             AlarmAction::BeginDigest => unreachable!("clients only raise and clear alarms"),
         };
-        let member = Some(self.node.member_name(alarm.member));
+        let member = Some(self.node.replica.member_name(alarm.member));
         Subject { done, member, alarm: Some(convert::alarm_name(alarm.kind)), ..Subject::default() }
     }
 
@@ -73,7 +73,7 @@ impl Maintenance for MaintenanceService {
         match convert::alarm(request.get_ref())? {
             AlarmOperation::List(name) => {
                 caller.check_user()?;
-                self.node.read_barrier().await?;
+                self.node.reader.read_barrier().await?;
                 let header = header::current(&self.node);
                 let is_requested =
                     |alarm: &Alarm| name.is_none_or(|name| convert::alarm_name(alarm.kind) == name);
@@ -82,13 +82,13 @@ impl Maintenance for MaintenanceService {
             }
             AlarmOperation::Nothing => {
                 caller.check_admin()?;
-                self.node.read_barrier().await?;
+                self.node.reader.read_barrier().await?;
                 let header = header::current(&self.node);
                 Ok(Response::new(convert::alarm_response([], header)))
             }
             AlarmOperation::Change(action) => {
                 let audit = Audit::begin(&caller, request.extensions(), self.alarm_subject(action));
-                let applied = self.node.propose_for(caller, Command::Alarm(action)).await;
+                let applied = self.node.logins.propose_for(caller, Command::Alarm(action)).await;
                 audit.end(applied.as_ref().map(|applied| applied.reply != Reply::Alarm(None)));
                 let Applied { revision, reply: Reply::Alarm(alarm) } = applied? else {
                     return Err(status::mismatched_reply());
@@ -109,7 +109,7 @@ impl Maintenance for MaintenanceService {
         let leaderless = member.leader.is_none();
         let no_leader = || Status::from(Refusal::NoLeader).message().to_owned();
         let alarms = self.node.alarms().into_iter().map(status::alarm_text);
-        let disk = status::disk_error_text(self.node.disk());
+        let disk = status::disk_error_text(self.node.replica.disk());
         let errors = leaderless.then(no_leader).into_iter().chain(alarms).chain(disk).collect();
         let size = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         Ok(Response::new(StatusResponse {
@@ -216,7 +216,7 @@ impl Maintenance for MaintenanceService {
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
         callers::admin(&self.node, request.metadata()).await?;
-        self.node.move_leader(MemberId(request.into_inner().target_id)).await?;
+        self.node.leadership.move_leader(MemberId(request.into_inner().target_id)).await?;
         // As in etcd, the response has no header.
         Ok(Response::new(MoveLeaderResponse::default()))
     }
@@ -229,7 +229,7 @@ impl Maintenance for MaintenanceService {
         let request = request.into_inner();
         match DowngradeAction::try_from(request.action) {
             Ok(DowngradeAction::Validate) => {
-                self.node.read_barrier().await?;
+                self.node.reader.read_barrier().await?;
                 check_downgrade(&request.version)?;
                 Ok(Response::new(self.cluster_version()))
             }

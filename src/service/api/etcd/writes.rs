@@ -21,7 +21,7 @@ pub(super) fn fenced_command(
 ) -> Command {
     let Fences { mut exclusive, mut shared } = fences;
     // Without sessions every holder is exclusive.
-    if !node.supports(SESSIONS_SINCE) {
+    if !node.replica.supports(SESSIONS_SINCE) {
         exclusive.append(&mut shared);
     }
     if shared.is_empty() {
@@ -47,7 +47,7 @@ pub fn command(
         KvWrite::DeleteRange(_) => true,
     };
     match client {
-        Some(client) if is_named && node.supports(WriteFrom::SINCE) => {
+        Some(client) if is_named && node.replica.supports(WriteFrom::SINCE) => {
             let (client, write) = (client.to_string(), Fenced { fences, write });
             Command::WriteFrom(WriteFrom { client, write })
         }

@@ -50,28 +50,28 @@ fn token(metadata: &MetadataMap) -> Option<&str> {
 ///
 /// [`Failure::InvalidToken`] if the token is unknown or has expired.
 pub async fn caller(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure> {
-    node.caller(credentials(metadata)).await
+    node.logins.caller(credentials(metadata)).await
 }
 
 /// As [`caller`], with permissions that are not older than the call. For reads without a proposal; call
-/// [`Node::check_auth_unchanged`] after the read.
+/// [`Logins::check_auth_unchanged`] after the read.
 pub async fn up_to_date(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure> {
-    node.catch_up_with_token(token(metadata)).await?;
-    if node.auth_enabled() {
-        node.read_barrier().await?;
+    node.logins.catch_up_with_token(token(metadata)).await?;
+    if node.logins.auth_enabled() {
+        node.reader.read_barrier().await?;
     }
     caller(node, metadata).await
 }
 
 /// As [`caller`], but without waiting. For calls that have already waited with [`wait_for_token`].
 pub fn caller_now(node: &Node, metadata: &MetadataMap) -> Result<Caller, Failure> {
-    node.caller_now(credentials(metadata))
+    node.logins.caller_now(credentials(metadata))
 }
 
 /// Waits for a token that this member does not know yet.
 pub async fn wait_for_token(node: &Node, metadata: &MetadataMap) {
     // If this member cannot catch up, the lookup of the token fails.
-    node.await_token(token(metadata)).await;
+    node.logins.await_token(token(metadata)).await;
 }
 
 /// Rejects callers that are not administrators.

@@ -47,7 +47,7 @@ const WAITING: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campa
 
 /// The error for a new call, if it must go to another member.
 pub(super) fn refusal(node: &Node, path: &str, headers: &HeaderMap) -> Option<Status> {
-    let is_refused = node.is_out_of_service() && !ALWAYS_SERVED.contains(&path);
+    let is_refused = node.replica.is_out_of_service() && !ALWAYS_SERVED.contains(&path);
     is_refused.then(|| status::refused_out_of_service(headers))
 }
 
@@ -79,8 +79,8 @@ where
     fn call(&mut self, request: Request<Body>) -> Answer {
         let dismissal = match request.uri().path() {
             path if ALWAYS_SERVED.contains(&path) => return self.service.call(request),
-            path if WAITING.contains(&path) => self.node.watch_left_behind(),
-            _ => self.node.watch_out_of_service(),
+            path if WAITING.contains(&path) => self.node.disk_guard.watch_left_behind(),
+            _ => self.node.replica.watch_out_of_service(),
         };
         until_dismissed(dismissal, self.service.call(request)).boxed()
     }

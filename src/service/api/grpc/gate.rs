@@ -229,7 +229,7 @@ type LeaderLoss = BoxFuture<'static, ()>;
 
 fn leader_lost(mut leaderless: watch::Receiver<bool>, node: Option<Arc<Node>>) -> LeaderLoss {
     // A member that is out of service ends its streams with an error that clients do not treat as final.
-    let is_in_service = move || node.as_ref().is_none_or(|node| !node.is_out_of_service());
+    let is_in_service = move || node.as_ref().is_none_or(|node| !node.replica.is_out_of_service());
     async move {
         if leaderless.wait_for(|leaderless| *leaderless && is_in_service()).await.is_err() {
             // The member has stopped, and its connections will be closed soon.

@@ -52,7 +52,7 @@ impl Heartbeat {
 async fn next_beat(node: &Node) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if Box::pin(node.read_barrier()).await.is_ok() {
+        if Box::pin(node.reader.read_barrier()).await.is_ok() {
             return;
         }
     }

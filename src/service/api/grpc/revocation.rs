@@ -31,8 +31,8 @@ pub(crate) struct StreamRights {
 impl StreamRights {
     /// A first check is due at once, for the changes since `caller` was authenticated.
     pub fn new(node: Arc<Node>, caller: &Caller) -> StreamRights {
-        let wake_ups = PollOnWake::new(WatchStream::from_changes(node.revocations()));
-        let mut unchecked = node.revocations();
+        let wake_ups = PollOnWake::new(WatchStream::from_changes(node.logins.revocations()));
+        let mut unchecked = node.logins.revocations();
         unchecked.mark_changed();
         StreamRights { node, user: caller.stream_user(), unchecked, wake_ups }
     }
@@ -62,7 +62,7 @@ impl StreamRights {
         if mutant::is("stream-outlives-right") {
             return Ok(());
         }
-        let caller = self.node.present_rights(self.user.as_ref())?;
+        let caller = self.node.logins.present_rights(self.user.as_ref())?;
         Ok(caller.access()?.range(Right::Read, range)?)
     }
 

@@ -39,7 +39,7 @@ pub(crate) fn until_leaderless<T: Send + 'static>(
     node: &Node,
     responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> BoxStream<'static, Result<T, Status>> {
-    let leaderless = Stopping::new(node.watch_leaderless());
+    let leaderless = Stopping::new(node.replica.watch_leaderless());
     responses
         .take_until(leaderless)
         .chain(stream::once(async { Err(LockRefusal::NoLeader.into()) }))

@@ -24,7 +24,7 @@ pub struct AccountsService {
 impl AccountsService {
     /// Also waits until this member has the present users.
     async fn administrator(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
-        self.node.read_barrier().await.map_err(accounts_status)?;
+        self.node.reader.read_barrier().await.map_err(accounts_status)?;
         let caller = callers::caller(&self.node, metadata).await.map_err(accounts_status)?;
         caller.check_admin().map_err(accounts_status)?;
         Ok(caller)
@@ -36,18 +36,18 @@ impl AccountsService {
         extensions: &Extensions,
         change: AuthChange,
     ) -> Result<(), Status> {
-        if !self.node.supports_soon(ACCOUNTS_SINCE).await {
+        if !self.node.upgrade.supports_soon(ACCOUNTS_SINCE).await {
             return Err(accounts_status(Failure::NotYetSupported));
         }
         let audit = Audit::begin(&caller, extensions, (&change).into());
-        let applied = self.node.change_auth(caller, change).await;
+        let applied = self.node.logins.change_auth(caller, change).await;
         audit.end(applied.as_ref().map(|_| true));
         applied.map(drop).map_err(accounts_status)
     }
 
     async fn accounts(&self, only: Option<&str>) -> Result<Vec<pb::Account>, Status> {
-        let auth = self.node.auth();
-        let old_logins = self.node.old_logins().await.map_err(accounts_status)?;
+        let auth = self.node.logins.auth();
+        let old_logins = self.node.logins.old_logins().await.map_err(accounts_status)?;
         let users = auth.users().filter(|(name, _)| only.is_none_or(|only| only == *name));
         let accounts = users.map(|(name, user)| pb::Account {
             name: name.to_owned(),
@@ -83,11 +83,11 @@ impl Accounts for AccountsService {
             return Err(bad_rotation(MAX_KEEP_DAYS));
         }
         // First, because it refuses a password of which bcrypt would compare only the beginning.
-        let password_hash = self.node.hash_password(password.clone()).await?;
+        let password_hash = self.node.logins.hash_password(password.clone()).await?;
         let is_repeated =
-            self.node.is_password_of(&name, password).await.map_err(accounts_status)?;
+            self.node.logins.is_password_of(&name, password).await.map_err(accounts_status)?;
         if !is_repeated {
-            let old_ends_unix_seconds = self.node.password_deadline(keep_old_seconds);
+            let old_ends_unix_seconds = self.node.logins.password_deadline(keep_old_seconds);
             let name = name.clone();
             let change =
                 AuthChange::UserRotatePassword { name, password_hash, old_ends_unix_seconds };

@@ -77,7 +77,7 @@ impl Elections for ElectionsService {
         let (name, term) = (checked_name(request.name)?, checked_token(request.term)?);
         let node = &self.queues.node;
         let caller = authorize_read(node, &metadata, &name).await?;
-        node.read_barrier().await.map_err(status::holdfast_status)?;
+        node.reader.read_barrier().await.map_err(status::holdfast_status)?;
         let first = node.first_in_queue(&name);
         let leader = first.filter(|first| first.record.create_revision() == term);
         let leader = leader.ok_or(LockRefusal::StaleToken)?;

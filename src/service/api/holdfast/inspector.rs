@@ -69,7 +69,7 @@ impl Inspector for InspectorService {
         let (metadata, request) = checked_parts(&self.node, request)?;
         let caller = callers::up_to_date(&self.node, &metadata).await.map_err(holdfast_status)?;
         let access = caller.access().map_err(holdfast_status)?;
-        let read_at = self.node.read_time().await.map_err(holdfast_status)?;
+        let read_at = self.node.reader.read_time().await.map_err(holdfast_status)?;
         let may_read_all = access.range(Right::Read, &KeyRange::prefix(&request.prefix)).is_ok();
         let is_visible = |name: &[u8]| may_read_all || access.queue(Right::Read, name).is_ok();
         let max_locks = match request.limit {
@@ -112,8 +112,8 @@ impl Inspector for InspectorService {
         let (metadata, request) = checked_parts(&self.node, request)?;
         let name = checked_name(request.name)?;
         let caller = authorize_read(&self.node, &metadata, &name).await?;
-        let read_at = self.node.read_time().await.map_err(holdfast_status)?;
-        if !self.node.supports(HISTORY_SINCE) {
+        let read_at = self.node.reader.read_time().await.map_err(holdfast_status)?;
+        if !self.node.replica.supports(HISTORY_SINCE) {
             return Err(LockRefusal::NoHistory.into());
         }
         let mut places = self.node.past_jobs(&name);
@@ -199,7 +199,7 @@ pub(super) fn wire_past_place(
         waited_ms: whole_ms(wait_end.since(place.joined_at)),
         held_ms: whole_ms(place.ended_at.since(wait_end)),
         ended_at_ms: cluster_ms(place.ended_at),
-        ended_unix_ms: node.unix_ms(place.ended_at),
+        ended_unix_ms: node.wall_clock.unix_ms(place.ended_at),
         exit_code: exit_code.map(u32::from),
         end: end.into(),
         by: taker.by,

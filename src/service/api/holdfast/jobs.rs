@@ -46,7 +46,7 @@ impl Jobs for JobsService {
         let (metadata, request) = checked_parts(&self.node, request)?;
         let caller = callers::up_to_date(&self.node, &metadata).await.map_err(holdfast_status)?;
         let readable = caller.access().map_err(holdfast_status)?.spans(Right::Read);
-        self.node.read_time().await.map_err(holdfast_status)?;
+        self.node.reader.read_time().await.map_err(holdfast_status)?;
         let wanted = KeyRange::prefix(&request.prefix);
         let ranges = readable.into_iter().filter_map(|span| overlap(&wanted, span)).collect();
         let max_jobs = match request.limit {
@@ -57,7 +57,8 @@ impl Jobs for JobsService {
         let _turn = self.walks.acquire().await.expect("it is never closed");
         let visited = self.node.walk_jobs(ranges, |job| page.add(job)).await;
         let visited_keys = count(visited.map_err(holdfast_status)?);
-        let answer = self.node.in_background(|| page.finish()).await.map_err(holdfast_status)?;
+        let answer =
+            self.node.replica.in_background(|| page.finish()).await.map_err(holdfast_status)?;
         check_auth_unchanged(&self.node, &caller)?;
         let header = ResponseBuilder { node: &self.node }.header();
         Ok(Response::new(pb::ListJobsResponse { header, visited_keys, ..answer }))

@@ -31,12 +31,12 @@ impl Journal for JournalService {
         let (node, (metadata, request)) = (&self.node, checked_parts(&self.node, request)?);
         let caller = callers::up_to_date(node, &metadata).await.map_err(holdfast_status)?;
         let access = caller.access().map_err(holdfast_status)?;
-        let read_at = node.read_time().await.map_err(holdfast_status)?;
+        let read_at = node.reader.read_time().await.map_err(holdfast_status)?;
         let (_turn, began) = (self.searching.lock().await, node.clock().monotonic());
         let found = node.recent_jobs(MAX_RECENT, |name| {
             name.starts_with(&request.prefix) && access.queue(Right::Read, name).is_ok()
         });
-        node.give_way(began).await;
+        node.replica.give_way(began).await;
         check_auth_unchanged(node, &caller)?;
         let locks = found.into_iter().map(|(name, job)| pb::recent_response::Use {
             name: name.into(),
@@ -57,9 +57,13 @@ impl Journal for JournalService {
             checked_parts(&self.node, request)?;
         let name = checked_name(name)?;
         let caller = authorize_read(&self.node, &metadata, &name).await?;
-        if self.node.supports(NOTES_SINCE) {
+        if self.node.replica.supports(NOTES_SINCE) {
             let note = Note::Exit { name, token, code: code.try_into().unwrap_or(u8::MAX) };
-            self.node.propose_for(caller, Command::Note(note)).await.map_err(holdfast_status)?;
+            self.node
+                .logins
+                .propose_for(caller, Command::Note(note))
+                .await
+                .map_err(holdfast_status)?;
         }
         Ok(Response::new(pb::NoteResponse {}))
     }

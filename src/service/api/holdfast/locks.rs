@@ -134,7 +134,7 @@ async fn authorize_range_read(
 }
 
 pub(super) fn check_auth_unchanged(node: &Node, caller: &Caller) -> Result<(), Status> {
-    node.check_auth_unchanged(caller).map_err(status::holdfast_status)
+    node.logins.check_auth_unchanged(caller).map_err(status::holdfast_status)
 }
 
 /// Rejects a request that is larger than the cluster allows.
@@ -313,7 +313,7 @@ impl Locks for LocksService {
         let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let (failed, failure) = tokio::sync::oneshot::channel();
         let queues = self.queues.clone();
-        self.queues.node.spawn(async move {
+        self.queues.node.replica.spawn(async move {
             let _permit = permit;
             let read_open = read_open(&queues.node, &metadata, &mut requests, connection);
             let open = tokio::select! {
@@ -433,7 +433,7 @@ impl Locks for LocksService {
                     let synced = pb::WatchResponse { header, lock: None, synced: true };
                     return Some((Ok(synced), watch_state));
                 }
-                let mut stopping = node.stopping();
+                let mut stopping = node.replica.stopping();
                 let next = tokio::select! {
                     next = watch_state.watch.next(&node) => next.map_err(status::from_watch_failure),
                     () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
@@ -584,7 +584,7 @@ async fn read_open(
     if lease.is_none() {
         connection.memory.check_share()?;
     } else {
-        let has_place = || node.view().get(&queue_key(&name, lease)).is_some();
+        let has_place = || node.replica.view().get(&queue_key(&name, lease)).is_some();
         returning::admit(node, has_place, || connection.memory.check_share()).await?;
     }
     Ok(hold::Open {

@@ -32,7 +32,7 @@ impl Losses for LossesService {
             return Err(too_many_lost_holds(MAX_HOLDS));
         }
         // The leader has answered the release, and this member may not have applied it yet.
-        self.node.read_barrier().await.map_err(holdfast_status)?;
+        self.node.reader.read_barrier().await.map_err(holdfast_status)?;
         let caller = callers::caller(&self.node, &metadata).await.map_err(holdfast_status)?;
         caller.check_user().map_err(holdfast_status)?;
         let holds = holds.into_iter().filter_map(given_up).collect();

@@ -18,7 +18,7 @@ impl Upgrade for UpgradeService {
         &self,
         _: Request<pb::SupportRequest>,
     ) -> Result<Response<pb::SupportResponse>, Status> {
-        let (support, cluster) = (self.node.support(), self.node.cluster_version());
+        let (support, cluster) = (self.node.upgrade.support(), self.node.replica.cluster_version());
         Ok(Response::new(pb::SupportResponse {
             member_id: self.node.identity().member_id.0,
             release: support.release.to_string(),

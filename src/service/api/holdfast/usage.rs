@@ -47,7 +47,7 @@ impl UsageService {
 
     /// Also waits until this member has the present state.
     async fn administrator(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
-        self.node.read_barrier().await.map_err(holdfast_status)?;
+        self.node.reader.read_barrier().await.map_err(holdfast_status)?;
         let caller = callers::caller(&self.node, metadata).await.map_err(holdfast_status)?;
         caller.check_admin().map_err(holdfast_status)?;
         Ok(caller)
@@ -55,7 +55,7 @@ impl UsageService {
 
     /// Returns a note for each member whose connections are missing.
     async fn add_connections(&self, users: &mut BTreeMap<String, Holdings>) -> Vec<String> {
-        let members = self.node.members();
+        let members = self.node.replica.members();
         let answers = members.iter().map(|member| report::connections(&self.node, member.id));
         let answers = join_all(answers).await;
         let mut notes = Vec::new();
@@ -75,7 +75,7 @@ impl UsageService {
     }
 
     fn version_note(&self) -> Option<String> {
-        (!self.node.supports(OWNERS_SINCE)).then(|| {
+        (!self.node.replica.supports(OWNERS_SINCE)).then(|| {
             format!(
                 "before cluster version {OWNERS_SINCE}, only the leases of sessions have a user; see `holdfast version`"
             )
@@ -85,7 +85,7 @@ impl UsageService {
     /// Returns whether the lease still existed.
     async fn revoke(&self, caller: &Caller, client: String, id: LeaseId) -> Result<bool, Failure> {
         let revoke = endings::command(&self.node, EndingCall::LeaseRevoke { id }, client);
-        match self.node.propose_for(caller.clone(), revoke).await {
+        match self.node.logins.propose_for(caller.clone(), revoke).await {
             Ok(_) => Ok(true),
             Err(Failure::Rejected(Rejection::LeaseNotFound(_))) => Ok(false),
             Err(failure) => Err(failure),

@@ -35,7 +35,7 @@ impl Waits for WaitsService {
         }
         let caller = callers::up_to_date(&self.node, &metadata).await.map_err(holdfast_status)?;
         let access = caller.access().map_err(holdfast_status)?;
-        self.node.read_time().await.map_err(holdfast_status)?;
+        self.node.reader.read_time().await.map_err(holdfast_status)?;
         let is_shown = |name: &Bytes| {
             name.len() <= MAX_SHOWN_NAME_BYTES && access.queue(Right::Read, name).is_ok()
         };

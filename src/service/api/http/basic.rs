@@ -28,9 +28,9 @@ pub async fn caller(
     let Some((user, password)) = login.as_ref().and_then(|login| login.split_once(':')) else {
         return Ok(Err("the login is not USER:PASSWORD in base64"));
     };
-    let is_own = |lease: &LeaseId| node.session_user(*lease).as_deref() == Some(user);
+    let is_own = |lease: &LeaseId| node.logins.session_user(*lease).as_deref() == Some(user);
     let hold = holds.iter().copied().find(is_own);
-    match node.caller_by_password(client, hold, user, password).await {
+    match node.logins.caller_by_password(client, hold, user, password).await {
         Ok(caller) => Ok(Ok(caller)),
         Err(LoginFailure::Failed(failure)) => Err(failure),
         Err(_) => Ok(Err("the user or the password is wrong")),

@@ -97,7 +97,7 @@ async fn health(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> Res
     let alarm = active_alarm(&node, |name| !excluded.iter().any(|excluded| excluded == name));
     let reason = if let Some(alarm) = alarm {
         format!("ALARM {alarm}")
-    } else if !serializable && node.leader().is_none() {
+    } else if !serializable && node.replica.leader().is_none() {
         "RAFT NO LEADER".to_owned()
     } else {
         match read(&node, serializable).await {
@@ -106,7 +106,7 @@ async fn health(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> Res
         }
     };
     let healthy = reason.is_empty();
-    let meters = node.meters();
+    let meters = node.replica.meters();
     let count = if healthy { &meters.health_successes } else { &meters.health_failures };
     count.increment();
     let body = json!({ "health": healthy.to_string(), "reason": reason }).to_string();
@@ -225,9 +225,9 @@ async fn run(checks: &[Check], node: &Node, verbose: bool) -> Response {
 /// Reads one key like a client.
 async fn read(node: &Node, serializable: bool) -> Result<(), Status> {
     if !serializable {
-        node.read_barrier().await?;
+        node.reader.read_barrier().await?;
     }
-    node.view().range(&Range::all(KeyRange::One(Bytes::from_static(PROBED_KEY))))?;
+    node.replica.view().range(&Range::all(KeyRange::One(Bytes::from_static(PROBED_KEY))))?;
     Ok(())
 }
 

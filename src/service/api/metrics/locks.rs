@@ -44,13 +44,21 @@ pub(super) fn write(page: &mut Page, node: &Node) {
     let help = "Writes through this member that were refused because of a stale fencing token.";
     page.counter("holdfast_fences_refused_total", help, node.refused_fences());
     let help = "Session and Hold streams that are open on this member.";
-    page.gauge("holdfast_sessions", help, node.meters().sessions.get());
+    page.gauge("holdfast_sessions", help, node.replica.meters().sessions.get());
     let help =
         "Sessions for which this member has memory and file descriptors, with the open ones.";
-    page.gauge("holdfast_session_capacity", help, node.session_capacity());
+    page.gauge("holdfast_session_capacity", help, node.intake.session_capacity());
     let help =
         "Memory that sessions and their connections are charged beside the budget for clients.";
-    page.gauge("holdfast_session_memory_bytes", help, node.client_budget().pooled_bytes());
+    page.gauge(
+        "holdfast_session_memory_bytes",
+        help,
+        node.memory_guard.client_budget().pooled_bytes(),
+    );
     let help = "Requests to move to another member that this one has sent to sessions.";
-    page.counter("holdfast_session_move_requests_total", help, node.session_move_requests().get());
+    page.counter(
+        "holdfast_session_move_requests_total",
+        help,
+        node.intake.session_move_requests().get(),
+    );
 }

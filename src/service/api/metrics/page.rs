@@ -40,7 +40,7 @@ pub fn page(
     drift(&mut page, node);
     backups(&mut page, node);
     disk(&mut page, node);
-    client_budget(&mut page, node.client_budget());
+    client_budget(&mut page, node.memory_guard.client_budget());
     peers(&mut page, node, &stats);
     calls.write(&mut page);
     calls.write_requests(&mut page);
@@ -77,7 +77,7 @@ fn has_leader(page: &mut Page, has_leader: bool) {
 }
 
 fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
-    let meters = node.meters();
+    let meters = node.replica.meters();
     has_leader(page, stats.has_leader);
     page.gauge("etcd_server_is_leader", "Whether this member leads.", u8::from(stats.is_leader));
     let is_learner = u8::from(stats.is_learner);
@@ -144,17 +144,17 @@ fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     info_gauge(page, "etcd_server_id", "This member's id.", ("server_id", &id));
     let label = ("server_version", ETCD_VERSION);
     info_gauge(page, "etcd_server_version", "The API's version.", label);
-    let release = node.support().release.to_string();
+    let release = node.upgrade.support().release.to_string();
     info_gauge(page, "holdfast_build_info", "The release of this member.", ("version", &release));
     let name = "holdfast_cluster_version";
     let help = "The cluster version, which all members support. It rises after an upgrade.";
-    page.gauge(name, help, node.cluster_version().number);
+    page.gauge(name, help, node.replica.cluster_version().number);
     let label = ("cluster_version", cluster_version());
     info_gauge(page, "etcd_cluster_version", "The cluster's version.", label);
 }
 
 fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
-    let meters = node.meters();
+    let meters = node.replica.meters();
     let name = "etcd_mvcc_db_total_size_in_bytes";
     let help = "Size of the state: the larger of bytes on disk and bytes in use.";
     page.gauge(name, help, stats.db_size_bytes);
@@ -163,11 +163,11 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     page.gauge(name, help, stats.db_size_in_use_bytes);
     let name = "etcd_server_quota_backend_bytes";
     page.gauge(name, "The quota; zero for none.", stats.quota_bytes.unwrap_or(0));
-    let size = node.store_size();
+    let size = node.compactor.store_size();
     page.gauge("holdfast_store_live_bytes", "Bytes in use without any history.", size.live_bytes);
     let help = "Bytes in use that this member cannot free by itself.";
     page.gauge("holdfast_store_needed_bytes", help, size.needed_bytes());
-    if let Some(limit_bytes) = node.expected_limit_bytes() {
+    if let Some(limit_bytes) = node.memory_guard.expected_limit_bytes() {
         let help = "The quota, or the size at which this member expects its memory to be full if that is less.";
         page.gauge("holdfast_store_limit_bytes", help, limit_bytes);
     }
@@ -219,7 +219,7 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
 }
 
 fn leases(page: &mut Page, node: &Node) {
-    let meters = node.meters();
+    let meters = node.replica.meters();
     let counters = [
         ("etcd_debugging_lease_granted_total", "Leases granted.", &meters.leases_granted),
         ("etcd_debugging_lease_revoked_total", "Leases ended.", &meters.leases_revoked),
@@ -230,7 +230,7 @@ fn leases(page: &mut Page, node: &Node) {
 }
 
 fn certificates(page: &mut Page, node: &Node) {
-    let (certificates, now) = (node.certificates(), node.clock().wall_ms() / 1_000);
+    let (certificates, now) = (node.certificates.certificates(), node.clock().wall_ms() / 1_000);
     let mut gauge = |name, help, value: &dyn Fn(&CertificateExpiry) -> u64| {
         let mut family = page.family(name, Kind::Gauge, help);
         for it in &certificates {
@@ -242,11 +242,11 @@ fn certificates(page: &mut Page, node: &Node) {
     let help = "Whether a certificate in use has expired or nears its end.";
     gauge("holdfast_certificate_expires_soon", help, &|it| u64::from(now >= it.warn_at));
     let help = "Whether new TLS files are not used because they have faults.";
-    page.gauge("holdfast_tls_files_refused", help, u8::from(node.has_refused_files()));
+    page.gauge("holdfast_tls_files_refused", help, u8::from(node.certificates.has_refused_files()));
 }
 
 fn drift(page: &mut Page, node: &Node) {
-    let found = node.drift();
+    let found = node.drift.drift();
     let help = "Whether this member's settings do not fit its cluster.";
     let mut family = page.family("holdfast_drift", Kind::Gauge, help);
     for kind in Drift::KINDS {
@@ -268,7 +268,7 @@ fn backups(page: &mut Page, node: &Node) {
 }
 
 fn disk(page: &mut Page, node: &Node) {
-    let meters = node.meters();
+    let meters = node.replica.meters();
     let name = "etcd_disk_wal_write_bytes_total";
     page.gauge(name, "Bytes written into the log.", meters.log_bytes.get());
     let name = "etcd_disk_wal_fsync_duration_seconds";
@@ -277,7 +277,7 @@ fn disk(page: &mut Page, node: &Node) {
     page.histogram(name, "Time to flush the state to disk.", &meters.state_flush);
     let name = "holdfast_disk_stalled";
     let help = "Whether the disk has made no progress for longer than an election takes.";
-    page.gauge(name, help, u8::from(node.disk_stalled()));
+    page.gauge(name, help, u8::from(node.replica.disk_stalled()));
     let name = "holdfast_disk_stalls_total";
     let help = "Disk stalls detected. During a stall, this member gives up leadership.";
     page.counter(name, help, meters.disk_stalls.get());
@@ -299,9 +299,9 @@ fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
         family.sample(&[("Local", &me), ("Remote", &hex(*id))], u8::from(*is_active));
     }
     let peers: Vec<_> =
-        node.traffic().all().into_iter().map(|(id, traffic)| (hex(id), traffic)).collect();
+        node.replica.traffic().all().into_iter().map(|(id, traffic)| (hex(id), traffic)).collect();
     let name = "etcd_server_heartbeat_send_failures_total";
-    let late = node.meters().late_heartbeats.get();
+    let late = node.replica.meters().late_heartbeats.get();
     page.counter(name, "Heartbeats that this member, as the leader, sent too late.", late);
     let mut family = page.family(
         "etcd_network_peer_sent_bytes_total",

@@ -35,11 +35,11 @@ async fn the_tokens_of_an_old_password_end_with_it_and_those_of_the_new_one_stay
             let token = token(&channel, "u", password).await.unwrap();
             sessions.push((Stream::open_as(member, &token).await, token));
         }
-        let checks = node.password_checks();
+        let checks = node.logins.password_checks();
         for password in [OLD, "new"] {
             token(&channel, "u", password).await.unwrap();
         }
-        assert_eq!(node.password_checks(), checks, "both passwords are cached");
+        assert_eq!(node.logins.password_checks(), checks, "both passwords are cached");
         let repeated = rotate(&channel, "new", 7_200).await.unwrap();
         assert_eq!(repeated, Account { sessions_with_old_password: 2, ..first });
         assert_eq!(rotate(&channel, "third", 60).await, Err(Code::FailedPrecondition));
@@ -52,7 +52,7 @@ async fn the_tokens_of_an_old_password_end_with_it_and_those_of_the_new_one_stay
             accepted
         };
         assert_eq!(attached(2).await, [true; 3]);
-        let replaced_at = node.auth().revision();
+        let replaced_at = node.logins.auth().revision();
         apply(node, AuthChange::UserEndOldPassword { name: "u".into(), replaced_at }).await;
         assert_eq!(attached(3).await, [false, false, true]);
         token(&channel, "u", OLD).await.unwrap_err();
@@ -72,12 +72,12 @@ async fn the_next_leader_ends_an_old_password_at_its_deadline() {
         assert_eq!(rotate(&channel, password, seconds).await, Err(Code::InvalidArgument));
     }
     let deadline = rotate(&channel, "new", 3).await.unwrap().old_password_ends_unix_seconds;
-    let leader = members.iter().position(|it| it.node().role().leading.is_some()).unwrap();
+    let leader = members.iter().position(|it| it.node().replica.role().leading.is_some()).unwrap();
     members.remove(leader).kill().await;
     for member in &members {
         let has_ended =
-            || member.node().auth().user("u").is_some_and(|it| it.old_password.is_none());
-        member.node().read_barrier().await.unwrap();
+            || member.node().logins.auth().user("u").is_some_and(|it| it.old_password.is_none());
+        member.node().reader.read_barrier().await.unwrap();
         eventually(member.node(), "the old password ends", || has_ended().then_some(())).await;
         assert!(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() >= deadline);
         let read = KvClient::new(member.connect().await).range(by(&user, get("rw"))).await;

@@ -20,17 +20,24 @@ async fn a_waiting_write_or_read_is_refused_only_if_its_own_login_has_ended() {
     let cluster = cluster(1, &FLAGS).await;
     let node = cluster[0].node();
     let (root, u) = guard(&cluster[0].connect().await).await;
-    let caller = |token| node.caller_now(Credentials { token: Some(token), certified: None });
+    let caller =
+        |token| node.logins.caller_now(Credentials { token: Some(token), certified: None });
     let (root, u) = (caller(&root).unwrap(), caller(&u).unwrap());
     apply(node, AuthChange::RoleAdd { name: "unrelated".into() }).await;
-    node.check_auth_unchanged(&u).unwrap();
-    node.propose(u.principal().cloned(), write()).await.expect("it needs no repetition");
+    node.logins.check_auth_unchanged(&u).unwrap();
+    node.proposer.propose(u.principal().cloned(), write()).await.expect("it needs no repetition");
 
     change_password(node).await;
-    node.check_auth_unchanged(&u).unwrap_err();
-    assert_eq!(node.propose_for(u.clone(), write()).await.unwrap_err(), Failure::InvalidToken);
-    assert_eq!(node.propose_untimed_for(&u, write()).await.unwrap_err(), Failure::InvalidToken);
-    node.propose_for(root, write()).await.unwrap();
+    node.logins.check_auth_unchanged(&u).unwrap_err();
+    assert_eq!(
+        node.logins.propose_for(u.clone(), write()).await.unwrap_err(),
+        Failure::InvalidToken
+    );
+    assert_eq!(
+        node.logins.propose_untimed_for(&u, write()).await.unwrap_err(),
+        Failure::InvalidToken
+    );
+    node.logins.propose_for(root, write()).await.unwrap();
 }
 
 #[tokio::test]
@@ -47,8 +54,10 @@ async fn logins_and_writes_succeed_at_each_member_while_roles_change_without_a_p
     };
     let await_rejection = async || {
         let rejected = Failure::Rejected(AuthRejection::OldRevision.into());
-        let user = || Principal::User { name: "u".into(), auth_revision: node.auth().revision() };
-        while node.propose(Some(user()), write()).await.err().as_ref() != Some(&rejected) {}
+        let user =
+            || Principal::User { name: "u".into(), auth_revision: node.logins.auth().revision() };
+        while node.proposer.propose(Some(user()), write()).await.err().as_ref() != Some(&rejected) {
+        }
     };
     let work = async {
         for member in &cluster {
@@ -78,14 +87,15 @@ async fn a_follower_that_has_not_applied_auth_enable_finds_the_user() {
         let node = members[follower].node();
         proxies[follower].hold_requests(true);
         let (_, u) = guard(&members[leader].connect().await).await;
-        assert!(!node.auth_enabled());
-        let certified = node.caller_now(Credentials { token: None, certified: Some("u") }).unwrap();
+        assert!(!node.logins.auth_enabled());
+        let certified =
+            node.logins.caller_now(Credentials { token: None, certified: Some("u") }).unwrap();
         let request = by(&u, ());
         let mut caller = callers::caller(node, request.metadata()).boxed();
         assert!((&mut caller).now_or_never().is_none());
         proxies[follower].hold_requests(false);
         assert_eq!(caller.await.unwrap().user(), Some("u"));
-        node.propose_for(certified, write()).await.unwrap();
+        node.logins.propose_for(certified, write()).await.unwrap();
     }
 }
 
@@ -136,7 +146,7 @@ async fn streams_end_with_their_right_but_not_with_their_token() {
     let mut locks = LocksClient::new(channel.clone()).watch(request).await.unwrap().into_inner();
     while !next(&mut locks).await.unwrap().synced {}
 
-    node.expire_tokens();
+    node.logins.expire_tokens();
     let root = token(&channel, "root", "root's password").await.unwrap();
     permit(&channel, &root, "r", "rd", Type::Write).await;
     for key in ["rd", "rw"] {
@@ -152,7 +162,7 @@ async fn streams_end_with_their_right_but_not_with_their_token() {
     next(&mut leaders).await.unwrap();
     next(&mut locks).await.unwrap();
 
-    let former = Principal::User { name: "u".into(), auth_revision: node.auth().revision() };
+    let former = Principal::User { name: "u".into(), auth_revision: node.logins.auth().revision() };
     apply(node, AuthChange::UserDelete { name: "u".into() }).await;
     assert_cancelled(&mut keys, 1, "permission denied").await;
     assert_eq!(outcome(next(&mut etcd_leaders).await), "Unknown etcdserver: permission denied");
@@ -160,5 +170,5 @@ async fn streams_end_with_their_right_but_not_with_their_token() {
     assert_eq!(next(&mut locks).await.unwrap_err().code(), Code::PermissionDenied);
     // A stream that is not read meanwhile checks its rights only now.
     add_user(&channel, &root, "u", "r").await;
-    node.present_rights(Some(&former)).unwrap_err();
+    node.logins.present_rights(Some(&former)).unwrap_err();
 }

@@ -15,15 +15,15 @@ const PASSWORD: &str = "u's password";
 
 /// No password is checked until the result is dropped.
 fn occupy_password_threads(node: &Node) -> Vec<Permit> {
-    let flow = node.scheduler().flow("");
+    let flow = node.replica.scheduler().flow("");
     std::iter::from_fn(|| flow.try_take(Resource::Passwords, Units(1), false)).collect()
 }
 
 /// Begins a login of `u` as a client, and hangs up when its check has begun.
 async fn abandon_login(member: &Running, password: &str) {
-    let (channel, before) = (member.connect().await, member.node().password_checks());
+    let (channel, before) = (member.connect().await, member.node().logins.password_checks());
     let has_begun = async {
-        while member.node().password_checks() == before {
+        while member.node().logins.password_checks() == before {
             tokio::task::yield_now().await;
         }
     };
@@ -56,10 +56,10 @@ async fn all_entrances_share_one_check_that_outlives_its_caller() {
     let channel = member.connect().await;
     guard(&channel).await;
     change_password(node).await;
-    let before = node.password_checks();
+    let before = node.logins.password_checks();
     let threads = occupy_password_threads(node);
     abandon_login(member, "new").await;
-    let mut second = node.caller_by_password(None, None, "u", "new").boxed();
+    let mut second = node.logins.caller_by_password(None, None, "u", "new").boxed();
     assert!((&mut second).now_or_never().is_none());
     drop(threads);
     assert_eq!(second.await.unwrap().user(), Some("u"));
@@ -73,7 +73,7 @@ async fn all_entrances_share_one_check_that_outlives_its_caller() {
     let key = json!({"key": STANDARD.encode("rw")});
     let answer = gateway::begin(member, "/v3/kv/put", &headers, &key).await.rest().await;
     assert!(answer["header"].is_object(), "{answer}");
-    assert_eq!(node.password_checks(), before + 1);
+    assert_eq!(node.logins.password_checks(), before + 1);
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn abandoned_misses_delay_their_source_but_no_other_and_no_holder() {
     }
     let from = |address: &str| {
         let invented_hold = Some(holdfast_state::types::LeaseId(1));
-        node.caller_by_password(address.parse().ok(), invented_hold, "u", PASSWORD).boxed()
+        node.logins.caller_by_password(address.parse().ok(), invented_hold, "u", PASSWORD).boxed()
     };
     from("127.0.0.2:1").await.unwrap();
     let mut throttled = from("127.0.0.1:1");
@@ -109,13 +109,13 @@ async fn a_changed_password_is_refused_although_it_is_cached_or_being_checked() 
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());
     guard(&member.connect().await).await;
-    let former = node.auth().user("u").unwrap().password_hash.clone().unwrap();
+    let former = node.logins.auth().user("u").unwrap().password_hash.clone().unwrap();
     change_password(node).await;
-    assert_eq!(node.log_in(None, "u", PASSWORD).await, Err(LoginFailure::Wrong));
+    assert_eq!(node.logins.log_in(None, "u", PASSWORD).await, Err(LoginFailure::Wrong));
 
     let threads = occupy_password_threads(node);
     abandon_login(member, "new").await;
-    let begin = || node.caller_by_password(None, None, "u", "new").boxed();
+    let begin = || node.logins.caller_by_password(None, None, "u", "new").boxed();
     let mut before = begin();
     assert!((&mut before).now_or_never().is_none());
     apply(node, AuthChange::UserChangePassword { name: "u".into(), password_hash: former }).await;
@@ -133,10 +133,10 @@ async fn a_voucher_stands_for_one_user_and_ends_with_its_password() {
     let user = |token: &str| {
         let credentials =
             holdfast_member::node::Credentials { token: Some(token), certified: None };
-        node.caller_now(credentials).ok().and_then(|caller| caller.user().map(str::to_owned))
+        node.logins.caller_now(credentials).ok().and_then(|caller| caller.user().map(str::to_owned))
     };
-    let caller = node.caller_by_password(None, None, "u", PASSWORD).await.unwrap();
-    let voucher = node.voucher(&caller).unwrap();
+    let caller = node.logins.caller_by_password(None, None, "u", PASSWORD).await.unwrap();
+    let voucher = node.logins.voucher(&caller).unwrap();
     assert_eq!(user(&voucher).as_deref(), Some("u"));
     // The names u and root in base64.
     assert_eq!(user(&voucher.replace(":dQ:", ":cm9vdA:")), None);
@@ -160,7 +160,7 @@ async fn the_last_token_of_an_http_hold_only_renews_and_releases_it() {
     let lease = node.inspect().leases().ids_by_deadline().next().unwrap();
     let two = call("acquire", &first, &json!({"name": "rw2"})).await.unwrap();
     call("renew", &second, &two).await.unwrap();
-    node.expire_tokens();
+    node.logins.expire_tokens();
 
     let headers = format!("Content-Type: application/json\r\nAuthorization: Bearer {first}\r\n");
     let both = json!({"handles": [one["handle"], two["handle"]]});

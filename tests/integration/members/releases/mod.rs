@@ -88,7 +88,12 @@ async fn compare(members: &[Running], release: Release, cluster: &str) {
     for member in members {
         // Only a cluster that was founded by 0.3.0 or later compacts by itself.
         let compacts = release.cluster_version >= 2 && cluster != "imported";
-        assert_eq!(member.node().store_size().compacts, compacts, "{}", recorded.display());
+        assert_eq!(
+            member.node().compactor.store_size().compacts,
+            compacts,
+            "{}",
+            recorded.display()
+        );
         let found = answers::read(&member.connect().await, release).await;
         let differs =
             expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
@@ -121,7 +126,10 @@ async fn members_start_with_the_data_of_each_release() {
             compare(&running, release, name).await;
             writes(&running[0]).await;
             if name == "cluster" {
-                assert_eq!(running[0].node().cluster_version().number, release.cluster_version);
+                assert_eq!(
+                    running[0].node().replica.cluster_version().number,
+                    release.cluster_version
+                );
                 if release.has_sessions() {
                     sessions::continues(&running[0]).await;
                 }

@@ -43,7 +43,7 @@ use holdfast_state::vfs::{Vfs, replace_file};
 const MARK_FILE: &str = "false-founder";
 
 /// How this member began, and what pings have shown about that. Times are those of the monotonic clock.
-pub(in crate::node) struct Founding {
+pub struct Founding {
     /// `None` if this member cannot be a false founder.
     founder: Option<Founder>,
     /// The other members in `--initial-cluster`.

@@ -48,31 +48,34 @@ impl MonitorService {
     /// Why this member refuses writes. A reserve may still serve locks.
     async fn problem(&self) -> Option<String> {
         let node = &self.node;
-        if node.is_out_of_service() {
-            let disk = if node.disk().room == DiskSpace::Full { "full" } else { "stalled" };
+        if node.replica.is_out_of_service() {
+            let disk = if node.replica.disk().room == DiskSpace::Full { "full" } else { "stalled" };
             return Some(format!(
                 "its disk is {disk}, so it sends its clients to the other members"
             ));
         }
-        if node.leader().is_none() {
+        if node.replica.leader().is_none() {
             return Some(verdict::NO_LEADER.to_owned());
         }
-        if node.disk().room < DiskSpace::Enough && node.leader() == Some(node.identity().member_id)
+        if node.replica.disk().room < DiskSpace::Enough
+            && node.replica.leader() == Some(node.identity().member_id)
         {
-            return Some(match node.disk().free_bytes {
+            return Some(match node.replica.disk().free_bytes {
                 0 => format!("{}: it has no free bytes, or lacks inodes", verdict::DISK_LOW),
                 free_bytes => format!("{}: {free_bytes} bytes are free", verdict::DISK_LOW),
             });
         }
         // A quorum that confirms reads may still be unable to store an entry.
-        if let Err(failure) = node.propose(None, Command::Tick).await {
+        if let Err(failure) = node.proposer.propose(None, Command::Tick).await {
             return Some(match failure {
                 Failure::Stopping => "it is stopping".to_owned(),
                 _ => format!("the cluster commits no write: {failure}"),
             });
         }
-        let (size, limit_bytes) = (node.store_size(), node.store_limit_bytes());
-        let usage = verdict::usage(size.used_bytes, node.expected_limit_bytes().unwrap_or(0));
+        let (size, limit_bytes) =
+            (node.compactor.store_size(), node.memory_guard.store_limit_bytes());
+        let usage =
+            verdict::usage(size.used_bytes, node.memory_guard.expected_limit_bytes().unwrap_or(0));
         let is_raised = |kind| node.alarms().iter().any(|alarm| alarm.kind == kind);
         if is_raised(AlarmKind::Corrupt) {
             Some("alarm CORRUPT is raised: the members have diverged".to_owned())
@@ -104,12 +107,14 @@ impl Monitor for MonitorService {
         request: Request<pb::OverviewRequest>,
     ) -> Result<Response<pb::OverviewResponse>, Status> {
         let _turn = self.overviews.acquire().await.expect("it is never closed");
-        let (voters, committed_index) = (self.node.voters_in_log(), self.node.committed_index());
-        let members = self.node.members().into_iter().map(async |member| pb::MemberOverview {
-            name: member.name,
-            is_voter: voters.contains(&member.id),
-            ..report::ask(&self.node, member.id).await
-        });
+        let (voters, committed_index) =
+            (self.node.replica.voters_in_log(), self.node.committed_index());
+        let members =
+            self.node.replica.members().into_iter().map(async |member| pb::MemberOverview {
+                name: member.name,
+                is_voter: voters.contains(&member.id),
+                ..report::ask(&self.node, member.id).await
+            });
         let mut members = join_all(members).await;
         if callers::caller_now(&self.node, request.metadata())
             .and_then(|it| it.check_admin())

@@ -40,37 +40,38 @@ impl reports_server::Reports for ReportService {
 }
 
 fn own_report(node: &Node) -> pb::MemberReport {
-    let (size, locks) = (node.store_size(), node.lock_counts());
+    let (size, locks) = (node.compactor.store_size(), node.lock_counts());
     let alarms = node.alarms().into_iter().map(|alarm| pb::RaisedAlarm {
         name: alarm_name(alarm.kind).to_owned(),
         member_id: alarm.member.0,
     });
-    let certificates = node.certificates().into_iter().map(|it| pb::CertificateExpiry {
-        file: it.file,
-        expires_unix_seconds: it.expires_at,
-        warn_unix_seconds: it.warn_at,
-    });
-    let could_found_second_cluster = node.could_found_second_cluster();
-    let mut drift = node.drift();
+    let certificates =
+        node.certificates.certificates().into_iter().map(|it| pb::CertificateExpiry {
+            file: it.file,
+            expires_unix_seconds: it.expires_at,
+            warn_unix_seconds: it.warn_at,
+        });
+    let could_found_second_cluster = node.members.could_found_second_cluster();
+    let mut drift = node.drift.drift();
     // The first has its own note about the list. With the second, the stored URL may be wrong instead of the list.
     if could_found_second_cluster || drift.iter().any(|it| matches!(it, Drift::Unreachable { .. }))
     {
         drift.retain(|it| !matches!(it, Drift::InitialCluster { .. }));
     }
     pb::MemberReport {
-        release: node.support().release.to_string(),
-        leader_id: node.leader().map_or(0, |leader| leader.0),
-        applied_index: node.applied_index(),
+        release: node.upgrade.support().release.to_string(),
+        leader_id: node.replica.leader().map_or(0, |leader| leader.0),
+        applied_index: node.replica.applied_index(),
         used_bytes: size.used_bytes,
         needed_bytes: size.needed_bytes(),
-        limit_bytes: node.expected_limit_bytes().unwrap_or(0),
+        limit_bytes: node.memory_guard.expected_limit_bytes().unwrap_or(0),
         compacts_when_full: size.compacts,
-        is_disk_low: node.disk().room < DiskSpace::Enough,
+        is_disk_low: node.replica.disk().room < DiskSpace::Enough,
         alarms: alarms.collect(),
         certificates: certificates.collect(),
         last_backup_unix_seconds: node.last_backup_of_cluster().unwrap_or(0),
-        has_refused_files: node.has_refused_files(),
-        overload: node.scheduler().largest_consumer().map(|it| pb::LargestConsumer {
+        has_refused_files: node.certificates.has_refused_files(),
+        overload: node.replica.scheduler().largest_consumer().map(|it| pb::LargestConsumer {
             user: it.user,
             client: it.client,
             user_percent: it.user_percent,
@@ -79,12 +80,12 @@ fn own_report(node: &Node) -> pb::MemberReport {
         }),
         could_found_second_cluster,
         drift: drift.iter().map(Drift::to_string).collect(),
-        commits_nothing: node.commits_nothing(),
+        commits_nothing: node.leadership.commits_nothing(),
         locks_held: Some(locks.held),
         lock_waiters: Some(locks.waiters),
-        sessions: Some(node.meters().sessions.get()),
-        session_capacity: Some(node.session_capacity()),
-        default_session_ttl_seconds: Some(node.default_session_ttl_seconds()),
+        sessions: Some(node.replica.meters().sessions.get()),
+        session_capacity: Some(node.intake.session_capacity()),
+        default_session_ttl_seconds: Some(node.intake.default_session_ttl_seconds()),
     }
 }
 
@@ -109,7 +110,7 @@ pub(in crate::api::holdfast) async fn connections(
     }
     let mut request = Request::new(frame::encode(&()).ok()?);
     request.metadata_mut().insert(CONNECTIONS, MetadataValue::from_static("1"));
-    let mut peer = node.links_to(member)?.reports();
+    let mut peer = node.replica.links_to(member)?.reports();
     let response = tokio::time::timeout(TIMEOUT, peer.report(request)).await.ok()?.ok()?;
     response.metadata().get(CONNECTIONS)?;
     frame::decode(response.get_ref()).ok()
@@ -120,7 +121,7 @@ fn with_release(report: pb::MemberReport) -> (String, Option<pb::MemberReport>) 
 }
 
 async fn ask_peer(node: &Node, member: MemberId) -> Option<(String, Option<pb::MemberReport>)> {
-    let peer = node.links_to(member)?;
+    let peer = node.replica.links_to(member)?;
     match peer.reports().report(frame::encode(&()).ok()?).await {
         Ok(response) => {
             let encoded: Vec<u8> = frame::decode(response.get_ref()).ok()?;

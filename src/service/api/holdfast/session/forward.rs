@@ -65,7 +65,7 @@ impl Uplink {
 
     /// Begins `leg` at the leader of `role`.
     fn link(&self, node: &Arc<Node>, role: Role, leg: &Leg, memory: Charge) -> Link {
-        if !node.supports(LASTING_SESSIONS_SINCE) {
+        if !node.replica.supports(LASTING_SESSIONS_SINCE) {
             return Link::new(
                 connect(node, role, Forwarded::Client(Box::new(leg.client.clone()))),
                 0,
@@ -88,7 +88,7 @@ fn connect(node: &Arc<Node>, role: Role, first: Forwarded) -> Arc<Trunk> {
     let frames =
         stream::iter([frame::encode(&first)]).chain(frames).scan((), |(), frame| ready(frame.ok()));
     let (node, mailboxes) = (node.clone(), trunk.incoming.clone());
-    let leader = role.leader.and_then(|it| node.links_to(it));
+    let leader = role.leader.and_then(|it| node.replica.links_to(it));
     let frames = Frames(frames.boxed());
     tokio::spawn(async move {
         let receive = async {
@@ -97,11 +97,11 @@ fn connect(node: &Arc<Node>, role: Role, first: Forwarded) -> Arc<Trunk> {
                 .fill(Box::pin(leader.sessions().serve(frames)).await?.into_inner(), |_, _| {})
                 .await
         };
-        let mut stopping = node.stopping();
+        let mut stopping = node.replica.stopping();
         mailboxes.close(&tokio::select! {
             biased;
             ended = receive => ended,
-            () = node.other_leader_than(role) => Err(LockRefusal::NoLeader.into()),
+            () = node.replica.other_leader_than(role) => Err(LockRefusal::NoLeader.into()),
             () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
         });
     });
@@ -129,7 +129,7 @@ pub(super) async fn to_leader(
     downstream: &Downstream,
 ) -> Result<(), Status> {
     // This only finds the user for the scheduler. The leader decides what the client may do.
-    _ = node.caller_now(leg.client.credentials());
+    _ = node.logins.caller_now(leg.client.credentials());
     let link = uplink.link(node, role, leg, downstream.memory());
     let send = async {
         let mut incoming = downstream.requests().peekable();
@@ -137,7 +137,9 @@ pub(super) async fn to_leader(
         while let Some(Incoming::Message(message)) = incoming.next().await {
             if let Some(session_request::Request::Attach(attach)) = &message.request {
                 // The same, for a token that only the session still knows.
-                _ = node.session_caller(leg.client.credentials(), LeaseId(attach.lease));
+                _ = node
+                    .logins
+                    .session_caller(leg.client.credentials().into(), LeaseId(attach.lease));
             }
             if let Some(tick) = uplink.tick_for(&message, &mut cadence) {
                 // The next message ends the wait, so that no command is delayed.
@@ -183,7 +185,7 @@ impl sessions_server::Sessions for ForwardedSessions {
     ) -> Result<Response<Self::ServeStream>, Status> {
         let mut received = request.into_inner();
         let first = received.message().await?.map(|first| frame::decode(&first)).transpose()?;
-        let (node, role) = (self.node.clone(), self.node.role());
+        let (node, role) = (self.node.clone(), self.node.replica.role());
         let (trunk, frames) = Trunk::new(matches!(first, Some(Forwarded::Trunk)));
         match first {
             Some(Forwarded::Trunk) => {}
@@ -199,7 +201,7 @@ impl sessions_server::Sessions for ForwardedSessions {
             _ => return Err(LockRefusal::OutcomeUnknown.into()),
         }
         tokio::spawn(async move {
-            let mut stopping = node.stopping();
+            let mut stopping = node.replica.stopping();
             let ended = tokio::select! {
                 biased;
                 ended = trunk.incoming.fill(received, |number, leg| begin(&node, &trunk, number, leg)) => ended,
@@ -215,11 +217,14 @@ impl sessions_server::Sessions for ForwardedSessions {
 
 /// Starts the task that serves a forwarded `leg`, as work and memory of its client.
 fn begin(node: &Arc<Node>, trunk: &Arc<Trunk>, number: u64, leg: Leg) {
-    let account =
-        Account::open(node.client_budget(), leg.client.address.parse().ok(), Arc::default());
+    let account = Account::open(
+        node.memory_guard.client_budget(),
+        leg.client.address.parse().ok(),
+        Arc::default(),
+    );
     let link = Link::new(trunk.clone(), number, account.charge());
     let (flow, background, node) =
-        (node.scheduler().flow(&leg.client.address), node.background(), node.clone());
+        (node.replica.scheduler().flow(&leg.client.address), node.background(), node.clone());
     let task = async move {
         let result = serve_forwarded(&node, &leg, &link, &account).await;
         link.end(result);

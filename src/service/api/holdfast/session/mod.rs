@@ -95,7 +95,7 @@ pub(super) async fn start(
     request: Request<Streaming<pb::SessionRequest>>,
     permit: StreamPermit,
 ) -> Result<Responses, Status> {
-    if !node.supports_soon(SESSIONS_SINCE).await {
+    if !node.upgrade.supports_soon(SESSIONS_SINCE).await {
         return Err(LockRefusal::NoSessions.into());
     }
     let connection = Connection::from_extensions(request.extensions());
@@ -108,11 +108,11 @@ pub(super) async fn start(
     let (failed, failure) = mpsc::channel(1);
     let is_marked = |key: &str| metadata.get(key).is_some_and(|value| value == "1");
     // It is raised here, because a leader of an earlier release does not have the setting.
-    let min_ttl_seconds = is_marked(DEFAULT_TTL).then(|| node.default_session_ttl_seconds());
+    let min_ttl_seconds = is_marked(DEFAULT_TTL).then(|| node.intake.default_session_ttl_seconds());
     let incoming = from_connection(requests, min_ttl_seconds, failed);
 
     let (mut roles, mut leaderless, mut stopping) =
-        (node.watch_role(), node.watch_leaderless(), node.stopping());
+        (node.replica.watch_role(), node.replica.watch_leaderless(), node.replica.stopping());
     let role = tokio::select! {
         biased;
         () = until_true(&mut stopping) => return Err(LockRefusal::Stopping.into()),
@@ -121,7 +121,7 @@ pub(super) async fn start(
     };
     // The leader decides about the login. This only counts the connection for its user at a follower too.
     let is_user_known = role.leader == Some(node.identity().member_id)
-        || node.caller_now(client.credentials()).is_ok();
+        || node.logins.caller_now(client.credentials()).is_ok();
     let (downstream, responses) = Downstream::new(incoming, connection.memory.charge());
     let responses = responses.inspect(charge_user(node.clone(), is_user_known));
     let memory = connection.memory.clone();
@@ -131,9 +131,9 @@ pub(super) async fn start(
     };
     let (ended, end) = oneshot::channel();
     // The task outlives the client's connection.
-    node.clone().spawn(async move {
-        let _open = (permit, node.meters().sessions.enter());
-        let mut out_of_service = Stopping::new(node.watch_out_of_service());
+    node.clone().replica.spawn(async move {
+        let _open = (permit, node.replica.meters().sessions.enter());
+        let mut out_of_service = Stopping::new(node.replica.watch_out_of_service());
         let result = tokio::select! {
             biased;
             // First, or the leader would take the end of the stream for that of the client.
@@ -161,7 +161,7 @@ async fn follow_leaders(
     let (mut leg, first_term) = (Leg { client, term: role.term, is_resumed: false }, role.term);
     loop {
         // A leader of an earlier release may pass commands on to its successor.
-        let may_resume = node.supports(LASTING_SESSIONS_SINCE);
+        let may_resume = node.replica.supports(LASTING_SESSIONS_SINCE);
         // Boxed, so that a stream keeps room for only one of them.
         let served = match role.leader == Some(node.identity().member_id) {
             true => serve_here(node, &leg, downstream).boxed(),
@@ -206,7 +206,7 @@ async fn check_room(
         return Ok(());
     }
     // The leader reports a wrong token. This only counts the connection for its user.
-    _ = node.caller(client.credentials()).await;
+    _ = node.logins.caller(client.credentials()).await;
     Ok(memory.check_share()?)
 }
 
@@ -218,7 +218,7 @@ fn charge_user(node: Arc<Node>, mut is_known: bool) -> impl FnMut(&pb::SessionRe
             lease = Some(LeaseId(attached.lease));
         }
         // A follower may apply a new session only after its first answer.
-        is_known = is_known || lease.is_some_and(|lease| node.charge_user_of_session(lease));
+        is_known = is_known || lease.is_some_and(|lease| node.logins.charge_user_of_session(lease));
     }
 }
 
@@ -230,10 +230,10 @@ async fn next_leader(
 ) -> Option<Role> {
     let deadline = tokio::time::Instant::now() + NEXT_LEADER_TIMEOUT;
     downstream.await_turn(uplink.idle_moves.clone()).await;
-    let mut roles = node.watch_role();
+    let mut roles = node.replica.watch_role();
     let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
     let next = *tokio::time::timeout_at(deadline, next).await.ok()?.ok()?;
-    Some(next).filter(|_| !*node.stopping().borrow())
+    Some(next).filter(|_| !*node.replica.stopping().borrow())
 }
 
 async fn serve_here(node: &Node, leg: &Leg, downstream: &Downstream) -> Result<(), Status> {
@@ -305,8 +305,8 @@ async fn serve(
     let begin = convert::begin(first, leg.is_resumed)?;
     if let Begin::Attach { lease, .. } = &begin {
         // This only finds the user for the scheduler.
-        _ = node.session_caller(leg.client.credentials(), *lease);
-        if let Some(tick) = node.attach_tick() {
+        _ = node.logins.session_caller(leg.client.credentials().into(), *lease);
+        if let Some(tick) = node.leases.attach_tick() {
             tokio::time::sleep_until(tick).await;
         }
     }

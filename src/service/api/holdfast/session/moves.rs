@@ -77,12 +77,13 @@ fn schedule(keys: &[u64], span: Duration) -> impl Iterator<Item = (Duration, &[u
 }
 
 async fn has_successor(node: &Node) -> bool {
-    let is_leaderless = *node.watch_leaderless().borrow();
+    let is_leaderless = *node.replica.watch_leaderless().borrow();
     !is_leaderless && other_voters(node).any(|it| std::future::ready(has_room(&it))).await
 }
 
 fn other_voters(node: &Node) -> FuturesUnordered<impl Future<Output = MemberOverview>> {
-    let others = node.voters_in_log().into_iter().filter(|id| *id != node.identity().member_id);
+    let others =
+        node.replica.voters_in_log().into_iter().filter(|id| *id != node.identity().member_id);
     others.map(|id| report::ask(node, id)).collect()
 }
 

@@ -104,7 +104,7 @@ impl Gateway {
         let connection = request.extensions_mut().get_mut::<Connection>();
         let certificate_user = connection.and_then(|connection| connection.user.take());
         if certificate_user.is_some_and(|user| !user.is_empty())
-            && self.node.auth_enabled()
+            && self.node.logins.auth_enabled()
             && password::presented(request.headers()).is_none()
         {
             return Ok(response::no_login_by_certificate());

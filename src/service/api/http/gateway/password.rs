@@ -41,7 +41,7 @@ pub async fn exchange(
     request: &mut Request<Body>,
 ) -> Result<Option<Status>, Status> {
     // Authenticate has its own password, and one request must not test two.
-    let is_needed = node.auth_enabled() && method.name != "Authenticate";
+    let is_needed = node.logins.auth_enabled() && method.name != "Authenticate";
     let Some(encoded) = presented(request.headers()).filter(|_| is_needed).map(str::to_owned)
     else {
         return Ok(None);
@@ -53,18 +53,18 @@ pub async fn exchange(
     }
     let connection = Connection::from_extensions(request.extensions());
     connection.memory.admit(CallKind::default())?;
-    if *node.watch_leaderless().borrow() {
+    if *node.replica.watch_leaderless().borrow() {
         return Err(Failure::NoLeader.into());
     }
-    node.read_barrier().await?;
-    if !node.auth_enabled() {
+    node.reader.read_barrier().await?;
+    if !node.logins.auth_enabled() {
         return Ok(None);
     }
     let caller = match basic::caller(node, &encoded, connection.peer, &[]).await? {
         Ok(caller) => caller,
         Err(cause) => return Ok(Some(status::refused_password(cause))),
     };
-    let voucher = node.voucher(&caller).expect("the caller has logged in with a password");
+    let voucher = node.logins.voucher(&caller).expect("the caller has logged in with a password");
     let mut voucher = HeaderValue::try_from(voucher).expect("a voucher is ASCII");
     voucher.set_sensitive(true);
     request.headers_mut().insert(AUTHORIZATION, voucher);

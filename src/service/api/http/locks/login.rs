@@ -19,8 +19,8 @@ pub async fn authenticate(
     hold: Option<LeaseId>,
 ) -> Result<Login, Problem> {
     // With any `Authorization` too, because this member may not have applied AuthEnable yet.
-    if node.auth_enabled() || callers::credentials(headers).token.is_some() {
-        node.read_barrier().await?;
+    if node.logins.auth_enabled() || callers::credentials(headers).token.is_some() {
+        node.reader.read_barrier().await?;
     }
     let identity = Identity::find(node, headers, client, hold.as_slice()).await?;
     identity.login(node, hold)
@@ -43,7 +43,7 @@ impl<'a> Identity<'a> {
         holds: &[LeaseId],
     ) -> Result<Identity<'a>, Problem> {
         let password = basic::authorization(headers.as_ref(), "basic");
-        if let Some(encoded) = password.filter(|_| node.auth_enabled()) {
+        if let Some(encoded) = password.filter(|_| node.logins.auth_enabled()) {
             let caller = basic::caller(node, encoded, client, holds).await?;
             let caller = caller.map_err(Problem::unauthenticated)?;
             return Ok(Identity { caller: Ok(caller), credentials: Credentials::default() });
@@ -53,7 +53,7 @@ impl<'a> Identity<'a> {
             None => callers::credentials(headers),
         };
         // A renewal counts as a use of the token, even where the hold does not need that.
-        Ok(Identity { caller: node.caller_now(credentials), credentials })
+        Ok(Identity { caller: node.logins.caller_now(credentials), credentials })
     }
 
     /// The login for each of `holds`.
@@ -76,10 +76,11 @@ impl<'a> Identity<'a> {
     fn login(&self, node: &Node, hold: Option<LeaseId>) -> Result<Login, Problem> {
         let token = self.credentials.token;
         // Invented handles must not make this member verify a token again.
-        let caller = match hold.filter(|it| token.is_some() && node.session_user(*it).is_some()) {
-            Some(lease) => node.session_caller(self.credentials, lease)?,
-            None => self.caller.clone()?,
-        };
+        let caller =
+            match hold.filter(|it| token.is_some() && node.logins.session_user(*it).is_some()) {
+                Some(lease) => node.logins.session_caller(self.credentials.into(), lease)?,
+                None => self.caller.clone()?,
+            };
         caller.check_user()?;
         // A token that was ignored is not verified, so no hold may remember it.
         let token = token.filter(|_| caller.user().is_some()).map(str::to_owned);

@@ -91,7 +91,11 @@ impl Locks {
         let mut page = Page::default();
         self.meters.write(&mut page);
         let help = "Requests to /v1/locks that wait on this member, and places that it keeps between polls.";
-        page.gauge("holdfast_http_lock_waiters", help, self.node.client_budget().polls());
+        page.gauge(
+            "holdfast_http_lock_waiters",
+            help,
+            self.node.memory_guard.client_budget().polls(),
+        );
         page.into_text()
     }
 
@@ -146,11 +150,11 @@ impl Locks {
                 Err(Problem::new(status, "bad_request", text))
             } else if !has_room {
                 Err(Failure::TooManyRequests.into())
-            } else if *self.node.learner().borrow() {
+            } else if *self.node.members.learner().borrow() {
                 Err(Problem::unavailable("this member is a learner"))
-            } else if *self.node.watch_leaderless().borrow() {
+            } else if *self.node.replica.watch_leaderless().borrow() {
                 Err(Failure::NoLeader.into())
-            } else if !self.node.supports_soon(SESSIONS_SINCE).await {
+            } else if !self.node.upgrade.supports_soon(SESSIONS_SINCE).await {
                 Err(tonic::Status::from(LockRefusal::NoSessions).into())
             } else {
                 Ok(())
@@ -169,7 +173,7 @@ impl Locks {
             Some(id) => handle::secret_of(login.caller.user(), &id, &wish),
             None => u128::from(self.node.new_claim()) << 64 | u128::from(self.node.new_claim()),
         };
-        let permit = self.node.client_budget().begin_poll(login.caller.payer());
+        let permit = self.node.memory_guard.client_budget().begin_poll(login.caller.payer());
         let session = Polled::new(self.node.clone(), login, secret);
         // A repeated request ends the attempt before it, so repetitions do not accumulate.
         let memory = &call.connection.memory;
@@ -215,7 +219,7 @@ impl Locks {
     async fn renew(&self, fields: Fields, call: &Call) -> Result<Value, Problem> {
         let renewing = fields.into_renewing()?;
         // One for the login and for all places.
-        self.node.read_barrier().await?;
+        self.node.reader.read_barrier().await?;
         match renewing {
             Renewing::One(handle) => {
                 let mut answers = self.renew_all(&[handle], call, Pacing::AtOnce).await?;
