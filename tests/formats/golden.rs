@@ -300,8 +300,9 @@ fn a_session_and_its_place() {
 
 #[test]
 fn the_tombstone_of_a_place() {
-    let key =
-        holdfast_state::machine::schema::record_key(holdfast_state::types::Revision::first_of(3));
+    let key = holdfast_state::machine::mvcc::stored::record_key(
+        holdfast_state::types::Revision::first_of(3),
+    );
     let values =
         [2, 3].map(|version| (format!("r-value-{version}"), stored_history(version, &key)));
     compare("stored_tombstones.txt", &values.into());

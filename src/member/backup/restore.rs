@@ -251,7 +251,7 @@ fn inspect_file(file: &Path) -> Result<Contents, Failure> {
     let (header, summary) = (archive.header().clone(), StateSummary::from_machine(&machine));
     check_revision(&header, summary.revision)?;
     let bytes = std::fs::metadata(file).map_err(ArchiveError::from)?.len();
-    let hash = machine.store().view().hash_kv(0, machine.version());
+    let hash = machine.store().view().hash_kv(0, machine.version().number);
     let hash = hash.expect("the present revision can be read");
     Ok(Contents { header, bytes, summary, hash })
 }

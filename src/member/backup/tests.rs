@@ -25,12 +25,13 @@ use crate::node::Identity;
 use crate::node::restore::BuildError;
 use holdfast_replication::raft::applier::Applier;
 use holdfast_replication::raft::types::PeerNode;
+use holdfast_state::machine::RevisionError;
 use holdfast_state::machine::testing::{
     Member, Random, everything, grant, key, put, put_on, random_command,
 };
 use holdfast_state::machine::{
     ClusterVersion, Command, CommandEntry, Enqueue, Join, Machine, Origin, Position, Range, Record,
-    Rejection, RestoreRebase, StatePart,
+    RestoreRebase, StatePart,
 };
 use holdfast_state::storage::{Batch, Engine, Memory, StateDir};
 use holdfast_state::types::{ClusterId, Incarnation, LeaseId, MemberId, Revision, Timestamp};
@@ -175,7 +176,8 @@ fn a_restored_state_is_the_saved_one() {
         assert_eq!(restored_member.summary, StateSummary::from_machine(&machine), "seed {seed}");
 
         let contents = inspect(&file).expect("a whole snapshot");
-        let hash = member.view().hash_kv(0, ClusterVersion::FIRST).expect("the current revision");
+        let hash =
+            member.view().hash_kv(0, ClusterVersion::FIRST.number).expect("the current revision");
         assert_eq!(contents.hash, hash, "seed {seed}");
         assert_eq!(contents.summary, restored_member.summary);
 
@@ -196,7 +198,7 @@ fn a_restored_state_is_the_saved_one() {
         assert_eq!(fresh.now(), member.machine.now());
         let before = Revision::first_of(revision - 1);
         let oldest = fresh.store().view().changes(before, &everything(), 1);
-        assert!(matches!(oldest, Err(Rejection::Compacted { .. })), "{oldest:?}");
+        assert!(matches!(oldest, Err(RevisionError::Compacted { .. })), "{oldest:?}");
     }
     assert!(labels > 0, "no seed made a label");
 }

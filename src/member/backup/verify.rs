@@ -16,6 +16,7 @@ use super::bolt::{Bolt, BoltError};
 use super::etcd::{self, Change, EtcdError, Layer, Metadata};
 use super::format::{Header, record_head};
 use super::key_count::{KeyCount, MAX_HASHES};
+use holdfast_state::machine::mvcc::stored;
 use holdfast_state::machine::{Fault, Pair, StatePart, schema};
 use holdfast_state::types::MemberId;
 
@@ -143,7 +144,7 @@ fn read_records(file: &mut HashedFile, count: &mut KeyCount<'_>) -> Result<i64, 
     let mut newest = 0;
     if file.header.is_some() {
         read_snapshot(&mut file.file, false, |key, value| {
-            if let Some(revision) = schema::record_revision(key)
+            if let Some(revision) = stored::record_revision(key)
                 && let Some((key, is_tombstone)) = record_head(value)
             {
                 newest = revision.main;

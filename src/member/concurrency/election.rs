@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 
+use super::locks::is_attached;
 use crate::node::{Failure, Node, until_true};
 use holdfast_replication::budget::Charge;
 use holdfast_replication::watch::{Delivery, WatchSpec, WatchStream};
 use holdfast_state::machine::{
-    Candidacy, Range, RangeReply, Record, names_lease, names_request, queue_name, queue_range,
+    Candidacy, Range, RangeReply, Record, names_request, queue_name, queue_range,
 };
 
 /// The leader of election `name`, which is the first key of its queue unless that is shared, and the revision of the store.
@@ -271,11 +272,6 @@ impl Observer {
 /// Identifies the term of a leader, which all its proclamations share.
 fn term(leader: &Option<Record>) -> Option<(i64, &[u8])> {
     leader.as_ref().map(|leader| (leader.create_revision(), leader.key()))
-}
-
-/// Whether the key is attached to the lease that it names. A detached candidate cannot lead.
-pub fn is_attached(record: &Record) -> bool {
-    names_lease(record.key(), record.lease()) || names_request(record.key(), record.lease())
 }
 
 /// Waits until the key leaves its queue without being deleted. Never returns if `record` is `None`.

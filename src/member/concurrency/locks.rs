@@ -9,15 +9,16 @@ use tokio::sync::oneshot;
 
 use super::QueueServices;
 use super::call::{self, EnterFailure, GrantUndo, Granted};
-use super::election::is_attached;
 use super::request::{IfTaken, JoinInfo, Request};
 use crate::node::{Caller, Failure, LockQuery, Node, QueueFront, QueuePosition};
 use holdfast_replication::budget::Charge;
 use holdfast_replication::watch::{Delivery, WatchSpec, WatchStream};
+use holdfast_state::machine::Record;
 use holdfast_state::machine::{
     Command, EndingCall, ForcedRelease, QueueKey, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
     queue_key, queue_name, queue_range,
 };
+use holdfast_state::machine::{names_lease, names_request};
 use holdfast_state::types::{KeyRange, LeaseId, Timestamp};
 
 /// The maximum number of waiters to return for one lock.
@@ -476,4 +477,9 @@ impl LockWatch {
             }
         }
     }
+}
+
+/// Whether the key is attached to the lease that it names. A detached candidate cannot lead.
+pub fn is_attached(record: &Record) -> bool {
+    names_lease(record.key(), record.lease()) || names_request(record.key(), record.lease())
 }

@@ -18,6 +18,8 @@ use openraft::storage::{
 use openraft::{EntryPayload, StorageHelper};
 use tokio::sync::watch;
 
+use serde::{Deserialize, Serialize};
+
 use super::lifecycle::data_dir::DataDir;
 use super::*;
 use holdfast_replication::raft::applier::{

@@ -44,6 +44,7 @@ mod crash_tests;
 mod disk;
 mod divergence;
 mod drift;
+mod forward_service;
 #[cfg(test)]
 mod golden_tests;
 mod leadership;
@@ -61,16 +62,12 @@ mod replica;
 mod session_changes;
 mod session_intake;
 mod status;
-mod thread_safe;
 mod upgrade;
 mod waiters;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, MutexGuard};
 
 use openraft::async_runtime::watch::WatchReceiver;
-use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 pub use auth::SessionLogin;
@@ -79,8 +76,10 @@ pub use auth::{AuthSettings, Caller, Credentials, LoginFailure, PasswordFailure}
 pub use compaction::auto::AutoCompaction;
 pub use disk::space::{COMPACT_BELOW_BYTES, DiskSpace, DiskState, FULL_BYTES, LOW_BYTES};
 pub use drift::{ClusterFacts, Drift, Expectations, fetch_members, ping_anew};
+pub use forward_service::ForwardService;
 pub use holdfast_state::memory::policy::{data_memory_limit, process_memory_limit};
 pub use holdfast_state::memory::store_size::NEARLY_FULL_PERCENT;
+pub use holdfast_state::sync::{locked, until_true};
 pub use leadership::role::Role;
 pub use leadership::transfer::MoveFailure;
 pub use leases::LeaseInfo;
@@ -89,7 +88,7 @@ pub use leases::renewal::Renewal;
 pub use lifecycle::bootstrap::{
     Faults, Member as RunningMember, Platform, Settings, Sizes, StartError,
 };
-pub use lifecycle::data_dir::{DataDir, Identity};
+pub use lifecycle::data_dir::DataDir;
 pub use lifecycle::{bootstrap, log_dir, restore, stopped_member};
 pub use membership::false_founder::refuse_false_founder;
 pub use membership::service::{IntroductionService, MembersService};
@@ -99,13 +98,13 @@ pub use metrics::locks::{LockCounts, LockMeters};
 pub use metrics::meters::Meters;
 pub use metrics::stats::NodeStats;
 pub use proposals::calls::Answer;
-pub use proposals::forward::ForwardService;
 pub use reads::jobs::{Job, JobRun, JobState};
 pub use reads::lock_list::LockQuery;
 pub use reads::long::MAX_INLINE_STEPS;
 pub use reads::queries::{PlaceState, QueueFront, QueuePosition};
 pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
 pub use reads::usage::{Holdings, LeaseUse};
+pub use replica::{Failure, Identity, Limits, Member};
 pub(crate) use session_changes::ChangedRequests;
 pub use session_intake::{DEFAULT_SESSION_TTL_SECONDS, MAX_STREAMS};
 pub use upgrade::Support;
@@ -134,7 +133,6 @@ use reads::read_index::Reader;
 use replica::Replica;
 use session_changes::SessionChanges;
 use session_intake::SessionIntake;
-use thread_safe::thread_safe;
 use upgrade::Upgrade;
 
 use holdfast_replication::raft::failover::FailoverCounts;
@@ -142,45 +140,9 @@ use holdfast_replication::raft::incarnation::IncarnationCheck;
 use holdfast_replication::raft::links::RemovedMembers;
 use holdfast_replication::watch::Hub;
 use holdfast_state::clock::Clock;
-use holdfast_state::machine::{Image, Machine, Rejection, Reply, Store};
+use holdfast_state::machine::{Image, Machine, Reply, Store};
+use holdfast_state::thread_safe;
 use holdfast_state::types::{ClusterId, LeaseId, MemberId};
-
-/// Why a call has no result.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
-    #[error(transparent)]
-    Rejected(#[from] Rejection),
-    #[error("no leader")]
-    NoLeader,
-    /// The call's timeout expired. A write may still happen.
-    #[error("timed out")]
-    TimedOut,
-    /// No leader was confirmed in time for a linearizable read.
-    #[error("read not confirmed in time")]
-    ReadTimedOut,
-    /// A write may or may not have happened.
-    #[error("outcome unknown")]
-    Unknown,
-    #[error("stopping")]
-    Stopping,
-    #[error("too many requests")]
-    TooManyRequests,
-    /// The command does not fit into a log entry.
-    #[error("the request is too large")]
-    RequestTooLarge,
-    /// The token is unknown or has expired.
-    #[error("unknown token")]
-    InvalidToken,
-    /// Some member may run a release that does not support the command.
-    #[error("not every member of the cluster runs a release that supports this")]
-    NotYetSupported,
-    /// The disk of the leader, or those of a majority, have no room for the command.
-    #[error("the disk is nearly full")]
-    DiskFull,
-    /// This member would run out of memory while it applies the command.
-    #[error("too little memory to delete so many keys at once")]
-    DeleteTooLarge,
-}
 
 /// The header of every response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -196,37 +158,6 @@ pub struct Header {
 pub struct Applied {
     pub revision: i64,
     pub reply: Reply,
-}
-
-/// The limits for requests, and the server's own timeouts.
-#[derive(Debug, Clone)]
-pub struct Limits {
-    pub max_request_bytes: usize,
-    /// For each list in a transaction.
-    pub max_txn_ops: usize,
-    pub min_lease_ttl_seconds: i64,
-    /// The timeout for calls that need the cluster. Like in etcd: five seconds plus two election timeouts.
-    pub call_timeout: Duration,
-    pub election_timeout: Duration,
-    /// The maximum size of keys, history and leases. `None`: unlimited.
-    pub quota_bytes: Option<u64>,
-    /// The maximum size of keys, history and leases that fits in this member's memory, if known.
-    pub memory_bytes: Option<u64>,
-    /// The maximum memory usage of this member's process.
-    pub process_bytes: Option<u64>,
-    /// The memory of its machine or container.
-    pub total_bytes: Option<u64>,
-}
-
-/// A member of the cluster, as returned by `MemberList`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    pub id: MemberId,
-    /// Empty until the member has started once.
-    pub name: String,
-    pub peer_urls: Vec<String>,
-    pub client_urls: Vec<String>,
-    pub is_learner: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -378,14 +309,4 @@ impl Node {
 /// etcd's clients interpret term 0 as "none", so they get the next higher number.
 fn client_term(term: u64) -> u64 {
     term + 1
-}
-
-/// Returns once `signal` is true, or its sender was dropped.
-pub async fn until_true(signal: &mut watch::Receiver<bool>) {
-    let _ = signal.wait_for(|value| *value).await;
-}
-
-/// Locks `mutex`. Ignores poisoning, so the holder must not panic in the middle of a change.
-pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

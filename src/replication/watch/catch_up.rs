@@ -1,7 +1,7 @@
 //! Reads the history for a watcher that is behind, one chunk at a time.
 
 use super::watcher::{Watcher, event_bytes};
-use holdfast_state::machine::{Event, Rejection, Store};
+use holdfast_state::machine::{Event, RevisionError, Store};
 use holdfast_state::mutant;
 use holdfast_state::types::Revision;
 
@@ -84,7 +84,7 @@ pub fn read_chunk(
     }
     let changes = match view.changes(next, watcher.range(), size.0) {
         Ok(changes) => changes,
-        Err(Rejection::Compacted { oldest, .. }) => return Err(Compacted { revision: oldest }),
+        Err(RevisionError::Compacted { oldest, .. }) => return Err(Compacted { revision: oldest }),
         Err(other) => unreachable!("revision {} is not in the future, yet: {other}", next.main),
     };
     assert!(changes.next > next, "a chunk from {next:?} ends at {:?}", changes.next);

@@ -53,6 +53,7 @@ use holdfast_rpc::pb::v3electionpb::election_server::ElectionServer;
 use holdfast_rpc::pb::v3lockpb::lock_server::LockServer;
 use holdfast_state::machine::Right;
 
+pub use self::etcd::version::{ETCD_VERSION, cluster_version};
 use self::grpc::callers;
 use self::grpc::dispatch::{Dispatch, GatedCall, Services};
 use self::grpc::gate::{Gate, GateState};
@@ -67,14 +68,6 @@ pub use self::metrics::calls::grpc_timeout;
 use self::metrics::page;
 use self::metrics::send_times::SendTimes;
 use self::metrics::timings::Timings;
-
-/// The etcd release whose API this implements. Clients use it to determine the available features.
-pub const ETCD_VERSION: &str = "3.7.0";
-
-/// The major and minor version of [`ETCD_VERSION`], in the format of etcd's cluster version.
-pub fn cluster_version() -> &'static str {
-    ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor)
-}
 
 /// How much a message may exceed the largest request. A request that is slightly too large is then rejected
 /// here with etcd's error text, and not by the transport.

@@ -49,6 +49,16 @@ pub enum AlarmKind {
     Diverged,
 }
 
+impl AlarmKind {
+    /// etcd's name of the alarm.
+    pub fn name(self) -> &'static str {
+        match self {
+            AlarmKind::NoSpace => "NOSPACE",
+            AlarmKind::Corrupt | AlarmKind::Diverged => "CORRUPT",
+        }
+    }
+}
+
 /// An alarm and the member that it was raised for. As in etcd, the id need not belong to an existing member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Alarm {

@@ -12,17 +12,19 @@ use super::locks::{
     Ender, JoiningClient, LASTING_SESSIONS_SINCE, Name, Place, Places, Queues, Sessions,
     names_request,
 };
+use super::mvcc::FormerRole;
 use super::mvcc::Writer;
+use super::mvcc::txn::{BranchPath, range};
+use super::mvcc::txn_limit;
 use super::notes::Notes;
-use super::record::FormerRole;
 use super::reserve::Reserve;
 use super::state::PublishedMember;
-use super::txn::{self, BranchPath};
+use super::txn;
 use super::{
     ClusterVersion, Command, CommandEntry, DeleteRange, DeleteReply, Digest, Effect, Event,
     ExpiredLease, Fault, Fence, Fenced, KvWrite, LeaseTable, Machine, Outcome, Position, Put,
     PutReply, Record, Rejection, Reply, Txn, TxnOp, TxnOpReply, TxnReply, WriteFrom, codec, digest,
-    incarnation, schema, txn_limit,
+    incarnation, schema,
 };
 use crate::mutant;
 use crate::storage::Batch;
@@ -304,11 +306,11 @@ impl<'m> Edit<'m> {
 
     fn txn(&mut self, txn: &Txn) -> Result<Reply, Rejection> {
         let before = self.writer.snapshot();
-        if self.version.number >= txn_limit::SINCE && txn_limit::steps(before, txn).is_none() {
+        if self.version.number >= txn::LIMIT_SINCE && txn_limit::steps(before, txn).is_none() {
             return Ok(Reply::Busy);
         }
         let path = BranchPath::choose(before, txn);
-        path.check(before, self.leases, txn)?;
+        txn::check(&path, before, self.leases, txn)?;
         Ok(Reply::Txn(self.run_branch(txn, &path)))
     }
 
@@ -317,7 +319,7 @@ impl<'m> Edit<'m> {
         let mut responses = Vec::with_capacity(path.branch(txn).len());
         for op in path.branch(txn) {
             responses.push(match op {
-                TxnOp::Range(query) => txn::range(self.writer.snapshot(), query),
+                TxnOp::Range(query) => range(self.writer.snapshot(), query),
                 TxnOp::Put(put) => {
                     let reply = self.put(put);
                     TxnOpReply::Put { revision: self.writer.revision(), reply }

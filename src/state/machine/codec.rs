@@ -1,29 +1,24 @@
-//! The encoding of entries and stored values.
-//!
-//! Each begins with a format byte; the rest is bincode with variable-length integers. Callers that store or
-//! send them add a checksum. Decoding unknown bytes returns a [`Fault`] and never panics.
+//! The formats of entries and stored values. Each is named by its first byte, and [`crate::encoding`] has the rest.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use bincode::config::{Configuration, Limit};
-use bincode::enc::write::SizeWriter;
 use bytes::Bytes;
-use serde::de::{DeserializeOwned, Error as _};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use super::lease::LeaseTerms;
 use super::locks::{ForcedRelease, Login, MAX_HOLDERS, PlaceInfo, Registration, SessionRow, Share};
+use super::mvcc::stored;
 use super::state::{Meta, PublishedMember};
 use super::version::VersionBytes;
 use super::{
     Claim, ClusterVersion, CommandEntry, DIGEST_VERSION, Digest, Fault, OLDEST_LOGIN, Principal,
-    Record, RecordParts, Txn, schema,
+    Record, schema,
+};
+use crate::encoding::{
+    FORMAT, MAX_VALUE_BYTES, decode, decode_as, decode_borrowed, encode, encode_as, encode_exactly,
 };
 use crate::types::{LeaseId, Revision, Timestamp};
 
-/// The default format. The exceptions follow.
-const FORMAT: u8 = 1;
 /// An entry with a principal, which follows the command.
 const FORMAT_WITH_PRINCIPAL: u8 = 2;
 /// An entry with a command that cluster version 0 does not have.
@@ -33,8 +28,6 @@ const FORMAT_VERSIONED_COMMAND: u8 = 3;
 const FORMAT_WITH_TRAILER: u8 = 2;
 /// The [`PlaceInfo`] of a session: the registration and the share follow the rest.
 const FORMAT_WITH_SHARE: u8 = 3;
-/// A tombstone as its key and former role.
-const FORMAT_WITH_ROLE: u8 = 2;
 /// A session, followed by the hash of its login.
 const FORMAT_WITH_LOGIN: u8 = 2;
 /// A session, followed by the hash and the auth revision of its login.
@@ -47,22 +40,9 @@ const FORMAT_WITH_DIGEST: u8 = 2;
 /// format byte, so that a release that cannot read the rest can name the release that can.
 const FORMAT_WITH_VERSION: u8 = 3;
 
-/// The largest entry or stored value. This also limits how much memory a corrupt length can make decoding
-/// allocate.
-pub const MAX_VALUE_BYTES: usize = 64 * 1024 * 1024;
-
 /// The bytes that the decoder charges against [`MAX_VALUE_BYTES`] for each integer or length, however short
 /// its encoding.
 const NUMBER_BYTES: usize = 8;
-
-/// How deep transactions may nest in an entry; the outermost is at depth 1. Requests in protobuf or JSON
-/// cannot nest deeper than 50.
-pub const MAX_TXN_DEPTH: usize = 64;
-
-fn config()
--> Configuration<bincode::config::LittleEndian, bincode::config::Varint, Limit<MAX_VALUE_BYTES>> {
-    bincode::config::standard().with_limit()
-}
 
 impl CommandEntry {
     /// The entry as it is sent and stored, in a buffer of exactly its size.
@@ -113,89 +93,9 @@ impl CommandEntry {
     }
 }
 
-/// Encodes `value` into a buffer of exactly its size.
-pub(super) fn encode_exactly(format: u8, value: &impl Serialize) -> Bytes {
-    encode_as(format, value, encoded_bytes(value)).into()
-}
-
-/// The size of the encoding of `value`, without a format byte.
-pub(super) fn encoded_bytes(value: &impl Serialize) -> usize {
-    let mut size = SizeWriter::default();
-    bincode::serde::encode_into_writer(value, &mut size, config()).expect("counting never fails");
-    size.bytes_written
-}
-
-/// Decodes only the first fields of a value whose format was checked before.
-pub(super) fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (start, _) = bincode::serde::decode_from_slice(bytes.get(1..)?, config()).ok()?;
-    Some(start)
-}
-
-thread_local! {
-    static TXN_DEPTH: Cell<usize> = const { Cell::new(1) };
-}
-
-/// Decodes a transaction inside a transaction. The depth is limited, because each level takes only a few
-/// bytes of input but much stack, which hostile input could overflow.
-pub(super) fn nested_txn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Txn, D::Error> {
-    struct DepthGuard;
-    impl Drop for DepthGuard {
-        fn drop(&mut self) {
-            TXN_DEPTH.set(TXN_DEPTH.get() - 1);
-        }
-    }
-    if TXN_DEPTH.get() >= MAX_TXN_DEPTH {
-        return Err(D::Error::custom("transactions are nested too deep"));
-    }
-    TXN_DEPTH.set(TXN_DEPTH.get() + 1);
-    let _guard = DepthGuard;
-    Txn::deserialize(deserializer)
-}
-
-/// A record without its modification revision, which is in its key.
-#[derive(Serialize, Deserialize)]
-struct StoredRecord<'a> {
-    #[serde(borrow, with = "serde_bytes")]
-    key: &'a [u8],
-    #[serde(borrow, with = "serde_bytes")]
-    value: &'a [u8],
-    create_revision: i64,
-    version: i64,
-    lease: LeaseId,
-}
-
-pub(super) fn encode_record(record: &Record) -> Vec<u8> {
-    if let Some(role) = record.former_role() {
-        let key = serde_bytes::Bytes::new(record.key());
-        return encode_as(FORMAT_WITH_ROLE, &(key, role), key.len() + 20);
-    }
-    let stored = StoredRecord {
-        key: record.key(),
-        value: record.value(),
-        create_revision: record.create_revision(),
-        version: record.version(),
-        lease: record.lease(),
-    };
-    // Two lengths and three numbers, at most nine bytes each.
-    encode(&stored, record.key().len() + record.value().len() + 45)
-}
-
 pub(super) fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, Fault> {
-    let corrupt = |reason| corrupt(format!("{}.{}", revision.main, revision.sub), reason);
-    if bytes.first() == Some(&FORMAT_WITH_ROLE) {
-        let (key, role): (serde_bytes::ByteBuf, _) =
-            decode_as(FORMAT_WITH_ROLE, bytes).map_err(corrupt)?;
-        return Ok(Record::tombstone_with(&key, revision, role));
-    }
-    let stored: StoredRecord<'_> = decode_borrowed(bytes).map_err(corrupt)?;
-    Ok(Record::new(RecordParts {
-        key: stored.key,
-        value: stored.value,
-        create_revision: stored.create_revision,
-        mod_revision: revision,
-        version: stored.version,
-        lease: stored.lease,
-    }))
+    let decoded = stored::decode_record(revision, bytes);
+    decoded.map_err(|reason| corrupt(format!("{}.{}", revision.main, revision.sub), reason))
 }
 
 pub(super) fn encode_lease(terms: &LeaseTerms) -> Vec<u8> {
@@ -389,54 +289,6 @@ pub(super) fn corrupt(what: String, reason: impl ToString) -> Fault {
 
 pub(super) fn bad_key(kind: &str, key: &[u8]) -> Fault {
     corrupt(format!("{kind} at {}", key.escape_ascii()), "the key has the wrong length")
-}
-
-pub(super) fn encode(value: &impl Serialize, expected_bytes: usize) -> Vec<u8> {
-    encode_as(FORMAT, value, expected_bytes)
-}
-
-pub(super) fn encode_as(format: u8, value: &impl Serialize, expected_bytes: usize) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(1 + expected_bytes);
-    append_as(format, value, &mut bytes);
-    bytes
-}
-
-pub(super) fn append(value: &impl Serialize, bytes: &mut Vec<u8>) {
-    append_as(FORMAT, value, bytes);
-}
-
-fn append_as(format: u8, value: &impl Serialize, bytes: &mut Vec<u8>) {
-    bytes.push(format);
-    bincode::serde::encode_into_std_write(value, bytes, config())
-        .expect("encoding these types into memory cannot fail");
-}
-
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    decode_borrowed(bytes)
-}
-
-pub(super) fn decode_borrowed<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
-    decode_as(FORMAT, bytes)
-}
-
-pub(super) fn decode_as<'de, T: Deserialize<'de>>(
-    format: u8,
-    bytes: &'de [u8],
-) -> Result<T, String> {
-    let body = match bytes.split_first() {
-        Some((found, body)) if *found == format => body,
-        Some((format, _)) => {
-            return Err(format!("a later release of Holdfast has written it, in format {format}"));
-        }
-        None => return Err("no bytes".into()),
-    };
-    let (value, used) = bincode::serde::borrow_decode_from_slice(body, config())
-        .map_err(|error| error.to_string())?;
-    if used == body.len() {
-        Ok(value)
-    } else {
-        Err(format!("{} bytes too many", body.len() - used))
-    }
 }
 
 #[cfg(test)]

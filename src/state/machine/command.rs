@@ -11,10 +11,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AlarmAction, AuthChange, Claim, ClusterVersion, JoinWithClaim, Principal, ReleaseHold,
-    SessionCommand,
+    AlarmAction, AuthChange, Claim, ClusterVersion, DeleteRange, JoinWithClaim, Principal, Put,
+    ReleaseHold, SessionCommand, Txn,
 };
-use crate::types::{KeyRange, LeaseId, MemberId, Timestamp};
+use crate::types::{LeaseId, MemberId, Timestamp};
 
 /// One command with its time and origin. An entry of the log holds one or several of these; its index and term are
 /// passed to the machine separately.
@@ -296,134 +296,6 @@ pub enum KvWrite {
     Put(Put),
     DeleteRange(DeleteRange),
     Txn(Txn),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Put {
-    pub key: Bytes,
-    /// `None` keeps the current value (`ignore_value`).
-    pub value: Option<Bytes>,
-    /// `None` keeps the current lease (`ignore_lease`); [`LeaseId::NONE`] detaches the key.
-    pub lease: Option<LeaseId>,
-    /// Whether to return the previous pair.
-    pub prev_kv: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeleteRange {
-    pub range: KeyRange,
-    /// Whether to return the deleted pairs.
-    pub prev_kv: bool,
-}
-
-/// A read of a range, alone or inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Range {
-    pub range: KeyRange,
-    /// Zero and below: no limit.
-    pub limit: i64,
-    /// Zero and below: the current revision.
-    pub revision: i64,
-    pub order: SortOrder,
-    pub target: SortTarget,
-    pub keys_only: bool,
-    pub count_only: bool,
-    /// For this and the next three filters, zero means unbounded.
-    pub min_mod_revision: i64,
-    pub max_mod_revision: i64,
-    pub min_create_revision: i64,
-    pub max_create_revision: i64,
-}
-
-impl Range {
-    /// All current pairs in `range`, in key order.
-    pub fn all(range: KeyRange) -> Range {
-        Range {
-            range,
-            limit: 0,
-            revision: 0,
-            order: SortOrder::None,
-            target: SortTarget::Key,
-            keys_only: false,
-            count_only: false,
-            min_mod_revision: 0,
-            max_mod_revision: 0,
-            min_create_revision: 0,
-            max_create_revision: 0,
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SortOrder {
-    None,
-    Ascend,
-    Descend,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SortTarget {
-    Key,
-    Version,
-    Create,
-    Mod,
-    Value,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Txn {
-    pub compares: Vec<Compare>,
-    pub success: Vec<TxnOp>,
-    pub failure: Vec<TxnOp>,
-}
-
-impl Txn {
-    /// Whether neither branch, at any depth, can write.
-    pub fn is_read_only(&self) -> bool {
-        self.success.iter().chain(&self.failure).all(|op| match op {
-            TxnOp::Range(_) => true,
-            TxnOp::Put(_) | TxnOp::DeleteRange(_) => false,
-            TxnOp::Txn(txn) => txn.is_read_only(),
-        })
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TxnOp {
-    Range(Range),
-    Put(Put),
-    DeleteRange(DeleteRange),
-    Txn(#[serde(deserialize_with = "super::codec::nested_txn")] Txn),
-}
-
-/// Holds if every key in `range` passes. A range without keys counts as one absent key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Compare {
-    pub range: KeyRange,
-    pub result: CompareResult,
-    pub target: CompareTarget,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CompareResult {
-    Equal,
-    Greater,
-    Less,
-    NotEqual,
-    /// An unknown protobuf enum value. As in etcd, such a compare holds.
-    Unknown,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CompareTarget {
-    Version(i64),
-    Create(i64),
-    Mod(i64),
-    /// Never holds for an absent key, with any [`CompareResult`].
-    Value(Bytes),
-    Lease(i64),
-    /// An unknown protobuf enum value. As in etcd, an existing key counts as equal.
-    Unknown,
 }
 
 #[cfg(test)]

@@ -15,8 +15,9 @@ use std::sync::Arc;
 
 use super::{
     Auth, Command, DeleteRange, Ending, EndingCall, Fenced, Join, KvWrite, Machine, Principal, Put,
-    RequestRelease, SessionAction, SessionCommand, Txn, TxnOp, View, WriteFrom, codec,
+    RequestRelease, SessionAction, SessionCommand, Txn, TxnOp, View, WriteFrom,
 };
+use crate::encoding;
 use crate::types::LeaseId;
 
 /// The time of a small write. A step is the visit of one key.
@@ -82,7 +83,8 @@ impl Add for Cost {
 impl Command {
     /// What this command of `principal` can cost if it is the next one that `state` applies.
     pub fn cost(&self, principal: Option<&Principal>, state: &impl CostSource) -> Cost {
-        let (entry_bytes, growth_bytes) = (codec::encoded_bytes(self) as u64, self.growth_bytes());
+        let (entry_bytes, growth_bytes) =
+            (encoding::encoded_bytes(self) as u64, self.growth_bytes());
         let roles = principal.map_or(0, |it| state.auth().checked_roles(it));
         let estimate = Estimate { state, principal, roles, write_spans: OnceCell::new() };
         Cost { entry_bytes, growth_bytes, ..Cost::default() } + estimate.command(self)

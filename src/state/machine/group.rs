@@ -22,9 +22,8 @@
 
 use bytes::Bytes;
 
-use super::{
-    Command, CommandEntry, Fault, Origin, Principal, SessionAction, SessionCommand, codec,
-};
+use super::{Command, CommandEntry, Fault, Origin, Principal, SessionAction, SessionCommand};
+use crate::encoding;
 use crate::types::{LeaseId, Timestamp};
 
 /// The first cluster version in which all members can read a group.
@@ -56,7 +55,7 @@ impl CommandEntry {
         let (count, actions) = (commands.len().try_into().ok()?, actions.collect::<Option<_>>()?);
         let series: Series<_> =
             (at.0.to_le_bytes(), count, origin, principal, (lease, epoch), actions);
-        Some(codec::encode_exactly(FORMAT_OF_SERIES, &series))
+        Some(encoding::encode_exactly(FORMAT_OF_SERIES, &series))
     }
 
     /// The number of commands in an encoded entry or series.
@@ -121,7 +120,7 @@ fn decode_into(entries: &mut Vec<CommandEntry>, index: u64, bytes: &[u8]) -> Res
         return CommandEntry::decode(index, bytes).map(|entry| entries.push(entry));
     }
     let (at, _, origin, principal, (lease, epoch), actions): Series<SessionAction> =
-        codec::decode_as(FORMAT_OF_SERIES, bytes)
+        encoding::decode_as(FORMAT_OF_SERIES, bytes)
             .map_err(|reason| Fault::LaterEntry { index, reason })?;
     entries.extend(actions.into_iter().map(|action| CommandEntry {
         at: Timestamp(u64::from_le_bytes(at)),

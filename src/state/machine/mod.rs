@@ -25,19 +25,19 @@ mod command;
 mod cost;
 mod outcome;
 mod properties;
-mod record;
 
 mod alarm;
 mod apply;
 mod auth;
 mod codec;
+mod deletion;
 mod digest;
 mod group;
 mod incarnation;
 mod lease;
 mod lease_keys;
 mod locks;
-mod mvcc;
+pub mod mvcc;
 mod notes;
 mod reserve;
 pub mod schema;
@@ -48,18 +48,17 @@ mod table;
 mod tables;
 pub mod testing;
 mod txn;
-mod txn_limit;
 mod version;
 
 #[cfg(test)]
 mod tests;
 
+pub use crate::encoding::MAX_VALUE_BYTES;
 pub use alarm::{Alarm, AlarmAction, AlarmKind, AlarmKinds, SELF_CLEARING_SINCE};
 pub use auth::{
     ACCOUNTS_SINCE, Access, Auth, AuthChange, AuthRejection, OLDEST_LOGIN, PasswordHash,
     Permission, PermissionKind, Principal, ROOT, Right,
 };
-pub use codec::{MAX_TXN_DEPTH, MAX_VALUE_BYTES};
 pub use command::*;
 pub use cost::{Cost, CostSource, STEPS_PER_WRITE};
 pub use digest::{DIGEST_VERSION, Digest};
@@ -77,13 +76,14 @@ pub use locks::{
     names_request, queue_key, queue_name, queue_range,
 };
 pub use mvcc::{
-    Changes, HashKv, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, RECORD_OVERHEAD_BYTES,
-    Store, Turnover, View,
+    Changes, Compare, CompareResult, CompareTarget, DeleteRange, DeleteReply, Event, HashKv,
+    MAX_TXN_DEPTH, NEVER_COMPACTED, PAGE_BYTES, Page, Pages, PagesEnd, Put, PutReply,
+    RECORD_OVERHEAD_BYTES, Range, RangeReply, Record, RecordParts, RevisionError, SortOrder,
+    SortTarget, Store, Turnover, Txn, TxnOp, TxnOpReply, TxnReply, View,
 };
 pub use notes::{NOTES_SINCE, Note};
 pub use outcome::*;
 pub use properties::Operation;
-pub use record::{Record, RecordParts};
 pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase, without_history};
 pub use state::{Machine, Position, PublishedMember};
 pub use state_part::{StateMeta, StatePart};

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::apply::Edit;
 use super::{Fault, Machine, Pair, Reply, codec, schema};
+use crate::encoding;
 use crate::types::Timestamp;
 
 /// The first cluster version with notes.
@@ -43,12 +44,12 @@ pub(super) struct Notes {
 
 impl Notes {
     pub fn decode(value: &[u8]) -> Result<Notes, Fault> {
-        codec::decode(value).map_err(|reason| codec::corrupt("the notes".to_owned(), reason))
+        encoding::decode(value).map_err(|reason| codec::corrupt("the notes".to_owned(), reason))
     }
 
     /// `None` before the first note, as in earlier cluster versions.
     pub fn pair(&self) -> Option<Pair> {
-        (*self != Notes::default()).then(|| (schema::NOTES_KEY.into(), codec::encode(self, 64)))
+        (*self != Notes::default()).then(|| (schema::NOTES_KEY.into(), encoding::encode(self, 64)))
     }
 }
 

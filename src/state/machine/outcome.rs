@@ -2,16 +2,11 @@
 
 use bytes::Bytes;
 
-use super::{Alarm, AuthRejection, ClusterVersion, Record, SessionRejection};
+use super::{
+    Alarm, AuthRejection, ClusterVersion, DeleteReply, Event, PutReply, RevisionError,
+    SessionRejection, TxnReply,
+};
 use crate::types::{LeaseId, Release, Timestamp};
-
-/// One change that watchers see. The kind is the record's: a put or a tombstone.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
-    pub record: Record,
-    /// The pair before this change; `None` if the key did not exist.
-    pub prev: Option<Record>,
-}
 
 /// The result of one entry, equal on all members.
 #[derive(Debug)]
@@ -63,47 +58,6 @@ pub enum Reply {
     StillClaimed,
     /// The place was released by a client that does not own it. The release was recorded.
     ReleasedByOther,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PutReply {
-    pub prev: Option<Record>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeleteReply {
-    pub deleted: i64,
-    /// In key order; empty unless asked for.
-    pub prev: Vec<Record>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RangeReply {
-    pub records: Vec<Record>,
-    /// Whether the limit left out pairs.
-    pub more: bool,
-    /// The number of keys in the range at the revision read, including those that limit and filters left out.
-    pub count: i64,
-    /// Whether to leave out the values in the answer.
-    pub keys_only: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TxnReply {
-    pub succeeded: bool,
-    /// One for each operation of the branch taken.
-    pub responses: Vec<TxnOpReply>,
-}
-
-/// The reply of one operation in a transaction, with the revision for its header. That is the store's
-/// previous revision before the transaction's first write, and the transaction's own revision from that write
-/// on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TxnOpReply {
-    Range { revision: i64, reply: RangeReply },
-    Put { revision: i64, reply: PutReply },
-    DeleteRange { revision: i64, reply: DeleteReply },
-    Txn(TxnReply),
 }
 
 /// A place in the queue of a lock or an election.
@@ -195,6 +149,19 @@ pub enum Rejection {
     Auth(#[from] AuthRejection),
     #[error(transparent)]
     Session(#[from] SessionRejection),
+}
+
+impl From<RevisionError> for Rejection {
+    fn from(error: RevisionError) -> Rejection {
+        match error {
+            RevisionError::Compacted { requested, oldest } => {
+                Rejection::Compacted { requested, oldest }
+            }
+            RevisionError::Future { requested, current } => {
+                Rejection::FutureRevision { requested, current }
+            }
+        }
+    }
 }
 
 /// Why this member must stop: it cannot compute the same state as the others.

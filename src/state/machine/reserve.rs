@@ -23,6 +23,7 @@ use super::{
     ClusterVersion, Command, Fault, Machine, OWNERS_SINCE, Pair, RECORD_OVERHEAD_BYTES, Record,
     SessionAction, codec, schema,
 };
+use crate::encoding;
 use crate::storage::Batch;
 
 /// Enough for thousands of locks, while five parts fit into the memory that every member keeps spare.
@@ -68,7 +69,7 @@ impl Charge {
     }
 
     fn encode(&self) -> Vec<u8> {
-        codec::encode(self, 16 * (1 + self.history.len()))
+        encoding::encode(self, 16 * (1 + self.history.len()))
     }
 }
 
@@ -144,7 +145,7 @@ impl Reserve {
     pub fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         let corrupt = |reason: String| codec::corrupt("the reserve for locks".to_owned(), reason);
         let user = str::from_utf8(&key[1..]).map_err(|_| codec::bad_key("reserve", key))?;
-        let charge: Charge = codec::decode(value).map_err(corrupt)?;
+        let charge: Charge = encoding::decode(value).map_err(corrupt)?;
         // The sums must not overflow.
         if charge.live_bytes.max(charge.history_bytes()) > u64::from(u32::MAX) {
             return Err(corrupt("a charge exceeds it".to_owned()));

@@ -26,7 +26,7 @@
 
 use super::locks::Cell;
 use super::{Alarm, AlarmKind};
-use crate::types::{LeaseId, MemberId, Revision};
+use crate::types::{LeaseId, MemberId};
 
 /// Reserved for the raft layer.
 pub const RAFT_PREFIX: u8 = b'a';
@@ -82,17 +82,6 @@ pub fn subject(key: &[u8]) -> Option<Subject> {
         FORCED_PREFIX | RECORD_PREFIX => Some(Subject::History),
         _ => None,
     }
-}
-
-pub fn record_key(revision: Revision) -> [u8; 13] {
-    let mut key = [RECORD_PREFIX; 13];
-    key[1..].copy_from_slice(&revision.to_bytes());
-    key
-}
-
-/// The inverse of [`record_key`].
-pub fn record_revision(key: &[u8]) -> Option<Revision> {
-    Revision::from_bytes(key.strip_prefix(&[RECORD_PREFIX])?)
 }
 
 /// An alarm is stored in its key. The value says whether it is self-clearing.
@@ -224,6 +213,8 @@ fn decode_u64_key(prefix: u8, key: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::mvcc::stored::{record_key, record_revision};
+    use crate::types::Revision;
 
     #[test]
     fn keys_of_records_have_the_order_of_their_revisions() {

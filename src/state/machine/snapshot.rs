@@ -9,6 +9,7 @@ use super::schema::Subject;
 use super::state::Meta;
 use super::tables::{BackupTables, CHUNK_BYTES, Pairs, Tables};
 use super::{Fault, Record, codec, incarnation, schema};
+use crate::machine::mvcc::stored;
 use crate::types::Revision;
 
 /// Sorting this many rows of the tables takes a few milliseconds.
@@ -154,8 +155,8 @@ impl Iterator for Image {
         }
         self.tables_done += chunk.len();
         chunk.extend(self.take_records(remaining_bytes).iter().map(|record| {
-            let key = schema::record_key(record.mod_revision()).into();
-            (key, codec::encode_record(record))
+            let key = stored::record_key(record.mod_revision()).into();
+            (key, stored::encode_record(record))
         }));
         (!chunk.is_empty()).then_some(chunk)
     }
@@ -216,7 +217,7 @@ impl LeasedKeys {
 }
 
 fn decode_record_pair((key, value): &Pair) -> Result<Option<Record>, Fault> {
-    let revision = schema::record_revision(key);
+    let revision = stored::record_revision(key);
     revision.map(|revision| codec::decode_record(revision, value)).transpose()
 }
 

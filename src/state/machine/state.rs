@@ -15,6 +15,7 @@ use super::reserve::Reserve;
 use super::schema::Subject;
 use super::tables::Layout;
 use super::{Auth, ClusterVersion, Digest, Fault, Image, LeaseTable, Record, Store, codec, schema};
+use crate::machine::mvcc::stored;
 use crate::storage::{Batch, Engine};
 #[cfg(test)]
 use crate::types::Revision;
@@ -166,7 +167,7 @@ impl Machine {
         let mut loader = machine.history.loader(&mut machine.space);
         scan(engine, schema::RECORD_PREFIX, |key, value| {
             let revision =
-                schema::record_revision(key).ok_or_else(|| codec::bad_key("record", key))?;
+                stored::record_revision(key).ok_or_else(|| codec::bad_key("record", key))?;
             if revision.main > meta.revision {
                 let reason = format!("the store is at revision {}", meta.revision);
                 return Err(codec::corrupt(format!("{}.{}", revision.main, revision.sub), reason));

@@ -7,6 +7,8 @@ use super::{
     ClusterVersion, Fault, Machine, Pair, PasswordHash, Permission, PlaceInfo, Record, codec,
     schema,
 };
+use crate::encoding;
+use crate::machine::mvcc::stored;
 use crate::types::{LeaseId, Timestamp};
 
 /// One pair of a state.
@@ -91,7 +93,7 @@ impl StatePart {
                 StatePart::Role { name: name()?, permissions: decode("role", value)? }
             }
             Some(&schema::RECORD_PREFIX) => {
-                let revision = schema::record_revision(key);
+                let revision = stored::record_revision(key);
                 let revision = revision.ok_or_else(|| codec::bad_key("record", key))?;
                 StatePart::Record(codec::decode_record(revision, value)?)
             }
@@ -111,7 +113,7 @@ impl StatePart {
                 (schema::lease_key(id).into(), codec::encode_lease(&terms))
             }
             StatePart::AuthMeta { enabled, revision } => {
-                (schema::AUTH_KEY.into(), codec::encode(&StoredAuth { enabled, revision }, 10))
+                (schema::AUTH_KEY.into(), encoding::encode(&StoredAuth { enabled, revision }, 10))
             }
             StatePart::User { name, password_hash, roles } => {
                 let user = User::new(password_hash, roles.into_iter().collect());
@@ -120,10 +122,10 @@ impl StatePart {
             StatePart::Role { name, mut permissions } => {
                 permissions.sort_by(|a, b| compare_ranges(&a.range, &b.range));
                 permissions.dedup_by(|a, b| a.range == b.range);
-                (schema::role_key(&name), codec::encode(&permissions, 32))
+                (schema::role_key(&name), encoding::encode(&permissions, 32))
             }
             StatePart::Record(record) => {
-                (schema::record_key(record.mod_revision()).into(), codec::encode_record(&record))
+                (stored::record_key(record.mod_revision()).into(), stored::encode_record(&record))
             }
             StatePart::Internal => return None,
         })
@@ -131,5 +133,5 @@ impl StatePart {
 }
 
 fn decode<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Fault> {
-    codec::decode(bytes).map_err(|reason| codec::corrupt(what.to_owned(), reason))
+    encoding::decode(bytes).map_err(|reason| codec::corrupt(what.to_owned(), reason))
 }

@@ -6,6 +6,7 @@ use super::etcd_files::mark_as_changed_by_etcd;
 use super::heap::peak_bytes;
 use super::*;
 use crate::backup::verify::{Totals, verify};
+use holdfast_state::machine::mvcc::stored;
 use holdfast_state::machine::testing::sessions::{READ, enter, open};
 use holdfast_state::machine::{AuthChange, Pair, schema, without_history};
 
@@ -103,7 +104,7 @@ fn damage_under_a_matching_hash_is_refused() {
     let future = Record::tombstone(b"data", Revision::first_of(99));
     for (pairs, what) in [
         (with((schema::lease_key(LeaseId(9)).into(), Vec::new())), "lease"),
-        (with((schema::record_key(Revision::first_of(98)).into(), vec![1, 9])), "98.0"),
+        (with((stored::record_key(Revision::first_of(98)).into(), vec![1, 9])), "98.0"),
         (with((b"z".into(), Vec::new())), "does not know the table"),
         (with(StatePart::Record(future).encode().expect("stored")), "a change at revision 99"),
         (sound[1..].to_vec(), "no revision"),

@@ -229,7 +229,7 @@ impl Logins {
             };
             // Locked first, so that a change of the password either shows here or removes the entry afterwards.
             let mut passwords = locked(&state.passwords);
-            let auth = state.table.load();
+            let auth = state.applied.table.load();
             let is_valid = |hash: &PasswordHash| {
                 account.as_ref().is_some_and(|name| has_password(&auth, name, hash))
             };

@@ -33,11 +33,10 @@ mod tokens;
 mod vouchers;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use aws_lc_rs::hmac;
 use tokio::sync::watch;
 
@@ -48,6 +47,7 @@ use self::passwords::Passwords;
 pub use self::sessions::SessionLogin;
 use self::tokens::{MAX_TOKENS, TokenHash, Tokens, hash_token};
 use super::{Failure, locked};
+use crate::node::proposals::auth_table::AuthTable;
 use crate::node::proposals::propose::Proposer;
 use crate::node::reads::read_index::Reader;
 use crate::node::replica::Replica;
@@ -83,15 +83,13 @@ pub struct AuthState {
     clock: Arc<dyn Clock>,
     /// A copy of the table's flag, for fast calls in clusters without authentication.
     enabled: AtomicBool,
-    table: ArcSwap<Auth>,
+    pub applied: Arc<AuthTable>,
     tokens: Mutex<Tokens>,
     passwords: Mutex<Passwords>,
     /// Chosen at the first login. It never leaves this process.
     fingerprint_key: OnceLock<hmac::Key>,
     /// Chosen for the first voucher, and as secret.
     voucher_key: OnceLock<hmac::Key>,
-    /// The latest revision at which a login may have ended. Written before `table`.
-    logins_ended_at: AtomicU64,
     /// The revisions at which this process has seen the present users being added. Written before `table`.
     users_added_at: Mutex<BTreeMap<String, u64>>,
     revocations: watch::Sender<()>,
@@ -104,12 +102,11 @@ impl AuthState {
             settings,
             clock,
             enabled: AtomicBool::new(machine.auth().is_enabled()),
-            table: ArcSwap::new(machine.auth().clone()),
+            applied: Arc::new(AuthTable::new(machine)),
             tokens: Mutex::default(),
             passwords: Mutex::default(),
             fingerprint_key: OnceLock::new(),
             voucher_key: OnceLock::new(),
-            logins_ended_at: AtomicU64::new(machine.auth().revision()),
             users_added_at: Mutex::default(),
             revocations: watch::Sender::new(()),
             pacer: Pacer::new(),
@@ -117,7 +114,7 @@ impl AuthState {
     }
 
     fn publish(&self, machine: &Machine) {
-        self.table.store(machine.auth().clone());
+        self.applied.table.store(machine.auth().clone());
         self.enabled.store(machine.auth().is_enabled(), Ordering::Release);
     }
 
@@ -186,7 +183,7 @@ impl AuthState {
     fn end_logins(&self, machine: &Machine, user: Option<(&str, u64)>) {
         // Locked first, so that no caller combines a token that ends here with the new revision.
         let mut tokens = locked(&self.tokens);
-        self.logins_ended_at.store(machine.auth().revision(), Ordering::SeqCst);
+        self.applied.logins_ended_at.store(machine.auth().revision(), Ordering::SeqCst);
         self.publish(machine);
         match user {
             Some((user, before)) => {
@@ -202,7 +199,7 @@ impl AuthState {
 
     /// Users and roles, as applied here.
     pub fn table(&self) -> Arc<Auth> {
-        self.table.load_full()
+        self.applied.table.load_full()
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -444,7 +441,7 @@ impl Logins {
         let unchanged = match &caller.auth {
             None => !self.auth_enabled(),
             Some(then) => {
-                let now = self.state.table.load();
+                let now = self.state.applied.table.load();
                 let is_same_user = |name| then.user(name) == now.user(name);
                 then.revision() == now.revision() || caller.user().is_some_and(is_same_user)
             }

@@ -7,14 +7,11 @@
 //! 2. After such a rejection, which changes nothing, the caller is authenticated again and the command is repeated.
 //! 3. Changes that follow each other leave gaps for those repetitions ([`super::pacing`]).
 
-use std::sync::atomic::Ordering;
-
 use tokio::time::Instant;
 
-use super::{AuthState, Caller, Logins, Proof, old_revision_error};
+use super::{Caller, Logins, Proof, old_revision_error};
 use crate::node::{Applied, Failure};
-use holdfast_state::machine::{AuthChange, AuthRejection, Command, Principal, Rejection};
-use holdfast_state::mutant;
+use holdfast_state::machine::{AuthChange, AuthRejection, Command, Rejection};
 
 impl Logins {
     /// Like [`Proposer::propose`](crate::node::Proposer::propose), in the name of a client.
@@ -82,24 +79,6 @@ impl Logins {
             proof => self.caller_with(proof)?,
         };
         self.propose_for(caller, Command::Auth(change)).await
-    }
-}
-
-impl AuthState {
-    /// `principal` at the latest revision of users and roles, if its login is certain to be valid there.
-    pub(in crate::node) fn refreshed(&self, mut principal: Option<Principal>) -> Option<Principal> {
-        if let Some(Principal::User { auth_revision, .. }) = &mut principal {
-            // Read in the opposite order of their writes.
-            let latest = self.table.load().revision();
-            let mut logins_ended_at = self.logins_ended_at.load(Ordering::SeqCst);
-            if mutant::is("ended-login-refreshed") {
-                logins_ended_at = 0;
-            }
-            if (logins_ended_at..latest).contains(auth_revision) {
-                *auth_revision = latest;
-            }
-        }
-        principal
     }
 }
 

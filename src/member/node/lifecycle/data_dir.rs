@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log_dir::{self, has_segments};
 use super::new_data_dir::UNFINISHED_FILE;
+use crate::node::replica::Identity;
 use holdfast_state::storage::CURRENT;
 use holdfast_state::types::{ClusterId, MemberId};
 use holdfast_state::vfs::{Lock, REPLACE_MEMBER, Vfs, create_dir_durably, replace_file};
@@ -26,14 +27,6 @@ pub(super) const DRAFT_FILE: &str = "member.new";
 pub(super) const LOCK_FILE: &str = "LOCK";
 pub(super) const LOG: &str = "log";
 pub(super) const STATE: &str = "state";
-
-/// Identifies a member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
-    pub cluster_id: ClusterId,
-    pub member_id: MemberId,
-    pub name: String,
-}
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct MemberFile {

@@ -5,8 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::data_dir::{
-    DRAFT_FILE, DataDirError, Identity, LOCK_FILE, LOG, MEMBER_FILE, MemberFile, STATE, lock,
+    DRAFT_FILE, DataDirError, LOCK_FILE, LOG, MEMBER_FILE, MemberFile, STATE, lock,
 };
+use crate::node::Identity;
 use holdfast_state::types::ClusterId;
 use holdfast_state::vfs::{Lock, OsVfs, Vfs};
 

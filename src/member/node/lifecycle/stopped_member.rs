@@ -24,7 +24,8 @@ use openraft::storage::RaftLogReader;
 
 use super::data_dir::{DataDir, DataDirError};
 use super::log_dir;
-use crate::node::{Member, membership};
+use crate::node::Member;
+use crate::node::replica::members;
 use holdfast_replication::raft::applier::{Applier, replay};
 use holdfast_replication::raft::log_store::{LogOptions, LogStore, WriterMode};
 use holdfast_state::machine::{Fault, Machine};
@@ -92,7 +93,7 @@ impl StoppedMember {
             return Err(StoppedMemberError::Empty(path.to_owned()));
         };
         Ok(StoppedMember {
-            members: membership::list(&state.membership, &machine),
+            members: members::list(&state.membership, &machine),
             machine,
             cluster_id: data_dir.cluster_id(),
             index: last.index,

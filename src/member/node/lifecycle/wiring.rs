@@ -57,12 +57,12 @@ impl Node {
         let reluctance = Arc::new(Reluctance::new(settings));
 
         let reader = Arc::new(Reader::new(replica.clone(), confirmations.clone(), consistency));
-        let write_limit = Arc::new(WriteLimit::new(replica.clone(), auth.clone()));
+        let write_limit = Arc::new(WriteLimit::new(replica.clone(), auth.applied.clone()));
         let router = Arc::new(Router::new(
             replica.clone(),
             reader.clone(),
             write_limit.clone(),
-            auth.clone(),
+            auth.applied.clone(),
             failover.clone(),
             calls,
             first_call,

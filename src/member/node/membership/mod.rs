@@ -31,7 +31,7 @@ mod rules;
 pub(super) mod service;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
@@ -50,12 +50,12 @@ use self::contacts::{Contacts, Pinger};
 use self::false_founder::Founding;
 use super::{Failure, Member};
 use crate::node::leadership::Leadership;
+use crate::node::locked;
 use crate::node::proposals::propose::Proposer;
 use crate::node::reads::read_index::Reader;
 use crate::node::replica::Replica;
 use holdfast_replication::raft::frame;
-use holdfast_replication::raft::types::{Membership, PeerNode, is_learner};
-use holdfast_state::machine::Machine;
+use holdfast_replication::raft::types::{Membership, PeerNode};
 use holdfast_state::mutant;
 use holdfast_state::types::{ClusterId, MemberId};
 
@@ -134,6 +134,8 @@ pub struct Members {
     leadership: Arc<Leadership>,
     rules: ChangeRules,
     founding: Arc<Founding>,
+    /// The promotions that this member has refused as the leader, by reason.
+    refused_promotions: Mutex<Vec<(ChangeRefusal, u64)>>,
 }
 
 impl Members {
@@ -155,7 +157,20 @@ impl Members {
             leadership,
             rules,
             founding,
+            refused_promotions: Mutex::default(),
         }
+    }
+
+    fn record_refused_promotion(&self, reason: ChangeRefusal) {
+        let mut refused = locked(&self.refused_promotions);
+        match refused.iter_mut().find(|(known, _)| *known == reason) {
+            Some((_, count)) => *count += 1,
+            None => refused.push((reason, 1)),
+        }
+    }
+
+    pub fn refused_promotions(&self) -> Vec<(ChangeRefusal, u64)> {
+        locked(&self.refused_promotions).clone()
     }
 
     /// Makes `change`. Returns once it is committed and applied here.
@@ -263,9 +278,7 @@ impl Members {
         if matches!(change, Change::Promote { .. }) {
             match &verdict {
                 Verdict::Done(_) => self.replica.meters().promotions.increment(),
-                Verdict::Refused(refusal) => {
-                    self.replica.meters().record_refused_promotion(*refusal)
-                }
+                Verdict::Refused(refusal) => self.record_refused_promotion(*refusal),
                 // Another member decides, or the outcome is unknown.
                 Verdict::NotLeading | Verdict::Unknown | Verdict::TimedOut | Verdict::Stopping => {}
             }
@@ -509,23 +522,6 @@ impl Roster {
         self.voters.insert(id.0);
         self
     }
-}
-
-/// All members: `membership` combined with what they have published about themselves.
-pub(super) fn list(membership: &Membership, machine: &Machine) -> Vec<Member> {
-    let published = machine.published_members();
-    let member = |(id, node): (&u64, &PeerNode)| {
-        let known = published.get(&MemberId(*id));
-        let name = known.map_or_else(|| node.initial_name(), |known| known.name.as_str());
-        Member {
-            id: MemberId(*id),
-            name: name.to_owned(),
-            peer_urls: node.peer_urls.clone(),
-            client_urls: known.map(|known| known.client_urls.clone()).unwrap_or_default(),
-            is_learner: is_learner(membership, *id),
-        }
-    };
-    membership.nodes().map(member).collect()
 }
 
 /// The members that were added as voters and are not voters in openraft yet.

@@ -10,72 +10,37 @@
 //! Locks pass the alarm within their reserve (`machine/reserve.rs`), and wait for a compaction when history fills that.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio_util::task::AbortOnDropHandle;
 
 use super::MemoryGuard;
 use crate::node::Failure;
-use holdfast_state::machine::{AlarmKinds, Command, Cost, Machine, Principal, Rejection};
+use crate::node::replica::space::Space;
+use holdfast_state::machine::{Command, Cost, Principal, Rejection};
 
-/// The size and the alarms of the state machine, readable without locking it.
-#[derive(Debug, Default)]
-pub struct Space {
-    used_bytes: AtomicU64,
-    no_space: AtomicBool,
-    corrupt: AtomicBool,
+/// What a client receives for `failure`. Without the alarm, a limit that `is_local` must not pass for a full store,
+/// because another member may accept the write.
+fn reported(space: &Space, failure: Failure, is_local: bool) -> Failure {
+    let is_misleading = failure == Rejection::NoSpace.into() && is_local && !space.is_alarmed();
+    if is_misleading { Failure::TooManyRequests } else { failure }
 }
 
-impl Space {
-    /// Copies the values of `machine`. Called after each applied entry.
-    pub fn record(&self, machine: &Machine) {
-        let AlarmKinds { no_space, corrupt } = machine.alarm_kinds();
-        self.used_bytes.store(machine.used_bytes(), Ordering::Relaxed);
-        self.no_space.store(no_space, Ordering::Relaxed);
-        self.corrupt.store(corrupt, Ordering::Relaxed);
+/// Why `command`, which adds `growth_bytes`, must not be proposed, or `None`. The store may grow to `limit_bytes`.
+fn obstacle(
+    space: &Space,
+    command: &Command,
+    growth_bytes: u64,
+    limit_bytes: Option<u64>,
+) -> Option<Obstacle> {
+    let alarms = space.alarm_kinds();
+    // The state machine itself lets users and roles grow.
+    let is_full = (alarms.no_space && growth_bytes > 0).then_some(Rejection::NoSpace);
+    if let Some(rejection) = alarms.refusal(command).or(is_full) {
+        return Some(Obstacle::Alarm(rejection));
     }
-
-    /// The size of keys, history and leases, as of the newest entry applied here.
-    pub fn used_bytes(&self) -> u64 {
-        self.used_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Whether the alarm NOSPACE is raised.
-    pub fn is_alarmed(&self) -> bool {
-        self.no_space.load(Ordering::Relaxed)
-    }
-
-    pub fn alarm_kinds(&self) -> AlarmKinds {
-        AlarmKinds {
-            no_space: self.no_space.load(Ordering::Relaxed),
-            corrupt: self.corrupt.load(Ordering::Relaxed),
-        }
-    }
-
-    /// What a client receives for `failure`. Without the alarm, a limit that `is_local` must not pass for a full store,
-    /// because another member may accept the write.
-    fn reported(&self, failure: Failure, is_local: bool) -> Failure {
-        let is_misleading = failure == Rejection::NoSpace.into() && is_local && !self.is_alarmed();
-        if is_misleading { Failure::TooManyRequests } else { failure }
-    }
-
-    /// Why `command`, which adds `growth_bytes`, must not be proposed, or `None`. The store may grow to `limit_bytes`.
-    fn obstacle(
-        &self,
-        command: &Command,
-        growth_bytes: u64,
-        limit_bytes: Option<u64>,
-    ) -> Option<Obstacle> {
-        let alarms = self.alarm_kinds();
-        // The state machine itself lets users and roles grow.
-        let is_full = (alarms.no_space && growth_bytes > 0).then_some(Rejection::NoSpace);
-        if let Some(rejection) = alarms.refusal(command).or(is_full) {
-            return Some(Obstacle::Alarm(rejection));
-        }
-        let limit_bytes = limit_bytes?;
-        let full = growth_bytes > 0 && self.used_bytes() + growth_bytes > limit_bytes;
-        full.then_some(Obstacle::Quota { limit_bytes })
-    }
+    let limit_bytes = limit_bytes?;
+    let full = growth_bytes > 0 && space.used_bytes() + growth_bytes > limit_bytes;
+    full.then_some(Obstacle::Quota { limit_bytes })
 }
 
 /// Why a command is not proposed.
@@ -99,10 +64,7 @@ async fn as_member(
 impl MemoryGuard {
     /// Whether [`MemoryGuard::check_space`] accepts `command` at once.
     pub(in crate::node) fn has_space(&self, command: &Command, cost: Cost) -> bool {
-        self.replica
-            .shared
-            .space
-            .obstacle(command, cost.growth_bytes, self.store_limit_bytes())
+        obstacle(&self.replica.shared.space, command, cost.growth_bytes, self.store_limit_bytes())
             .is_none()
     }
 
@@ -172,7 +134,7 @@ impl MemoryGuard {
         // The local state may be stale: the client may already have cleared the alarm or compacted through
         // another member. Catch up before refusing it.
         self.reader.read_barrier().await?;
-        match space.obstacle(command, cost.growth_bytes, limit_bytes) {
+        match obstacle(space, command, cost.growth_bytes, limit_bytes) {
             None => Ok(()),
             // The state machine decides: it refuses this in earlier cluster versions while the alarm is raised.
             Some(Obstacle::Alarm(Rejection::NoSpace) | Obstacle::Quota { .. })
@@ -188,7 +150,7 @@ impl MemoryGuard {
                         .await;
                 let is_follower = self.replica.role().leading.is_none();
                 let is_memory = self.replica.limits.quota_bytes != Some(limit_bytes);
-                made.map_err(|failure| space.reported(failure, is_follower && is_memory))
+                made.map_err(|failure| reported(space, failure, is_follower && is_memory))
             }
         }
     }
@@ -210,6 +172,8 @@ impl MemoryGuard {
 mod tests {
     use bytes::Bytes;
 
+    use std::sync::atomic::Ordering;
+
     use super::*;
     use holdfast_state::machine::{AuthChange, Put};
     use holdfast_state::types::LeaseId;
@@ -226,11 +190,11 @@ mod tests {
     #[test]
     fn a_local_shortage_is_a_full_store_only_with_the_alarm() {
         let (space, full) = (Space::default(), || Failure::from(Rejection::NoSpace));
-        assert_eq!(space.reported(full(), true), Failure::TooManyRequests);
-        assert_eq!(space.reported(full(), false), full());
-        assert_eq!(space.reported(Failure::Stopping, true), Failure::Stopping);
+        assert_eq!(reported(&space, full(), true), Failure::TooManyRequests);
+        assert_eq!(reported(&space, full(), false), full());
+        assert_eq!(reported(&space, Failure::Stopping, true), Failure::Stopping);
         space.no_space.store(true, Ordering::Relaxed);
-        assert_eq!(space.reported(full(), true), full());
+        assert_eq!(reported(&space, full(), true), full());
     }
 
     #[test]
@@ -239,7 +203,7 @@ mod tests {
         let quota_bytes = put(100).growth_bytes() + 1_000;
         space.used_bytes.store(1_000, Ordering::Relaxed);
         let quota = Some(quota_bytes);
-        let obstacle = |it: Command, quota| space.obstacle(&it, it.growth_bytes(), quota);
+        let obstacle = |it: Command, quota| super::obstacle(&space, &it, it.growth_bytes(), quota);
         assert_eq!(obstacle(put(100), quota), None);
         assert_eq!(obstacle(put(101), quota), Some(Obstacle::Quota { limit_bytes: quota_bytes }));
         assert_eq!(obstacle(put(101), None), None);
@@ -253,7 +217,10 @@ mod tests {
         let (space, add) =
             (Space::default(), Command::Auth(AuthChange::RoleAdd { name: "r".into() }));
         space.no_space.store(true, Ordering::Relaxed);
-        assert_eq!(space.obstacle(&add, 0, None), None);
-        assert_eq!(space.obstacle(&add, 1, None), Some(Obstacle::Alarm(Rejection::NoSpace)));
+        assert_eq!(super::obstacle(&space, &add, 0, None), None);
+        assert_eq!(
+            super::obstacle(&space, &add, 1, None),
+            Some(Obstacle::Alarm(Rejection::NoSpace))
+        );
     }
 }

@@ -3,9 +3,8 @@
 //! Values that can be read on request (the revision, the leader, the size of the store) are in
 //! [`NodeStats`](crate::node::NodeStats).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use crate::node::{ChangeRefusal, locked};
 use holdfast_replication::raft::apply_times::ApplyTimes;
 use holdfast_state::machine::{Reply, TxnOpReply, TxnReply};
 use holdfast_state::metrics::{Counter, DISK_BOUNDS_US, Gauge, Histogram};
@@ -22,8 +21,6 @@ pub struct Meters {
     pub late_heartbeats: Counter,
     /// Learners that this member promoted to voters as the leader.
     pub promotions: Counter,
-    /// The promotions that it refused, by reason.
-    refused_promotions: Mutex<Vec<(ChangeRefusal, u64)>>,
     pub slow_applies: Arc<Counter>,
     pub apply_times: Arc<ApplyTimes>,
     /// The number of snapshots being installed.
@@ -72,7 +69,6 @@ impl Default for Meters {
             leader_changes: Counter::default(),
             late_heartbeats: Counter::default(),
             promotions: Counter::default(),
-            refused_promotions: Mutex::default(),
             slow_applies: Arc::default(),
             apply_times: Arc::default(),
             installing: Arc::default(),
@@ -101,18 +97,6 @@ impl Default for Meters {
 }
 
 impl Meters {
-    pub(in crate::node) fn record_refused_promotion(&self, reason: ChangeRefusal) {
-        let mut refused = locked(&self.refused_promotions);
-        match refused.iter_mut().find(|(known, _)| *known == reason) {
-            Some((_, count)) => *count += 1,
-            None => refused.push((reason, 1)),
-        }
-    }
-
-    pub fn refused_promotions(&self) -> Vec<(ChangeRefusal, u64)> {
-        locked(&self.refused_promotions).clone()
-    }
-
     /// Counts what an applied entry did.
     pub(in crate::node) fn count(&self, reply: &Reply) {
         match reply {

@@ -1,4 +1,4 @@
-//! Forwards proposals and other requests from a follower to the leader.
+//! Forwards proposals from a follower to the leader.
 //!
 //! Proposals are sent over one stream. If it breaks while the leader stays the same, some of them may be in the log and
 //! others lost. So a new stream begins with a barrier: an entry that the leader appends only after it has stopped
@@ -17,17 +17,16 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::Router;
 use super::calls::Sent;
 use super::window::Share;
 use super::write_limit::must_wait;
-use crate::node::disk::growth;
-use crate::node::{DiskSpace, Failure, Node, locked};
+use crate::node::{Failure, locked};
 use holdfast_replication::raft::types::OnRefused;
 use holdfast_replication::raft::{frame, links, receipts};
-use holdfast_rpc::pb::peer::{Frame, forward_server};
+use holdfast_rpc::pb::peer::Frame;
 use holdfast_state::machine::{Command, CommandEntry};
 use holdfast_state::types::{MemberId, Timestamp};
 
@@ -241,65 +240,29 @@ impl Streams {
     }
 }
 
-/// Answers the requests that followers send to the leader.
-pub struct ForwardService {
-    pub node: Arc<Node>,
-}
-
-#[tonic::async_trait]
-impl forward_server::Forward for ForwardService {
-    type ProposeStream = BoxStream<'static, Result<Frame, Status>>;
-
-    async fn propose(
-        &self,
+impl Router {
+    /// Serves a follower's stream of proposals. The response has receipts, and at last the reason why the stream has ended.
+    pub async fn accept_stream(
+        self: Arc<Self>,
         request: Request<Streaming<Frame>>,
-    ) -> Result<Response<Self::ProposeStream>, Status> {
-        let newest = self.node.router.streams.for_member(links::origin_of(&request));
+    ) -> BoxStream<'static, Result<Frame, Status>> {
+        let newest = self.streams.for_member(links::origin_of(&request));
         let number = {
             // Waits until the previous stream has finished its append, so that the barrier follows it.
             let mut newest = newest.lock().await;
             *newest += 1;
             *newest
         };
-        let (node, slow_transfers) =
-            (self.node.clone(), self.node.replica.traffic().slow_transfers.clone());
+        let slow_transfers = self.replica.traffic().slow_transfers.clone();
         let receipts =
             receipts::for_request(&request).inspect_ok(move |it| slow_transfers.observe(it));
         let run = async move {
-            let ended = node.router.append_forwarded(request.into_inner(), newest, number).await;
+            let ended = self.append_forwarded(request.into_inner(), newest, number).await;
             Err(ended)
         };
-        Ok(Response::new(futures::stream::select(futures::stream::once(run), receipts).boxed()))
+        futures::stream::select(futures::stream::once(run), receipts).boxed()
     }
 
-    async fn checkpoints(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        frame::decode::<()>(request.get_ref())?;
-        frame::encode(&self.node.divergence.checkpoints()).map(Response::new)
-    }
-
-    async fn read_index(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        frame::decode::<()>(request.get_ref())?;
-        let (follower, term) = (links::origin_of(&request), request.get_ref().follows_term);
-        let point = self.node.reader.confirm_for_follower(follower, term).await;
-        let point = point.map_err(|failure| Status::unavailable(failure.to_string()))?;
-        frame::encode(&point).map(Response::new)
-    }
-
-    async fn renew(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let (term, batch) = frame::decode(request.get_ref())?;
-        let renewed = self.node.leases.renew_for_follower(term, batch).await;
-        let renewed = renewed.map_err(|failure| Status::unavailable(failure.to_string()))?;
-        frame::encode(&renewed).map(Response::new)
-    }
-
-    async fn room(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        frame::decode::<()>(request.get_ref())?;
-        frame::encode(&(growth::shared_room(&self.node.replica) == DiskSpace::Enough))
-            .map(Response::new)
-    }
-}
-
-impl Router {
     /// Appends the proposals of another member's stream until it ends, and returns the reason.
     async fn append_forwarded(
         &self,

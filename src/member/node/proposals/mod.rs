@@ -12,6 +12,7 @@
 //! The first entry of a cluster names its [`incarnation`].
 
 mod append;
+pub(super) mod auth_table;
 pub(super) mod calls;
 pub(super) mod forward;
 mod incarnation;
@@ -27,12 +28,12 @@ use tokio::sync::Notify;
 
 use self::calls::Calls;
 use self::write_limit::WriteLimit;
-use crate::node::auth::AuthState;
+use crate::node::proposals::auth_table::AuthTable;
 use crate::node::reads::read_index::Reader;
 use crate::node::replica::Replica;
-use crate::node::thread_safe::thread_safe;
 use holdfast_replication::raft::failover::FastFailover;
 use holdfast_replication::raft::types::OnRefused;
+use holdfast_state::thread_safe;
 
 thread_safe!(
     /// Puts commands into the log, through the leader, and returns their outcomes.
@@ -40,7 +41,7 @@ thread_safe!(
         replica: Arc<Replica>,
         reader: Arc<Reader>,
         write_limit: Arc<WriteLimit>,
-        auth: Arc<AuthState>,
+        auth: Arc<AuthTable>,
         failover: Arc<FastFailover>,
         pub calls: Arc<Calls>,
         next_call: AtomicU64,
@@ -63,7 +64,7 @@ impl Router {
         replica: Arc<Replica>,
         reader: Arc<Reader>,
         write_limit: Arc<WriteLimit>,
-        auth: Arc<AuthState>,
+        auth: Arc<AuthTable>,
         failover: Arc<FastFailover>,
         calls: Arc<Calls>,
         first_call: u64,

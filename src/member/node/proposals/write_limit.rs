@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use super::window::{Share, Window};
 use crate::node::Failure;
-use crate::node::auth::AuthState;
+use crate::node::proposals::auth_table::AuthTable;
 use crate::node::replica::Replica;
 use holdfast_replication::fair::{self, Flow, Resource, Units};
 use holdfast_state::machine::{
@@ -31,7 +31,7 @@ const BYTES_PER_UNIT: u64 = 8 << 10;
 const MAX_UNDERESTIMATE: u64 = 3;
 
 /// Counts a write as in flight until it is dropped.
-pub(crate) struct Permit {
+pub struct Permit {
     _units: fair::Permit,
     _bytes: Option<Share>,
 }
@@ -46,12 +46,12 @@ impl From<fair::Permit> for Permit {
 /// Makes writes wait while too many are in flight.
 pub struct WriteLimit {
     replica: Arc<Replica>,
-    auth: Arc<AuthState>,
+    auth: Arc<AuthTable>,
     pub(super) window: Arc<Window>,
 }
 
 impl WriteLimit {
-    pub fn new(replica: Arc<Replica>, auth: Arc<AuthState>) -> WriteLimit {
+    pub fn new(replica: Arc<Replica>, auth: Arc<AuthTable>) -> WriteLimit {
         WriteLimit { replica, auth, window: Default::default() }
     }
 
@@ -129,7 +129,7 @@ impl CostSource for WriteLimit {
     }
 
     fn auth(&self) -> Arc<Auth> {
-        self.auth.table()
+        self.auth.table.load_full()
     }
 
     fn machine(&self) -> impl Deref<Target = Machine> {

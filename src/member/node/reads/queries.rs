@@ -73,7 +73,8 @@ impl Node {
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Failure> {
         let (view, version) = (self.replica.view(), self.replica.cluster_version());
         // Runs on a blocking thread, because it reads the whole store.
-        let hashed = self.replica.in_background(move || view.hash_kv(revision, version)).await?;
+        let hashed =
+            self.replica.in_background(move || view.hash_kv(revision, version.number)).await?;
         Ok(hashed?)
     }
 

@@ -3,7 +3,12 @@
 //! Every part of the [`Node`](super::Node) is handed the [`Replica`]. It holds no part and has only local state: it
 //! proposes nothing, calls no other member, and runs no task of its own.
 
+mod failure;
+mod limits;
+pub mod members;
 mod shared;
+pub mod space;
+mod status;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard};
@@ -15,10 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::node::disk::space::DiskMonitor;
 use crate::node::disk::stall::StallMonitor;
-use crate::node::thread_safe::thread_safe;
-use crate::node::{
-    DiskSpace, DiskState, Failure, Identity, Limits, Member, Meters, Role, locked, membership,
-};
+use crate::node::{DiskSpace, DiskState, Meters, Role, locked};
 use holdfast_replication::fair::{self, Scheduler};
 use holdfast_replication::raft::applier::SharedMachine;
 use holdfast_replication::raft::links::{Links, Peer};
@@ -28,8 +30,12 @@ use holdfast_replication::raft::types::PeerNode;
 use holdfast_state::clock::{Clock, Entropy};
 use holdfast_state::machine::{ClusterVersion, Command, Machine, Store, View};
 use holdfast_state::storage::StateWriter;
+use holdfast_state::thread_safe;
 use holdfast_state::types::MemberId;
 
+pub use self::failure::Failure;
+pub use self::limits::Limits;
+pub use self::members::{Identity, Member};
 pub(super) use self::shared::Shared;
 
 /// After this time a call times out even if entries still cross a slow link.
@@ -216,7 +222,7 @@ impl Replica {
     /// All members, as of the newest change applied here.
     pub fn members(&self) -> Vec<Member> {
         let membership = self.shared.membership.borrow().clone();
-        membership::list(&membership, &self.machine())
+        members::list(&membership, &self.machine())
     }
 
     /// The name of a member, for the log. Its peer URL until it has started once, and its id if it is unknown.

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
+use super::space::Space;
 use crate::node::Meters;
 use crate::node::leadership::role::RoleTracker;
-use crate::node::memory::space::Space;
 use holdfast_replication::fair::Scheduler;
 use holdfast_replication::raft::incarnation::IncarnationCheck;
 use holdfast_replication::raft::links::RemovedMembers;

@@ -54,7 +54,7 @@ impl MaintenanceService {
             AlarmAction::BeginDigest => unreachable!("clients only raise and clear alarms"),
         };
         let member = Some(self.node.replica.member_name(alarm.member));
-        Subject { done, member, alarm: Some(convert::alarm_name(alarm.kind)), ..Subject::default() }
+        Subject { done, member, alarm: Some(alarm.kind.name()), ..Subject::default() }
     }
 
     fn cluster_version(&self) -> DowngradeResponse {
@@ -76,7 +76,7 @@ impl Maintenance for MaintenanceService {
                 self.node.reader.read_barrier().await?;
                 let header = header::current(&self.node);
                 let is_requested =
-                    |alarm: &Alarm| name.is_none_or(|name| convert::alarm_name(alarm.kind) == name);
+                    |alarm: &Alarm| name.is_none_or(|name| alarm.kind.name() == name);
                 let alarms = self.node.alarms().into_iter().filter(is_requested);
                 Ok(Response::new(convert::alarm_response(alarms, header)))
             }

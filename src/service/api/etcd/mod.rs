@@ -22,6 +22,7 @@ pub mod lock;
 pub mod maintenance;
 mod packed_events;
 pub mod range_stream;
+pub mod version;
 pub mod watch;
 mod writes;
 

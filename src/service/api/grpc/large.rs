@@ -20,6 +20,7 @@ use holdfast_member::node::{Failure, MAX_INLINE_STEPS};
 use holdfast_replication::budget::CallMemory;
 use holdfast_replication::fair::{self, Resource};
 use holdfast_rpc::codec::unary::UnaryBody;
+use holdfast_state::machine::RevisionError;
 use holdfast_state::machine::{Page, Pages, Record, Rejection, TxnOpReply, TxnReply, View};
 
 /// How many keys one page of a range stream may scan on the runtime. It exceeds the 5,500 pairs that a page can hold.
@@ -55,30 +56,34 @@ impl BlockingPool {
         mut view: View,
         max: usize,
         query: Q,
-        read: fn(&View, usize, &Q) -> Option<Result<R, Rejection>>,
+        read: fn(&View, usize, &Q) -> Option<Result<R, RevisionError>>,
     ) -> Result<(R, i64), Status> {
         if let Some(reply) = read(&view, MAX_INLINE_STEPS, &query) {
-            return Ok((reply?, view.revision()));
+            return Ok((reply.map_err(Rejection::from)?, view.revision()));
         }
         let work = move |cancelled: &Arc<AtomicBool>| {
             view.cancel_on(cancelled.clone());
             (read(&view, max, &query), view.revision())
         };
         let (reply, revision) = self.run(work).await?;
-        Ok((reply.ok_or(Refusal::RequestTooLarge)??, revision))
+        Ok((reply.ok_or(Refusal::RequestTooLarge)?.map_err(Rejection::from)?, revision))
     }
 
     /// Reads the next of `pages`, and returns it with the remaining ones.
     pub async fn next_page(&self, mut pages: Pages) -> Result<(Option<Page>, Pages), Status> {
         if let Some(page) = pages.next_page_within(MAX_INLINE_PAGE_STEPS) {
-            return Ok((page?, pages));
+            return Ok((page.map_err(Rejection::from)?, pages));
         }
         let work = move |cancelled: &Arc<AtomicBool>| {
             pages.cancel_on(cancelled.clone());
             (pages.next_page_within(usize::MAX), pages)
         };
         let (page, pages) = self.run(work).await?;
-        Ok((page.expect("the read is neither cancelled nor out of steps")?, pages))
+        Ok((
+            page.expect("the read is neither cancelled nor out of steps")
+                .map_err(Rejection::from)?,
+            pages,
+        ))
     }
 
     /// Builds a response with `make` and encodes it: on the runtime if `inline` is set, otherwise in the pool.
@@ -217,7 +222,7 @@ mod tests {
         view: &View,
         steps: usize,
         started: &UnboundedSender<()>,
-    ) -> Option<Result<(), Rejection>> {
+    ) -> Option<Result<(), RevisionError>> {
         if steps == MAX_INLINE_STEPS {
             return None;
         }

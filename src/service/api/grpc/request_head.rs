@@ -73,3 +73,10 @@ pub fn purpose(path: &str) -> Purpose {
 pub(crate) fn reads_own_state(path: &str) -> bool {
     path != "/holdfast.v1.Locks/Session"
 }
+
+/// Whether the content type is JSON. No form of another site can have it, even in a browser that sends no origin.
+pub fn is_json(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
+    let media_type = content_type.and_then(|it| it.split(';').next()).unwrap_or_default();
+    media_type.trim().eq_ignore_ascii_case("application/json")
+}

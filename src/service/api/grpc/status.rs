@@ -14,9 +14,7 @@ use holdfast_rpc::pb::holdfastpb::Reason;
 use holdfast_state::machine::{Alarm, Rejection};
 use holdfast_state::types::LeaseId;
 
-use crate::api::etcd::convert;
-
-pub use own::{LockRefusal, from_enter_failure, from_watch_failure, holdfast_status};
+pub use own::{LockRefusal, holdfast_status};
 pub(crate) use own::{
     accounts_status, bad_revocation, bad_rotation, late_first_message, misread_json,
     refused_password, session_status, too_many_lost_holds,
@@ -192,7 +190,7 @@ pub fn downgrade_not_enabled() -> Status {
 
 /// An alarm in the format of a Status response.
 pub fn alarm_text(alarm: Alarm) -> String {
-    format!("memberID:{} alarm:{}", alarm.member.0, convert::alarm_name(alarm.kind))
+    format!("memberID:{} alarm:{}", alarm.member.0, alarm.kind.name())
 }
 
 /// A downgrade to a release other than the previous one.

@@ -7,7 +7,7 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use holdfast_member::concurrency::call;
-use holdfast_member::concurrency::election::{ElectionState, Observer, is_attached};
+use holdfast_member::concurrency::election::{ElectionState, Observer};
 use holdfast_member::concurrency::request::Kind;
 use holdfast_member::concurrency::{QueueServices, locks};
 use holdfast_member::node::Node;
@@ -29,6 +29,7 @@ use crate::api::grpc::poll_on_wake::PollOnWake;
 use crate::api::grpc::revocation::StreamRights;
 use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
+use holdfast_member::concurrency::locks::is_attached;
 
 pub struct ElectionsService {
     queues: QueueServices,

@@ -44,6 +44,7 @@ use crate::api::grpc::status::{self, LockRefusal};
 use crate::api::grpc::stopping::until_leaderless;
 
 use super::convert::{self, ResponseBuilder, header};
+use crate::api::holdfast::status::{from_enter_failure, from_watch_failure};
 
 /// The maximum length of a label and of other texts that a client stores.
 pub(crate) const MAX_TEXT_BYTES: usize = 256;
@@ -213,7 +214,7 @@ pub(super) async fn acquire<T: Message>(
         request::Request { caller, name, lease: LeaseId(lease), client, until, kind, memory };
     let acquired = locks::acquire(queues, enter, parse_wait(wait_ms)).await;
     let responses = ResponseBuilder { node };
-    match acquired.map_err(status::from_enter_failure)? {
+    match acquired.map_err(from_enter_failure)? {
         Ok((granted, undo)) => {
             let mut response = Response::new(pb::AcquireResponse {
                 header: header(node, granted.revision),
@@ -327,7 +328,7 @@ impl Locks for LocksService {
                     let from_client = requests.filter_map(client_message).boxed();
                     hold::run(queues, open, from_client, to_client)
                         .await
-                        .map_err(status::from_enter_failure)
+                        .map_err(from_enter_failure)
                 }
                 Err(refused) => Err(refused),
             };
@@ -416,7 +417,7 @@ impl Locks for LocksService {
         let caller = authorize_range_read(&node, &metadata, &range).await?;
         let rights = StreamRights::new(node.clone(), &caller);
         let watch = LockWatch::begin(&node, scope).await.and_then(|it| it.within(charge));
-        let watch = watch.map_err(status::from_watch_failure)?;
+        let watch = watch.map_err(from_watch_failure)?;
         check_auth_unchanged(&node, &caller)?;
         let watch_state = WatchState { watch, sent_synced: false, failed: false, _permit: permit };
         let outgoing = futures::stream::unfold(watch_state, move |mut watch_state| {
@@ -435,7 +436,7 @@ impl Locks for LocksService {
                 }
                 let mut stopping = node.replica.stopping();
                 let next = tokio::select! {
-                    next = watch_state.watch.next(&node) => next.map_err(status::from_watch_failure),
+                    next = watch_state.watch.next(&node) => next.map_err(from_watch_failure),
                     () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
                 };
                 watch_state.failed = next.is_err();

@@ -11,6 +11,7 @@ pub mod locks;
 pub(crate) mod losses;
 pub mod monitor;
 pub(crate) mod session;
+mod status;
 pub mod upgrade;
 pub mod usage;
 pub(crate) mod waits;

@@ -10,13 +10,14 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::header::{CACHE_CONTROL, ORIGIN, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, StatusCode};
 use url::Url;
 
 use super::cors::{self, Origins};
 use super::hosts::authority;
 use crate::api::grpc::connection::Connection;
+pub use crate::api::grpc::request_head::is_json;
 
 /// Restricts `routes` to requests without an origin, from the member's own page, and from sites that `cors` lists.
 /// Browsers neither store their responses nor guess their type.
@@ -67,13 +68,6 @@ fn is_own(origin: &HeaderValue, authority: &str, is_secure: bool) -> bool {
     let schemes: &[&str] = if is_secure { &["https"] } else { &["http", "https"] };
     let mut own = schemes.iter().flat_map(|scheme| Url::parse(&format!("{scheme}://{authority}")));
     own.any(|url| url.origin().ascii_serialization() == *origin)
-}
-
-/// Whether the content type is JSON. No form of another site can have it, even in a browser that sends no origin.
-pub fn is_json(headers: &HeaderMap) -> bool {
-    let content_type = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok());
-    let media_type = content_type.and_then(|it| it.split(';').next()).unwrap_or_default();
-    media_type.trim().eq_ignore_ascii_case("application/json")
 }
 
 fn refusal() -> Response {

@@ -20,7 +20,7 @@ use holdfast_state::metrics;
 use holdfast_state::types::KeyRange;
 
 use crate::api::ETCD_VERSION;
-use crate::api::etcd::convert;
+use holdfast_state::machine::Rejection;
 
 /// The key that etcd's probes read. It need not exist.
 const PROBED_KEY: &[u8] = b"health";
@@ -150,7 +150,7 @@ impl Check {
         };
         match self {
             Check::DataCorruption => {
-                let corrupt = convert::alarm_name(AlarmKind::Corrupt);
+                let corrupt = AlarmKind::Corrupt.name();
                 match active_alarm(node, |name| name == corrupt) {
                     Some(alarm) => Err(format!("alarm activated: {alarm}")),
                     None => Ok(()),
@@ -170,7 +170,7 @@ impl Check {
 /// and block no requests on this one.
 fn active_alarm(node: &Node, is_relevant: impl Fn(&str) -> bool) -> Option<&'static str> {
     let alarms = node.alarms().into_iter().filter(|alarm| alarm.kind != AlarmKind::Diverged);
-    let mut names = alarms.map(|alarm| convert::alarm_name(alarm.kind));
+    let mut names = alarms.map(|alarm| alarm.kind.name());
     names.find(|name| is_relevant(name))
 }
 
@@ -227,7 +227,10 @@ async fn read(node: &Node, serializable: bool) -> Result<(), Status> {
     if !serializable {
         node.reader.read_barrier().await?;
     }
-    node.replica.view().range(&Range::all(KeyRange::One(Bytes::from_static(PROBED_KEY))))?;
+    node.replica
+        .view()
+        .range(&Range::all(KeyRange::One(Bytes::from_static(PROBED_KEY))))
+        .map_err(Rejection::from)?;
     Ok(())
 }
 

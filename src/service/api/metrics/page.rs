@@ -16,7 +16,6 @@ use holdfast_state::types::MemberId;
 use super::calls::CallMetrics;
 use super::send_times::SendTimes;
 use super::timings::Timings;
-use crate::api::etcd::convert;
 use crate::api::{ETCD_VERSION, cluster_version};
 
 /// Formats all metrics with their current values.
@@ -118,7 +117,7 @@ fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     let name = "etcd_server_learner_promote_failures";
     let help = "Promotions that this member has refused as the leader.";
     let mut family = page.family(name, Kind::Counter, help);
-    for (refusal, count) in meters.refused_promotions() {
+    for (refusal, count) in node.members.refused_promotions() {
         let reason = Status::from(ChangeFailure::from(refusal));
         family.sample(&[("Reason", reason.message())], count);
     }
@@ -182,7 +181,7 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     let help = "1 for each alarm that is raised, with the member it was raised for.";
     let mut family = page.family("holdfast_alarm", Kind::Gauge, help);
     for alarm in &stats.alarms {
-        let name = convert::alarm_name(alarm.kind);
+        let name = alarm.kind.name();
         family.sample(&[("alarm", name), ("member_id", &hex(alarm.member))], 1);
     }
     let name = "holdfast_disk_free_bytes";

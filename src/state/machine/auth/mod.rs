@@ -27,6 +27,7 @@ pub use rights::{Access, Right};
 pub use user::{ACCOUNTS_SINCE, OLDEST_LOGIN, User};
 
 use super::{Fault, codec, schema};
+use crate::encoding;
 use crate::types::KeyRange;
 use spans::Spans;
 
@@ -276,7 +277,7 @@ impl Auth {
     }
 
     fn encode_meta(&self) -> Vec<u8> {
-        codec::encode(&StoredAuth { enabled: self.enabled, revision: self.revision }, 10)
+        encoding::encode(&StoredAuth { enabled: self.enabled, revision: self.revision }, 10)
     }
 }
 
@@ -287,7 +288,7 @@ pub(super) struct StoredAuth {
 }
 
 fn encode_role(role: &Role) -> Vec<u8> {
-    codec::encode(&role.permissions, 32)
+    encoding::encode(&role.permissions, 32)
 }
 
 /// Loads the tables from an engine, pair by pair.
@@ -326,5 +327,5 @@ impl AuthLoader {
 }
 
 fn decode<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Fault> {
-    codec::decode(bytes).map_err(|reason| codec::corrupt(what.to_owned(), reason))
+    encoding::decode(bytes).map_err(|reason| codec::corrupt(what.to_owned(), reason))
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::PasswordHash;
+use crate::encoding;
 use crate::machine::{Fault, codec};
 
 /// The first cluster version in which a user can have an [`OldPassword`] or the right to make backups.
@@ -58,15 +59,15 @@ impl User {
     pub(in crate::machine) fn encode(&self) -> Vec<u8> {
         let plain = (&self.password_hash, &self.roles);
         if self.old_password.is_none() && !self.may_back_up {
-            return codec::encode(&plain, 96);
+            return encoding::encode(&plain, 96);
         }
-        codec::encode_as(FORMAT_EXTENDED, &(plain, &self.old_password, self.may_back_up), 192)
+        encoding::encode_as(FORMAT_EXTENDED, &(plain, &self.old_password, self.may_back_up), 192)
     }
 
     pub(in crate::machine) fn decode(value: &[u8]) -> Result<User, Fault> {
         let decoded = match User::is_extended(value) {
-            true => codec::decode_as(FORMAT_EXTENDED, value),
-            false => codec::decode(value).map(|plain| (plain, None, false)),
+            true => encoding::decode_as(FORMAT_EXTENDED, value),
+            false => encoding::decode(value).map(|plain| (plain, None, false)),
         };
         let ((password_hash, roles), old_password, may_back_up) =
             decoded.map_err(|reason| codec::corrupt("user".to_owned(), reason))?;

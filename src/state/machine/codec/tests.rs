@@ -3,6 +3,7 @@
 use super::*;
 use crate::machine::testing::{Random, random_entry};
 use crate::machine::{Command, Origin, Range, TxnOp};
+use crate::machine::{MAX_TXN_DEPTH, Txn};
 use crate::types::{KeyRange, Release};
 
 fn entry(command: Command) -> CommandEntry {

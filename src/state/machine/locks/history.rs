@@ -20,8 +20,9 @@ use super::{
     ENDINGS_SINCE, GiveUpCause, GivenUpHold, LockHistory, PackedPlace, PlaceInfo, PlaceRole,
     ReleaseRequest, queue_name,
 };
+use crate::encoding;
 use crate::machine::apply::Edit;
-use crate::machine::{Machine, NOTES_SINCE, OWNERS_SINCE, Record, codec};
+use crate::machine::{Machine, NOTES_SINCE, OWNERS_SINCE, Record};
 use crate::types::Timestamp;
 
 /// The first cluster version with a history of locks.
@@ -111,7 +112,8 @@ impl Row<'_> {
     }
 
     fn decode(&self) -> PastJob {
-        let mut place: PastPlace = codec::decode(self.place).expect("a row was encoded or checked");
+        let mut place: PastPlace =
+            encoding::decode(self.place).expect("a row was encoded or checked");
         if let Some(cause) = self.given_up {
             // Commands of earlier releases show this end as a loss too.
             place.end = End::Expired;
@@ -123,7 +125,7 @@ impl Row<'_> {
     /// Much cheaper than [`Row::decode`].
     fn token(&self) -> i64 {
         let start: (NameHash, i64) =
-            codec::decode_start(self.place).expect("a row was encoded or checked");
+            encoding::decode_start(self.place).expect("a row was encoded or checked");
         start.1
     }
 }
@@ -136,7 +138,7 @@ impl PastPlace {
 
 /// Checks a stored row. Returns its group and its user.
 pub(super) fn check_row(row: &[u8]) -> Result<(Group, String), String> {
-    codec::decode(Row::split(row).place).map(|place: PastPlace| (place.group(), place.user))
+    encoding::decode(Row::split(row).place).map(|place: PastPlace| (place.group(), place.user))
 }
 
 impl LockHistory {
@@ -231,7 +233,7 @@ impl Edit<'_> {
                 row.extend([WITH_HEAD, 0, 0, length]);
                 row.extend_from_slice(&name[..length.into()]);
             }
-            codec::append(&place, row);
+            encoding::append(&place, row);
         });
     }
 }

@@ -15,6 +15,7 @@ use serde_bytes::Bytes;
 
 use super::history::{Group, check_row};
 use super::history_users::{HistoryUsers, UserName};
+use crate::encoding;
 use crate::machine::tables::Layout;
 use crate::machine::{Fault, Pair, codec, schema};
 use crate::storage::Batch;
@@ -105,7 +106,7 @@ impl LockHistory {
         for (key, value) in pairs {
             let key = schema::past_number(key).ok_or_else(|| codec::bad_key("past places", key))?;
             let (number, oldest, rows): StoredChunk<'_> =
-                codec::decode_borrowed(value).map_err(corrupt)?;
+                encoding::decode_borrowed(value).map_err(corrupt)?;
             let is_in_order = rows.is_sorted_by(|one, next| one.0 < next.0)
                 && rows.last().is_some_and(|(last, _)| u64::from(*last) < CHUNK_ROWS)
                 && number < u64::MAX / 2 / CHUNK_ROWS
@@ -159,7 +160,7 @@ impl LockHistory {
             rows.iter().map(|(position, .., range)| (*position, Bytes::new(&bytes[range.clone()])));
         let stored: StoredChunk<'_> =
             (number, self.oldest().map_or(0, |it| it.0), listed.collect());
-        codec::encode(&stored, 20 + 4 * rows.len() + bytes.len())
+        encoding::encode(&stored, 20 + 4 * rows.len() + bytes.len())
     }
 
     fn oldest(&self) -> Option<(u64, Group)> {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::shares::Placed;
 use super::{ReleaseRequest, Session, Share, Want, names_lease, names_request, queue_name};
-use crate::machine::record::FormerRole;
+use crate::machine::mvcc::FormerRole;
 use crate::machine::{Machine, Record};
 use crate::mutant;
 use crate::types::LeaseId;

@@ -11,7 +11,7 @@ use hashbrown::HashTable;
 use serde::{Deserialize, Serialize};
 
 use super::{PlaceRow, queue_name};
-use crate::machine::record::FormerRole;
+use crate::machine::mvcc::FormerRole;
 use crate::mutant;
 use crate::types::LeaseId;
 

@@ -25,8 +25,8 @@ use foldhash::quality::RandomState;
 use hashbrown::HashTable;
 use triomphe::ThinArc;
 
-use crate::machine::Record;
-use crate::machine::record::RecordCell;
+use super::Record;
+use super::record::RecordCell;
 use crate::types::Revision;
 
 /// The history of one key. A clone shares the same history. It compares and borrows as its key.
@@ -309,7 +309,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
     use super::*;
-    use crate::machine::RecordParts;
+    use crate::machine::mvcc::RecordParts;
 
     fn record(main: i64) -> Record {
         Record::tombstone(b"k", Revision::first_of(main))

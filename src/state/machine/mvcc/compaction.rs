@@ -13,9 +13,10 @@
 //! So the records of a key are removed oldest first, in memory and in storage. This makes an interrupted
 //! removal harmless: no put ever outlives the tombstone that ended it.
 
+use super::Record;
 use super::space::record_bytes;
+use super::stored;
 use super::{History, Logged, NEVER_COMPACTED, Space};
-use crate::machine::{Record, schema};
 use crate::mutant;
 use crate::storage::Batch;
 use crate::types::Revision;
@@ -110,7 +111,7 @@ impl Scrubber {
                 removed.extend(garbage.iter().rev().map(Record::mod_revision));
             }
             let removed = history.journal.remove(removed);
-            batch.garbage.extend(removed.iter().map(|at| schema::record_key(*at).into()));
+            batch.garbage.extend(removed.iter().map(|at| stored::record_key(*at).into()));
             if let Some(record) = records.next() {
                 pass.next = record.revision();
                 return true;
@@ -138,33 +139,4 @@ fn take_garbage(history: &History, record: &Record, target: i64) -> Vec<Record> 
         at.before()
     };
     last.map_or_else(Vec::new, |last| history.index.remove_through(record.key(), last))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::machine::Command;
-    use crate::machine::testing::{Member, put};
-
-    #[test]
-    fn compacted_records_are_pending_until_they_are_removed() {
-        let mut member = Member::new();
-        member.ok(Command::Put(put("k", "v")));
-        for _ in 0..2 {
-            (0..10).for_each(|_| _ = member.ok(Command::Put(put("k", "v"))));
-            let used_bytes = member.machine.used_bytes();
-            member.ok(Command::Compact { revision: member.machine.history.published() });
-            let machine = &mut member.machine;
-            let freed_bytes = used_bytes - machine.used_bytes();
-            assert_eq!(machine.pending_removal_bytes(), freed_bytes);
-            let pin = machine.history.pin();
-            assert!(machine.scrub(6, &mut Batch::default()));
-            assert_eq!(machine.pending_removal_bytes(), freed_bytes);
-            drop(pin);
-            assert!(machine.scrub(6, &mut Batch::default()));
-            assert_eq!(machine.pending_removal_bytes(), freed_bytes / 2);
-            assert!(!machine.scrub(100, &mut Batch::default()));
-            assert_eq!(machine.pending_removal_bytes(), 0);
-        }
-    }
 }

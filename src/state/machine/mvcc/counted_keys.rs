@@ -331,7 +331,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::machine::testing::Random;
+    use crate::random::Random;
 
     /// Checks counts, separators and limits below `node`; returns its depth.
     fn check(node: &Node, is_root: bool, from: Option<&[u8]>, to: Option<&[u8]>) -> usize {

@@ -3,10 +3,10 @@
 //! Every put needs the previous pair and adds to the history of the same key. The index has both, but with
 //! many keys a search there takes a dozen cache misses, which would be most of the cost of applying a put.
 
+use super::Record;
 use super::SharedKey;
 use super::chain::{Chain, ChainTable};
 use super::counted_keys::CountedKeys;
-use crate::machine::Record;
 
 /// The histories of all existing keys.
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub struct CurrentKeys {
     /// The records that were written since readers got `counted`.
     pub(super) unpublished_records: usize,
     /// `Some` while the caller of an entry accepts records beside the batch: see [`super::deletion`].
-    pub(super) deferred: Option<Vec<Record>>,
+    pub deferred: Option<Vec<Record>>,
 }
 
 impl CurrentKeys {

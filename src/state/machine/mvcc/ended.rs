@@ -20,11 +20,11 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
 
+use super::Record;
 use super::chain::Chain;
 use super::prefixed_keys::common_prefix_bytes;
+use super::record::FormerRole;
 use super::{History, StepBudget};
-use crate::machine::Record;
-use crate::machine::record::FormerRole;
 use crate::mutant;
 use crate::types::{KeyRange, Revision};
 
@@ -253,7 +253,7 @@ impl<'a> EndedScan<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::testing::Random;
+    use crate::random::Random;
 
     fn end(ended: &Ended, key: &str, revision: i64) {
         ended.note(&Record::tombstone(key.as_bytes(), Revision::first_of(revision)));

@@ -4,7 +4,7 @@
 //! on how much of it a member has removed.
 
 use super::History;
-use crate::machine::{ClusterVersion, Record};
+use super::Record;
 use crate::types::Revision;
 
 /// The hash of a history, with the revisions that it covers.
@@ -16,15 +16,15 @@ pub struct HashKv {
     pub hash_revision: i64,
 }
 
-/// `version` is the cluster version, so that all members compute the same hash. From version 1 on, the hash
+/// The cluster version is passed in, so that all members compute the same hash. From version 1 on, the hash
 /// covers what a compaction at `revision` would leave, so that such a compaction does not change it.
 pub(super) fn hash_kv(
     history: &History,
     revision: i64,
     compacted: i64,
-    version: ClusterVersion,
+    cluster_version: u32,
 ) -> HashKv {
-    let covered = if version.number >= 1 { revision } else { compacted };
+    let covered = if cluster_version >= 1 { revision } else { compacted };
     let mut hasher = Hasher::new();
     hasher.history(history, revision, covered);
     let hash = hasher.finish();

@@ -12,8 +12,8 @@ use std::ops::Bound;
 use crossbeam_skiplist::SkipSet;
 use crossbeam_skiplist::set::Entry;
 
+use super::Record;
 use super::chain::Chain;
-use crate::machine::Record;
 use crate::types::{KeyRange, Revision};
 
 #[derive(Default)]
@@ -135,7 +135,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::machine::RecordParts;
+    use crate::machine::mvcc::RecordParts;
     use crate::types::LeaseId;
 
     fn record(key: &'static str, main: i64, version: i64) -> Record {

@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam_skiplist::SkipMap;
 
+use super::Record;
 use super::StepBudget;
 use super::slots::Slots;
-use crate::machine::Record;
 use crate::types::Revision;
 
 /// A chunk is full at this many records, or when they hold this many bytes.
@@ -291,7 +291,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::machine::RecordParts;
+    use crate::machine::mvcc::RecordParts;
     use crate::types::LeaseId;
 
     fn record(revision: Revision, value: &[u8]) -> Record {

@@ -5,8 +5,8 @@
 
 use std::sync::atomic::{Ordering, fence};
 
+use super::Record;
 use super::{CountedKeys, History};
-use crate::machine::Record;
 use crate::types::{KeyRange, Revision};
 
 /// At least the keys of a range that exist at one revision.

@@ -18,19 +18,24 @@ mod chain;
 mod compaction;
 mod counted_keys;
 mod current_keys;
-mod deletion;
 mod ended;
 mod hash;
 mod index;
 mod journal;
 mod living;
+mod ops;
 mod pages;
 mod prefixed_keys;
 mod range;
+mod record;
+mod replies;
 mod shared_key;
 mod slots;
 mod space;
 mod steps;
+pub mod stored;
+pub mod txn;
+pub mod txn_limit;
 mod view;
 mod writer;
 
@@ -39,12 +44,17 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering, fence};
 
 use arc_swap::ArcSwap;
 
-use super::{Record, Rejection};
 use crate::types::{KeyRange, Revision};
 
 pub use hash::HashKv;
+pub use ops::{
+    Compare, CompareResult, CompareTarget, DeleteRange, MAX_TXN_DEPTH, Put, Range, SortOrder,
+    SortTarget, Txn, TxnOp,
+};
 pub use pages::{PAGE_BYTES, Page, Pages, PagesEnd};
-pub use space::RECORD_OVERHEAD_BYTES;
+pub use record::{FormerRole, Record, RecordParts};
+pub use replies::{DeleteReply, Event, PutReply, RangeReply, RevisionError, TxnOpReply, TxnReply};
+pub use space::{RECORD_OVERHEAD_BYTES, deletion_bytes};
 pub use view::{Changes, Store, View};
 
 pub(super) use compaction::Scrubber;
@@ -81,7 +91,7 @@ const MIN_CORRECTIONS: usize = 64;
 /// The counted keys that readers have lack the changes of fewer records than this.
 const RECORDS_PER_PUBLISHED_KEYS: usize = 64;
 
-pub(super) struct History {
+pub struct History {
     index: Index,
     journal: Journal,
     ended: Ended,
@@ -139,7 +149,7 @@ impl History {
     }
 
     /// The pair that `record` has replaced or deleted.
-    fn previous_pair(&self, record: &Record) -> Option<Record> {
+    pub fn previous_pair(&self, record: &Record) -> Option<Record> {
         let at = record.mod_revision();
         match record.former_role().and_then(|_| self.journal.logged(at, at).next()) {
             Some(Logged::End(put)) => Some(put),
@@ -229,13 +239,13 @@ impl History {
     ///
     /// A revision that is already compacted (including negative ones, and zero the second time) or in the
     /// future.
-    pub fn compact(&self, revision: i64) -> Result<(), Rejection> {
+    pub fn compact(&self, revision: i64) -> Result<(), RevisionError> {
         let (current, oldest) = (self.published(), self.compacted());
         if revision <= oldest {
-            return Err(Rejection::Compacted { requested: revision, oldest });
+            return Err(RevisionError::Compacted { requested: revision, oldest });
         }
         if revision > current {
-            return Err(Rejection::FutureRevision { requested: revision, current });
+            return Err(RevisionError::Future { requested: revision, current });
         }
         self.compacted.store(revision, Ordering::SeqCst);
         Ok(())
@@ -304,7 +314,7 @@ impl History {
 }
 
 /// While a pin exists, no record is removed physically.
-pub(super) struct HistoryPin(Arc<History>);
+pub struct HistoryPin(Arc<History>);
 
 impl HistoryPin {
     pub fn is_of(&self, history: &Arc<History>) -> bool {

@@ -9,8 +9,8 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 
+use super::{Range, Record, RevisionError};
 use super::{Snapshot, View};
-use crate::machine::{Range, Record, Rejection};
 use crate::types::KeyRange;
 
 /// The largest page, unless a single pair is larger. Small enough to be encoded and sent without delaying
@@ -84,15 +84,18 @@ impl Pages {
     ///
     /// # Errors
     ///
-    /// As [`View::range`]; also [`Rejection::Compacted`] if the revision of the earlier pages was compacted
+    /// As [`View::range`]; also [`RevisionError::Compacted`] if the revision of the earlier pages was compacted
     /// since. No more pages follow an error.
-    pub fn next_page(&mut self) -> Result<Option<Page>, Rejection> {
+    pub fn next_page(&mut self) -> Result<Option<Page>, RevisionError> {
         self.next_page_within(usize::MAX).expect("no read takes so many steps")
     }
 
     /// As [`Pages::next_page`], but `None` if that takes `steps` steps or more, counted as by
     /// [`View::range_within`]. The next call then retries the same page.
-    pub fn next_page_within(&mut self, steps: usize) -> Option<Result<Option<Page>, Rejection>> {
+    pub fn next_page_within(
+        &mut self,
+        steps: usize,
+    ) -> Option<Result<Option<Page>, RevisionError>> {
         if matches!(self.state, State::Ended) {
             return Some(Ok(None));
         }

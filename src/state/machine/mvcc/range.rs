@@ -14,7 +14,7 @@ use super::ended::EndedScan;
 use super::living::LivingKeys;
 use super::steps::{COMPARED_BYTES_PER_STEP, end_bytes, sort_steps, steps_per_key};
 use super::{CountedKeys, History, StepBudget};
-use crate::machine::{Range, RangeReply, Record, Rejection, SortOrder, SortTarget};
+use super::{Range, RangeReply, Record, RevisionError, SortOrder, SortTarget};
 use crate::types::{KeyRange, Revision};
 
 /// Bounds on the number of pairs that a reverse scan reads at a time. The maximum is exceeded if the caller
@@ -230,14 +230,14 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The revision at which to answer `query`, if this snapshot is the current state.
-    pub fn resolve(&self, query: &Range) -> Result<i64, Rejection> {
+    pub fn resolve(&self, query: &Range) -> Result<i64, RevisionError> {
         if query.revision <= 0 { Ok(self.revision) } else { self.resolve_exactly(query.revision) }
     }
 
     /// As [`Snapshot::resolve`], for a query inside a transaction, where only 0 means the current revision.
     /// As in etcd, a negative revision counts as compacted, except that -1 is accepted while the store was
     /// never compacted.
-    pub fn resolve_in_txn(&self, query: &Range) -> Result<i64, Rejection> {
+    pub fn resolve_in_txn(&self, query: &Range) -> Result<i64, RevisionError> {
         let readable = match query.revision {
             0 => self.revision,
             revision => self.resolve_exactly(revision)?,
@@ -245,12 +245,12 @@ impl<'a> Snapshot<'a> {
         Ok(if readable > 0 { readable } else { self.revision })
     }
 
-    fn resolve_exactly(&self, requested: i64) -> Result<i64, Rejection> {
+    fn resolve_exactly(&self, requested: i64) -> Result<i64, RevisionError> {
         let (current, oldest) = (self.revision, self.history.compacted());
         if requested > current {
-            Err(Rejection::FutureRevision { requested, current })
+            Err(RevisionError::Future { requested, current })
         } else if requested < oldest {
-            Err(Rejection::Compacted { requested, oldest })
+            Err(RevisionError::Compacted { requested, oldest })
         } else {
             Ok(requested)
         }
@@ -404,7 +404,7 @@ fn sort(records: &mut [Record], query: &Range) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::RecordParts;
+    use crate::machine::mvcc::RecordParts;
     use crate::types::LeaseId;
 
     /// Keys a..e, created at 2..6, with values and versions in other orders.

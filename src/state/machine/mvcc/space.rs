@@ -13,9 +13,8 @@
 //! ```
 
 use super::chain::{Chain, ChainTable};
-use super::deletion::deletion_bytes;
 use super::{CountedKeys, CurrentKeys, History};
-use crate::machine::{Record, Rejection};
+use super::{Record, RevisionError};
 use crate::types::Revision;
 
 /// The memory that a record takes besides its key and value: its slots in the index and the journal, its
@@ -37,7 +36,7 @@ pub struct Space {
     /// The bytes freed by compactions so far, including records that are not physically removed yet.
     pub(super) compacted_bytes: u64,
     /// The sum of [`deletion_bytes`] over the current pairs.
-    pub(super) deletion_bytes: u64,
+    pub deletion_bytes: u64,
 }
 
 impl Space {
@@ -231,7 +230,7 @@ impl History {
     }
 
     /// [`History::compact`], counted in `space`.
-    pub fn compact_counted(&self, revision: i64, space: &mut Space) -> Result<(), Rejection> {
+    pub fn compact_counted(&self, revision: i64, space: &mut Space) -> Result<(), RevisionError> {
         self.compact(revision)?;
         // Records that were removed physically are not found any more, but were counted before.
         space.compact(space.compacted_bytes.max(self.obsolete_at(revision)));
@@ -268,4 +267,15 @@ impl History {
 
 pub fn record_bytes(record: &Record) -> u64 {
     (record.key().len() + record.value().len()) as u64 + RECORD_OVERHEAD_BYTES
+}
+
+/// The memory that deleting `pair` takes at its peak.
+pub fn deletion_bytes(pair: &Record) -> u64 {
+    /// For each deleted key: 112 bytes for its tombstone with a node and a slot, and the lists of keys and events.
+    const BYTES_PER_KEY: u64 = 192;
+    let key_bytes = pair.key().len() as u64;
+    let tombstone_bytes = if pair.lends_key() { 0 } else { key_bytes };
+    // The engine has a few copies of one step.
+    let engine_bytes = key_bytes / 4;
+    BYTES_PER_KEY + tombstone_bytes + engine_bytes
 }

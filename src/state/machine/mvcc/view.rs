@@ -5,11 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering, fence};
 
 use arc_swap::ArcSwap;
 
+use super::{Event, Range, RangeReply, Record, RevisionError, Txn, TxnOp, TxnReply};
 use super::{HashKv, History, Snapshot, StepBudget, hash};
-use crate::machine::{
-    ClusterVersion, Event, Range, RangeReply, Record, Rejection, Txn, TxnOp, TxnReply,
-};
-use crate::machine::{txn, txn_limit};
+use super::{txn, txn_limit};
 use crate::mutant;
 use crate::types::{KeyRange, Revision};
 
@@ -92,7 +90,7 @@ impl View {
     /// # Errors
     ///
     /// A revision before the compacted one, or after that of the view.
-    pub fn range(&self, query: &Range) -> Result<RangeReply, Rejection> {
+    pub fn range(&self, query: &Range) -> Result<RangeReply, RevisionError> {
         self.range_within(usize::MAX, query).expect("no read takes so many steps")
     }
 
@@ -103,7 +101,7 @@ impl View {
         &self,
         steps: usize,
         query: &Range,
-    ) -> Option<Result<RangeReply, Rejection>> {
+    ) -> Option<Result<RangeReply, RevisionError>> {
         self.read_within(steps, |state| {
             let revision = match state.resolve(query) {
                 Ok(revision) => revision,
@@ -127,12 +125,16 @@ impl View {
     /// # Panics
     ///
     /// If a branch of `txn` can write: see [`Txn::is_read_only`].
-    pub fn read_txn(&self, txn: &Txn) -> Result<TxnReply, Rejection> {
+    pub fn read_txn(&self, txn: &Txn) -> Result<TxnReply, RevisionError> {
         self.read_txn_within(usize::MAX, txn).expect("no read takes so many steps")
     }
 
     /// As [`View::read_txn`], with a limit of steps as in [`View::range_within`].
-    pub fn read_txn_within(&self, steps: usize, txn: &Txn) -> Option<Result<TxnReply, Rejection>> {
+    pub fn read_txn_within(
+        &self,
+        steps: usize,
+        txn: &Txn,
+    ) -> Option<Result<TxnReply, RevisionError>> {
         self.read_within(steps, |state| txn::read(state, txn))
     }
 
@@ -143,7 +145,7 @@ impl View {
 
     /// `None` if `txn` could take `steps` steps or more if it was applied now, in any of its branches, or
     /// if `apply` would refuse it for its size.
-    pub fn check_txn_cost(&self, steps: usize, txn: &Txn) -> Option<Result<(), Rejection>> {
+    pub fn check_txn_cost(&self, steps: usize, txn: &Txn) -> Option<Result<(), RevisionError>> {
         let max = self.max_txn_steps();
         // A compaction can only make the transaction cheaper, so the check need not be repeated.
         self.read_within(steps, |state| {
@@ -212,17 +214,17 @@ impl View {
     ///
     /// # Errors
     ///
-    /// [`Rejection::Compacted`] if `from` is before the compacted revision.
+    /// [`RevisionError::Compacted`] if `from` is before the compacted revision.
     pub fn changes(
         &self,
         from: Revision,
         range: &KeyRange,
         limit: usize,
-    ) -> Result<Changes, Rejection> {
+    ) -> Result<Changes, RevisionError> {
         self.read(|state| {
             let oldest = self.history.compacted();
             if from.main < oldest {
-                return (Err(Rejection::Compacted { requested: from.main, oldest }), i64::MAX);
+                return (Err(RevisionError::Compacted { requested: from.main, oldest }), i64::MAX);
             }
             (Ok(self.find_changes(from, state.revision(), oldest, range, limit)), from.main)
         })
@@ -330,16 +332,17 @@ impl View {
     /// # Errors
     ///
     /// As [`View::range`].
-    pub fn hash_kv(&self, revision: i64, version: ClusterVersion) -> Result<HashKv, Rejection> {
+    pub fn hash_kv(&self, revision: i64, cluster_version: u32) -> Result<HashKv, RevisionError> {
         let query = Range { revision, ..Range::all(KeyRange::From(Default::default())) };
         self.read(|state| {
             let compacted = self.history.compacted();
             match state.resolve(&query) {
                 // The hash depends on the compacted revision itself, so it must be computed again after any
                 // compaction.
-                Ok(revision) => {
-                    (Ok(hash::hash_kv(&self.history, revision, compacted, version)), compacted)
-                }
+                Ok(revision) => (
+                    Ok(hash::hash_kv(&self.history, revision, compacted, cluster_version)),
+                    compacted,
+                ),
                 Err(rejection) => (Err(rejection), i64::MAX),
             }
         })

@@ -1,15 +1,18 @@
 //! The changes of one entry to the key history.
 
-use super::deletion::MAX_ENCODED_BYTES;
+use super::record::FormerRole;
 use super::space::record_bytes;
+use super::stored;
 use super::{
     CurrentKeys, History, MAX_ENDED_PER_REVISION, RECORDS_PER_PUBLISHED_KEYS, SharedKey, Snapshot,
     Space,
 };
-use crate::machine::record::FormerRole;
-use crate::machine::{Event, Record, RecordParts, Rejection, codec, schema};
+use super::{Event, Record, RecordParts, RevisionError};
 use crate::storage::Batch;
 use crate::types::{KeyRange, LeaseId, Revision};
+
+/// An entry encodes tombstones of this size at once, which is faster while they are in the processor's cache.
+pub const MAX_ENCODED_BYTES: u64 = 64 << 10;
 
 /// Collects changes under one main revision. Readers see them when [`Writer::publish`] is called; the entry
 /// itself sees them at once, through [`Writer::snapshot`].
@@ -85,7 +88,7 @@ impl<'a> Writer<'a> {
     /// # Errors
     ///
     /// As [`History::compact`].
-    pub fn compact(&mut self, revision: i64) -> Result<(), Rejection> {
+    pub fn compact(&mut self, revision: i64) -> Result<(), RevisionError> {
         // Readers could not correct older counted keys by records that are removed.
         self.publish_keys(self.base_revision);
         self.history.compact_counted(revision, self.space)
@@ -183,7 +186,7 @@ impl<'a> Writer<'a> {
         // Records are stored in order, so the puts after a deferred tombstone are deferred too.
         if self.tombstone_bytes <= MAX_ENCODED_BYTES || self.keys.deferred.is_none() {
             self.batch
-                .put(schema::record_key(record.mod_revision()), codec::encode_record(&record));
+                .put(stored::record_key(record.mod_revision()), stored::encode_record(&record));
             self.encoded += 1;
         }
         let obsolete_bytes = match &prev {

@@ -36,7 +36,7 @@ fn readers_see_whole_entries_while_history_is_written_compacted_and_scrubbed() {
                                 }
                                 covered = changes.next.main;
                             }
-                            Err(Rejection::Compacted { oldest, .. }) => covered = oldest,
+                            Err(RevisionError::Compacted { oldest, .. }) => covered = oldest,
                             Err(other) => panic!("{other}"),
                         }
                         continue;

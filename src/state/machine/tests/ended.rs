@@ -62,7 +62,7 @@ impl Model {
             });
             let events = all_changes(&view, revision, &range, random.pick(&[1, 5, 100]));
             assert_eq!(events, Vec::from_iter(expected), "from {revision} in {range:?}");
-            let hash = view.hash_kv(revision, ClusterVersion::SUPPORTED).unwrap().hash;
+            let hash = view.hash_kv(revision, ClusterVersion::SUPPORTED.number).unwrap().hash;
             assert_eq!(hash, self.hash(revision), "at {revision}");
         }
     }

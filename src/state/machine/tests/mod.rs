@@ -18,6 +18,7 @@ mod owners;
 mod places;
 mod ranges;
 mod replicas;
+mod scrub;
 mod semantics;
 mod sessions;
 

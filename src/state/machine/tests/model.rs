@@ -493,7 +493,7 @@ fn check_reads(seed: u64, random: &mut Random, member: &Member, model: &Model) {
             let at = if query.revision > 0 { query.revision } else { model.revision() };
             naive_range(&model.states[at as usize], &query)
         });
-        assert_eq!(view.range(&query), expected, "seed {seed}: {query:?}");
+        assert_eq!(view.range(&query).map_err(Rejection::from), expected, "seed {seed}: {query:?}");
     }
     let key = random_key(random);
     assert_eq!(view.get(&key).as_ref(), model.present().get(&key), "seed {seed}");
@@ -519,7 +519,11 @@ fn check_reads(seed: u64, random: &mut Random, member: &Member, model: &Model) {
         true => Err(Rejection::Compacted { requested: from, oldest: model.compacted }),
         false => Ok(model.changes(from, &range)),
     };
-    assert_eq!(result, expected, "seed {seed}: changes from {from} in {range:?}");
+    assert_eq!(
+        result.map_err(Rejection::from),
+        expected,
+        "seed {seed}: changes from {from} in {range:?}"
+    );
 
     for name in ["n", "n/x", "", "m"] {
         let first = member.machine.queue_head(name.as_bytes());
@@ -645,7 +649,11 @@ fn read_only_transactions_have_the_same_answer_with_and_without_an_entry() {
             }
             keep_reads(&mut txn);
             let read = member.view().read_txn(&txn).map(Reply::Txn);
-            assert_eq!(member.apply(Command::Txn(txn)).reply, read, "seed {seed}");
+            assert_eq!(
+                member.apply(Command::Txn(txn)).reply,
+                read.map_err(Rejection::from),
+                "seed {seed}"
+            );
         }
     }
 }

@@ -256,7 +256,10 @@ fn pages_end_when_their_revision_is_compacted_and_not_before() {
     );
     member.ok(Command::Compact { revision: 52 });
     member.scrub_all();
-    assert_eq!(pages.next_page().unwrap_err(), Rejection::Compacted { requested: 51, oldest: 52 });
+    assert_eq!(
+        pages.next_page().unwrap_err(),
+        RevisionError::Compacted { requested: 51, oldest: 52 }
+    );
     assert_eq!(pages.next_page(), Ok(None));
 }
 

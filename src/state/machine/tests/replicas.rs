@@ -2,6 +2,7 @@
 
 use super::model::bias_to_edge_cases;
 use super::*;
+use crate::machine::mvcc::stored;
 use crate::storage::Change;
 
 /// Restarts a member, removes garbage, or replaces its state, at random.
@@ -206,8 +207,8 @@ fn an_inconsistent_store_is_refused() {
         engine.apply(Batch { changes: vec![change], ..Batch::default() }).unwrap();
         assert!(matches!(Machine::load(&engine), Err(Fault::Corrupt { .. })));
     };
-    let record = schema::record_key(crate::types::Revision::first_of(2)).to_vec();
-    let beyond = schema::record_key(crate::types::Revision::first_of(3)).to_vec();
+    let record = stored::record_key(crate::types::Revision::first_of(2)).to_vec();
+    let beyond = stored::record_key(crate::types::Revision::first_of(3)).to_vec();
     refused(Change::Remove { key: schema::META_KEY.to_vec() });
     refused(Change::Remove { key: schema::lease_key(LeaseId(1)).to_vec() });
     refused(Change::Put { key: schema::META_KEY.to_vec(), value: vec![9, 9] });

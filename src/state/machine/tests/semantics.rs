@@ -60,7 +60,7 @@ fn a_read_only_transaction_needs_no_entry() {
         txn(vec![], vec![TxnOp::Txn(txn(vec![], vec![TxnOp::Range(future)], vec![]))], vec![]);
     assert_eq!(
         member.view().read_txn(&read).unwrap_err(),
-        Rejection::FutureRevision { requested: 9, current: 2 }
+        RevisionError::Future { requested: 9, current: 2 }
     );
 }
 
@@ -85,7 +85,7 @@ fn a_range_in_a_transaction_treats_a_negative_revision_as_compacted() {
         let range = TxnOp::Range(Range { revision, ..Range::all(everything()) });
         member.view().read_txn(&txn(vec![], vec![range], vec![])).map(drop)
     };
-    assert_eq!(read(-1), Err(compacted(-1, 1)));
+    assert_eq!(read(-1).map_err(Rejection::from), Err(compacted(-1, 1)));
     assert_eq!(read(0), Ok(()));
 }
 
@@ -111,7 +111,7 @@ fn compaction_keeps_the_state_at_its_revision_and_the_deletes_made_there() {
         assert_eq!(changes(&member, 7), "late!7 live@8[5]");
         assert_eq!(
             member.view().changes(Revision::first_of(6), &everything(), 9).unwrap_err(),
-            Rejection::Compacted { requested: 6, oldest: 7 }
+            RevisionError::Compacted { requested: 6, oldest: 7 }
         );
     }
     // live@5, late!7, live@8.
@@ -524,18 +524,18 @@ fn hash_kv_does_not_change_with_later_writes() {
     let mut member = Member::new();
     member.ok(put_command("a", "1"));
     member.ok(put_command("a", "2"));
-    let then = member.view().hash_kv(0, ClusterVersion::FIRST).unwrap();
+    let then = member.view().hash_kv(0, ClusterVersion::FIRST.number).unwrap();
     assert_eq!((then.compact_revision, then.hash_revision), (-1, 3));
     member.ok(put_command("b", "1"));
-    assert_eq!(member.view().hash_kv(3, ClusterVersion::FIRST).unwrap(), then);
-    assert_ne!(member.view().hash_kv(0, ClusterVersion::FIRST).unwrap().hash, then.hash);
+    assert_eq!(member.view().hash_kv(3, ClusterVersion::FIRST.number).unwrap(), then);
+    assert_ne!(member.view().hash_kv(0, ClusterVersion::FIRST.number).unwrap().hash, then.hash);
     member.ok(compact(3));
-    let compacted = member.view().hash_kv(3, ClusterVersion::FIRST).unwrap();
+    let compacted = member.view().hash_kv(3, ClusterVersion::FIRST.number).unwrap();
     assert_eq!(compacted.compact_revision, 3);
     member.scrub_all();
-    assert_eq!(member.view().hash_kv(3, ClusterVersion::FIRST).unwrap(), compacted);
-    assert!(member.view().hash_kv(2, ClusterVersion::FIRST).is_err());
-    assert!(member.view().hash_kv(5, ClusterVersion::FIRST).is_err());
+    assert_eq!(member.view().hash_kv(3, ClusterVersion::FIRST.number).unwrap(), compacted);
+    assert!(member.view().hash_kv(2, ClusterVersion::FIRST.number).is_err());
+    assert!(member.view().hash_kv(5, ClusterVersion::FIRST.number).is_err());
 }
 
 #[test]
@@ -547,12 +547,13 @@ fn hash_kv_does_not_change_when_its_revision_is_compacted() {
     member.ok(put_command("b", "1"));
     member.ok(Command::DeleteRange(delete(one("b"))));
     member.ok(put_command("a", "3"));
-    let then = [3, 4, 5].map(|revision| member.view().hash_kv(revision, version).unwrap().hash);
+    let then =
+        [3, 4, 5].map(|revision| member.view().hash_kv(revision, version.number).unwrap().hash);
     assert!(then[0] != then[1] && then[1] != then[2]);
     for (revision, hash) in (3..).zip(then) {
         member.ok(compact(revision));
         member.scrub_all();
-        let compacted = member.view().hash_kv(revision, version).unwrap();
+        let compacted = member.view().hash_kv(revision, version.number).unwrap();
         assert_eq!((compacted.compact_revision, compacted.hash), (revision, hash));
     }
 }

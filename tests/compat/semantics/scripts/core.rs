@@ -20,7 +20,7 @@ use holdfast_service::api::etcd::convert::{self, AlarmOperation};
 use holdfast_service::api::etcd::header::inside_txn;
 use holdfast_service::api::etcd::watch::WatchService;
 use holdfast_state::machine::{
-    Command, CommandEntry, ExpiredLease, Machine, Origin, Outcome, Position, Reply,
+    Command, CommandEntry, ExpiredLease, Machine, Origin, Outcome, Position, Rejection, Reply,
 };
 use holdfast_state::storage::Batch;
 use holdfast_state::types::{LeaseId, Timestamp};
@@ -143,7 +143,10 @@ impl Target for Core {
     async fn range(&mut self, request: RangeRequest) -> Answer<RangeResponse> {
         let range = convert::range(request)?;
         let view = self.machine.store().view();
-        Ok(convert::range_response(&view.range(&range)?, header(view.revision())))
+        Ok(convert::range_response(
+            &view.range(&range).map_err(Rejection::from)?,
+            header(view.revision()),
+        ))
     }
 
     async fn delete_range(&mut self, request: DeleteRangeRequest) -> Answer<DeleteRangeResponse> {
@@ -161,7 +164,10 @@ impl Target for Core {
         let txn = convert::txn(request, MAX_TXN_OPS)?;
         if txn.is_read_only() {
             let view = self.machine.store().view();
-            return Ok(convert::txn_response(&view.read_txn(&txn)?, header(view.revision())));
+            return Ok(convert::txn_response(
+                &view.read_txn(&txn).map_err(Rejection::from)?,
+                header(view.revision()),
+            ));
         }
         convert::check_size(request_bytes, MAX_REQUEST_BYTES)?;
         match self.apply(Command::Txn(txn))? {
@@ -247,7 +253,12 @@ impl Target for Core {
     }
 
     async fn hash_kv(&mut self, revision: i64) -> Answer<Vec<HashKvResponse>> {
-        let hashed = self.machine.store().view().hash_kv(revision, self.machine.version())?;
+        let hashed = self
+            .machine
+            .store()
+            .view()
+            .hash_kv(revision, self.machine.version().number)
+            .map_err(Rejection::from)?;
         Ok(vec![HashKvResponse {
             header: Some(self.current()),
             hash: hashed.hash,
@@ -260,9 +271,8 @@ impl Target for Core {
         match convert::alarm(&request)? {
             AlarmOperation::List(kind) => {
                 let alarms = self.machine.alarms();
-                let alarms = alarms.filter(|alarm| {
-                    kind.is_none_or(|kind| convert::alarm_name(alarm.kind) == kind)
-                });
+                let alarms =
+                    alarms.filter(|alarm| kind.is_none_or(|kind| alarm.kind.name() == kind));
                 Ok(convert::alarm_response(alarms, self.current()))
             }
             AlarmOperation::Nothing => Ok(convert::alarm_response([], self.current())),

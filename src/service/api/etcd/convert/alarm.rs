@@ -30,7 +30,7 @@ pub fn alarm(request: &pb::AlarmRequest) -> Result<AlarmOperation, Status> {
     };
     let alarm = kind.map(|kind| Alarm { member: MemberId(request.member_id), kind });
     match WireAction::try_from(request.action) {
-        Ok(WireAction::Get) => Ok(AlarmOperation::List(kind.map(alarm_name))),
+        Ok(WireAction::Get) => Ok(AlarmOperation::List(kind.map(AlarmKind::name))),
         Ok(WireAction::Activate) => Ok(to_operation(alarm.map(AlarmAction::Raise))),
         Ok(WireAction::Deactivate) => Ok(to_operation(alarm.map(AlarmAction::Clear))),
         Err(_) => Err(status::unknown_alarm_action(request.action)),
@@ -54,12 +54,4 @@ pub fn alarm_response(
         .into(),
     });
     pb::AlarmResponse { header: Some(header), alarms: alarms.collect() }
-}
-
-/// etcd's name of an alarm.
-pub fn alarm_name(kind: AlarmKind) -> &'static str {
-    match kind {
-        AlarmKind::NoSpace => "NOSPACE",
-        AlarmKind::Corrupt | AlarmKind::Diverged => "CORRUPT",
-    }
 }

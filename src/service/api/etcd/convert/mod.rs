@@ -10,7 +10,7 @@ mod peer_urls;
 mod reply;
 mod request;
 
-pub use alarm::{AlarmOperation, alarm, alarm_name, alarm_response};
+pub use alarm::{AlarmOperation, alarm, alarm_response};
 pub use peer_urls::peer_urls;
 pub use reply::{
     delete_range_response, key_value, lease_time_to_live_response, members, put_response,

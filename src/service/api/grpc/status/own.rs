@@ -2,8 +2,6 @@
 
 use tonic::{Code, Status};
 
-use holdfast_member::concurrency::call::EnterFailure;
-use holdfast_member::concurrency::locks::WatchFailure;
 use holdfast_member::node::Failure;
 use holdfast_rpc::pb::holdfastpb::Reason;
 use holdfast_rpc::reason::{own_status, reason_of, with_reason};
@@ -251,24 +249,4 @@ pub fn holdfast_status(failure: Failure) -> Status {
 fn from_etcd(failure: Failure, reason: Reason) -> Status {
     let status = Status::from(failure);
     own_status(status.code(), reason, status.message().trim_start_matches("etcdserver: "))
-}
-
-/// Converts an error of taking a lock.
-pub fn from_enter_failure(failure: EnterFailure) -> Status {
-    match failure {
-        EnterFailure::LeaseNotFound => LockRefusal::LeaseNotFound.into(),
-        EnterFailure::Expired => LockRefusal::SessionEnded.into(),
-        // Calls that can get this result return it in a normal response.
-        EnterFailure::Busy => LockRefusal::Internal.into(),
-        EnterFailure::DeadlineNear => LockRefusal::DeadlineNear.into(),
-        EnterFailure::Failed(failure) => holdfast_status(failure),
-    }
-}
-
-/// Converts an error of watching locks.
-pub fn from_watch_failure(failure: WatchFailure) -> Status {
-    match failure {
-        WatchFailure::TooManyLocks(max) => LockRefusal::TooManyLocks(max).into(),
-        WatchFailure::Failed(failure) => holdfast_status(failure),
-    }
 }

@@ -8,7 +8,6 @@ use prost::Message;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
-use crate::api::etcd::convert::alarm_name;
 use holdfast_member::node::{DiskSpace, Drift, Node};
 use holdfast_replication::raft::frame;
 use holdfast_rpc::pb::holdfastpb as pb;
@@ -42,7 +41,7 @@ impl reports_server::Reports for ReportService {
 fn own_report(node: &Node) -> pb::MemberReport {
     let (size, locks) = (node.compactor.store_size(), node.lock_counts());
     let alarms = node.alarms().into_iter().map(|alarm| pb::RaisedAlarm {
-        name: alarm_name(alarm.kind).to_owned(),
+        name: alarm.kind.name().to_owned(),
         member_id: alarm.member.0,
     });
     let certificates =

@@ -4,6 +4,7 @@
 //! for each gRPC service, which takes most of the time of compiling them. An explicit `impl` ends that walk.
 
 /// Declares a struct with explicit `impl`s of `Send` and `Sync`. It compiles only if all fields have both.
+#[macro_export]
 macro_rules! thread_safe {
     (
         $(#[$attribute:meta])*
@@ -26,4 +27,3 @@ macro_rules! thread_safe {
         unsafe impl Sync for $name {}
     };
 }
-pub(super) use thread_safe;

@@ -4,22 +4,19 @@
 //! encoded there, in steps if memory is short (`storage/packed/staging.rs`). A member keeps the memory for the rest
 //! free (`memory/policy.rs`), because it cannot refuse the expiry of a lease.
 
+use std::convert::Infallible;
 use std::io;
 
-use super::Snapshot;
-use crate::machine::txn::BranchPath;
+use super::mvcc::txn::BranchPath;
+use super::mvcc::{Snapshot, deletion_bytes};
+use crate::machine::mvcc::stored;
 use crate::machine::{
     Command, CommandEntry, Ending, EndingCall, Fault, KvWrite, Machine, Outcome, Position, Record,
-    SessionAction, SessionCommand, Txn, TxnOp, WriteFrom, codec, schema,
+    SessionAction, SessionCommand, Txn, TxnOp, WriteFrom,
 };
 use crate::storage::{Batch, DeferredPuts, FlatBatch, PutVisitor};
 use crate::types::{KeyRange, LeaseId};
 
-/// An entry encodes tombstones of this size at once, which is faster while they are in the processor's cache.
-pub(super) const MAX_ENCODED_BYTES: u64 = 64 << 10;
-
-/// For each deleted key: 112 bytes for its tombstone with a node and a slot, and the lists of keys and events.
-const BYTES_PER_KEY: u64 = 192;
 /// For each ended place: its effects, and the removal of its row, for which the engine loads that row's page.
 const BYTES_PER_PLACE: u64 = 512;
 /// The row of a place and that of its claims contain its key. An entry that ends or grants the place has them in its batch,
@@ -91,15 +88,6 @@ fn add_ranges_of<'a>(txn: &'a Txn, found: &mut Vec<BulkDelete<'a>>) {
     }
 }
 
-/// The memory that deleting `pair` takes at its peak.
-pub(super) fn deletion_bytes(pair: &Record) -> u64 {
-    let key_bytes = pair.key().len() as u64;
-    let tombstone_bytes = if pair.lends_key() { 0 } else { key_bytes };
-    // The engine has a few copies of one step.
-    let engine_bytes = key_bytes / 4;
-    BYTES_PER_KEY + tombstone_bytes + engine_bytes
-}
-
 /// The same for the rows of `places` whose keys have `key_bytes` together.
 fn place_bytes(places: usize, key_bytes: u64) -> u64 {
     places as u64 * BYTES_PER_PLACE + PLACE_KEY_COPIES * key_bytes
@@ -115,7 +103,7 @@ impl DeferredPuts for DeferredRecords {
 
     fn encode(&self, visit: &mut PutVisitor<'_>) -> io::Result<()> {
         for record in &self.0 {
-            visit(&schema::record_key(record.mod_revision()), &codec::encode_record(record))?;
+            visit(&stored::record_key(record.mod_revision()), &stored::encode_record(record))?;
         }
         Ok(())
     }
@@ -165,7 +153,7 @@ impl Machine {
                 if let TxnOp::DeleteRange(delete) = op {
                     add_range(&delete.range, found);
                 }
-                Ok(())
+                Ok::<_, Infallible>(())
             });
         };
         commands.map(|it| count(it.bulk_deletes_with(add_ranges_that_run))).sum::<usize>() >= keys

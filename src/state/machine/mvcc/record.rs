@@ -103,7 +103,7 @@ pub struct RecordParts<'a> {
 /// What a deleted key was that has the form of a session's place. Observers of elections read the history, whose pairs do
 /// not show it. The order of the variants is part of the stored format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) enum FormerRole {
+pub enum FormerRole {
     Data,
     Place { shared_since: Option<i64> },
 }
@@ -175,7 +175,7 @@ impl Record {
     }
 
     /// A tombstone that remembers what its key was. No read, event or hash shows that.
-    pub(super) fn tombstone_with(key: &[u8], at: Revision, role: FormerRole) -> Record {
+    pub fn tombstone_with(key: &[u8], at: Revision, role: FormerRole) -> Record {
         let key_bytes =
             u32::try_from(key.len() << FLAG_BITS).expect("a key is smaller than a request");
         let head = Header::new(at, key_bytes | WITH_ROLE, None);
@@ -183,7 +183,7 @@ impl Record {
     }
 
     /// The tombstone that deletes this pair.
-    pub(super) fn deletion(&self, at: Revision, role: Option<FormerRole>) -> Record {
+    pub fn deletion(&self, at: Revision, role: Option<FormerRole>) -> Record {
         let sharing = |flags, role: &[u8]| {
             let head = Header::new(at, flags, Some(self.clone()));
             Record(allocate(head, [role, &[0; NUMBER_BYTES], &[]]))
@@ -197,14 +197,14 @@ impl Record {
     }
 
     /// Whether [`Record::deletion`] refers to this record instead of copying its key.
-    pub(super) fn lends_key(&self) -> bool {
+    pub fn lends_key(&self) -> bool {
         let key_bytes = self.key().len();
         key_bytes > MAX_COPIED_KEY_BYTES
             && self.value().len() <= key_bytes + MAX_RETAINED_EXCESS_BYTES
             && !self.is_tombstone()
     }
 
-    pub(super) fn former_role(&self) -> Option<FormerRole> {
+    pub fn former_role(&self) -> Option<FormerRole> {
         let number =
             self.0.slice.first_chunk().filter(|_| self.flags() & WITH_ROLE == WITH_ROLE)?;
         Some(match i64::from_ne_bytes(*number) {
@@ -214,7 +214,7 @@ impl Record {
     }
 
     /// Makes the only put of a place also stand for its `tombstone`: see `mvcc/ended.rs`.
-    pub(super) fn set_end(&self, tombstone: &Record) {
+    pub fn set_end(&self, tombstone: &Record) {
         let Revision { main, sub } = tombstone.mod_revision();
         let was_shared = tombstone.former_role() != Some(FormerRole::Place { shared_since: None });
         let flags = if was_shared { HAS_ENDED | WAS_SHARED } else { HAS_ENDED };
@@ -224,7 +224,7 @@ impl Record {
     }
 
     /// The revision of that tombstone.
-    pub(super) fn end(&self) -> Option<Revision> {
+    pub fn end(&self) -> Option<Revision> {
         let end = self.head().end()?.load(Ordering::Acquire);
         (end != 0).then(|| {
             Revision::new(self.head().main + (end >> LIFETIME_SHIFT).cast_signed(), end as u32)
@@ -232,7 +232,7 @@ impl Record {
     }
 
     /// A copy of that tombstone.
-    pub(super) fn own_tombstone(&self) -> Option<Record> {
+    pub fn own_tombstone(&self) -> Option<Record> {
         let end = self.end()?;
         let was_shared = self.head().end()?.load(Ordering::Relaxed) & WAS_SHARED != 0;
         let shared_since = was_shared.then_some(self.head().main);

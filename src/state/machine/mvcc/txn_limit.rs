@@ -2,29 +2,26 @@
 //!
 //! A member checks a transaction before it proposes it. But the writes ahead of it in the log may still fill the ranges that
 //! it scans, or enlarge the values that it copies, and each of its thousands of operations multiplies that. So from cluster
-//! version 6 on, `apply` checks it again, and answers [`Reply::Busy`](super::Reply::Busy) instead of running it.
+//! version 6 on, `apply` checks it again, and answers `Reply::Busy` instead of running it.
 //!
 //! The estimate is therefore a rule of `apply`. It depends only on the current pairs, which are equal on all members, and
 //! only a new cluster version can change it.
 
 use std::cell::OnceCell;
 
-use super::mvcc::{COMPARED_BYTES_PER_STEP, Snapshot, sort_steps};
+use super::{COMPARED_BYTES_PER_STEP, Snapshot, sort_steps};
 use super::{Range, SortOrder, SortTarget, Txn, TxnOp};
 use crate::types::KeyRange;
 
-/// The first cluster version in which `apply` enforces the limit.
-pub(super) const SINCE: u32 = 6;
-
 /// How many keys a transaction may scan on top of one full scan of the key space. A member applies it between two other
 /// entries, without interruption, and keeps in memory what its ranges return.
-pub(super) const MAX_STEPS: usize = 1_000_000;
+pub const MAX_STEPS: usize = 1_000_000;
 
 /// The stored values that it may copy with `ignore_value`: as much as the largest request that a member can be set to accept.
 const MAX_REWRITTEN_BYTES: usize = 32 << 20;
 
 /// The steps of `txn` in `state`, for all its branches together. `None` if it exceeds a limit.
-pub(super) fn steps(state: Snapshot<'_>, txn: &Txn) -> Option<usize> {
+pub fn steps(state: Snapshot<'_>, txn: &Txn) -> Option<usize> {
     let estimate = Estimate { state, whole: txn, puts: OnceCell::new() };
     let Work { steps, rewritten_bytes } = estimate.txn(txn, Work::default())?;
     (rewritten_bytes <= MAX_REWRITTEN_BYTES).then_some(steps)
