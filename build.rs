@@ -1,7 +1,7 @@
 //! Compiles `proto/` to Rust without `protoc`. Generates the JSON gateway's tables and the descriptors for
 //! reflection from the part that clients use.
 //!
-//! Paths are relative: cargo runs this in `src/rpc`, the package that it belongs to.
+//! Paths are relative: cargo runs this in `src/messages`, the package that it belongs to.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -42,7 +42,7 @@ const FILES: [&str; 23] = [
 ];
 
 /// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while
-/// those of `src/rpc/codec/calls.rs` are shared.
+/// those of `src/messages/codec/calls.rs` are shared.
 const PATCHES: [(&str, &str); 4] = [
     ("tonic::server::Grpc::new(", "crate::codec::calls::Server::new("),
     ("B: Body + ", "B: Body<Data = Bytes> + "),
@@ -98,7 +98,7 @@ fn patch(path: &Path) -> Result<(), Box<dyn Error>> {
 }
 
 /// Generates the methods of all services with their requests and responses, in the types of
-/// `src/rpc/pb/schema.rs`.
+/// `src/messages/pb/schema.rs`.
 fn tables(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let mut text = String::from("pub static METHODS: &[Method] = &[\n");
     let mut found = Vec::new();

@@ -17,6 +17,10 @@ stage() {
     tiers[$2]=$1 budgets[$2]=$(($3 * 60)) inputs[$2]=$4 descriptions[$2]=$5
 }
 
+# The binary's own crate, and those in src/.
+own_crates=(--package=holdfast)
+mapfile -t -O 1 own_crates < <(sed -n 's/^name = "\(holdfast-.*\)"$/--package=\1/p' src/*/Cargo.toml)
+
 # ignored PATH...: the name and the reason of each Rust test there that has the attribute `ignore`.
 ignored() {
     grep --recursive --no-filename --include '*.rs' --after-context 3 '^ *#\[ignore' "$@" |
@@ -161,7 +165,7 @@ stage_lint() {
 stage change test 8 manual "cargo test as on the machine of a new user, and the unit tests that it omits"
 stage_test() {
     needs cc
-    local -a test=(cargo test --locked) omitted=(--package=holdfast-{service,client}) long
+    local -a test=(cargo test --locked) omitted=(--package=holdfast-{server,client}) long
     "${test[@]}" --no-run
     "${test[@]}" --no-run "${omitted[@]}"
     if has "the surroundings of a new user" namespaces terminal; then
@@ -175,14 +179,14 @@ stage_test() {
     "${test[@]}" "${omitted[@]}"
     mapfile -t long < <(ignored src | awk '$2 == "long" { print "::" $1 }')
     must test "${#long[@]}" != 0
-    "${test[@]}" --package=holdfast{,-rpc,-state,-replication,-member,-service} --lib -- --ignored "${long[@]}"
+    "${test[@]}" "${own_crates[@]}" --lib -- --ignored "${long[@]}"
 }
 
 stage change integration 6 rust "whole members and the commands on the real clock, beside etcd and the releases"
 stage_integration() {
     needs cc nextest
-    nextest "test(/^server::tests::/) or $(ignored_as needs src) or package(/-(harness|workloads)\$/)" \
-        --package=holdfast{,-rpc,-state,-replication,-member,-service,-harness,-workloads} --lib
+    nextest "test(/^process::members::/) or $(ignored_as needs src) or package(/-(harness|workloads)\$/)" \
+        "${own_crates[@]}" --package=holdfast-{harness,workloads} --lib
     nextest "not $differential" --test commands --test deployments --test semantics
     # The guard of other systems than Linux.
     HOLDFAST_TEST_GUARD=portable nextest 'test(/^(jobs::|terminal::|a_command_)/)' --test commands
@@ -338,9 +342,9 @@ stage_advisories() {
 stage release crashes 10 rust "the real engine and log recover from a crash at every change of their files, and an old member costs no more"
 stage_crashes() {
     needs cc strace
-    CUT_POINTS=all cargo test --locked --package holdfast-member recovery_tests -- --ignored
-    AGE_ROUNDS=200 cargo test --locked --package holdfast-state an_old_member -- --ignored
-    COST_SEEDS=20 cargo test --locked --package holdfast-state no_command_of_the_largest -- --ignored
+    CUT_POINTS=all cargo test --locked --package holdfast-node recovery_tests -- --ignored
+    AGE_ROUNDS=200 cargo test --locked --package holdfast-state-machine an_old_member -- --ignored
+    COST_SEEDS=20 cargo test --locked --package holdfast-state-machine no_command_of_the_largest -- --ignored
 }
 
 stage release sanitizers 60 rust "the unsafe code of the state machine under ThreadSanitizer and AddressSanitizer"
@@ -444,7 +448,7 @@ stage_fresh_seeds() {
     needs cc
     fresh_seed
     HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib
-    HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib --package holdfast-service
+    HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib --package holdfast-server
     HOLDFAST_SIM_FIRST=$seed HOLDFAST_SIM_SEEDS=$FRESH_SEEDS simulate
 }
 

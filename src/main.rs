@@ -10,14 +10,14 @@ use std::time::Duration;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use holdfast::cli;
+use holdfast_base::clock::SystemClock;
+use holdfast_base::metrics::{memory_limit_bytes, return_expired_memory, use_huge_pages};
 use holdfast_client::internal::secrets::hide;
-use holdfast_service::config::{
+use holdfast_server::config::{
     self, CommandLine, Config, ENVIRONMENT_HELP, InvokedAs, ServerArgs, one_line,
 };
-use holdfast_service::server::{self, ServerError};
-use holdfast_service::telemetry;
-use holdfast_state::clock::SystemClock;
-use holdfast_state::metrics::{memory_limit_bytes, return_expired_memory, use_huge_pages};
+use holdfast_server::process::{self as server, ServerError};
+use holdfast_server::telemetry;
 use rustix::fs::Mode;
 use rustix::process::umask;
 
@@ -158,7 +158,7 @@ fn complete(shell: Shell) -> ExitCode {
 
 /// Prints the version in the format that scripts expect from `etcd --version`.
 fn print_etcd_version() -> ExitCode {
-    let (etcd, own) = (holdfast_service::api::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+    let (etcd, own) = (holdfast_etcd_api::version::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
     match writeln!(io::stdout(), "etcd Version: {etcd}\nHoldfast Version: {own}") {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => exit_with_error(error),
@@ -221,7 +221,7 @@ fn spawn_memory_thread() {
 }
 
 /// Keeps sled from running the program `sync`. It writes out all file systems of the machine, and hangs if one
-/// of them hangs. The state's own files are synced when it is opened (`storage/sled.rs`). A member
+/// of them hangs. The state's own files are synced when it is opened (`sled_store/sled.rs`). A member
 /// runs no other programs.
 fn hide_sync_program() {
     // SAFETY: no other threads exist yet. `/dev/null` is a file, so it cannot contain programs.

@@ -14,7 +14,7 @@ UNCOUNTED = (
     # The waits of stepped_clock.rs, whose number depends on the real time.
     "wait_one_slice",
     # It comes every few seconds, and falls into the counted steps only by chance.
-    "holdfast_state::storage::writer::Worker::flush",
+    "holdfast_sled_store::writer::Worker::flush",
 )
 
 

@@ -15,7 +15,7 @@ cob=/library.so
 cfn=wait_one_slice
 calls=7 0
 0 70 7 900
-cfn=holdfast_state::storage::writer::Worker::flush
+cfn=holdfast_sled_store::writer::Worker::flush
 calls=1 0
 0 5000 20 100
 cfn=mi_malloc_aligned

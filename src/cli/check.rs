@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::Args;
 
 use super::output::print_report;
-use holdfast_service::config::ServerArgs;
-use holdfast_service::server::check::examine;
-use holdfast_state::types::text::printable;
+use holdfast_base::types::text::printable;
+use holdfast_server::config::ServerArgs;
+use holdfast_server::process::check::examine;
 
 const RESOLUTION_WAIT: Duration = Duration::from_secs(2);
 

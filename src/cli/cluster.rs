@@ -7,8 +7,8 @@ use clap::{Args, ValueEnum};
 
 use crate::cli::duration;
 use crate::cli::login::LoginOptions;
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::Endpoints;
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::Endpoints;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The default of etcdctl.

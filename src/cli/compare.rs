@@ -11,10 +11,10 @@ use super::download::download;
 use super::notice;
 use super::output::{OutputOptions, json_line};
 use super::table::aligned;
-use holdfast_member::backup::archive::Archive;
-use holdfast_member::backup::compare::{self, Comparison, Counts};
-use holdfast_member::backup::scratch::ScratchDir;
-use holdfast_state::machine::ROOT;
+use holdfast_backup::archive::Archive;
+use holdfast_backup::compare::{self, Comparison, Counts};
+use holdfast_backup::scratch::ScratchDir;
+use holdfast_state_machine::ROOT;
 
 /// The command line of `compare`.
 #[derive(Debug, Clone, Args)]

@@ -15,17 +15,16 @@ use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status};
 
-use super::notice;
-use super::outage;
 use super::progress::Progress;
 use super::snapshot_target::room::{Reserve, Shortage};
-use holdfast_member::backup::save::History;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{SnapshotRequest, TxnRequest};
-use holdfast_service::api::etcd::maintenance::{NO_BACKUP, NO_HISTORY, NOTED_LATER, SAVED_CLUSTER};
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::{
+use super::{notice, outage};
+use holdfast_backup::save::History;
+use holdfast_etcd_api::maintenance::{NO_BACKUP, NO_HISTORY, NOTED_LATER, SAVED_CLUSTER};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{SnapshotRequest, TxnRequest};
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::{
     Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
 };
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use holdfast_service::config::go_duration;
+use holdfast_server::config::go_duration;
 
 /// Parses `500ms`, `1m30s` or `1d12h`. A number without a unit means seconds.
 ///

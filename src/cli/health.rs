@@ -17,14 +17,14 @@ use super::output::{OutputOptions, json_line, print_report};
 use super::status::by_etcd_api;
 use super::table::aligned;
 use super::{duration, notice};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{RangeRequest, StatusRequest};
-use holdfast_rpc::pb::holdfastpb::HealthRequest;
-use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_service::client::endpoints::{Endpoints, reason, within};
-use holdfast_service::client::{Cause, ClientError};
-use holdfast_state::types::text::printable;
+use holdfast_base::types::text::printable;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{RangeRequest, StatusRequest};
+use holdfast_messages::pb::holdfastpb::HealthRequest;
+use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_server::client::endpoints::{Endpoints, reason, within};
+use holdfast_server::client::{Cause, ClientError};
 
 /// The key of the test read, which need not exist. etcdctl reads the same key.
 const KEY: &str = "health";

@@ -9,8 +9,8 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
+use holdfast_base::types::text::printable;
 use holdfast_client::internal::secrets::hide;
-use holdfast_state::types::text::printable;
 
 /// The maximum number of unwritten messages. Further ones are dropped.
 const MAX_QUEUED: usize = 64;

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use holdfast_client::internal::secrets::hide;
 use serde::Serialize;
 
-use holdfast_state::types::text;
+use holdfast_base::types::text;
 
 /// etcdctl's variable for the output format. Formats that only etcdctl supports mean a table.
 const VARIABLE: &str = "ETCDCTL_WRITE_OUT";

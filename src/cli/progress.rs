@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use holdfast_state::types::text::byte_size;
+use holdfast_base::types::text::byte_size;
 
 /// The interval between two updates, and the time before the first.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -12,17 +12,17 @@ use clap::Args;
 use holdfast_client::internal::secrets::hide;
 
 use super::progress::Progress;
-use holdfast_member::backup::new_cluster::{
+use holdfast_backup::new_cluster::{
     DEFAULT_BUMP_REVISION, FirstRevision, NewMember, RestoredMember,
 };
-use holdfast_member::backup::restore::{self as from_file, Restored};
-use holdfast_member::backup::scratch::ScratchDir;
-use holdfast_member::backup::{empty, force_new_cluster};
-use holdfast_service::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
-use holdfast_service::server;
-use holdfast_state::machine::{ClusterVersion, RestoreRebase};
-use holdfast_state::types::text::printable;
-use holdfast_state::vfs::private;
+use holdfast_backup::restore::{self as from_file, Restored};
+use holdfast_backup::scratch::ScratchDir;
+use holdfast_backup::{empty, force_new_cluster};
+use holdfast_base::types::text::printable;
+use holdfast_base::vfs::private;
+use holdfast_server::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
+use holdfast_server::process;
+use holdfast_state_machine::{ClusterVersion, RestoreRebase};
 
 /// For settings that have a password of their own, as those of `init` do.
 const LOGIN_ADVICE: &str = "\
@@ -135,7 +135,7 @@ impl Options {
         // Dropping it would wait for name look-ups, which can hang.
         runtime.shutdown_background();
         found?;
-        let settings = server::settings(&config);
+        let settings = process::settings(&config);
         let member = NewMember {
             data_dir: settings.data_dir,
             identity: settings.identity,
@@ -188,7 +188,7 @@ async fn find_members(config: &mut Config) -> Result<(), Box<dyn Error>> {
             "holdfast: waiting until all members are listed under --discovery-token: restore them at the same time"
         );
     }
-    server::discover_members(config).await?;
+    process::discover_members(config).await?;
     Ok(())
 }
 

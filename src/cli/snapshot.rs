@@ -18,17 +18,17 @@ use super::notice;
 use super::output::{OutputOptions, json_line};
 use super::snapshot_target::room::Reserve;
 use super::snapshot_target::{Target, make_room};
-use holdfast_member::backup::offline;
-use holdfast_member::backup::restore::{Contents, inspect};
-use holdfast_member::backup::save::History;
-use holdfast_member::backup::scratch::ScratchDir;
-use holdfast_member::backup::summary::StateSummary;
-use holdfast_member::backup::verify::{Totals, verify};
-use holdfast_rpc::pb::holdfastpb::NoteBackupRequest;
-use holdfast_rpc::pb::holdfastpb::journal_client::JournalClient;
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::{Endpoints, is_learner_error};
-use holdfast_state::types::text::byte_size;
+use holdfast_backup::offline;
+use holdfast_backup::restore::{Contents, inspect};
+use holdfast_backup::save::History;
+use holdfast_backup::scratch::ScratchDir;
+use holdfast_backup::summary::StateSummary;
+use holdfast_backup::verify::{Totals, verify};
+use holdfast_base::types::text::byte_size;
+use holdfast_messages::pb::holdfastpb::NoteBackupRequest;
+use holdfast_messages::pb::holdfastpb::journal_client::JournalClient;
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::{Endpoints, is_learner_error};
 
 /// How often a save removes old files and begins again. Once may not be enough, because the state grows meanwhile.
 const MAX_ROOM_ATTEMPTS: usize = 2;

@@ -17,9 +17,9 @@ use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
 
 use super::notice;
-use holdfast_member::backup::archive::{Archive, cluster_name};
-use holdfast_member::backup::scratch::{self, ScratchDir};
-use holdfast_state::vfs::{OsVfs, Vfs};
+use holdfast_backup::archive::{Archive, cluster_name};
+use holdfast_backup::scratch::{self, ScratchDir};
+use holdfast_base::vfs::{OsVfs, Vfs};
 
 const DATED_PREFIX: &str = "holdfast-";
 const DATED_SUFFIX: &str = "Z.db";

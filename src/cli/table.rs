@@ -2,7 +2,7 @@
 
 use unicode_width::UnicodeWidthStr;
 
-use holdfast_state::types::text::{MAX_SHOWN_CHARS, printable, shortened};
+use holdfast_base::types::text::{MAX_SHOWN_CHARS, printable, shortened};
 
 /// One long cell widens every row. The last column is not padded, so it may have [`MAX_SHOWN_CHARS`].
 const MAX_CELL_CHARS: usize = 100;

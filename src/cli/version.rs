@@ -18,15 +18,15 @@ use super::cluster::ClusterOptions;
 use super::output::{OutputOptions, json_line, print_report};
 use super::table::aligned;
 use super::{duration, notice};
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
-use holdfast_rpc::pb::holdfastpb::upgrade_client::UpgradeClient;
-use holdfast_rpc::pb::holdfastpb::{SupportRequest, SupportResponse};
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::{Endpoints, within};
-use holdfast_state::machine::ClusterVersion;
-use holdfast_state::types::Release;
+use holdfast_base::types::Release;
+use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
+use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_messages::pb::holdfastpb::{SupportRequest, SupportResponse};
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::{Endpoints, within};
+use holdfast_state_machine::ClusterVersion;
 
 /// A member that needs longer to answer and to catch up is not ready.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);

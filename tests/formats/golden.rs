@@ -15,25 +15,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::executor::block_on;
-use holdfast_member::concurrency::leader::{QueuedKey as Place, WaitResult};
-use holdfast_replication::raft::log_store::{LogOptions, LogStore, WriterMode};
-use holdfast_replication::raft::snapshot::RaftState;
-use holdfast_replication::raft::types::{
-    LogEntry, LogId, Payload, PeerNode, Raft, SnapshotMeta, Vote,
-};
-use holdfast_replication::raft::{frame, wire};
-use holdfast_rpc::pb::peer::Frame;
-use holdfast_state::machine::{
+use holdfast_base::types::{KeyRange, LeaseId, MemberId, Timestamp};
+use holdfast_base::vfs::{MemVfs, Vfs};
+use holdfast_lock::leader::{QueuedKey as Place, WaitResult};
+use holdfast_messages::pb::peer::Frame;
+use holdfast_mvcc::{Compare, CompareResult, CompareTarget, DeleteRange, Put, Range, Txn, TxnOp};
+use holdfast_raft::log_store::{LogOptions, LogStore, WriterMode};
+use holdfast_raft::snapshot::RaftState;
+use holdfast_raft::types::{LogEntry, LogId, Payload, PeerNode, Raft, SnapshotMeta, Vote};
+use holdfast_raft::{frame, wire};
+use holdfast_sled_store::{Batch, Engine, Memory};
+use holdfast_state_machine::{
     Alarm, AlarmAction, AlarmKind, AuthChange, Claim, ClusterVersion, Command, CommandEntry,
-    Compare, CompareResult, CompareTarget, DeleteRange, Ending, EndingCall, Enqueue, Enter,
-    ExpiredLease, Fence, Fenced, Force, GiveUpCause, GivenUpHold, Join, JoinKind, JoinWithClaim,
-    KvWrite, Machine, Note, Origin, PasswordHash, Permission, PermissionKind, Position, Principal,
-    Proclaim, Put, Range, Relax, Release, ReleaseFrom, ReleaseHold, RequestRelease, SessionAction,
-    SessionCommand, Txn, TxnOp, Want, WriteFrom,
+    Ending, EndingCall, Enqueue, Enter, ExpiredLease, Fence, Fenced, Force, GiveUpCause,
+    GivenUpHold, Join, JoinKind, JoinWithClaim, KvWrite, Machine, Note, Origin, PasswordHash,
+    Permission, PermissionKind, Position, Principal, Proclaim, Relax, Release, ReleaseFrom,
+    ReleaseHold, RequestRelease, SessionAction, SessionCommand, Want, WriteFrom,
 };
-use holdfast_state::storage::{Batch, Engine, Memory};
-use holdfast_state::types::{KeyRange, LeaseId, MemberId, Timestamp};
-use holdfast_state::vfs::{MemVfs, Vfs};
 use openraft::alias::{CommittedLeaderIdOf, StoredMembershipOf};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError,
@@ -44,7 +42,7 @@ use openraft::{EntryPayload, Membership};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use holdfast_state::golden::{Lines, compare, golden};
+use holdfast_base::golden::{Lines, compare, golden};
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
@@ -214,7 +212,7 @@ fn later_commands() -> Vec<(&'static str, Command)> {
     let release = ReleaseHold { name: bytes("lock"), token: 9, hold: "backup".to_owned() };
     let version = ClusterVersion {
         number: 1,
-        release: holdfast_state::types::Release { major: 0, minor: 2, patch: 0 },
+        release: holdfast_base::types::Release { major: 0, minor: 2, patch: 0 },
     };
     let write = Fenced { fences: Vec::new(), write: KvWrite::Put(put()) };
     let write_from = WriteFrom { client: client.clone(), write };
@@ -300,9 +298,7 @@ fn a_session_and_its_place() {
 
 #[test]
 fn the_tombstone_of_a_place() {
-    let key = holdfast_state::machine::mvcc::stored::record_key(
-        holdfast_state::types::Revision::first_of(3),
-    );
+    let key = holdfast_mvcc::stored::record_key(holdfast_base::types::Revision::first_of(3));
     let values =
         [2, 3].map(|version| (format!("r-value-{version}"), stored_history(version, &key)));
     compare("stored_tombstones.txt", &values.into());

@@ -3,12 +3,12 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use holdfast_replication::raft::applier::{Applier, ApplyTiming};
-use holdfast_replication::raft::log_store::{LogOptions, LogStore};
-use holdfast_replication::raft::types::Raft;
-use holdfast_state::clock::SystemClock;
-use holdfast_state::storage::{StateDir, StateWriter, WriterOptions};
-use holdfast_state::vfs::OsVfs;
+use holdfast_base::clock::SystemClock;
+use holdfast_base::vfs::OsVfs;
+use holdfast_raft::applier::{Applier, ApplyTiming};
+use holdfast_raft::log_store::{LogOptions, LogStore};
+use holdfast_raft::types::Raft;
+use holdfast_sled_store::{StateDir, StateWriter, WriterOptions};
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
@@ -26,7 +26,7 @@ impl StoreBuilder<Raft, LogStore, Applier, TempDir> for Builder {
         let (machine, state) = Applier::load(engine.as_ref()).expect("an empty state loads");
         let writer =
             StateWriter::start(engine, 0, WriterOptions::default()).expect("a thread starts");
-        let observer = Box::new(|_: &_, _: holdfast_replication::raft::applier::Observed<'_>| {});
+        let observer = Box::new(|_: &_, _: holdfast_raft::applier::Observed<'_>| {});
         let applier = Applier::new(
             Arc::new(Mutex::new(machine)),
             state,

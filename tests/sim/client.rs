@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use holdfast_rpc::pb::etcdserverpb::ResponseHeader;
+use holdfast_messages::pb::etcdserverpb::ResponseHeader;
 use holdfast_rules::{Call, Request, Response};
 use hyper_util::rt::TokioIo;
 use rand::rngs::StdRng;

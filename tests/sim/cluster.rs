@@ -21,11 +21,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use holdfast_member::node::Sizes;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{HashKvRequest, StatusRequest};
+use holdfast_base::vfs::{MemVfs, Survival, Vfs};
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{HashKvRequest, StatusRequest};
+use holdfast_node::Sizes;
 use holdfast_rules::{Request, Response};
-use holdfast_state::vfs::{MemVfs, Survival, Vfs};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use turmoil::Sim;
@@ -503,7 +503,8 @@ impl Run {
                     let key = format!("probe/{member}");
                     let request = workloads::put_request(&key, &value, 0);
                     let channel = client.channel();
-                    let mut kv = holdfast_rpc::pb::etcdserverpb::kv_client::KvClient::new(channel);
+                    let mut kv =
+                        holdfast_messages::pb::etcdserverpb::kv_client::KvClient::new(channel);
                     let put =
                         async { Ok(client::done(kv.put(request).await?.into_inner().header)) };
                     let timeout = Duration::from_millis(1_500);
@@ -605,10 +606,10 @@ async fn final_state(member: usize, last: i64) -> Result<FinalState, String> {
         let hash = hash.map_err(|status| status.message().to_owned())?.into_inner();
         Ok::<_, String>((hash.hash, hash.compact_revision))
     };
-    let mut kv = holdfast_rpc::pb::etcdserverpb::kv_client::KvClient::new(channel.clone());
-    let range = holdfast_rpc::pb::etcdserverpb::RangeRequest {
+    let mut kv = holdfast_messages::pb::etcdserverpb::kv_client::KvClient::new(channel.clone());
+    let range = holdfast_messages::pb::etcdserverpb::RangeRequest {
         key: "last".into(),
-        ..holdfast_rpc::pb::etcdserverpb::RangeRequest::default()
+        ..holdfast_messages::pb::etcdserverpb::RangeRequest::default()
     };
     // After a linearizable read, the member has applied all writes.
     kv.range(range).await.map_err(|status| status.message().to_owned())?;

@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use holdfast_member::node::Sizes;
-use holdfast_rpc::pb::etcdserverpb::RangeRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_state::vfs::{MemVfs, Survival, Vfs};
+use holdfast_base::vfs::{MemVfs, Survival, Vfs};
+use holdfast_messages::pb::etcdserverpb::RangeRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_node::Sizes;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};

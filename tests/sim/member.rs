@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_member::node::{Platform, Sizes, data_memory_limit, process_memory_limit};
-use holdfast_replication::dial::{Dial, DialFuture, Stream};
-use holdfast_service::api::grpc::connection::Tracked;
-use holdfast_service::config::ServerArgs;
-use holdfast_service::server::{self, Incoming, Ports, Server};
-use holdfast_state::clock::{Clock, SeededEntropy};
-use holdfast_state::storage::MemoryEngines;
-use holdfast_state::vfs::MemVfs;
+use holdfast_base::clock::{Clock, SeededEntropy};
+use holdfast_base::memory::policy::{data_memory_limit, process_memory_limit};
+use holdfast_base::vfs::MemVfs;
+use holdfast_grpc::connection::Tracked;
+use holdfast_node::{Platform, Sizes};
+use holdfast_raft::dial::{Dial, DialFuture, Stream};
+use holdfast_server::config::ServerArgs;
+use holdfast_server::process::{self as server, Incoming, Ports, Server};
+use holdfast_sled_store::MemoryEngines;
 use turmoil::net::{TcpListener, TcpStream};
 
 use crate::throttle::Throttled;

@@ -6,7 +6,7 @@
 //!
 //! A fault extends deadlines until the cluster must have recovered, or until all members are seen to serve. That
 //! often takes more than 5 s: the simulated network does not retransmit, so a connection that lost a packet stays
-//! dead, and a member notices this only after 2 s of silence and a ping timeout of 3 s (`src/replication/raft/links.rs`). After
+//! dead, and a member notices this only after 2 s of silence and a ping timeout of 3 s (`src/raft/links.rs`). After
 //! a fault that loses packets, the members must therefore serve once more when that time has passed.
 
 use std::collections::BTreeMap;

@@ -23,7 +23,7 @@ fn sources(folder: &str) -> impl Iterator<Item = (PathBuf, String)> {
 fn is_separate_statement(code: &str, at: usize) -> bool {
     let (before, statement) = code.split_at(at);
     let line_start = before.rsplit('\n').next().unwrap_or_default();
-    if !matches!(line_start.trim_start(), "if " | "if crate::" | "if holdfast_state::") {
+    if !matches!(line_start.trim_start(), "if " | "if crate::" | "if holdfast_base::") {
         return false;
     }
     let after_switch = statement.split_once(')').map_or("", |(_, rest)| rest.trim_start());

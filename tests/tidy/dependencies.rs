@@ -4,13 +4,19 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use crate::{LAYERS, report};
+use crate::{CRATES, report};
 
 const MANIFEST: &str = include_str!("../../Cargo.toml");
 
 /// The strings in the text of a manifest.
 fn strings(text: &str) -> impl Iterator<Item = &str> {
     text.lines().flat_map(|line| line.split('"').skip(1).step_by(2))
+}
+
+/// The folders of the workspace's members.
+fn members() -> impl Iterator<Item = &'static str> {
+    let list = MANIFEST.split_once("\nmembers = [").unwrap().1;
+    strings(list.split_once(']').unwrap().0)
 }
 
 fn cargo(arguments: &[&str]) -> String {
@@ -31,6 +37,27 @@ fn libraries(package: &str, edges: &str) -> BTreeSet<String> {
     tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
+/// The name of the package in this folder of `src/`.
+fn package(folder: &str) -> String {
+    format!("holdfast-{}", folder.replace('_', "-"))
+}
+
+#[test]
+fn each_crate_uses_only_those_below_it() {
+    let mut listed: Vec<String> = CRATES.iter().map(|name| format!("src/{name}")).collect();
+    listed.sort();
+    let mut members: Vec<&str> = members().filter(|it| it.starts_with("src/")).collect();
+    members.sort_unstable();
+    assert_eq!(members, listed, "add a new crate to CRATES in tests/tidy/main.rs");
+
+    for (level, name) in CRATES.iter().enumerate() {
+        let used = libraries(&package(name), "normal,build");
+        let above = CRATES[level + 1..].iter().map(|it| package(it));
+        let wrong = above.filter(|it| used.iter().any(|line| line.starts_with(&format!("{it} "))));
+        report(wrong.map(|it| format!("{name} uses {it}, which does not lie below it")).collect());
+    }
+}
+
 #[test]
 fn cargo_test_builds_the_libraries_as_cargo_run_does() {
     let (run, test) =
@@ -44,8 +71,8 @@ fn cargo_test_builds_the_libraries_as_cargo_run_does() {
 fn the_tests_of_one_crate_use_the_libraries_that_cargo_test_has_built() {
     let built = libraries("holdfast", "normal,build,dev");
     let advice = "has other features: add the library that enables them to tests/support/features";
-    for (name, _) in LAYERS {
-        let own = libraries(&format!("holdfast-{name}"), "normal,build,dev");
+    for name in CRATES {
+        let own = libraries(&package(name), "normal,build,dev");
         let other = own.difference(&built).filter(|it| !it.starts_with("holdfast-features "));
         report(other.map(|library| format!("in {name}, {library} {advice}")).collect());
     }
@@ -53,12 +80,11 @@ fn the_tests_of_one_crate_use_the_libraries_that_cargo_test_has_built() {
 
 #[test]
 fn pre_releases_are_pinned_exactly() {
-    let members = MANIFEST.lines().find(|line| line.starts_with("members = ")).unwrap();
     let is_loose = |text: &&str| {
         text.starts_with(|first: char| first.is_ascii_digit() || "^~>".contains(first))
             && text.contains('-')
     };
-    for member in strings(members).chain(["."]) {
+    for member in members().chain(["."]) {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(member).join("Cargo.toml");
         let manifest = std::fs::read_to_string(path).unwrap();
         let loose = strings(&manifest).filter(is_loose);

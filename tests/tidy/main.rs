@@ -17,31 +17,40 @@ use std::path::Path;
 
 use files::collect_files;
 
-/// The order within each crate, from the bottom up: a module names itself and what is in an earlier row. The compiler
-/// enforces the order of the crates.
-const LAYERS: [(&str, &[&[&str]]); 5] = [
-    ("rpc", &[&["codec", "pb"], &["reason"]]),
+/// The crates in `src/`, from the bottom up. Each may use only those before it.
+const CRATES: [&str; 16] = [
+    "messages",
+    "base",
+    "fairness",
+    "sled_store",
+    "mvcc",
+    "state_machine",
+    "watch",
+    "raft",
+    "forwarding",
+    "node",
+    "backup",
+    "grpc",
+    "etcd_api",
+    "lock",
+    "election",
+    "server",
+];
+
+/// The order within the crates that have several parts, from the bottom up: a module names itself and what is in an
+/// earlier row.
+const LAYERS: [(&str, &[&[&str]]); 4] = [
+    ("messages", &[&["codec", "pb"], &["reason"]]),
     (
-        "state",
+        "base",
         &[
-            &["golden", "mutant", "types"],
-            &["clock", "memory", "metrics", "vfs"],
-            &["fuzz", "storage"],
-            &["machine"],
-            &["status"],
+            &["golden", "mutant", "random", "sync", "thread_safe", "types"],
+            &["blocking", "clock", "encoding", "memory", "metrics", "vfs"],
+            &["fuzz"],
         ],
     ),
-    (
-        "replication",
-        &[
-            &["blocking", "dial", "payer", "token_bucket"],
-            &["budget"],
-            &["fair"],
-            &["raft", "watch"],
-        ],
-    ),
-    ("member", &[&["node"], &["backup", "concurrency"]]),
-    ("service", &[&["api"], &["telemetry", "tls"], &["client", "config"], &["server"]]),
+    ("fairness", &[&["payer", "token_bucket"], &["budget"], &["fair"]]),
+    ("server", &[&["api"], &["telemetry", "tls"], &["client", "config"], &["process"]]),
 ];
 
 /// Words that may be used in some places only.
@@ -55,19 +64,19 @@ struct Confined {
 const CONFINED: [Confined; 4] = [
     Confined {
         words: &["openraft::"],
-        places: &["replication/raft/", "member/node/"],
+        places: &["raft/", "forwarding/", "node/"],
         reason: "openraft's API changes with nearly every release: wrap what is needed in raft/",
     },
     Confined {
         words: &["sled::"],
         places: &[
-            "state/storage/sled.rs",
-            "state/storage/sled/",
-            "state/storage/mod.rs",
-            "state/storage/migration/tests.rs",
-            "member/node/recovery_tests/",
+            "sled_store/sled.rs",
+            "sled_store/sled/",
+            "sled_store/lib.rs",
+            "sled_store/migration/tests.rs",
+            "node/recovery_tests/",
         ],
-        reason: "the engine is replaceable: use storage::Engine",
+        reason: "the engine is replaceable: use holdfast_sled_store::Engine",
     },
     Confined {
         words: &[
@@ -80,31 +89,47 @@ const CONFINED: [Confined; 4] = [
         ],
         places: &[
             "cli/",
-            "rpc/",
-            "service/api/",
-            "service/client/",
-            "service/server/discovery.rs",
-            "state/status.rs",
-            "replication/budget/status.rs",
+            "messages/",
+            "node/report.rs",
+            "grpc/",
+            "etcd_api/",
+            "lock/etcd_service.rs",
+            "lock/services/",
+            "lock/http/",
+            "election/etcd_service.rs",
+            "election/service.rs",
+            "server/api/",
+            "server/client/",
+            "server/process/discovery.rs",
+            "state_machine/status.rs",
+            "fairness/budget/status.rs",
         ],
-        reason: "the public protobuf types stop at api, which turns them into checked types",
+        reason: "the public protobuf types stop at the services, which turn them into checked types",
     },
     Confined {
         words: &["prost::", "pb::"],
         places: &[
             "cli/",
-            "rpc/",
-            "state/status.rs",
-            "replication/budget/status.rs",
-            "replication/raft/",
-            "member/backup/etcd/",
-            "member/concurrency/peer_service.rs",
-            "member/node/membership/service.rs",
-            "member/node/proposals/forward.rs",
-            "service/api/",
-            "service/client/",
-            "service/server/discovery.rs",
-            "service/server/peer_routes.rs",
+            "messages/",
+            "state_machine/status.rs",
+            "fairness/budget/status.rs",
+            "raft/",
+            "backup/etcd/",
+            "lock/peer_service.rs",
+            "node/membership/service.rs",
+            "forwarding/proposals/forward.rs",
+            "node/report.rs",
+            "grpc/",
+            "etcd_api/",
+            "lock/etcd_service.rs",
+            "lock/services/",
+            "lock/http/",
+            "election/etcd_service.rs",
+            "election/service.rs",
+            "server/api/",
+            "server/client/",
+            "server/process/discovery.rs",
+            "server/process/peer_routes.rs",
         ],
         reason: "protobuf is for the wire: between members it stops where messages are decoded",
     },
@@ -279,7 +304,7 @@ impl Source {
         self.path.split('/').next().unwrap_or_default()
     }
 
-    /// The module right below an inner crate's root: `machine` for `state/machine/txn.rs`, `clock` for `state/clock.rs`.
+    /// The module right below an inner crate's root: `vfs` for `base/vfs/mod.rs`, `clock` for `base/clock.rs`.
     fn module(&self) -> &str {
         self.path.split('/').nth(1).map_or("", |second| second.trim_end_matches(".rs"))
     }
@@ -429,7 +454,7 @@ fn the_checks_see_code_and_not_what_is_written_about_it() {
     let text = "//! uses tokio::\nlet a = \"tokio::\\\"\"; /* tokio:: */\nlet b = r#\"\"tokio::\"#;\n\
                 let quote = '\"'; let escape = '\\''; tokio::spawn();\n\
                 #[cfg(test)]\nmod tests { use tokio::test; }\n";
-    let file = Source::new("state/machine/mod.rs".to_owned(), text.to_owned());
+    let file = Source::new("state_machine/lib.rs".to_owned(), text.to_owned());
     assert_eq!(lines_naming(&file.code, "tokio::"), [4]);
     assert_eq!(lines_naming("use crate::storage::sled::Sled; use ::sled::Db;", "sled::").len(), 1);
     assert_eq!(lines_naming("crate::pb::etcdserverpb::PutRequest", "pb::").len(), 1);

@@ -18,10 +18,10 @@ const NOT_IN_MACHINE: [&str; 29] = [
     "tonic::",
     "prost::",
     "rand::",
-    "holdfast_rpc::",
-    "crate::clock",
-    "crate::metrics",
-    "crate::vfs",
+    "holdfast_messages::",
+    "holdfast_base::clock",
+    "holdfast_base::metrics",
+    "holdfast_base::vfs",
     "UNIX_EPOCH",
     "std::thread",
     "std::sync::mpsc",
@@ -47,12 +47,12 @@ const NOT_IN_MACHINE: [&str; 29] = [
 /// Uses of those words that cannot change a result: the file, the function and the word.
 const EXCEPTIONS: [(&str, &str, &str); 5] = [
     // Two tables are built in parallel from the same keys, and the machine waits for both.
-    ("state/machine/mvcc/space.rs", "finish", "std::thread"),
-    ("state/machine/table.rs", "unordered", "unordered"),
-    ("state/machine/table.rs", "sorted", "unordered"),
+    ("mvcc/space.rs", "finish", "std::thread"),
+    ("state_machine/table.rs", "unordered", "unordered"),
+    ("state_machine/table.rs", "sorted", "unordered"),
     // Only the metrics call it, from outside the machine.
-    ("state/machine/locks/queries.rs", "packed_places", "unordered"),
-    ("state/machine/locks/queries.rs", "packed_places", "packed_places"),
+    ("state_machine/locks/queries.rs", "packed_places", "unordered"),
+    ("state_machine/locks/queries.rs", "packed_places", "packed_places"),
 ];
 
 /// What the files of [`HASH_TABLES`] may name.
@@ -69,23 +69,19 @@ struct HashTable {
 const HASH_TABLES: [HashTable; 4] = [
     // `split` moves rows between shards, `sorted_rows` sorts them, and `unordered` is in `NOT_IN_MACHINE`.
     HashTable {
-        file: "state/machine/table.rs",
+        file: "state_machine/table.rs",
         field: "shards",
         users: "default locate split row insert_row get_mut remove unordered sorted_rows",
     },
+    HashTable { file: "mvcc/chain.rs", field: "tables", users: "default get add remove" },
     HashTable {
-        file: "state/machine/mvcc/chain.rs",
-        field: "tables",
-        users: "default get add remove",
-    },
-    HashTable {
-        file: "state/machine/locks/packed_place.rs",
+        file: "state_machine/locks/packed_place.rs",
         field: "names",
         users: "pack add release info uses_own_api",
     },
     // `request` and `places` return the places of one request in any order, and their callers treat those as a set.
     HashTable {
-        file: "state/machine/locks/shares.rs",
+        file: "state_machine/locks/shares.rs",
         field: "sessions",
         users: "is_empty request places add remove replace",
     },
@@ -101,7 +97,8 @@ fn function_at(code: &str, line: usize) -> Option<String> {
 #[test]
 fn the_machine_is_pure() {
     report(check_sources(|file, found| {
-        if file.module() != "machine" {
+        // The texts of rejections are beside their type, and `apply` does not use them.
+        if !["mvcc", "state_machine"].contains(&file.folder()) || file.module() == "status" {
             return;
         }
         let has_table = HASH_TABLES.iter().any(|table| table.file == file.path);

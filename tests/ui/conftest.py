@@ -32,7 +32,7 @@ def cluster() -> Iterator[Cluster]:
 
 def serve_from_disk(route: Route) -> None:
     name = urlsplit(route.request.url).path.removeprefix("/ui/")
-    file = ROOT / "src/service/api/http/ui/assets" / (name or "index.html")
+    file = ROOT / "src/server/api/http/ui/assets" / (name or "index.html")
     # The document keeps the member's headers, with its content security policy.
     route.fulfill(path=file, response=None if name else route.fetch())
 

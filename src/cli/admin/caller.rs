@@ -10,13 +10,13 @@ use tonic::{Code, Request, Response, Status};
 
 use super::{Error, Result};
 use crate::cli::cluster::ClusterOptions;
-use holdfast_rpc::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
-use holdfast_rpc::pb::holdfastpb::SupportResponse;
-use holdfast_service::api::etcd::fence::{FENCE_BINARY, FENCE_CHECKED};
-use holdfast_service::client::endpoints::{
+use holdfast_etcd_api::fence::{FENCE_BINARY, FENCE_CHECKED};
+use holdfast_messages::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
+use holdfast_messages::pb::holdfastpb::SupportResponse;
+use holdfast_server::client::endpoints::{
     Endpoints, is_retryable, reason, smallest_read, with_leader, within,
 };
-use holdfast_service::client::{Cause, ClientError, RETRY_PAUSE};
+use holdfast_server::client::{Cause, ClientError, RETRY_PAUSE};
 
 /// Members accept a change of membership only after they have been connected for 5 s.
 const MAX_UNHEALTHY: Duration = Duration::from_secs(15);

@@ -9,12 +9,12 @@ use clap::{Arg, ArgAction, Args};
 use super::danger::{Caution, Danger};
 use super::print::{self, Form, header, line, list, object};
 use super::{Connected, Error, Result, spare, wrong};
-use holdfast_rpc::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_base::types::KeyRange;
+use holdfast_etcd_api::fence::{FENCE_BINARY, SHARED_FENCE_BINARY};
+use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use holdfast_messages::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
 };
-use holdfast_service::api::etcd::fence::{FENCE_BINARY, SHARED_FENCE_BINARY};
-use holdfast_state::types::KeyRange;
 
 /// As in etcd's clients.
 pub(super) const MAX_ANSWER_BYTES: usize = i32::MAX as usize;

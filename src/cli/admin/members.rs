@@ -6,12 +6,12 @@ use super::keys::as_in_go;
 use super::print::{Form, header, line, list, object};
 use super::{Caller, Connected, Result};
 use crate::cli::table::aligned;
-use holdfast_rpc::pb::etcdserverpb::{self as pb, Member};
-use holdfast_rpc::pb::holdfastpb::OverviewRequest;
-use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_service::client::Cause;
-use holdfast_service::client::endpoints::{CALL_TIMEOUT, within};
-use holdfast_state::types::text::json;
+use holdfast_base::types::text::json;
+use holdfast_messages::pb::etcdserverpb::{self as pb, Member};
+use holdfast_messages::pb::holdfastpb::OverviewRequest;
+use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_server::client::Cause;
+use holdfast_server::client::endpoints::{CALL_TIMEOUT, within};
 
 #[derive(Debug, Subcommand)]
 pub enum Action {

@@ -7,9 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
 use super::{Error, Result};
-use holdfast_rpc::pb::etcdserverpb::ResponseHeader;
-use holdfast_rpc::pb::mvccpb::KeyValue;
-use holdfast_state::types::text::{json, printable};
+use holdfast_base::types::text::{json, printable};
+use holdfast_messages::pb::etcdserverpb::ResponseHeader;
+use holdfast_messages::pb::mvccpb::KeyValue;
 
 /// What a shell reports for a process that SIGPIPE has ended.
 const EXIT_CLOSED_PIPE: u8 = 141;

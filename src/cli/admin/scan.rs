@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::{Caller, Result};
-use holdfast_rpc::pb::etcdserverpb::{RangeRequest, RangeResponse};
-use holdfast_rpc::pb::mvccpb::KeyValue;
-use holdfast_state::machine::{names_lease, names_request, queue_name};
-use holdfast_state::types::LeaseId;
+use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use holdfast_messages::pb::mvccpb::KeyValue;
+use holdfast_state_machine::{names_lease, names_request, queue_name};
 
 /// A member counts the whole rest of the range for each page, so pages without values are large.
 const PAGE_KEYS: i64 = 10_000;

@@ -8,14 +8,14 @@ use holdfast_client::internal::once::job_of;
 use super::scan::{Scan, lock_of};
 use super::{Caller, Result};
 use crate::cli::notice;
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::response_op::Response;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::response_op::Response;
+use holdfast_messages::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
-use holdfast_rpc::pb::mvccpb::KeyValue;
-use holdfast_service::client::Cause;
+use holdfast_messages::pb::mvccpb::KeyValue;
+use holdfast_server::client::Cause;
 
 /// Fits the default of `--max-txn-ops`. It is halved while the cluster refuses a transaction as too large.
 const KEYS_PER_TXN: usize = 100;

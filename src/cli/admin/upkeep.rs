@@ -14,11 +14,12 @@ use super::keys::as_in_go;
 use super::print::{Listing, base64, json_line, line};
 use super::{Caller, Connected, Result, wrong};
 use crate::cli::notice;
-use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
-use holdfast_rpc::pb::etcdserverpb::{self as pb, lease_client::LeaseClient};
-use holdfast_service::api::etcd::lease::READABLE_ONLY;
-use holdfast_service::client::Cause;
-use holdfast_service::client::endpoints::{CALL_TIMEOUT, with_leader};
+use holdfast_etcd_api::lease::READABLE_ONLY;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_server::client::Cause;
+use holdfast_server::client::endpoints::{CALL_TIMEOUT, with_leader};
 
 /// While so many lines of `keep-alive` wait for standard output, further ones are dropped.
 const MAX_UNPRINTED: usize = 64;
@@ -251,7 +252,7 @@ pub(super) async fn compact(command: Connected<Compact>) -> Result {
     let (Compact { revision, physical }, mut caller) = command.open().await?;
     let revision = match revision.as_str() {
         "now" => {
-            let read = holdfast_service::client::endpoints::smallest_read().into_inner();
+            let read = holdfast_server::client::endpoints::smallest_read().into_inner();
             caller
                 .read::<pb::RangeResponse>("KV/Range", read)
                 .await?

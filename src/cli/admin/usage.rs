@@ -11,9 +11,9 @@ use super::print::{Listing, base64, json_line, line};
 use super::{Caller, Connected, Result};
 use crate::cli::notice;
 use crate::cli::table::aligned;
-use holdfast_rpc::pb::holdfastpb::{MeasureRequest, MeasureResponse};
-use holdfast_service::client::Cause;
-use holdfast_state::types::text::{byte_size, escaped};
+use holdfast_base::types::text::{byte_size, escaped};
+use holdfast_messages::pb::holdfastpb::{MeasureRequest, MeasureResponse};
+use holdfast_server::client::Cause;
 
 /// A busy member needs longer than the usual time limit to visit millions of keys.
 const MIN_TIME_LIMIT: Duration = Duration::from_secs(60);

@@ -12,16 +12,16 @@ use super::keys::{MAX_ANSWER_BYTES, Span, as_in_go};
 use super::print::{self, Form, header, line, list, object};
 use super::{Caller, Connected, Error, Result};
 use crate::cli::outage;
-use holdfast_rpc::pb::WatchResponse;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
-use holdfast_rpc::pb::mvccpb::{Event, KeyValue};
-use holdfast_service::client::endpoints::{
+use holdfast_messages::pb::WatchResponse;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use holdfast_messages::pb::mvccpb::{Event, KeyValue};
+use holdfast_server::client::endpoints::{
     CALL_TIMEOUT, Endpoints, is_retryable, with_leader, within,
 };
-use holdfast_service::client::{Cause, ClientError, RETRY_PAUSE};
+use holdfast_server::client::{Cause, ClientError, RETRY_PAUSE};
 
 /// The exit code of etcdctl when the cluster ends a watch.
 const EXIT_CANCELLED: u8 = 5;

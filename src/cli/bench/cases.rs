@@ -15,8 +15,8 @@ use super::{
     BenchError, Case, Options, catch_up, elections, hold, keep_alive, lease_calls, lease_end,
     queues, reads, sessions, txns, watch, watch_prefix,
 };
-use holdfast_rpc::pb::etcdserverpb::PutRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::PutRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 
 /// Runs the benchmark that `options` select.
 ///

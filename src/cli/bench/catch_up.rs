@@ -16,9 +16,9 @@ use super::load::Measurement;
 use super::tally::{Tally, Window};
 use super::watch::{WatchedRange, open};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use holdfast_rpc::pb::etcdserverpb::{PutRequest, RangeRequest};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use holdfast_messages::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 /// Concurrent puts while the history is written.
 const PUTS_IN_FLIGHT: usize = 64;

@@ -4,10 +4,10 @@ use http::HeaderValue;
 
 use super::connection::Connection;
 use super::{BenchError, Case, Options};
-use holdfast_rpc::pb::etcdserverpb::StatusRequest;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_service::client::endpoints::CALL_TIMEOUT;
-use holdfast_service::client::tls::TlsOptions;
+use holdfast_messages::pb::etcdserverpb::StatusRequest;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_server::client::endpoints::CALL_TIMEOUT;
+use holdfast_server::client::tls::TlsOptions;
 
 /// Open connections, distributed evenly over the endpoints.
 pub struct Channels {

@@ -18,8 +18,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::body::Body;
 use tower::Service;
 
-use holdfast_replication::dial::Dial;
-use holdfast_service::tls::Dialer;
+use holdfast_raft::dial::Dial;
+use holdfast_server::tls::Dialer;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -18,8 +18,8 @@ use super::load::{Client, Measurement, closed_loop};
 use super::queues::name;
 use super::tally::{Tally, Window};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_rpc::pb::v3electionpb::{
+use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_messages::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
 };
 

@@ -21,8 +21,8 @@ use super::load::Measurement;
 use super::queues::locked;
 use super::tally::{Tally, Window};
 use super::{BenchError, Options, sessions};
-use holdfast_rpc::pb::etcdserverpb::LeaseKeepAliveRequest;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::LeaseKeepAliveRequest;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 
 /// How many locks are asked for at a time.
 const ENTERS_IN_FLIGHT: usize = 1_024;

@@ -15,8 +15,8 @@ use super::cpu::CpuMeter;
 use super::leases::{grant_many, revoke_many};
 use super::load::{Client, Measurement, closed_loop};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// Longer than any run, so that no lease expires while it waits for its next renewal.
 const TTL_SECONDS: i64 = 600;

@@ -8,8 +8,10 @@ use tonic::Status;
 
 use super::channels::Channels;
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{
+    PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
+};
 
 /// Half of the operations that a server must accept in one transaction.
 const KEYS_PER_FILL: u32 = 64;

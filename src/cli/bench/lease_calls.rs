@@ -11,8 +11,8 @@ use super::keys::value;
 use super::leases::{grant, revoke};
 use super::load::{Client, Measurement};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::PutRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::PutRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 
 /// Longer than a benchmark, so that no lease expires during it.
 const TTL_SECONDS: i64 = 600;

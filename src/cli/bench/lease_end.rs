@@ -20,9 +20,9 @@ use super::load::{Client, Measurement};
 use super::tally::{Tally, Window};
 use super::watch::{WatchedRange, open};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::{PutRequest, WatchResponse};
-use holdfast_rpc::pb::mvccpb::event::EventType;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{PutRequest, WatchResponse};
+use holdfast_messages::pb::mvccpb::event::EventType;
 
 /// Long enough to put the keys and to open the streams before the final renewal.
 const TTL_SECONDS: i64 = 8;

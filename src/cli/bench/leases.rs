@@ -12,8 +12,8 @@ use super::BenchError;
 use super::channels::Channels;
 use super::connection::Connection;
 use super::tally::Errors;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
 };
 

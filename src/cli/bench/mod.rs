@@ -44,8 +44,8 @@ use super::duration;
 use super::output::{OutputOptions, json_line};
 use channels::Channels;
 use cpu::CpuMeter;
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::{reason, root_cause};
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::{reason, root_cause};
 use load::Plan;
 use report::Report;
 
@@ -287,7 +287,7 @@ async fn measure(options: &Options) -> Result<Report, BenchError> {
         return Err(BenchError::NoRate);
     }
     // Each connection takes a file. If this fails, so does the connection that needs it.
-    let _ = holdfast_state::vfs::raise_file_limit();
+    let _ = holdfast_base::vfs::raise_file_limit();
     let meter = CpuMeter::new(&options.pids)?;
     let measurement = async {
         let channels = Channels::open(options).await?;

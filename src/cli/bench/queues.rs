@@ -19,10 +19,10 @@ use super::leases::Leases;
 use super::load::{Client, Measurement};
 use super::tally::Tally;
 use super::{BenchError, Options};
-use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_rpc::pb::v3electionpb::{CampaignRequest, ResignRequest};
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_messages::pb::v3electionpb::{CampaignRequest, ResignRequest};
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 /// The lock or election of client number `number`.
 pub fn name(options: &Options, kind: &str, number: usize) -> Bytes {

@@ -12,8 +12,8 @@ use super::cpu::CpuMeter;
 use super::keys::{KeySpace, seeded_rng, value};
 use super::load::{Client, Measurement};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::RangeRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::RangeRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 
 /// The number of keys in a page.
 const PAGE_KEYS: u32 = 1_000;

@@ -15,9 +15,9 @@ use super::cpu::CpuMeter;
 use super::keys::{KeySpace, put_op, seeded_rng, value};
 use super::load::{Client, Measurement};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{
     Compare, RangeRequest, RequestOp, TxnRequest, request_op, response_op,
 };
 

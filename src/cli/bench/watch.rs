@@ -19,10 +19,12 @@ use super::cpu::CpuMeter;
 use super::load::{Client, Measurement, closed_loop};
 use super::tally::{Tally, Window};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{
+    PutRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 
 const TIMESTAMP_BYTES: usize = size_of::<u64>();
 

@@ -22,9 +22,9 @@ use super::load::{Client, Measurement, closed_loop};
 use super::tally::{Tally, Window};
 use super::watch::{WatchedRange, await_events, open};
 use super::{BenchError, Options};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::{PutRequest, WatchResponse};
-use holdfast_rpc::pb::mvccpb;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{PutRequest, WatchResponse};
+use holdfast_messages::pb::mvccpb;
 
 /// The size of the time of sending, the client, and the number of its write.
 const VALUE_HEADER_BYTES: usize = 8 + 4 + 8;

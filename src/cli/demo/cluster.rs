@@ -9,15 +9,17 @@ use holdfast_client::internal::Channel;
 
 use super::DemoError;
 use super::processes::{Folder, Process};
-use holdfast_rpc::pb::etcdserverpb::MoveLeaderRequest;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_rpc::pb::holdfastpb::upgrade_client::UpgradeClient;
-use holdfast_rpc::pb::holdfastpb::{GetRequest, OverviewRequest, OverviewResponse, SupportRequest};
-use holdfast_service::client::endpoints::{Endpoints, within};
-use holdfast_service::client::tls::TlsOptions;
-use holdfast_state::machine::SESSIONS_SINCE;
+use holdfast_messages::pb::etcdserverpb::MoveLeaderRequest;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_messages::pb::holdfastpb::{
+    GetRequest, OverviewRequest, OverviewResponse, SupportRequest,
+};
+use holdfast_server::client::endpoints::{Endpoints, within};
+use holdfast_server::client::tls::TlsOptions;
+use holdfast_state_machine::SESSIONS_SINCE;
 
 const MEMBERS: usize = 3;
 /// Below the ports that Linux gives to outgoing connections, so that a killed member finds its own free again.

@@ -12,8 +12,8 @@ use super::authority::Authority;
 use super::files::{at, write};
 use super::settings::Settings;
 use super::{CA_FILE, PLAN_FILE, Result, SETTINGS_FILE};
-use holdfast_member::node::AuthSettings;
-use holdfast_state::vfs::read_key_file;
+use holdfast_base::vfs::read_key_file;
+use holdfast_node::AuthSettings;
 
 /// Every member's certificate for clients is valid for these too.
 pub const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];

@@ -5,14 +5,14 @@ use std::path::Path;
 use super::Result;
 use super::plan::{Member, Plan};
 use crate::cli::cluster::ClusterOptions;
-use holdfast_member::backup::scratch::ScratchDir;
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_rpc::pb::etcdserverpb::{self as pb, AuthenticateRequest, MemberListRequest};
-use holdfast_rpc::pb::holdfastpb::OverviewRequest;
-use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_service::client::endpoints::{Endpoints, with_leader};
-use holdfast_state::machine::ROOT;
+use holdfast_backup::scratch::ScratchDir;
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_messages::pb::etcdserverpb::{self as pb, AuthenticateRequest, MemberListRequest};
+use holdfast_messages::pb::holdfastpb::OverviewRequest;
+use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_server::client::endpoints::{Endpoints, with_leader};
+use holdfast_state_machine::ROOT;
 
 pub struct RunningCluster {
     options: ClusterOptions,

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use holdfast_service::config::go_duration;
+use holdfast_server::config::go_duration;
 
 pub const ROOT_PASSWORD_HASH: &str = "holdfast-root-password-hash";
 const DEFAULT_SESSION_TTL: &str = "holdfast-default-session-ttl";

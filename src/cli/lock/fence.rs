@@ -1,9 +1,9 @@
 //! Finds out whether an endpoint checks fences. etcd ignores the metadata, and some proxies remove it.
 
 use crate::cli::notice;
-use holdfast_rpc::pb::etcdserverpb::TxnRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_service::client::endpoints::{CALL_TIMEOUT, Endpoints, within};
+use holdfast_messages::pb::etcdserverpb::TxnRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_server::client::endpoints::{CALL_TIMEOUT, Endpoints, within};
 
 /// Warns if the current endpoint accepts an empty transaction with a malformed fence. Every release of Holdfast
 /// refuses that at once, without a write.

@@ -12,7 +12,7 @@ use crate::cli::duration;
 use crate::cli::job::{OnLost, StopPolicy};
 use crate::cli::locks::SHARED_LIMIT;
 use crate::cli::output::OutputOptions;
-use holdfast_state::types::text::escaped;
+use holdfast_base::types::text::escaped;
 
 /// The cluster's limit for the names of one request.
 pub const MAX_NAMES: usize = 16;

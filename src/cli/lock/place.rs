@@ -16,8 +16,8 @@ use super::options::{Mode, Wanted};
 use crate::cli::job::{HoldState, StopPolicy};
 use crate::cli::locks::{owner_text, transfer};
 use crate::cli::notice;
-use holdfast_rpc::pb::holdfastpb::Place;
-use holdfast_service::client::endpoints::Endpoints;
+use holdfast_messages::pb::holdfastpb::Place;
+use holdfast_server::client::endpoints::Endpoints;
 
 /// How long a release may take before the session is closed instead, which tries the other members too.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,11 +7,11 @@ use super::{LocksError, write};
 use crate::cli::notice;
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
-use holdfast_rpc::pb::holdfastpb::inspector_client::InspectorClient;
-use holdfast_rpc::pb::holdfastpb::past_place::End;
-use holdfast_rpc::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
-use holdfast_service::client::endpoints::Endpoints;
-use holdfast_state::machine::GiveUpCause;
+use holdfast_messages::pb::holdfastpb::inspector_client::InspectorClient;
+use holdfast_messages::pb::holdfastpb::past_place::End;
+use holdfast_messages::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
+use holdfast_server::client::endpoints::Endpoints;
+use holdfast_state_machine::GiveUpCause;
 
 /// Prints the newest `limit` places that have left the queue `name`. Zero: all that are kept.
 pub(super) async fn print(
@@ -69,7 +69,7 @@ fn age_ms(place: &PastPlace, history: &HistoryResponse) -> i64 {
 
 fn ended(place: &PastPlace, history: &HistoryResponse) -> String {
     let time = place.ended_unix_ms.map(|at| {
-        format!("{:.19}Z, ", holdfast_state::clock::Rfc3339(at.unsigned_abs()).to_string())
+        format!("{:.19}Z, ", holdfast_base::clock::Rfc3339(at.unsigned_abs()).to_string())
     });
     format!("{}{} ago", time.unwrap_or_default(), format_duration(age_ms(place, history)))
 }

@@ -7,18 +7,18 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
 use super::{LocksError, MAX_CONCURRENT_REQUESTS, MAX_RESPONSE_BYTES, kv_client};
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, RangeRequest, WatchCreateRequest, WatchRequest,
 };
-use holdfast_rpc::pb::holdfastpb::{Lock, Place};
-use holdfast_rpc::pb::mvccpb::KeyValue;
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::Endpoints;
-use holdfast_state::machine::names_lease;
-use holdfast_state::types::LeaseId;
+use holdfast_messages::pb::holdfastpb::{Lock, Place};
+use holdfast_messages::pb::mvccpb::KeyValue;
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::Endpoints;
+use holdfast_state_machine::names_lease;
 
 /// The maximum number of keys in one response.
 const PAGE_KEYS: i64 = 1_000;

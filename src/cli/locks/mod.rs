@@ -27,18 +27,17 @@ use tonic::{Code, Status};
 
 use super::cluster::ClusterOptions;
 use super::lock::default_owner;
-use super::notice;
-use super::outage;
 use super::output::{OutputOptions, json_line};
-use holdfast_rpc::pb::etcdserverpb::RangeRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::{
+use super::{notice, outage};
+use holdfast_base::types::text::escaped;
+use holdfast_messages::pb::etcdserverpb::RangeRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::{Endpoints, reason, with_leader};
-use holdfast_state::types::text::escaped;
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::{Endpoints, reason, with_leader};
 pub use table::{SHARED_LIMIT, holders, owner_text};
 use waits::Waits;
 
@@ -389,9 +388,9 @@ async fn list_readable(
     endpoints: &mut Endpoints,
     prefix: &str,
 ) -> Result<Option<Vec<Lock>>, ClientError> {
-    use holdfast_rpc::pb::holdfastpb::{
-        RightsRequest, SurveyRequest, inspector_client::InspectorClient, survey_request::Order,
-    };
+    use holdfast_messages::pb::holdfastpb::inspector_client::InspectorClient;
+    use holdfast_messages::pb::holdfastpb::survey_request::Order;
+    use holdfast_messages::pb::holdfastpb::{RightsRequest, SurveyRequest};
     let limit = endpoints.time_limit();
     let rights = endpoints
         .call_with_retry(limit, async |channel| {

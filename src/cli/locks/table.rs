@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::waits::Waits;
 use crate::cli::table::aligned;
-use holdfast_rpc::pb::holdfastpb::{Forced, Lock, Place};
-use holdfast_state::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
+use holdfast_base::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
+use holdfast_messages::pb::holdfastpb::{Forced, Lock, Place};
 
 /// The text for a missing or unknown value.
 const PLACEHOLDER: &str = "-";

@@ -16,11 +16,11 @@ use super::{CommonOptions, LocksError, MAX_RESPONSE_BYTES, locks_client, write};
 use crate::cli::duration;
 use crate::cli::lock::default_owner;
 use crate::cli::output::json_line;
-use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
-use holdfast_rpc::pb::holdfastpb::{self, CandidatesRequest, Place, RequestReleaseRequest};
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::Endpoints;
-use holdfast_state::types::text::escaped;
+use holdfast_base::types::text::escaped;
+use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_messages::pb::holdfastpb::{self, CandidatesRequest, Place, RequestReleaseRequest};
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::Endpoints;
 
 /// The beginning of the reason in the release requests of a transfer. `holdfast elect` yields only to these.
 pub const REASON: &str = "holdfast elections transfer";

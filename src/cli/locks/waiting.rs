@@ -7,9 +7,9 @@ use super::find;
 use super::table::{self, owner_text};
 use super::waits::Waits;
 use crate::cli::notice;
-use holdfast_rpc::pb::holdfastpb::Lock;
-use holdfast_service::client::endpoints::Endpoints;
-use holdfast_state::types::text::escaped;
+use holdfast_base::types::text::escaped;
+use holdfast_messages::pb::holdfastpb::Lock;
+use holdfast_server::client::endpoints::Endpoints;
 
 /// Shorter waits show nothing.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ fn text(lock: &Lock, waits: &Waits, waiters_ahead: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_rpc::pb::holdfastpb::Place;
+    use holdfast_messages::pb::holdfastpb::Place;
 
     #[test]
     fn a_waiter_sees_the_holder_and_its_own_position() {

@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::table::holders;
 use crate::cli::notice;
-use holdfast_rpc::pb::holdfastpb::find_waits_request::Holder;
-use holdfast_rpc::pb::holdfastpb::waits_client::WaitsClient;
-use holdfast_rpc::pb::holdfastpb::{FindWaitsRequest, Lock, Place};
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::Endpoints;
-use holdfast_state::types::text::escaped;
+use holdfast_base::types::text::escaped;
+use holdfast_messages::pb::holdfastpb::find_waits_request::Holder;
+use holdfast_messages::pb::holdfastpb::waits_client::WaitsClient;
+use holdfast_messages::pb::holdfastpb::{FindWaitsRequest, Lock, Place};
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::Endpoints;
 
 /// The service's limit for one call.
 const MAX_HOLDERS: usize = 1_000;

@@ -6,8 +6,8 @@
 
 use std::fs::File;
 
-use holdfast_member::node::{COMPACT_BELOW_BYTES, FULL_BYTES, LOW_BYTES};
-use holdfast_state::types::text::byte_size;
+use holdfast_base::types::text::byte_size;
+use holdfast_raft::replica::disk_space::{COMPACT_BELOW_BYTES, FULL_BYTES, LOW_BYTES};
 
 /// The free space that a save leaves on one file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,19 +6,21 @@ use futures::future::join_all;
 use tonic::Code;
 
 use crate::cli::cluster::ClusterOptions;
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::upgrade_client::UpgradeClient;
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_grpc::status::is_disk_error;
+use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{
+    Member, MemberListRequest, StatusRequest, StatusResponse,
+};
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_messages::pb::holdfastpb::{
     CheckRequest, MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportRequest,
 };
-use holdfast_service::api::grpc::status::is_disk_error;
-use holdfast_service::api::holdfast::monitor::overview;
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::{Endpoints, within};
-use holdfast_state::machine::ClusterVersion;
+use holdfast_server::api::holdfast::monitor::overview;
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::{Endpoints, within};
+use holdfast_state_machine::ClusterVersion;
 
 /// Asks `endpoints`, and then the other members at the URLs that they advertise.
 pub(super) async fn collect(

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::by_etcd_api::list;
 use crate::cli::cluster::ClusterOptions;
-use holdfast_rpc::pb::etcdserverpb::Member;
-use holdfast_rpc::pb::holdfastpb::OverviewResponse;
-use holdfast_service::api::holdfast::monitor::label;
+use holdfast_messages::pb::etcdserverpb::Member;
+use holdfast_messages::pb::holdfastpb::OverviewResponse;
+use holdfast_server::api::holdfast::monitor::label;
 
 /// The list of members only tidies the output, so it is not worth a long wait.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::cli::table::aligned;
-use holdfast_rpc::pb::holdfastpb::{MemberOverview, MemberReport, OverviewResponse};
-use holdfast_service::api::holdfast::monitor::notes::{self, last_backup};
-use holdfast_service::api::holdfast::monitor::{label, usage};
-use holdfast_state::types::text::{byte_size, printable, time_span};
+use holdfast_base::types::text::{byte_size, printable, time_span};
+use holdfast_messages::pb::holdfastpb::{MemberOverview, MemberReport, OverviewResponse};
+use holdfast_server::api::holdfast::monitor::notes::{self, last_backup};
+use holdfast_server::api::holdfast::monitor::{label, usage};
 
 fn role(overview: &OverviewResponse, member: &MemberOverview) -> &'static str {
     match member {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use holdfast_harness::Cluster;
 use holdfast_harness::program::{command, program};
 use holdfast_harness::wait::eventually;
-use holdfast_rpc::pb::etcdserverpb as etcd;
-use holdfast_rpc::pb::holdfastpb::hold_request::{Open, Request as HoldMessage};
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::{AcquireRequest, ForceReleaseRequest, HoldRequest};
+use holdfast_messages::pb::etcdserverpb as etcd;
+use holdfast_messages::pb::holdfastpb::hold_request::{Open, Request as HoldMessage};
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::{AcquireRequest, ForceReleaseRequest, HoldRequest};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 

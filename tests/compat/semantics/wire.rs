@@ -11,11 +11,11 @@ use h2::RecvStream;
 use h2::client::SendRequest;
 use holdfast_harness::Cluster;
 use holdfast_harness::program::{etcd, program};
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{
     LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use holdfast_rpc::pb::v3electionpb::{
+use holdfast_messages::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderRequest, ProclaimRequest,
 };
 use http::HeaderMap;

@@ -3,15 +3,15 @@
 //! The tests of those clients read `client_messages.txt` and repeat the values below. Responses also have the
 //! fields that clients skip.
 
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_messages::pb::holdfastpb::{
     self as pb, hold_response, observe_response, session_request as request,
     session_response as response,
 };
-use holdfast_rpc::pb::{etcdserverpb as etcd, mvccpb};
+use holdfast_messages::pb::{etcdserverpb as etcd, mvccpb};
 use prost::Message;
 
 use crate::bytes;
-use holdfast_state::golden::{Lines, compare};
+use holdfast_base::golden::{Lines, compare};
 
 /// Negative, so that it takes ten bytes.
 const LEASE: i64 = -2;

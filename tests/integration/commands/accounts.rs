@@ -1,9 +1,9 @@
 //! A cluster with authentication.
 
-use holdfast_rpc::pb::authpb::Permission;
-use holdfast_rpc::pb::authpb::permission::Type;
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::authpb::Permission;
+use holdfast_messages::pb::authpb::permission::Type;
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest,
 };

@@ -9,8 +9,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use holdfast_rpc::pb::holdfastpb::RequestReleaseRequest;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::RequestReleaseRequest;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 use tokio::process::Command;

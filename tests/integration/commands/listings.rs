@@ -1,9 +1,9 @@
 //! No name or value that a client stores breaks a listing or reaches the terminal unescaped.
 
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{AuthRoleAddRequest, LeaseGrantRequest, PutRequest};
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{AuthRoleAddRequest, LeaseGrantRequest, PutRequest};
 use tonic::transport::Channel;
 
 use crate::{code, member, run};

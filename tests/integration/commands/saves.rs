@@ -6,8 +6,8 @@ use std::process::Output;
 
 use futures::future::join_all;
 use holdfast_harness::Cluster;
-use holdfast_rpc::pb::etcdserverpb::PutRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::PutRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -125,8 +125,8 @@ async fn a_damaged_download_reaches_no_target_and_removes_no_backup() {
 #[tokio::test]
 #[cfg(target_os = "linux")]
 async fn the_memory_of_a_save_does_not_grow_with_the_leased_keys() {
-    use holdfast_rpc::pb::etcdserverpb::LeaseGrantRequest;
-    use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
+    use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
+    use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 
     let (cluster, at) = filled().await;
     let peak_kib = async || {

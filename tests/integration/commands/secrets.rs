@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use clap::{Arg, Args, Subcommand};
 use holdfast_harness::ports::Port;
-use holdfast_service::config::ServerArgs;
+use holdfast_server::config::ServerArgs;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 

@@ -3,11 +3,11 @@
 use std::process::Stdio;
 
 use bytes::Bytes;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
-use holdfast_rpc::pb::holdfastpb::RequestReleaseRequest;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use holdfast_messages::pb::holdfastpb::RequestReleaseRequest;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tonic::transport::Channel;

@@ -3,12 +3,12 @@
 use futures::future::try_join_all;
 use holdfast_harness::Cluster;
 use holdfast_harness::wait::eventually;
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{AuthenticateRequest, LeaseGrantRequest, PutRequest};
-use holdfast_rpc::pb::holdfastpb::RevokeLeasesRequest;
-use holdfast_rpc::pb::holdfastpb::usage_client::UsageClient;
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{AuthenticateRequest, LeaseGrantRequest, PutRequest};
+use holdfast_messages::pb::holdfastpb::RevokeLeasesRequest;
+use holdfast_messages::pb::holdfastpb::usage_client::UsageClient;
 use serde_json::{Value, json};
 use tonic::{Code, Request};
 

@@ -1,10 +1,10 @@
 //! A request that occupies one name and waits for another is shown as waiting.
 
-use holdfast_rpc::pb::etcdserverpb::AuthenticateRequest;
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::holdfastpb::FindWaitsRequest;
-use holdfast_rpc::pb::holdfastpb::find_waits_request::Holder;
-use holdfast_rpc::pb::holdfastpb::waits_client::WaitsClient;
+use holdfast_messages::pb::etcdserverpb::AuthenticateRequest;
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::holdfastpb::FindWaitsRequest;
+use holdfast_messages::pb::holdfastpb::find_waits_request::Holder;
+use holdfast_messages::pb::holdfastpb::waits_client::WaitsClient;
 use serde_json::Value;
 use tonic::{Code, Request};
 

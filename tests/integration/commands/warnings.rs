@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use holdfast_harness::wait::eventually;
 use holdfast_harness::{Cluster, Proxy};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use crate::users::{Shell, assert_has};
 use crate::{LIMIT, Running, is_etcd, member, member_with, queued};

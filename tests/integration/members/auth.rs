@@ -11,24 +11,26 @@ use futures::StreamExt;
 use tonic::{Code, Request, Status};
 
 use super::*;
-use holdfast_rpc::pb::authpb::Permission;
-use holdfast_rpc::pb::authpb::permission::Type;
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::*;
-use holdfast_rpc::pb::holdfastpb;
-use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_rpc::pb::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ResignRequest};
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
-use holdfast_state::machine::{AuthChange, Command, Principal};
+use holdfast_messages::pb::authpb::Permission;
+use holdfast_messages::pb::authpb::permission::Type;
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::*;
+use holdfast_messages::pb::holdfastpb;
+use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_messages::pb::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, ResignRequest,
+};
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_state_machine::{AuthChange, Command, Principal};
 
 /// Uses cheap hashes, to save time.
 pub(super) const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];
@@ -93,7 +95,7 @@ async fn apply(node: &Node, change: AuthChange) {
 
 /// Gives `u` the password `new`.
 async fn change_password(node: &Node) {
-    let password_hash = holdfast_state::machine::PasswordHash(bcrypt::hash("new", 4).unwrap());
+    let password_hash = holdfast_state_machine::PasswordHash(bcrypt::hash("new", 4).unwrap());
     apply(node, AuthChange::UserChangePassword { name: "u".into(), password_hash }).await;
 }
 

@@ -8,11 +8,11 @@ use tokio::sync::oneshot;
 use super::failover::{leader_of, seen};
 use super::silent_links::Network;
 use super::*;
-use holdfast_member::node::MoveFailure;
-use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_rpc::pb::holdfastpb::{OverviewRequest, OverviewResponse};
-use holdfast_state::machine::{Command, testing};
-use holdfast_state::types::MemberId;
+use holdfast_base::types::MemberId;
+use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_messages::pb::holdfastpb::{OverviewRequest, OverviewResponse};
+use holdfast_node::MoveFailure;
+use holdfast_state_machine::{Command, testing};
 
 /// Long enough that a busy machine does not change who stands first.
 const LONG_TIMEOUT: &str = "--election-timeout=5000";

@@ -4,14 +4,15 @@ use futures::StreamExt;
 use tonic::Code;
 
 use super::*;
-use holdfast_member::backup::new_cluster::NewMember;
-use holdfast_member::backup::restore;
-use holdfast_member::backup::save::{History, MAX_CONCURRENT_SAVES, Piece, SnapshotStreamer};
-use holdfast_member::node::Failure;
-use holdfast_rpc::pb::etcdserverpb::SnapshotRequest;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_state::machine::{Command, Put, RestoreRebase};
-use holdfast_state::types::LeaseId;
+use holdfast_backup::new_cluster::NewMember;
+use holdfast_backup::restore;
+use holdfast_backup::save::{History, MAX_CONCURRENT_SAVES, Piece, SnapshotStreamer};
+use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::etcdserverpb::SnapshotRequest;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_mvcc::Put;
+use holdfast_raft::replica::Failure;
+use holdfast_state_machine::{Command, RestoreRebase};
 
 /// More than all buffers on the way of a snapshot can hold.
 const VALUE_BYTES: usize = 1 << 20;

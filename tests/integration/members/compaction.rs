@@ -2,8 +2,9 @@
 
 use super::failover::leader_of;
 use super::*;
-use holdfast_state::machine::{Command, Put};
-use holdfast_state::types::LeaseId;
+use holdfast_base::types::LeaseId;
+use holdfast_mvcc::Put;
+use holdfast_state_machine::Command;
 
 /// Writes through each of `members`, and returns the last revision.
 async fn write(members: &[Running]) -> i64 {

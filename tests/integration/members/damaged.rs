@@ -10,15 +10,15 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::*;
-use crate::api::grpc::dispatch::Dispatch;
-use crate::api::{self, Api};
-use crate::server::settings::api_options;
-use holdfast_rpc::pb::authpb::Permission;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::*;
-use holdfast_rpc::pb::holdfastpb::{self as own, hold_request};
-use holdfast_rpc::pb::{v3electionpb as election, v3lockpb as lock};
-use holdfast_state::fuzz::mutations_in;
+use crate::api::Api;
+use crate::process::settings::api_options;
+use holdfast_base::fuzz::mutations_in;
+use holdfast_grpc::dispatch::Dispatch;
+use holdfast_messages::pb::authpb::Permission;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::*;
+use holdfast_messages::pb::holdfastpb::{self as own, hold_request};
+use holdfast_messages::pb::{v3electionpb as election, v3lockpb as lock};
 
 /// The number of mutated requests per method, unless the environment sets another.
 const MUTATIONS: u64 = 25;
@@ -216,7 +216,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
 
 /// Sends one message, and reads the whole answer. Returns the gRPC status if it is a header, as for refused
 /// calls.
-async fn send<S: api::grpc::dispatch::Services>(
+async fn send<S: holdfast_grpc::dispatch::Services>(
     mut services: Dispatch<S>,
     path: &str,
     message: &[u8],

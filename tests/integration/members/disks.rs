@@ -6,18 +6,18 @@ use tonic::{Code, Request, Status};
 use super::failover::{Stalling, StallingVfs, UnblockOnDrop, leader_of, seen, with_disks};
 use super::leaderless::end_of;
 use super::*;
-use holdfast_member::node::DiskSpace;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::{
     LeaseGrantRequest, PutRequest, RangeRequest, SnapshotRequest, StatusRequest,
     WatchCreateRequest, WatchRequest, watch_request,
 };
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
-use holdfast_state::types::LeaseId;
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_raft::replica::disk_space::DiskSpace;
 
 /// Returns when `member` has noticed it.
 async fn leave(member: &Running, disk: &Stalling, room: DiskSpace) {

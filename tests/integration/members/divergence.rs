@@ -3,16 +3,16 @@
 use tonic::Code;
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest,
     PutRequest, RequestOp, TxnRequest,
 };
-use holdfast_state::machine::{Alarm, AlarmKind};
+use holdfast_state_machine::{Alarm, AlarmKind};
 
 fn put(key: impl Into<bytes::Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: "v".into(), ..Default::default() }

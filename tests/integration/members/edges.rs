@@ -6,18 +6,18 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::request_op::Request as Op;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::request_op::Request as Op;
+use holdfast_messages::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp,
     TxnRequest,
 };
-use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_rpc::pb::v3electionpb::{CampaignRequest, LeaderRequest};
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_messages::pb::v3electionpb::{CampaignRequest, LeaderRequest};
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 async fn lease(channel: &Channel) -> i64 {
     let grant = LeaseGrantRequest { ttl: 60, id: 0 };

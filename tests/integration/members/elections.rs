@@ -3,11 +3,11 @@
 use tonic::{Code, Streaming};
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::CompactionRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
-use holdfast_rpc::pb::holdfastpb::observe_response::Response as Seen;
-use holdfast_rpc::pb::holdfastpb::*;
+use holdfast_messages::pb::etcdserverpb::CompactionRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_messages::pb::holdfastpb::observe_response::Response as Seen;
+use holdfast_messages::pb::holdfastpb::*;
 
 fn campaign(owner: &str, wait_ms: Option<i64>) -> CampaignRequest {
     let value = owner.to_owned().into();

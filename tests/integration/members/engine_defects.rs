@@ -9,7 +9,7 @@ use holdfast_harness::wait::eventually_blocking;
 use super::backlogs::{id, write};
 use super::failover::{leader_of, seen};
 use super::*;
-use holdfast_state::storage::{Batch, Engine, Memory};
+use holdfast_sled_store::{Batch, Engine, Memory};
 
 /// While it is set, an engine panics at a write, and a new one does not open.
 #[derive(Default, Clone)]

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::{PutRequest, RangeRequest};
-use holdfast_state::types::MemberId;
-use holdfast_state::vfs::{Lock, Vfs, VfsFile};
+use holdfast_base::types::MemberId;
+use holdfast_base::vfs::{Lock, Vfs, VfsFile};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 async fn put(channel: &Channel, key: &str) {
     let request = PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
@@ -362,7 +362,7 @@ async fn a_leader_writes_again_after_a_transfer_that_cannot_succeed() {
     let node = members[0].node();
     let term = node.replica.role().term;
     node.leadership.begin_transfer(node.identity().member_id.0 ^ 1).await.unwrap();
-    let write = node.proposer.propose_untimed(None, holdfast_state::machine::Command::Tick);
+    let write = node.proposer.propose_untimed(None, holdfast_state_machine::Command::Tick);
     within("the write", write).await.unwrap();
     assert!(node.replica.role().term > term);
 }
@@ -378,7 +378,7 @@ async fn leadership_does_not_go_round_when_all_syncs_exceed_the_election_timeout
     let mut terms = Vec::new();
     while !terms.ends_with(&[Some(node.replica.role().term); WRITES_IN_ONE_TERM]) {
         assert!(terms.len() < 5 * WRITES_IN_ONE_TERM, "the writes had the terms {terms:?}");
-        let written = node.proposer.propose(None, holdfast_state::machine::Command::Tick).await;
+        let written = node.proposer.propose(None, holdfast_state_machine::Command::Tick).await;
         terms.push(written.ok().map(|_| node.replica.role().term));
     }
     disks.iter().for_each(|disk| disk.latency_ms.store(0, Ordering::Relaxed));
@@ -394,7 +394,7 @@ async fn a_leader_reports_that_it_commits_nothing_although_its_heartbeats_are_an
     assert!(!node.leadership.commits_nothing());
     (1..3).for_each(|n| disks.0[(leader + n) % 3].stall(true));
     node.proposer
-        .propose(None, holdfast_state::machine::Command::Tick)
+        .propose(None, holdfast_state_machine::Command::Tick)
         .await
         .expect_err("no follower stores it");
     seen("the report", || node.leadership.commits_nothing().then_some(())).await;

@@ -8,14 +8,14 @@ use tonic::{Status, Streaming};
 use super::auth::{FLAGS, by, guard};
 use super::failover::leader_of;
 use super::*;
-use crate::api::grpc::status::reason_of;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_rpc::pb::holdfastpb::session_request::{
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
+use holdfast_messages::pb::holdfastpb::session_request::{
     Attach, Enter, Leave, Open, Ping, Request, Want,
 };
-use holdfast_rpc::pb::holdfastpb::session_response::{Move, Response};
-use holdfast_rpc::pb::holdfastpb::{OverviewRequest, Reason, SessionRequest, SessionResponse};
+use holdfast_messages::pb::holdfastpb::session_response::{Move, Response};
+use holdfast_messages::pb::holdfastpb::{OverviewRequest, Reason, SessionRequest, SessionResponse};
+use holdfast_messages::reason::reason_of;
 
 struct Session {
     requests: mpsc::UnboundedSender<SessionRequest>,

@@ -6,18 +6,18 @@ use futures::StreamExt;
 use super::failover::leader_of;
 use super::sessions::{Stream, WRITE};
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{
     Compare, LeaseTimeToLiveRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
     WatchRequest,
 };
-use holdfast_rpc::pb::holdfastpb::CheckRequest;
-use holdfast_rpc::pb::holdfastpb::check_response::Standing;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::CheckRequest;
+use holdfast_messages::pb::holdfastpb::check_response::Standing;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 
 /// After so many locks in quick succession, the leader keeps its notices of commits back (`raft/notices.rs`).
 const EARLIER_LOCKS: usize = 12;

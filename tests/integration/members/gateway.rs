@@ -6,8 +6,8 @@ use tokio::net::TcpStream;
 
 use super::http::ask_at;
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::{PutRequest, RangeRequest};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 /// The name `lock` in base64, and the key of lease 0x4e in its queue.
 const LOCK: &str = "bG9jaw==";

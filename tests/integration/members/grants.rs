@@ -5,10 +5,10 @@ use tonic::{Code, Status};
 
 use super::failover::leader_of;
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_rpc::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 
 async fn lease(channel: &Channel, ttl: i64) -> i64 {
     let mut leases = LeaseClient::new(channel.clone());

@@ -8,8 +8,8 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::RangeRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::RangeRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 /// A put of the key `k`, with its prefix.

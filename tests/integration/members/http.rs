@@ -4,10 +4,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
+use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -246,7 +246,7 @@ async fn all_metrics_of_etcds_dashboard_exist() {
         let answer = ask(member, "GET /metrics").await;
         assert_eq!(
             (answer.status, answer.content_type.as_str()),
-            (200, holdfast_state::metrics::CONTENT_TYPE)
+            (200, holdfast_base::metrics::CONTENT_TYPE)
         );
         for (name, labels) in METRICS {
             let mut samples = answer.body.lines().filter_map(|line| line.strip_prefix(name));

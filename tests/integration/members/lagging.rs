@@ -4,14 +4,15 @@ use super::auth::{by, guard};
 use super::failover::leader_of;
 use super::locks::Hold;
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::LeaseGrantRequest;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::holdfastpb::hold_request::{Open, Ping, Request};
-use holdfast_rpc::pb::holdfastpb::hold_response::Response;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_state::machine::testing::{grant, put};
-use holdfast_state::machine::{Command, DeleteRange};
-use holdfast_state::types::{KeyRange, LeaseId};
+use holdfast_base::types::{KeyRange, LeaseId};
+use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::holdfastpb::hold_request::{Open, Ping, Request};
+use holdfast_messages::pb::holdfastpb::hold_response::Response;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_mvcc::DeleteRange;
+use holdfast_state_machine::Command;
+use holdfast_state_machine::testing::{grant, put};
 
 /// A cluster with a proxy in front of each peer port.
 struct Proxied {

@@ -7,14 +7,14 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 
 use super::*;
-use holdfast_replication::blocking::blocking;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::response_op::Response;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_base::blocking::blocking;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::response_op::Response;
+use holdfast_messages::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
-use holdfast_rpc::pb::mvccpb::KeyValue;
+use holdfast_messages::pb::mvccpb::KeyValue;
 
 const KEYS: usize = 3_000;
 const GONE_KEYS: usize = 8_000;

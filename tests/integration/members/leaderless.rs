@@ -4,12 +4,14 @@ use tonic::{Code, Status};
 
 use super::locks::{Hold, open};
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::LeaseGrantRequest;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
-use holdfast_rpc::pb::holdfastpb::hold_request::Open;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::{AcquireRequest, CampaignRequest, ObserveRequest, WatchRequest};
+use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_messages::pb::holdfastpb::hold_request::Open;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::{
+    AcquireRequest, CampaignRequest, ObserveRequest, WatchRequest,
+};
 
 fn assert_no_leader(status: Status) {
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "holdfast: no leader"));

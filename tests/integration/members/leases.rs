@@ -8,14 +8,15 @@ use std::task::{Context, Wake, Waker};
 use futures::{StreamExt, stream};
 use tokio::sync::Notify;
 
-use super::{Node, cluster, within};
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{
+use super::{cluster, within};
+use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
 };
-use holdfast_state::machine::Command;
-use holdfast_state::machine::testing::{grant, put_on};
-use holdfast_state::types::LeaseId;
+use holdfast_node::Node;
+use holdfast_state_machine::Command;
+use holdfast_state_machine::testing::{grant, put_on};
 
 /// There are more requests than can be in progress at once, some for leases that do not exist, and some for
 /// the same lease twice in a row. The client closes its side immediately.

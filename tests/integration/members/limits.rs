@@ -6,20 +6,22 @@ use tokio::net::TcpStream;
 use tonic::Code;
 
 use super::*;
-use holdfast_member::node::Failure;
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_base::encoding::MAX_VALUE_BYTES;
+use holdfast_base::types::{KeyRange, LeaseId};
+use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{
     MemberAddRequest, MemberUpdateRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest, WatchRequest,
 };
-use holdfast_rpc::pb::v3lockpb::LockRequest;
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_state::machine::{Command, MAX_VALUE_BYTES, Put, Range, Reply, Txn, TxnOp};
-use holdfast_state::types::{KeyRange, LeaseId};
+use holdfast_messages::pb::v3lockpb::LockRequest;
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_mvcc::{Put, Range, Txn, TxnOp};
+use holdfast_raft::replica::Failure;
+use holdfast_state_machine::{Command, Reply};
 
 const TOO_LARGE: &str = "etcdserver: request is too large";
 

@@ -6,20 +6,20 @@ use tonic::{Code, Status, Streaming};
 
 use super::failover::leader_of;
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
-use holdfast_rpc::pb::holdfastpb::check_response::Standing;
-use holdfast_rpc::pb::holdfastpb::hold_request::{GiveUp, Open, Ping, Request as HoldMessage};
-use holdfast_rpc::pb::holdfastpb::hold_response::Response as HoldEvent;
-use holdfast_rpc::pb::holdfastpb::hold_response::lost::Cause;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::*;
-use holdfast_rpc::pb::v3electionpb;
-use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
-use holdfast_state::types::LeaseId;
+use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+use holdfast_messages::pb::holdfastpb::check_response::Standing;
+use holdfast_messages::pb::holdfastpb::hold_request::{GiveUp, Open, Ping, Request as HoldMessage};
+use holdfast_messages::pb::holdfastpb::hold_response::Response as HoldEvent;
+use holdfast_messages::pb::holdfastpb::hold_response::lost::Cause;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::*;
+use holdfast_messages::pb::v3electionpb;
+use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 type Client = LocksClient<Channel>;
 
@@ -317,7 +317,7 @@ async fn callers_of_etcds_services_are_listed_with_address_and_times() {
     eventually(node, "a candidate", || (node.inspect().queue(b"jobs", 2).1 == 2).then_some(()))
         .await;
 
-    let known = |place: &holdfast_rpc::pb::holdfastpb::Place| {
+    let known = |place: &holdfast_messages::pb::holdfastpb::Place| {
         assert!(!place.inferred && place.owner.is_empty(), "{place:?}");
         assert!(place.client.starts_with("127.0.0.1:"), "{place:?}");
         place.held_since_unix_ms > 1_600_000_000_000

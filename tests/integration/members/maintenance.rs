@@ -1,10 +1,11 @@
 //! Maintenance calls to one member.
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{DefragmentRequest, HashRequest, SnapshotRequest};
-use holdfast_state::machine::{Command, Put};
-use holdfast_state::types::LeaseId;
+use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{DefragmentRequest, HashRequest, SnapshotRequest};
+use holdfast_mvcc::Put;
+use holdfast_state_machine::Command;
 
 #[tokio::test]
 #[ignore = "real clock"]

@@ -2,7 +2,7 @@
 
 use super::scripted::ScriptedCluster;
 use super::*;
-use holdfast_member::node::{Change, ChangeFailure, ChangeRefusal};
+use holdfast_node::{Change, ChangeFailure, ChangeRefusal};
 
 fn add(port: usize, learner: bool) -> Change {
     Change::Add { peer_urls: vec![format!("http://127.0.0.1:{port}")], learner }

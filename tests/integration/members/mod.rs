@@ -1,6 +1,6 @@
 //! Tests of whole members in one process, through real listeners, logs and engines.
 //!
-//! They are compiled as the module `server::tests` of the crate `holdfast-service`. Each is ignored, because it uses the real clock:
+//! They are compiled as the module `process::members` of the crate `holdfast-server`. Each is ignored, because it uses the real clock:
 //! `.ci/run integration` runs them.
 
 mod auth;
@@ -59,14 +59,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::listeners::{Protocols, Socket, listen};
 use super::*;
 use crate::config::ServerArgs;
-use holdfast_member::node::{Change, Node, RunningMember, Settings};
-use holdfast_replication::dial::Dial;
-use holdfast_state::machine::ClusterVersion;
-use holdfast_state::storage::Engines;
-use holdfast_state::vfs::Vfs;
+use crate::process::listeners::{Protocols, Socket, listen};
+use holdfast_base::vfs::Vfs;
+use holdfast_node::{Change, Node, RunningMember, Settings};
+use holdfast_raft::dial::Dial;
+use holdfast_sled_store::Engines;
+use holdfast_state_machine::ClusterVersion;
 
 #[derive(Debug, clap::Parser)]
 struct Program {
@@ -233,7 +233,7 @@ async fn launch(
     let ports = ports(Listeners { clients, peers, ..Listeners::default() }, Semaphore::MAX_PERMITS);
     let mut settings = settings(&config);
     settings.auth.jwt =
-        config.jwt.as_ref().map(|it| Arc::new(holdfast_member::node::Jwt::load(it).unwrap()));
+        config.jwt.as_ref().map(|it| Arc::new(holdfast_node::Jwt::load(it).unwrap()));
     let mut server = Server::start(&config, &settings, platform, ports).await.unwrap();
     server.clients.wait_until_ready().await.unwrap();
     Running { server, endpoint, _data: data }

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use super::*;
-use holdfast_state::machine::{Command, DeleteRange, Put, Reply, Txn, TxnOp};
-use holdfast_state::types::{KeyRange, LeaseId};
+use holdfast_base::types::{KeyRange, LeaseId};
+use holdfast_mvcc::{DeleteRange, Put, Txn, TxnOp};
+use holdfast_state_machine::{Command, Reply};
 
 const LEASE: LeaseId = LeaseId(7);
 

@@ -7,16 +7,16 @@ use tonic::{Code, Response};
 
 use super::http::ask_at;
 use super::*;
-use holdfast_member::concurrency::leader::{self, WaitResult};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest};
-use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_rpc::pb::v3electionpb::{CampaignRequest, LeaderKey, ProclaimRequest};
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
-use holdfast_state::machine::{Command, Enqueue, Reply};
-use holdfast_state::types::LeaseId;
+use holdfast_base::types::LeaseId;
+use holdfast_lock::leader::{self, WaitResult};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest};
+use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_messages::pb::v3electionpb::{CampaignRequest, LeaderKey, ProclaimRequest};
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_state_machine::{Command, Enqueue, Reply};
 
 fn number<T>(response: &Response<T>, name: &str) -> i64 {
     response.metadata().get(name).expect(name).to_str().unwrap().parse().unwrap()
@@ -97,7 +97,7 @@ async fn a_key_that_lost_its_lease_is_not_granted_and_a_waiter_cannot_proclaim()
     assert_eq!((refused.code(), refused.message()), (Code::Unknown, "mutex: session is expired"));
     // The waiting candidate is not elected either when it becomes the first.
     elections
-        .resign(holdfast_rpc::pb::v3electionpb::ResignRequest { leader: Some(leads) })
+        .resign(holdfast_messages::pb::v3electionpb::ResignRequest { leader: Some(leads) })
         .await
         .unwrap();
     let refused = within("its turn", waits).await.unwrap().unwrap_err();

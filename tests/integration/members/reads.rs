@@ -2,14 +2,15 @@
 
 use super::scripted::ScriptedCluster;
 use super::*;
-use holdfast_replication::raft::types::Vote;
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_base::types::{LeaseId, MemberId};
+use holdfast_messages::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
-use holdfast_state::machine::{Command, Put};
-use holdfast_state::types::{LeaseId, MemberId};
+use holdfast_mvcc::Put;
+use holdfast_raft::types::Vote;
+use holdfast_state_machine::Command;
 
 /// The follower accepts two entries, then votes for another leader, and its answers arrive late. The commit
 /// index that was sent between them has the same last entry as the second one. If the second answer counted

@@ -10,21 +10,22 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use super::http::ask_at;
 use super::*;
 use crate::config::Config;
-use holdfast_member::backup::new_cluster::NewMember;
-use holdfast_member::backup::{offline, restore};
-use holdfast_member::node::Sizes;
-use holdfast_replication::blocking::blocking;
-use holdfast_replication::raft::log_store::{LogOptions, LogStore};
-use holdfast_replication::raft::types::{LogEntry, LogId, Payload};
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::{MemberListRequest, RangeRequest};
-use holdfast_state::machine::{
-    Alarm, AlarmKind, Command, CommandEntry, Enqueue, Origin, Put, RestoreRebase,
+use holdfast_backup::new_cluster::NewMember;
+use holdfast_backup::{offline, restore};
+use holdfast_base::blocking::blocking;
+use holdfast_base::types::{LeaseId, Timestamp};
+use holdfast_base::vfs::{MemVfs, Survival};
+use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::{MemberListRequest, RangeRequest};
+use holdfast_mvcc::Put;
+use holdfast_node::Sizes;
+use holdfast_raft::log_store::{LogOptions, LogStore};
+use holdfast_raft::types::{LogEntry, LogId, Payload};
+use holdfast_sled_store::MemoryEngines;
+use holdfast_state_machine::{
+    Alarm, AlarmKind, Command, CommandEntry, Enqueue, Origin, RestoreRebase,
 };
-use holdfast_state::storage::MemoryEngines;
-use holdfast_state::types::{LeaseId, Timestamp};
-use holdfast_state::vfs::{MemVfs, Survival};
 
 /// Three founders. Each has its own IP address, so that no other process can take the port of a member that
 /// is down.

@@ -11,11 +11,10 @@ use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::*;
-use holdfast_replication::raft::frame;
-use holdfast_replication::raft::types::{Raft, Vote};
-use holdfast_replication::raft::wire;
-use holdfast_rpc::pb::peer::raft_server::RaftServer;
-use holdfast_rpc::pb::peer::{Frame, membership_server, raft_server};
+use holdfast_messages::pb::peer::raft_server::RaftServer;
+use holdfast_messages::pb::peer::{Frame, membership_server, raft_server};
+use holdfast_raft::types::{Raft, Vote};
+use holdfast_raft::{frame, wire};
 
 /// What a follower answers.
 #[derive(Clone, Copy)]

@@ -7,25 +7,25 @@ use tonic::{Code, Status, Streaming};
 use super::auth::{FLAGS, by, guard};
 use super::failover::leader_of;
 use super::*;
-use crate::api::grpc::status::reason_of;
-use holdfast_replication::fair::{Resource, WRITE_UNITS};
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{LeaseRevokeRequest, MoveLeaderRequest, PutRequest};
-use holdfast_rpc::pb::holdfastpb::check_response::Standing;
-use holdfast_rpc::pb::holdfastpb::elections_client::ElectionsClient;
-use holdfast_rpc::pb::holdfastpb::hold_response::lost::Cause;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::session_request::*;
-use holdfast_rpc::pb::holdfastpb::session_response::{Granted, Response};
-use holdfast_rpc::pb::holdfastpb::*;
-use holdfast_rpc::pb::v3lockpb::LockRequest;
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_state::machine::{
+use holdfast_base::types::LeaseId;
+use holdfast_fairness::fair::{Resource, WRITE_UNITS};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{LeaseRevokeRequest, MoveLeaderRequest, PutRequest};
+use holdfast_messages::pb::holdfastpb::check_response::Standing;
+use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
+use holdfast_messages::pb::holdfastpb::hold_response::lost::Cause;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::session_request::*;
+use holdfast_messages::pb::holdfastpb::session_response::{Granted, Response};
+use holdfast_messages::pb::holdfastpb::*;
+use holdfast_messages::pb::v3lockpb::LockRequest;
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::reason::reason_of;
+use holdfast_state_machine::{
     Alarm, AlarmAction, AlarmKind, AuthChange, Command, PasswordHash, Principal,
 };
-use holdfast_state::types::LeaseId;
 
 pub(super) const READ: (u32, u32) = (1, u32::MAX);
 pub(super) const WRITE: (u32, u32) = (1, 1);
@@ -350,7 +350,7 @@ async fn the_latest_of_several_requests_to_release_is_sent() {
     let (mut stream, node) = (Stream::open(&members[0]).await, members[0].node());
     let held = stream.take(1, &[("n", WRITE)]).await;
     for by in ["first", "second"] {
-        let ask = holdfast_state::machine::RequestRelease {
+        let ask = holdfast_state_machine::RequestRelease {
             name: "n".into(),
             token: 0,
             by: by.into(),

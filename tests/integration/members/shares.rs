@@ -4,11 +4,11 @@ use serde_json::{Value, json};
 
 use super::locks::{Hold, open};
 use super::*;
-use holdfast_replication::payer::Payer;
-use holdfast_rpc::pb::etcdserverpb::LeaseGrantRequest;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::holdfastpb::hold_request::Open;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_fairness::payer::Payer;
+use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::holdfastpb::hold_request::Open;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 
 async fn post(member: &Running, verb: &str, body: &Value) -> Value {
     let (path, headers) = (format!("/v1/locks/{verb}"), "Content-Type: application/json\r\n");

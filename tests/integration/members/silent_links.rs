@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::failover::leader_of;
 use super::*;
-use holdfast_replication::dial::{DialFuture, Tcp, WatchedDial};
-use holdfast_state::machine::Command;
-use holdfast_state::machine::testing::put;
+use holdfast_raft::dial::{DialFuture, Tcp, WatchedDial};
+use holdfast_state_machine::Command;
+use holdfast_state_machine::testing::put;
 
 #[derive(Default)]
 pub(super) struct Network {

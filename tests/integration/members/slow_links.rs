@@ -2,8 +2,8 @@
 
 use super::failover::leader_of;
 use super::*;
-use holdfast_state::machine::Command;
-use holdfast_state::machine::testing::put;
+use holdfast_state_machine::Command;
+use holdfast_state_machine::testing::put;
 
 /// 1 Mbit/s.
 const BYTES_PER_SECOND: usize = 125_000;

@@ -3,21 +3,21 @@
 use tonic::{Code, Status};
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
     PutRequest, RequestOp, StatusRequest, StatusResponse, TxnRequest, WatchCreateRequest,
     WatchRequest,
 };
-use holdfast_rpc::pb::holdfastpb::AcquireRequest;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
-use holdfast_rpc::pb::v3lockpb::{LockRequest, UnlockRequest};
+use holdfast_messages::pb::holdfastpb::AcquireRequest;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 const QUOTA_BYTES: i64 = 1 << 20;
 const QUOTA: &str = "--quota-backend-bytes=1048576";

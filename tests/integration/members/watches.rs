@@ -1,9 +1,9 @@
 //! Flags that concern watches.
 
 use super::*;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 
 #[tokio::test]
 #[ignore = "real clock"]

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use holdfast_rpc::pb::etcdserverpb::HashKvRequest;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::HashKvRequest;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use rand::Rng;
 use rand::rngs::StdRng;
 use turmoil::Sim;

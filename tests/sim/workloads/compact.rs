@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use holdfast_rpc::pb::etcdserverpb::CompactionRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::CompactionRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_rules::Request;
 
 use crate::client::{Client, done};

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_rpc::pb::etcdserverpb::RangeRequest;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_rpc::pb::v3electionpb::{
+use holdfast_messages::pb::etcdserverpb::RangeRequest;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_messages::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
 };
 use holdfast_rules::{Call, Request, Response, Wait};

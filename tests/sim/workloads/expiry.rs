@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_rpc::pb::etcdserverpb::LeaseKeepAliveRequest;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::holdfastpb::hold_response::lost::Cause;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::session_request::{Enter, Open, Request, Want};
-use holdfast_rpc::pb::holdfastpb::session_response::Response;
-use holdfast_rpc::pb::holdfastpb::{SessionRequest, SessionResponse};
+use holdfast_messages::pb::etcdserverpb::LeaseKeepAliveRequest;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::holdfastpb::hold_response::lost::Cause;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::session_request::{Enter, Open, Request, Want};
+use holdfast_messages::pb::holdfastpb::session_response::Response;
+use holdfast_messages::pb::holdfastpb::{SessionRequest, SessionResponse};
 use tonic::{Status, Streaming};
 
 use super::session::{config, now};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures::channel::mpsc;
-use holdfast_rpc::pb::etcdserverpb::ResponseHeader;
-use holdfast_rpc::pb::holdfastpb::hold_request::{self, GiveUp, Open, Ping};
-use holdfast_rpc::pb::holdfastpb::hold_response::{Granted, Response as Message};
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_messages::pb::etcdserverpb::ResponseHeader;
+use holdfast_messages::pb::holdfastpb::hold_request::{self, GiveUp, Open, Ping};
+use holdfast_messages::pb::holdfastpb::hold_response::{Granted, Response as Message};
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::{
     AcquireRequest, Header, HoldRequest, HoldResponse, ReleaseRequest,
 };
 use holdfast_rules::{Call, Request, Response, Wait};

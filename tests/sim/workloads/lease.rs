@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::stream;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use holdfast_rules::{Request, Response};
 use rand::Rng;
 use tonic::Status;

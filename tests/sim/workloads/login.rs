@@ -2,9 +2,9 @@
 //!
 //! All other clients observe or disturb the run, and are root by their certificate.
 
-use holdfast_rpc::pb::authpb::{Permission, permission};
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::authpb::{Permission, permission};
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest,
 };

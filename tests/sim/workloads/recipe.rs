@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use holdfast_rpc::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest};
-use holdfast_rpc::pb::holdfastpb::SupportRequest;
-use holdfast_rpc::pb::holdfastpb::upgrade_client::UpgradeClient;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use holdfast_messages::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest};
+use holdfast_messages::pb::holdfastpb::SupportRequest;
+use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
 use holdfast_rules::{Request, Response, Wait};
 use rand::Rng;
 

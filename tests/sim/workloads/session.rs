@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use holdfast_client::Config;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest};
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest};
 use holdfast_rules::{Call, Request, Response};
 use holdfast_workloads::{Process, Programs, Recorder, Settings};
 use rand::Rng;

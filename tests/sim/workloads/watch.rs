@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_rpc::pb::etcdserverpb::WatchCreateRequest;
-use holdfast_rpc::pb::etcdserverpb::watch_create_request::FilterType;
+use holdfast_messages::pb::etcdserverpb::WatchCreateRequest;
+use holdfast_messages::pb::etcdserverpb::watch_create_request::FilterType;
 use holdfast_rules::watches::{Event, WatchSpec};
 use rand::Rng;
 use rand::seq::IndexedRandom;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request};
-use holdfast_rpc::pb::mvccpb::event::EventType;
-use holdfast_rpc::pb::mvccpb::{Event, KeyValue};
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request};
+use holdfast_messages::pb::mvccpb::event::EventType;
+use holdfast_messages::pb::mvccpb::{Event, KeyValue};
 use holdfast_rules::Change;
 use rand::Rng;
 use tonic::transport::Channel;

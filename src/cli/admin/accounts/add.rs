@@ -11,10 +11,10 @@ use crate::cli::admin::keys::{as_in_go, with_prefix};
 use crate::cli::admin::print::line;
 use crate::cli::admin::{Caller, Connected, Result};
 use crate::cli::notice;
-use holdfast_rpc::pb::authpb::permission::Type;
-use holdfast_rpc::pb::authpb::{Permission, UserAddOptions};
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_service::client::Cause;
+use holdfast_messages::pb::authpb::permission::Type;
+use holdfast_messages::pb::authpb::{Permission, UserAddOptions};
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_server::client::Cause;
 
 #[derive(Debug, Args)]
 #[command(mut_args = as_in_go)]

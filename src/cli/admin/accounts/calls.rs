@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 use crate::cli::admin::{Caller, Result};
-use holdfast_rpc::pb::authpb::Permission;
-use holdfast_rpc::pb::authpb::permission::Type;
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_messages::pb::authpb::Permission;
+use holdfast_messages::pb::authpb::permission::Type;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::holdfastpb::{
     Account, AllowBackupsRequest, ListAccountsRequest, ListAccountsResponse,
 };
-use holdfast_service::client::Cause;
-use holdfast_state::machine::ACCOUNTS_SINCE;
+use holdfast_server::client::Cause;
+use holdfast_state_machine::ACCOUNTS_SINCE;
 
 pub const ROOT: &str = "root";
 

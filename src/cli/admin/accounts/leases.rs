@@ -7,12 +7,12 @@ use crate::cli::admin::print::line;
 use crate::cli::admin::usage::{NO_USER, call};
 use crate::cli::admin::{Connected, Result};
 use crate::cli::notice;
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_base::types::text::{escaped, printable};
+use holdfast_messages::pb::holdfastpb::{
     RevokeLeasesRequest, RevokeLeasesResponse, UserLeasesRequest, UserLeasesResponse,
 };
-use holdfast_service::api::holdfast::usage::MAX_REVOKED_LEASES;
-use holdfast_service::client::Cause;
-use holdfast_state::types::text::{escaped, printable};
+use holdfast_server::api::holdfast::usage::MAX_REVOKED_LEASES;
+use holdfast_server::client::Cause;
 
 #[derive(Debug, Args)]
 pub struct Revocation {

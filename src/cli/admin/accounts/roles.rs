@@ -9,10 +9,10 @@ use crate::cli::admin::keys::{Span, as_in_go, with_prefix};
 use crate::cli::admin::print::{Listing, base64, json_line, line};
 use crate::cli::admin::{Connected, Result, wrong};
 use crate::cli::notice;
-use holdfast_rpc::pb::authpb::Permission;
-use holdfast_rpc::pb::authpb::permission::Type;
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_state::types::text::escaped;
+use holdfast_base::types::text::escaped;
+use holdfast_messages::pb::authpb::Permission;
+use holdfast_messages::pb::authpb::permission::Type;
+use holdfast_messages::pb::etcdserverpb as pb;
 
 #[derive(Debug, Subcommand)]
 pub enum Role {

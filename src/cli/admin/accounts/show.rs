@@ -7,8 +7,8 @@ use crate::cli::admin::print::{Listing, json_line, line};
 use crate::cli::admin::{Connected, Result};
 use crate::cli::notice;
 use crate::cli::table::aligned;
-use holdfast_rpc::pb::holdfastpb::Account;
-use holdfast_state::clock::Rfc3339;
+use holdfast_base::clock::Rfc3339;
+use holdfast_messages::pb::holdfastpb::Account;
 
 /// The notes beside a plain list must not bury it. The table has all.
 const MAX_NOTES: usize = 10;

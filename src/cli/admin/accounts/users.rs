@@ -11,8 +11,8 @@ use crate::cli::admin::danger::{Danger, Narrowing, Risky};
 use crate::cli::admin::print::{Listing, line};
 use crate::cli::admin::{Connected, Result, wrong};
 use crate::cli::{duration, notice, password};
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::holdfastpb::{Account, RotatePasswordRequest};
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::holdfastpb::{Account, RotatePasswordRequest};
 
 /// The limit of RotatePassword.
 const MAX_KEEP_OLD: Duration = Duration::from_secs(366 * 24 * 3600);

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::cli::locks::owner_text;
-use holdfast_rpc::pb::holdfastpb::Place;
-use holdfast_state::types::text::{escaped, shortened};
+use holdfast_base::types::text::{escaped, shortened};
+use holdfast_messages::pb::holdfastpb::Place;
 
 /// These limits keep a warning on one screen. The rest is counted.
 const MAX_SHOWN_LOCKS: usize = 10;

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use crate::cli::admin::accounts::calls::{ROOT, permission, permissions_of, roles_of};
 use crate::cli::admin::keys::with_prefix;
 use crate::cli::admin::{Caller, Result};
-use holdfast_rpc::pb::authpb::Permission;
-use holdfast_rpc::pb::authpb::permission::Type;
-use holdfast_service::client::Cause;
-use holdfast_state::machine::queue_range;
-use holdfast_state::types::KeyRange;
+use holdfast_base::types::KeyRange;
+use holdfast_messages::pb::authpb::Permission;
+use holdfast_messages::pb::authpb::permission::Type;
+use holdfast_server::client::Cause;
+use holdfast_state_machine::queue_range;
 
 /// A change that can take rights away.
 pub(in crate::cli::admin) enum Narrowing<'a> {

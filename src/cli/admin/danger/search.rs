@@ -16,12 +16,12 @@ use crate::cli::admin::keys::with_prefix;
 use crate::cli::admin::scan::{Scan, lock_of, may_be_place};
 use crate::cli::admin::{Caller, Result};
 use crate::cli::locks::holders;
-use holdfast_rpc::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_base::types::KeyRange;
+use holdfast_messages::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use holdfast_messages::pb::holdfastpb::{
     GetRequest, GetResponse, ListRequest, ListResponse, Lock, Place,
 };
-use holdfast_service::client::Cause;
-use holdfast_state::types::KeyRange;
+use holdfast_server::client::Cause;
 
 /// The most that a member returns.
 const PAGE_LOCKS: i64 = 1_000;

@@ -11,9 +11,9 @@ use crate::cli::locks::{LocksError, write};
 use crate::cli::notice;
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
-use holdfast_rpc::pb::holdfastpb::job::Run;
-use holdfast_rpc::pb::holdfastpb::jobs_client::JobsClient;
-use holdfast_rpc::pb::holdfastpb::{Job, ListJobsRequest, ListJobsResponse};
+use holdfast_messages::pb::holdfastpb::job::Run;
+use holdfast_messages::pb::holdfastpb::jobs_client::JobsClient;
+use holdfast_messages::pb::holdfastpb::{Job, ListJobsRequest, ListJobsResponse};
 
 pub(super) fn parse_cursor(text: &str) -> Result<Bytes, &'static str> {
     let cursor = URL_SAFE_NO_PAD.decode(text).ok().filter(|it| matches!(it[..], [0 | 1, ..]));

@@ -19,8 +19,8 @@ use super::table::format_duration;
 use super::{CommonOptions, LocksError, code, write};
 use crate::cli::output::json_line;
 use crate::cli::{duration, notice};
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::Endpoints;
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::Endpoints;
 
 /// They come in one answer, of a few megabytes.
 const MAX_LISTED: i64 = 10_000;

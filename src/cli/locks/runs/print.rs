@@ -7,7 +7,7 @@ use super::records::{Run, RunState};
 use crate::cli::locks::table::{format_duration, or_placeholder};
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
-use holdfast_state::clock::Rfc3339;
+use holdfast_base::clock::Rfc3339;
 
 /// The beginning of the year 10000. Any client may have written a record, and later times have no such form.
 const MAX_UNIX_MS: u64 = 253_402_300_800_000;

@@ -7,15 +7,15 @@ use holdfast_client::internal::once::{Record, SEPARATOR, State};
 
 use crate::cli::locks::inferred::prefix_end;
 use crate::cli::locks::{find, kv_client};
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
-use holdfast_rpc::pb::mvccpb::KeyValue;
-use holdfast_service::client::ClientError;
-use holdfast_service::client::endpoints::Endpoints;
+use holdfast_messages::pb::mvccpb::KeyValue;
+use holdfast_server::client::ClientError;
+use holdfast_server::client::endpoints::Endpoints;
 
 /// The records in one page of a search, which then has about a megabyte at most.
 const PAGE_RECORDS: i64 = 1_000;

@@ -21,8 +21,8 @@
 //! - Transactions that change a key twice, which etcd should refuse and does not, are not made: see
 //!   [`super::duplicates`].
 
-use holdfast_rpc::pb::etcdserverpb::response_op;
-use holdfast_rpc::pb::{etcdserverpb as pb, mvccpb};
+use holdfast_messages::pb::etcdserverpb::response_op;
+use holdfast_messages::pb::{etcdserverpb as pb, mvccpb};
 
 use super::operation::PICKED;
 

@@ -9,8 +9,8 @@
 //! still refers to it, and crashes at the next read of the key. So these transactions are sent to
 //! neither server.
 
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rule {

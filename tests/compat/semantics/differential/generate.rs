@@ -9,10 +9,10 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::request_op;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::request_op;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 
 use super::operation::{COMPACTED, CURRENT, Operation, PICKED, Request};
 

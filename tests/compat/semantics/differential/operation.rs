@@ -5,10 +5,10 @@
 //! that a test reaches, and [`Operation::resolve`] substitutes the real one. That also preserves an
 //! operation's meaning when the shrinker removes earlier ones.
 
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::etcdserverpb::compare::TargetUnion;
-use holdfast_rpc::pb::etcdserverpb::request_op;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::compare::TargetUnion;
+use holdfast_messages::pb::etcdserverpb::request_op;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 
 /// `CURRENT + n` means the store's revision plus `n`.
 pub const CURRENT: i64 = 1 << 40;

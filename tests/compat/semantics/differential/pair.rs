@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use holdfast_harness::program::{etcd, program};
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 
 use super::answer::Answer;
 use super::duplicates::only_etcd_accepts;

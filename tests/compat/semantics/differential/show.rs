@@ -4,10 +4,10 @@ use std::fmt::{self, Display, Formatter};
 
 use bytes::Bytes;
 
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::request_op;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::request_op;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 
 use super::operation::{Operation, PICKED, Request};
 

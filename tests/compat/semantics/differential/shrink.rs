@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::etcdserverpb::request_op;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::request_op;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 
 use super::operation::{Operation, Request};
 use super::pair::{Pair, Stopped};

@@ -11,10 +11,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use holdfast_harness::Cluster;
-use holdfast_rpc::pb::etcdserverpb as pb;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::request_op;
+use holdfast_messages::pb::etcdserverpb as pb;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::request_op;
 
 use super::answer::{Answer, comparable};
 use super::operation::Request;

@@ -7,23 +7,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
-use holdfast_member::node::LeaseInfo;
-use holdfast_replication::watch::Hub;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_base::types::{LeaseId, Timestamp};
+use holdfast_etcd_api::convert::{self, AlarmOperation};
+use holdfast_etcd_api::header::inside_txn;
+use holdfast_etcd_api::watch::WatchService;
+use holdfast_messages::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AuthStatusResponse, CompactionRequest, CompactionResponse,
     DeleteRangeRequest, DeleteRangeResponse, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse,
     LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, ResponseHeader, StatusResponse, TxnRequest, TxnResponse,
 };
-use holdfast_service::api::etcd::convert::{self, AlarmOperation};
-use holdfast_service::api::etcd::header::inside_txn;
-use holdfast_service::api::etcd::watch::WatchService;
-use holdfast_state::machine::{
+use holdfast_node::LeaseInfo;
+use holdfast_sled_store::Batch;
+use holdfast_state_machine::{
     Command, CommandEntry, ExpiredLease, Machine, Origin, Outcome, Position, Rejection, Reply,
 };
-use holdfast_state::storage::Batch;
-use holdfast_state::types::{LeaseId, Timestamp};
+use holdfast_watch::Hub;
 use prost::Message;
 use tokio::sync::watch;
 use tonic::Status;

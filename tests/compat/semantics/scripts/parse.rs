@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
-use holdfast_rpc::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use holdfast_rpc::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::watch_create_request::FilterType;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::watch_create_request::FilterType;
+use holdfast_messages::pb::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
     PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };

@@ -3,13 +3,13 @@
 //! An answer begins with the revision of its header and the name of its step; what belongs to it is
 //! indented. Fields with their default value are left out.
 
-use holdfast_rpc::pb::etcdserverpb::response_op::Response;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::response_op::Response;
+use holdfast_messages::pb::etcdserverpb::{
     AlarmResponse, AlarmType, DeleteRangeResponse, HashKvResponse, LeaseTimeToLiveResponse,
     MemberListResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse, TxnResponse,
 };
-use holdfast_rpc::pb::mvccpb::event::EventType;
-use holdfast_rpc::pb::mvccpb::{Event, KeyValue};
+use holdfast_messages::pb::mvccpb::event::EventType;
+use holdfast_messages::pb::mvccpb::{Event, KeyValue};
 use tonic::{Code, Status};
 
 use super::words::{Names, show_bytes};

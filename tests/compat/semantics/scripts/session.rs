@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::channel::mpsc::UnboundedSender;
 use futures::{Stream, StreamExt};
-use holdfast_rpc::pb::etcdserverpb::request_op::Request;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::{
+use holdfast_messages::pb::etcdserverpb::request_op::Request;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::{
     AlarmRequest, AlarmResponse, AuthStatusResponse, CompactionRequest, CompactionResponse,
     DeleteRangeRequest, DeleteRangeResponse, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse,
     LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse, LeaseTimeToLiveRequest,
@@ -478,7 +478,7 @@ impl WatchStream {
     fn take_events(&mut self, answer: &WatchResponse, names: &Names) {
         let id = answer.watch_id;
         let queue = self.received.entry(id).or_default();
-        let revision = |event: &holdfast_rpc::pb::mvccpb::Event| {
+        let revision = |event: &holdfast_messages::pb::mvccpb::Event| {
             event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
         };
         for (index, event) in answer.events.iter().enumerate() {

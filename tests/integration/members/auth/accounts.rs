@@ -2,9 +2,9 @@
 
 use super::super::sessions::Stream;
 use super::*;
-use holdfast_rpc::pb::holdfastpb::accounts_client::AccountsClient;
-use holdfast_rpc::pb::holdfastpb::journal_client::JournalClient;
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_messages::pb::holdfastpb::accounts_client::AccountsClient;
+use holdfast_messages::pb::holdfastpb::journal_client::JournalClient;
+use holdfast_messages::pb::holdfastpb::{
     Account, AllowBackupsRequest, NoteBackupRequest, RotatePasswordRequest,
 };
 

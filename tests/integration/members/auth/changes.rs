@@ -6,12 +6,13 @@ use tonic::Streaming;
 
 use super::super::failover::leader_of;
 use super::*;
-use crate::api::grpc::callers;
-use holdfast_member::node::{Credentials, Failure};
-use holdfast_state::machine::AuthRejection;
+use holdfast_grpc::callers;
+use holdfast_node::Credentials;
+use holdfast_raft::replica::Failure;
+use holdfast_state_machine::AuthRejection;
 
 fn write() -> Command {
-    Command::Put(holdfast_state::machine::testing::put("rw", "v"))
+    Command::Put(holdfast_state_machine::testing::put("rw", "v"))
 }
 
 #[tokio::test]

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::super::sessions::Stream;
 use super::*;
-use holdfast_member::node::LoginFailure;
-use holdfast_replication::fair::{Permit, Resource, Units};
+use holdfast_fairness::fair::{Permit, Resource, Units};
+use holdfast_node::LoginFailure;
 
 const PASSWORD: &str = "u's password";
 
@@ -93,7 +93,7 @@ async fn abandoned_misses_delay_their_source_but_no_other_and_no_holder() {
         post(member, verb, &basic(PASSWORD), &hold).await.unwrap();
     }
     let from = |address: &str| {
-        let invented_hold = Some(holdfast_state::types::LeaseId(1));
+        let invented_hold = Some(holdfast_base::types::LeaseId(1));
         node.logins.caller_by_password(address.parse().ok(), invented_hold, "u", PASSWORD).boxed()
     };
     from("127.0.0.2:1").await.unwrap();
@@ -131,8 +131,7 @@ async fn a_voucher_stands_for_one_user_and_ends_with_its_password() {
     let (member, node) = (&cluster[0], cluster[0].node());
     guard(&member.connect().await).await;
     let user = |token: &str| {
-        let credentials =
-            holdfast_member::node::Credentials { token: Some(token), certified: None };
+        let credentials = holdfast_node::Credentials { token: Some(token), certified: None };
         node.logins.caller_now(credentials).ok().and_then(|caller| caller.user().map(str::to_owned))
     };
     let caller = node.logins.caller_by_password(None, None, "u", PASSWORD).await.unwrap();

@@ -11,20 +11,21 @@ use tonic::service::Interceptor;
 use tonic::{Code, Request, Status};
 
 use super::super::*;
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::watch_client::WatchClient;
-use holdfast_rpc::pb::etcdserverpb::watch_request::RequestUnion;
-use holdfast_rpc::pb::etcdserverpb::*;
-use holdfast_rpc::pb::holdfastpb::inspector_client::InspectorClient;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
+use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
+use holdfast_messages::pb::etcdserverpb::*;
+use holdfast_messages::pb::holdfastpb::inspector_client::InspectorClient;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::{
     GetRequest, HistoryRequest, ListRequest, Lock, PastPlace, Place as LockPlace,
 };
-use holdfast_rpc::pb::mvccpb::{KeyValue, event::EventType};
+use holdfast_messages::pb::mvccpb::KeyValue;
+use holdfast_messages::pb::mvccpb::event::EventType;
 
 /// The password of `root` in the recorded clusters.
 pub const PASSWORD: &str = "secret";

@@ -4,9 +4,9 @@ use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 
 use super::*;
-use holdfast_replication::raft::log_store::{LogOptions, LogStore};
-use holdfast_replication::raft::types::{LogEntry, LogId, Payload};
-use holdfast_state::storage::{Batch, Sled, StateDir};
+use holdfast_raft::log_store::{LogOptions, LogStore};
+use holdfast_raft::types::{LogEntry, LogId, Payload};
+use holdfast_sled_store::{Batch, Sled, StateDir};
 
 /// A recorded data directory of a cluster of one.
 fn recorded() -> TempDir {

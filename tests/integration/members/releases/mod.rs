@@ -26,14 +26,14 @@ use ::http::Uri;
 use holdfast_harness::Release;
 
 use super::*;
-use holdfast_member::backup::new_cluster::NewMember;
-use holdfast_member::backup::restore;
-use holdfast_replication::dial::{Dial, DialFuture};
-use holdfast_rpc::pb::etcdserverpb::alarm_request::AlarmAction;
-use holdfast_rpc::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_rpc::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_rpc::pb::etcdserverpb::{AlarmMember, AlarmRequest, PutRequest};
-use holdfast_state::machine::RestoreRebase;
+use holdfast_backup::new_cluster::NewMember;
+use holdfast_backup::restore;
+use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
+use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_messages::pb::etcdserverpb::{AlarmMember, AlarmRequest, PutRequest};
+use holdfast_raft::dial::{Dial, DialFuture};
+use holdfast_state_machine::RestoreRebase;
 
 /// Recorded clusters and their number of members.
 const CLUSTERS: [(&str, usize); 3] = [("cluster", 3), ("restored", 1), ("imported", 1)];

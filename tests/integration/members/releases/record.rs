@@ -1,7 +1,7 @@
 //! Records the files of a release with its binary.
 //!
 //! ```sh
-//! HOLDFAST_RELEASED=PATH cargo test -p holdfast-service -- --ignored a_release_records_its_files
+//! HOLDFAST_RELEASED=PATH cargo test -p holdfast-server -- --ignored a_release_records_its_files
 //! ```
 //!
 //! It writes `tests/formats/golden/data/VERSION`, which must not exist, because the files of a release never change.
@@ -19,21 +19,21 @@ use tonic::transport::Endpoint;
 
 use super::answers::{Login, PASSWORD};
 use super::*;
-use holdfast_rpc::pb::authpb::permission::Type;
-use holdfast_rpc::pb::authpb::{Permission, UserAddOptions};
-use holdfast_rpc::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_rpc::pb::etcdserverpb::cluster_client::ClusterClient;
-use holdfast_rpc::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_rpc::pb::etcdserverpb::request_op::Request as Op;
-use holdfast_rpc::pb::etcdserverpb::*;
-use holdfast_rpc::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_rpc::pb::holdfastpb::{
+use holdfast_messages::pb::authpb::permission::Type;
+use holdfast_messages::pb::authpb::{Permission, UserAddOptions};
+use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
+use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
+use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
+use holdfast_messages::pb::etcdserverpb::request_op::Request as Op;
+use holdfast_messages::pb::etcdserverpb::*;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::{
     AcquireRequest, AcquireResponse, ForceReleaseRequest, RequestReleaseRequest,
 };
-use holdfast_rpc::pb::v3electionpb::election_client::ElectionClient;
-use holdfast_rpc::pb::v3electionpb::{CampaignRequest, ProclaimRequest};
-use holdfast_rpc::pb::v3lockpb::LockRequest;
-use holdfast_rpc::pb::v3lockpb::lock_client::LockClient;
+use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
+use holdfast_messages::pb::v3electionpb::{CampaignRequest, ProclaimRequest};
+use holdfast_messages::pb::v3lockpb::LockRequest;
+use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
 
 /// Longer than these files will be kept.
 pub const TTL_SECONDS: i64 = 1_000_000_000;

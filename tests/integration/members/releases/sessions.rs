@@ -3,8 +3,8 @@
 use super::super::sessions::{READ, Stream, WRITE};
 use super::record::TTL_SECONDS;
 use super::*;
-use holdfast_rpc::pb::holdfastpb::session_request::{Open, Request};
-use holdfast_rpc::pb::holdfastpb::session_response::Response;
+use holdfast_messages::pb::holdfastpb::session_request::{Open, Request};
+use holdfast_messages::pb::holdfastpb::session_response::Response;
 
 /// Takes places of every kind on the locks `PREFIX-rw` and `PREFIX-pool`. Returns the streams, which must stay open.
 pub async fn open(channel: &Channel, prefix: &str) -> Vec<Stream> {

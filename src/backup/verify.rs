@@ -1,0 +1,224 @@
+//! Verifies a snapshot in memory that does not depend on its size, because backup jobs run with small limits.
+//!
+//! The hash finds damage from the network or the disk. Each page and record is decoded as well, because etcd computes
+//! its hash over whatever its own disk returns. Nothing is kept once it is decoded, so relations between the parts, such
+//! as that of a key to its lease, are left to [`super::restore`].
+//!
+//! In memory are one page or block with its largest value, and the hashes of [`KeyCount`].
+
+use std::error::Error;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use super::archive::{ArchiveError, HashedFile, read_snapshot};
+use super::bolt::{Bolt, BoltError};
+use super::etcd::{self, Change, EtcdError, Layer, Metadata};
+use super::format::{Header, record_head};
+use super::key_count::{KeyCount, MAX_HASHES};
+use holdfast_base::types::MemberId;
+use holdfast_mvcc::stored;
+use holdfast_state_machine::{Fault, Pair, StatePart, schema};
+
+/// Only the hash protects a larger pair of the tables, such as a huge role from etcd, because decoding takes several copies.
+const MAX_DECODED_BYTES: usize = 1 << 20;
+
+/// What a verified file holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Totals {
+    pub revision: i64,
+    pub keys: usize,
+    pub leases: usize,
+}
+
+/// Reads all of the snapshot at `path`. For about a million keys or more, it needs nine bytes a record in that directory.
+///
+/// # Errors
+///
+/// If the file is damaged or truncated, has no hash, or has parts that this release cannot read.
+pub fn verify(path: &Path) -> Result<Totals, ArchiveError> {
+    let mut file = open(path)?;
+    let tables = Tables::read(&mut file)?;
+    let mut count = KeyCount::new(path.parent().unwrap_or(path), MAX_HASHES);
+    let newest = read_records(&mut file, &mut count)?;
+    let keys = count.finish()?;
+    Ok(Totals { revision: tables.revision(newest)?, keys, leases: tables.totals.leases })
+}
+
+/// See [`super::archive::Archive::origin`].
+pub(super) fn origin(path: &Path) -> Result<(String, Option<Vec<u8>>), ArchiveError> {
+    let Tables { writer, totals } = Tables::read(&mut open(path)?)?;
+    let (Writer::Holdfast(header) | Writer::Etcd(Metadata { header, .. })) = writer;
+    Ok((header.cluster_id, totals.incarnation))
+}
+
+fn open(path: &Path) -> Result<HashedFile, ArchiveError> {
+    let file = HashedFile::open(path, true)?;
+    if file.has_hash { Ok(file) } else { Err(ArchiveError::MissingHash) }
+}
+
+/// What is kept of all pairs except the records.
+struct Tables {
+    writer: Writer,
+    totals: TableTotals,
+}
+
+/// The program that has written a file, and its description of the file.
+enum Writer {
+    Holdfast(Header),
+    Etcd(Metadata),
+}
+
+#[derive(Default)]
+struct TableTotals {
+    /// From Holdfast's metadata pair.
+    revision: Option<i64>,
+    leases: usize,
+    /// The stored record of the reserved member.
+    incarnation: Option<Vec<u8>>,
+}
+
+impl Tables {
+    fn read(file: &mut HashedFile) -> Result<Tables, Failure> {
+        let mut totals = TableTotals::default();
+        if let Some(header) = file.header.clone() {
+            read_snapshot(&mut file.file, false, |key, value| match is_record(key) {
+                true => Ok(()),
+                false => totals.add(Layer::Base, key, value),
+            })?;
+            return Ok(Tables { writer: Writer::Holdfast(header), totals });
+        }
+        let mut bolt = open_bolt(file)?;
+        let writer = if etcd::is_from_holdfast(&bolt) {
+            let add = |layer, key: &[u8], value: &[u8]| totals.add(layer, key, value);
+            Writer::Holdfast(etcd::read_holdfast_buckets(&mut bolt, add)?)
+        } else {
+            let add = |part| totals.leases += usize::from(matches!(part, StatePart::Lease { .. }));
+            Writer::Etcd(etcd::read_etcd_buckets(&mut bolt, add)?)
+        };
+        Ok(Tables { writer, totals })
+    }
+
+    /// The revision of the state, whose last change is at `newest`.
+    fn revision(&self, newest: i64) -> Result<i64, Failure> {
+        let declared = match &self.writer {
+            Writer::Etcd(metadata) => return Ok(metadata.revision(newest)?),
+            Writer::Holdfast(header) => header.revision,
+        };
+        match self.totals.revision {
+            None => Err(invalid("the state has no revision")),
+            Some(found) if found != declared => Err(invalid(format!(
+                "its header says revision {declared}, its state is at {found}"
+            ))),
+            Some(found) if newest > found => Err(invalid(format!(
+                "it has a change at revision {newest}, its state is at {found}"
+            ))),
+            Some(found) => Ok(found),
+        }
+    }
+}
+
+impl TableTotals {
+    fn add(&mut self, layer: Layer, key: &[u8], value: &[u8]) -> Result<(), Failure> {
+        if schema::subject(key).is_none() {
+            let table = key[..key.len().min(1)].escape_ascii();
+            return Err(invalid(format!("this release does not know the table \"{table}\"")));
+        }
+        // A lease is counted whatever its size, which depends on the name of its user.
+        self.leases += usize::from(layer == Layer::Base && key[0] == schema::LEASE_PREFIX);
+        if key.len() + value.len() > MAX_DECODED_BYTES {
+            return Ok(());
+        }
+        let pair: Pair = (key.to_vec(), value.to_vec());
+        if let StatePart::Meta(meta) = StatePart::decode(&pair)? {
+            self.revision = Some(meta.revision);
+        } else if key == schema::member_key(MemberId(0)) {
+            self.incarnation = Some(pair.1);
+        }
+        Ok(())
+    }
+}
+
+/// Decodes all records and adds them to `count`. Returns the revision of the last change, or zero.
+fn read_records(file: &mut HashedFile, count: &mut KeyCount<'_>) -> Result<i64, Failure> {
+    let mut newest = 0;
+    if file.header.is_some() {
+        read_snapshot(&mut file.file, false, |key, value| {
+            if let Some(revision) = stored::record_revision(key)
+                && let Some((key, is_tombstone)) = record_head(value)
+            {
+                newest = revision.main;
+                count.add(key, is_tombstone)?;
+            } else if is_record(key)
+                // This names the damage, or reads a later form.
+                && let StatePart::Record(record) = StatePart::decode(&(key.to_vec(), value.to_vec()))?
+            {
+                newest = record.mod_revision().main;
+                count.add(record.key(), record.is_tombstone())?;
+            }
+            Ok::<(), Failure>(())
+        })?;
+        return Ok(newest);
+    }
+    etcd::read_changes(&mut open_bolt(file)?, |revision, change| {
+        newest = revision.main;
+        match change {
+            Change::Empty => {}
+            Change::Delete { key } => count.add(&key, true)?,
+            Change::Put { key, .. } => count.add(&key, false)?,
+        }
+        Ok::<(), Failure>(())
+    })?;
+    Ok(newest)
+}
+
+fn open_bolt(file: &mut HashedFile) -> Result<Bolt<&mut File>, BoltError> {
+    Bolt::open(&mut file.file, file.content_bytes)
+}
+
+fn is_record(key: &[u8]) -> bool {
+    key.first() == Some(&schema::RECORD_PREFIX)
+}
+
+/// An [`ArchiveError`] into which the errors of all readers convert.
+struct Failure(ArchiveError);
+
+fn invalid(reason: impl Into<Box<dyn Error + Send + Sync>>) -> Failure {
+    Failure(io::Error::new(io::ErrorKind::InvalidData, reason).into())
+}
+
+impl From<Failure> for ArchiveError {
+    fn from(failure: Failure) -> ArchiveError {
+        failure.0
+    }
+}
+
+impl From<ArchiveError> for Failure {
+    fn from(error: ArchiveError) -> Failure {
+        Failure(error)
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        Failure(error.into())
+    }
+}
+
+impl From<EtcdError> for Failure {
+    fn from(error: EtcdError) -> Failure {
+        Failure(error.into())
+    }
+}
+
+impl From<BoltError> for Failure {
+    fn from(error: BoltError) -> Failure {
+        EtcdError::from(error).into()
+    }
+}
+
+impl From<Fault> for Failure {
+    fn from(fault: Fault) -> Failure {
+        invalid(fault)
+    }
+}

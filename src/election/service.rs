@@ -1,0 +1,192 @@
+//! The Elections service of `holdfast.v1`: elections for Holdfast's own clients.
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use crate::leader::{ElectionState, Observer};
+use holdfast_base::types::{LeaseId, Timestamp};
+use holdfast_lock::request::Kind;
+use holdfast_lock::{QueueServices, call, locks};
+use holdfast_messages::pb::holdfastpb as pb;
+use holdfast_messages::pb::holdfastpb::elections_server::Elections;
+use holdfast_messages::pb::holdfastpb::observe_response;
+use holdfast_node::Node;
+use holdfast_state_machine::{Proclaim, QueueKey, Release, ReleaseFrom, queue_range};
+
+use holdfast_grpc::connection::{Connection, call_memory};
+use holdfast_grpc::heartbeat::Heartbeat;
+use holdfast_grpc::poll_on_wake::PollOnWake;
+use holdfast_grpc::revocation::StreamRights;
+use holdfast_grpc::status::{self, LockRefusal};
+use holdfast_grpc::stopping::until_leaderless;
+use holdfast_lock::locks::is_attached;
+use holdfast_lock::services::convert::{self, ResponseBuilder, header};
+use holdfast_lock::services::locks::{
+    UnaryCall, acquire, authorize_read, caller, check_auth_unchanged, checked_name, checked_parts,
+    checked_terms, checked_token, release_and_log,
+};
+
+pub struct ElectionsService {
+    queues: QueueServices,
+}
+
+impl ElectionsService {
+    pub fn new(queues: QueueServices) -> ElectionsService {
+        ElectionsService { queues }
+    }
+
+    fn responses(&self) -> ResponseBuilder<'_> {
+        ResponseBuilder { node: &self.queues.node }
+    }
+}
+
+#[tonic::async_trait]
+impl Elections for ElectionsService {
+    async fn campaign(
+        &self,
+        request: Request<pb::CampaignRequest>,
+    ) -> Result<Response<pb::CampaignResponse>, Status> {
+        let read = |request: pb::CampaignRequest| {
+            let pb::CampaignRequest { name, value, lease, owner, ttl_seconds, wait_ms, keep_place } =
+                request;
+            let kind =
+                Kind::Campaign { terms: checked_terms(owner, ttl_seconds)?, value, keep_place };
+            Ok(UnaryCall { kind, name, lease, wait_ms })
+        };
+        Ok(acquire(&self.queues, request, read).await?.map(|acquired| pb::CampaignResponse {
+            header: acquired.header,
+            elected: acquired.granted,
+            term: acquired.token,
+            key: acquired.key,
+            lease: acquired.lease,
+            ttl_seconds: acquired.ttl_seconds,
+            leader: acquired.holder,
+            position: acquired.position,
+        }))
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<pb::ProclaimRequest>,
+    ) -> Result<Response<pb::ProclaimResponse>, Status> {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (name, term) = (checked_name(request.name)?, checked_token(request.term)?);
+        let node = &self.queues.node;
+        let caller = authorize_read(node, &metadata, &name).await?;
+        node.reader.read_barrier().await.map_err(status::holdfast_status)?;
+        let first = node.first_in_queue(&name);
+        let leader = first.filter(|first| first.record.create_revision() == term);
+        let leader = leader.ok_or(LockRefusal::StaleToken)?;
+        let proclaim = Proclaim {
+            key: Bytes::copy_from_slice(leader.record.key()),
+            create_revision: term,
+            value: request.value,
+            lease: LeaseId::NONE,
+        };
+        let proclaimed = call::proclaim(node, caller, proclaim).await;
+        let (is_leader, revision) = proclaimed.map_err(status::holdfast_status)?;
+        if !is_leader {
+            return Err(LockRefusal::StaleToken.into());
+        }
+        Ok(Response::new(pb::ProclaimResponse { header: header(node, revision) }))
+    }
+
+    async fn resign(
+        &self,
+        request: Request<pb::ResignRequest>,
+    ) -> Result<Response<pb::ResignResponse>, Status> {
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let (name, token) = (checked_name(request.name)?, checked_token(request.term)?);
+        let caller = caller(&self.queues.node, &metadata).await?;
+        let release = Release { name, token, forced: None };
+        let release = ReleaseFrom { release, lease: LeaseId(request.lease), client };
+        let resigned = release_and_log(&self.queues.node, caller, release).await?;
+        Ok(Response::new(pb::ResignResponse { header: self.responses().header(), resigned }))
+    }
+
+    async fn candidates(
+        &self,
+        request: Request<pb::CandidatesRequest>,
+    ) -> Result<Response<pb::CandidatesResponse>, Status> {
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let name = checked_name(request.name)?;
+        let caller = authorize_read(&self.queues.node, &metadata, &name).await?;
+        let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
+        check_auth_unchanged(&self.queues.node, &caller)?;
+        let responses = self.responses();
+        let leader = state.holder().filter(|holder| holder.is_exclusive());
+        let leaders = usize::from(leader.is_some());
+        let waiting = state.queue.iter().enumerate().skip(leaders);
+        let waiting = waiting.map(|(ahead, key)| candidate(&responses, key, ahead, state.now));
+        let leader = leader.map(|leader| candidate(&responses, leader, 0, state.now));
+        Ok(Response::new(pb::CandidatesResponse {
+            header: responses.header(),
+            waiting: convert::fitting(waiting, leader.as_ref().map_or(0, Message::encoded_len)),
+            leader,
+            count: convert::count(state.length - leaders),
+        }))
+    }
+
+    type ObserveStream = BoxStream<'static, Result<pb::ObserveResponse, Status>>;
+
+    async fn observe(
+        &self,
+        request: Request<pb::ObserveRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
+        let heartbeat = Heartbeat::of(&request);
+        let charge = call_memory(request.extensions()).charge();
+        let (metadata, request) = checked_parts(&self.queues.node, request)?;
+        let name = checked_name(request.name)?;
+        let node = self.queues.node.clone();
+        let caller = authorize_read(&node, &metadata, &name).await?;
+        let observer = Observer::begin_after(&node, name.clone(), request.after_revision).await;
+        let observer =
+            observer.and_then(|it| it.within(charge)).map_err(status::holdfast_status)?;
+        check_auth_unchanged(&node, &caller)?;
+        let rights = StreamRights::new(node.clone(), &caller);
+        let range = queue_range(&name);
+        let stream = observer.follow(node.clone()).map(move |state| match state {
+            Ok(state) => Ok(response(&node, &name, state)),
+            Err(failure) => Err(status::holdfast_status(failure)),
+        });
+        let stream = rights.guard(range, status::holdfast_status, stream);
+        let stream = heartbeat.add_to(until_leaderless(&self.queues.node, stream));
+        Ok(Response::new(PollOnWake::new(stream).boxed()))
+    }
+}
+
+fn candidate(
+    responses: &ResponseBuilder<'_>,
+    key: &QueueKey,
+    ahead: usize,
+    now: Timestamp,
+) -> pb::Candidate {
+    let place = Some(responses.place(key, ahead, now));
+    pb::Candidate { place, value: Bytes::copy_from_slice(key.record.value()) }
+}
+
+fn response(node: &Node, name: &Bytes, state: ElectionState) -> pb::ObserveResponse {
+    use observe_response::Response;
+    // The first key is the leader only if it is attached to its lease.
+    let response = match state.leader.filter(is_attached) {
+        None => Response::Vacant(observe_response::Vacant {}),
+        Some(record) => {
+            let (key, value) = record.shared();
+            let same = |now: &QueueKey| now.record.create_revision() == record.create_revision();
+            let label = node.first_in_queue(name).filter(same).and_then(|now| now.info);
+            let leader = observe_response::Leader {
+                key,
+                value,
+                term: record.create_revision(),
+                lease: record.lease().0,
+                owner: label.map(|label| label.owner).unwrap_or_default(),
+            };
+            if state.is_new { Response::Leader(leader) } else { Response::Updated(leader) }
+        }
+    };
+    pb::ObserveResponse { header: header(node, state.revision), response: Some(response) }
+}

@@ -1,0 +1,396 @@
+//! The Auth service: users, roles and logins.
+//!
+//! Changes of users and roles are proposed like any write, and the permission for them is checked when they are
+//! applied. The member that receives a password hashes it before the proposal. Reads are answered from this
+//! member's tables, after checking that these are recent enough.
+
+use std::sync::Arc;
+
+use base64::engine::{Engine as _, general_purpose::STANDARD};
+use bytes::Bytes;
+use tonic::metadata::MetadataMap;
+use tonic::{Extensions, Request, Response, Status};
+
+use holdfast_base::types::KeyRange;
+use holdfast_messages::pb::authpb;
+use holdfast_messages::pb::etcdserverpb::auth_server::Auth;
+use holdfast_messages::pb::etcdserverpb::{
+    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
+    AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
+    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
+    AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
+    AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
+    AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
+    AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
+    AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
+    AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
+};
+use holdfast_node::{Caller, Node};
+use holdfast_state_machine::{
+    AuthChange, AuthRejection, PasswordHash, Permission, PermissionKind, ROOT, Rejection,
+};
+
+use super::audit::Audit;
+use super::header;
+use holdfast_grpc::callers;
+use holdfast_grpc::connection::Connection;
+use holdfast_grpc::status::{self, Refusal};
+
+pub struct AuthService {
+    node: Arc<Node>,
+}
+
+impl AuthService {
+    pub fn new(node: Arc<Node>) -> AuthService {
+        AuthService { node }
+    }
+
+    async fn caller(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
+        Ok(callers::caller(&self.node, metadata).await?)
+    }
+
+    /// Proposes a change of users or roles on behalf of the caller that sent `metadata`.
+    async fn change(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+        change: AuthChange,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let caller = self.caller(metadata).await?;
+        let audit = Audit::begin(&caller, extensions, (&change).into());
+        let applied = self.node.logins.change_auth(caller, change).await;
+        audit.end(applied.as_ref().map(|_| true));
+        Ok(Some(header::at(&self.node, applied?.revision)))
+    }
+
+    /// Returns the current tables and the caller.
+    async fn tables(
+        &self,
+        metadata: &MetadataMap,
+    ) -> Result<(Arc<holdfast_state_machine::Auth>, Caller), Status> {
+        self.node.reader.read_barrier().await?;
+        Ok((self.node.logins.auth(), self.caller(metadata).await?))
+    }
+
+    /// Returns the tables if the caller is an administrator.
+    async fn tables_for_admin(
+        &self,
+        metadata: &MetadataMap,
+    ) -> Result<Arc<holdfast_state_machine::Auth>, Status> {
+        let (tables, caller) = self.tables(metadata).await?;
+        caller.check_admin()?;
+        Ok(tables)
+    }
+
+    fn header(&self) -> Option<ResponseHeader> {
+        Some(header::current(&self.node))
+    }
+}
+
+/// Decodes a bcrypt hash, or none, in base64. Returns `None` for anything else.
+fn given_hash(encoded: &str) -> Option<PasswordHash> {
+    let hash = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
+    (hash.is_empty() || hash.parse::<bcrypt::HashParts>().is_ok()).then_some(PasswordHash(hash))
+}
+
+fn refused(refusal: AuthRejection) -> Status {
+    Rejection::from(refusal).into()
+}
+
+/// As in etcd, the permission is checked before the role.
+fn permission(permission: Option<authpb::Permission>) -> Result<Permission, Status> {
+    let permission = permission.ok_or(Refusal::PermissionNotGiven)?;
+    let kind = kind(permission.perm_type);
+    let range = owned_range(&permission.key, &permission.range_end);
+    if range.start().is_empty() || range.is_empty() {
+        return Err(refused(AuthRejection::InvalidManagement));
+    }
+    Ok(Permission { range, kind })
+}
+
+/// Copies the range, because it lives as long as the role and must not keep the request's buffer.
+fn owned_range(key: &[u8], range_end: &[u8]) -> KeyRange {
+    KeyRange::from_wire(key.to_vec().into(), range_end.to_vec().into())
+}
+
+fn kind(number: i32) -> PermissionKind {
+    use authpb::permission::Type;
+    match Type::try_from(number) {
+        Ok(Type::Read) => PermissionKind::Read,
+        Ok(Type::Write) => PermissionKind::Write,
+        Ok(Type::Readwrite) => PermissionKind::ReadWrite,
+        Err(_) => PermissionKind::Unknown(number),
+    }
+}
+
+fn permission_response(permission: &Permission) -> authpb::Permission {
+    use authpb::permission::Type;
+    let range_end = match &permission.range {
+        KeyRange::One(_) => Default::default(),
+        KeyRange::Span { end, .. } => end.clone(),
+        KeyRange::From(_) => vec![0].into(),
+    };
+    let perm_type = match permission.kind {
+        PermissionKind::Read => Type::Read.into(),
+        PermissionKind::Write => Type::Write.into(),
+        PermissionKind::ReadWrite => Type::Readwrite.into(),
+        PermissionKind::Unknown(number) => number,
+    };
+    authpb::Permission { perm_type, key: permission.range.start().clone(), range_end }
+}
+
+/// The root role has this permission, regardless of what was granted to it.
+fn root_permission() -> Permission {
+    Permission { range: KeyRange::From(Bytes::new()), kind: PermissionKind::ReadWrite }
+}
+
+#[tonic::async_trait]
+impl Auth for AuthService {
+    async fn auth_enable(
+        &self,
+        request: Request<AuthEnableRequest>,
+    ) -> Result<Response<AuthEnableResponse>, Status> {
+        let header =
+            self.change(request.metadata(), request.extensions(), AuthChange::Enable).await?;
+        Ok(Response::new(AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<AuthDisableRequest>,
+    ) -> Result<Response<AuthDisableResponse>, Status> {
+        let header =
+            self.change(request.metadata(), request.extensions(), AuthChange::Disable).await?;
+        Ok(Response::new(AuthDisableResponse { header }))
+    }
+
+    /// As in etcd, this also answers callers without a login, so that clients can find out whether they need
+    /// one. A user who is not an administrator gets no other information.
+    async fn auth_status(
+        &self,
+        request: Request<AuthStatusRequest>,
+    ) -> Result<Response<AuthStatusResponse>, Status> {
+        let (tables, caller) = self.tables(request.metadata()).await?;
+        let enabled = tables.is_enabled();
+        if caller.user().is_some() && caller.check_admin().is_err() {
+            return Ok(Response::new(AuthStatusResponse {
+                enabled,
+                ..AuthStatusResponse::default()
+            }));
+        }
+        let (header, auth_revision) = (self.header(), tables.revision());
+        Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
+    }
+
+    async fn authenticate(
+        &self,
+        request: Request<AuthenticateRequest>,
+    ) -> Result<Response<AuthenticateResponse>, Status> {
+        let (_, extensions, AuthenticateRequest { name, password }) = request.into_parts();
+        let client = Connection::from_extensions(&extensions).peer;
+        let token = self.node.logins.log_in(client, &name, &password).await?;
+        Ok(Response::new(AuthenticateResponse { header: self.header(), token }))
+    }
+
+    /// As in etcd, a hash in the request is ignored.
+    async fn user_add(
+        &self,
+        request: Request<AuthUserAddRequest>,
+    ) -> Result<Response<AuthUserAddResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        // Hashing is expensive, so check the permission first.
+        self.caller(&metadata).await?.check_admin()?;
+        let passwordless = request.options.is_some_and(|options| options.no_password);
+        let password_hash = match passwordless {
+            true => None,
+            false => Some(self.node.logins.hash_password(request.password).await?),
+        };
+        let add = AuthChange::UserAdd { name: request.name, password_hash };
+        let header = self.change(&metadata, &extensions, add).await?;
+        Ok(Response::new(AuthUserAddResponse { header }))
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<AuthUserGetRequest>,
+    ) -> Result<Response<AuthUserGetResponse>, Status> {
+        let (tables, caller) = self.tables(request.metadata()).await?;
+        let name = request.into_inner().name;
+        if caller.user() != Some(name.as_str()) {
+            caller.check_admin()?;
+        }
+        let user = tables.user(&name).ok_or_else(|| refused(AuthRejection::UserNotFound))?;
+        let roles = user.roles.iter().cloned().collect();
+        Ok(Response::new(AuthUserGetResponse { header: self.header(), roles }))
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<AuthUserListRequest>,
+    ) -> Result<Response<AuthUserListResponse>, Status> {
+        let tables = self.tables_for_admin(request.metadata()).await?;
+        let users = tables.users().map(|(name, _)| name.to_owned()).collect();
+        Ok(Response::new(AuthUserListResponse { header: self.header(), users }))
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<AuthUserDeleteRequest>,
+    ) -> Result<Response<AuthUserDeleteResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let delete = AuthChange::UserDelete { name: request.name };
+        let header = self.change(&metadata, &extensions, delete).await?;
+        Ok(Response::new(AuthUserDeleteResponse { header }))
+    }
+
+    /// As in etcd, a hash in the request counts only without a password. Without either, the user cannot log in
+    /// with a password.
+    async fn user_change_password(
+        &self,
+        request: Request<AuthUserChangePasswordRequest>,
+    ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        self.caller(&metadata).await?.check_admin()?;
+        let password_hash = match request.password.is_empty() {
+            true => given_hash(&request.hashed_password).ok_or_else(status::malformed_hash)?,
+            false => self.node.logins.hash_password(request.password).await?,
+        };
+        let change = AuthChange::UserChangePassword { name: request.name, password_hash };
+        let header = self.change(&metadata, &extensions, change).await?;
+        Ok(Response::new(AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<AuthUserGrantRoleRequest>,
+    ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let grant = AuthChange::UserGrantRole { user: request.user, role: request.role };
+        let header = self.change(&metadata, &extensions, grant).await?;
+        Ok(Response::new(AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<AuthUserRevokeRoleRequest>,
+    ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let revoke = AuthChange::UserRevokeRole { user: request.name, role: request.role };
+        let header = self.change(&metadata, &extensions, revoke).await?;
+        Ok(Response::new(AuthUserRevokeRoleResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<AuthRoleAddRequest>,
+    ) -> Result<Response<AuthRoleAddResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let header =
+            self.change(&metadata, &extensions, AuthChange::RoleAdd { name: request.name }).await?;
+        Ok(Response::new(AuthRoleAddResponse { header }))
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<AuthRoleGetRequest>,
+    ) -> Result<Response<AuthRoleGetResponse>, Status> {
+        let (tables, caller) = self.tables(request.metadata()).await?;
+        let name = request.into_inner().role;
+        let calling_user = caller.user().and_then(|user| tables.user(user));
+        if !calling_user.is_some_and(|user| user.roles.contains(&name)) {
+            caller.check_admin()?;
+        }
+        let role = tables.role(&name).ok_or_else(|| refused(AuthRejection::RoleNotFound))?;
+        let perm = match name.as_str() {
+            ROOT => vec![permission_response(&root_permission())],
+            _ => role.permissions().iter().map(permission_response).collect(),
+        };
+        Ok(Response::new(AuthRoleGetResponse { header: self.header(), perm }))
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<AuthRoleListRequest>,
+    ) -> Result<Response<AuthRoleListResponse>, Status> {
+        let tables = self.tables_for_admin(request.metadata()).await?;
+        let roles = tables.roles().map(|(name, _)| name.to_owned()).collect();
+        Ok(Response::new(AuthRoleListResponse { header: self.header(), roles }))
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<AuthRoleDeleteRequest>,
+    ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let header = self
+            .change(&metadata, &extensions, AuthChange::RoleDelete { name: request.role })
+            .await?;
+        Ok(Response::new(AuthRoleDeleteResponse { header }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<AuthRoleGrantPermissionRequest>,
+    ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        self.caller(&metadata).await?.check_admin()?;
+        let permission = permission(request.perm)?;
+        let grant = AuthChange::RoleGrantPermission { role: request.name, permission };
+        let header = self.change(&metadata, &extensions, grant).await?;
+        Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<AuthRoleRevokePermissionRequest>,
+    ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let range = owned_range(&request.key, &request.range_end);
+        let revoke = AuthChange::RoleRevokePermission { role: request.role, range };
+        let header = self.change(&metadata, &extensions, revoke).await?;
+        Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    fn asked(key: &'static str, range_end: &'static str, number: i32) -> authpb::Permission {
+        authpb::Permission { key: key.into(), range_end: range_end.into(), perm_type: number }
+    }
+
+    fn refusal(key: &'static str, range_end: &'static str) -> Option<(Code, String)> {
+        let status = permission(Some(asked(key, range_end, 0))).err()?;
+        Some((status.code(), status.message().to_owned()))
+    }
+
+    #[test]
+    fn a_permission_needs_a_key_and_a_range_that_can_hold_one() {
+        let invalid = (Code::InvalidArgument, "etcdserver: invalid auth management".to_owned());
+        assert_eq!(refusal("", ""), Some(invalid.clone()));
+        assert_eq!(refusal("", "\0"), Some(invalid.clone()));
+        assert_eq!(refusal("b", "a"), Some(invalid.clone()));
+        assert_eq!(refusal("b", "b"), Some(invalid));
+        assert_eq!(refusal("b", ""), None);
+        assert_eq!(refusal("b", "\0"), None);
+        let missing = permission(None).expect_err("there is none");
+        assert_eq!(missing.message(), "etcdserver: permission not given");
+    }
+
+    #[test]
+    fn the_role_root_may_do_everything() {
+        assert_eq!(permission_response(&root_permission()), asked("", "\0", 2));
+    }
+
+    #[test]
+    fn a_permission_is_returned_as_it_was_granted() {
+        for (end, number) in [("", 0), ("c", 1), ("\0", 2), ("", 7)] {
+            let granted = permission(Some(asked("b", end, number))).expect("a permission");
+            assert_eq!(permission_response(&granted), asked("b", end, number));
+        }
+    }
+}

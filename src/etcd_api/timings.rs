@@ -1,0 +1,74 @@
+//! The durations of reads and of maintenance operations on this member, for `/metrics`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_base::clock::Clock;
+use holdfast_base::metrics::{
+    APPLY_BOUNDS_US, Attempts, DEFRAG_BOUNDS_US, Gauge, HASH_BOUNDS_US, Histogram, Kind, Page,
+    SNAPSHOT_BOUNDS_US,
+};
+
+pub struct Timings {
+    clock: Arc<dyn Clock>,
+    /// Range reads, excluding the wait for the read barrier.
+    pub ranges: Attempts,
+    pub hashes: Histogram,
+    pub hashes_by_revision: Histogram,
+    /// Snapshots that clients have received completely.
+    pub snapshots: Histogram,
+    pub defragmentations: Histogram,
+    pub defragmenting: Gauge,
+}
+
+impl Timings {
+    pub fn new(clock: Arc<dyn Clock>) -> Timings {
+        Timings {
+            clock,
+            ranges: Attempts::new(APPLY_BOUNDS_US),
+            hashes: Histogram::new(HASH_BOUNDS_US),
+            hashes_by_revision: Histogram::new(HASH_BOUNDS_US),
+            snapshots: Histogram::new(SNAPSHOT_BOUNDS_US),
+            defragmentations: Histogram::new(DEFRAG_BOUNDS_US),
+            defragmenting: Gauge::default(),
+        }
+    }
+
+    pub fn now(&self) -> Duration {
+        self.clock.monotonic()
+    }
+
+    pub fn since(&self, started_at: Duration) -> Duration {
+        self.now().saturating_sub(started_at)
+    }
+
+    pub fn write(&self, page: &mut Page) {
+        let name = "etcd_server_range_duration_seconds";
+        let mut family =
+            page.family(name, Kind::Histogram, "Time to read a range from this member's state.");
+        family.attempts(&[], &self.ranges);
+        let histograms = [
+            ("etcd_mvcc_hash_duration_seconds", "Duration of Hash calls.", &self.hashes),
+            (
+                "etcd_mvcc_hash_rev_duration_seconds",
+                "Duration of HashKV calls.",
+                &self.hashes_by_revision,
+            ),
+            (
+                "etcd_disk_backend_snapshot_duration_seconds",
+                "Time to send a snapshot.",
+                &self.snapshots,
+            ),
+            (
+                "etcd_disk_backend_defrag_duration_seconds",
+                "Duration of Defragment calls.",
+                &self.defragmentations,
+            ),
+        ];
+        for (name, help, histogram) in histograms {
+            page.histogram(name, help, histogram);
+        }
+        let help = "Defragment calls in progress.";
+        page.gauge("etcd_disk_defrag_inflight", help, self.defragmenting.get());
+    }
+}

@@ -1,0 +1,210 @@
+//! Information about the connection of a call: the client's address, and whether the connection is still open.
+//!
+//! The server wraps each accepted stream in [`Tracked`], and attaches a [`Connection`] to every call on
+//! it. The connection counts as closed when the stream is dropped, for whatever reason. The transport's
+//! keep-alive detects clients that have disappeared.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::grant_tracker::GrantTracker;
+use holdfast_fairness::budget::{Backlog, CallMemory};
+
+/// The connection of a call. Empty for streams that are not wrapped in [`Tracked`].
+#[derive(Debug, Clone, Default)]
+pub struct Connection {
+    pub peer: Option<SocketAddr>,
+    /// `peer` as text, which many calls store.
+    pub peer_text: Arc<str>,
+    /// Closes when the connection does.
+    pub lifetime: Option<watch::Receiver<()>>,
+    /// The round-trip time of the connection.
+    pub round_trip: RoundTrip,
+    /// Tracks grants that may not have reached the client.
+    pub grant_tracker: GrantTracker,
+    /// Whether the connection uses TLS.
+    pub is_secure: bool,
+    /// The user in the client's certificate. Empty if the certificate names none.
+    pub user: Option<Arc<str>>,
+    /// What this call occupies of the client budget.
+    pub memory: CallMemory,
+}
+
+/// What the call with these `extensions` occupies of the client budget.
+pub fn call_memory(extensions: &http::Extensions) -> CallMemory {
+    extensions.get::<Connection>().map(|it| it.memory.clone()).unwrap_or_default()
+}
+
+impl Connection {
+    pub fn from_extensions(extensions: &http::Extensions) -> Connection {
+        extensions.get::<Connection>().cloned().unwrap_or_default()
+    }
+
+    /// The client's address as text. Empty if it is unknown.
+    pub fn peer_address(&self) -> String {
+        self.peer_text.as_ref().to_owned()
+    }
+}
+
+/// The round-trip time at the beginning of a connection, as soon as it is measured.
+#[derive(Debug, Clone, Default)]
+pub struct RoundTrip(Arc<OnceLock<Duration>>);
+
+impl RoundTrip {
+    pub fn measured(&self) -> Option<Duration> {
+        self.0.get().copied()
+    }
+
+    /// Sets the round-trip time. Later calls have no effect.
+    pub fn record(&self, round_trip: Duration) {
+        self.0.get_or_init(|| round_trip);
+    }
+}
+
+/// A stream that notifies its calls when it is closed.
+pub struct Tracked<S = TcpStream> {
+    stream: S,
+    connection: Connection,
+    /// Dropped together with the stream.
+    _alive: watch::Sender<()>,
+    _permit: Option<OwnedSemaphorePermit>,
+    eviction: Option<Arc<CancellationToken>>,
+    backlog: Arc<Backlog>,
+}
+
+impl Tracked {
+    pub fn new(stream: TcpStream) -> Tracked {
+        let peer = stream.peer_addr().ok();
+        Tracked::from_peer(stream, peer)
+    }
+}
+
+impl<S> Tracked<S> {
+    /// Wraps a stream of any type from `peer`.
+    pub fn from_peer(stream: S, peer: Option<SocketAddr>) -> Tracked<S> {
+        let (alive, lifetime) = watch::channel(());
+        let peer_text = peer.map(|peer| peer.to_string().into()).unwrap_or_default();
+        let connection =
+            Connection { peer, peer_text, lifetime: Some(lifetime), ..Connection::default() };
+        let backlog = Arc::default();
+        Tracked { stream, connection, _alive: alive, _permit: None, eviction: None, backlog }
+    }
+
+    /// Marks the connection as encrypted, with the user in the client's certificate.
+    pub fn with_tls(mut self, user: Option<String>) -> Tracked<S> {
+        self.connection.is_secure = true;
+        self.connection.user = user.map(Arc::from);
+        self
+    }
+
+    /// Attaches the state that the stream's frame filter updates.
+    pub fn with_filter_state(
+        mut self,
+        round_trip: RoundTrip,
+        grant_tracker: GrantTracker,
+    ) -> Tracked<S> {
+        self.connection.round_trip = round_trip;
+        self.connection.grant_tracker = grant_tracker;
+        self
+    }
+
+    /// Holds a permit of the connection limit until the stream is closed.
+    pub fn with_permit(self, permit: OwnedSemaphorePermit) -> Tracked<S> {
+        Tracked { _permit: Some(permit), ..self }
+    }
+
+    /// Attaches a token that is cancelled when the connection must make room for another.
+    pub fn with_eviction(self, eviction: Option<Arc<CancellationToken>>) -> Tracked<S> {
+        Tracked { eviction, ..self }
+    }
+
+    /// Attaches the estimate to which the stream's frame filter reports.
+    pub fn with_backlog(self, backlog: Arc<Backlog>) -> Tracked<S> {
+        Tracked { backlog, ..self }
+    }
+
+    pub fn backlog(&self) -> Arc<Backlog> {
+        self.backlog.clone()
+    }
+
+    pub fn eviction(&self) -> Option<CancellationToken> {
+        self.eviction.as_deref().cloned()
+    }
+
+    pub fn connection(&self) -> Connection {
+        self.connection.clone()
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffers: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, buffers)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connections_lifetime_ends_with_its_stream_and_not_with_a_call() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
+        let client = client.unwrap();
+        let tracked = Tracked::new(accepted.unwrap().0);
+        let mut extensions = http::Extensions::new();
+        extensions.insert(tracked.connection());
+        let connection = Connection::from_extensions(&extensions);
+        assert_eq!(connection.peer_address(), client.local_addr().unwrap().to_string());
+        let mut lifetime = connection.lifetime.unwrap();
+        drop(extensions);
+        assert!(futures::poll!(Box::pin(lifetime.changed())).is_pending());
+        drop(tracked);
+        lifetime.changed().await.unwrap_err();
+        assert_eq!(Connection::from_extensions(&http::Extensions::new()).peer_address(), "");
+    }
+}

@@ -1,0 +1,121 @@
+//! The Lock service.
+
+use http::{HeaderName, HeaderValue};
+use prost::Message;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status};
+
+use crate::QueueServices;
+use crate::call::{self, EnterFailure, Granted};
+use crate::request::{self, ConnectionLifetime, Kind};
+use crate::rules::{Lease0, Rules};
+use holdfast_base::types::LeaseId;
+use holdfast_messages::pb::v3lockpb::lock_server::Lock;
+use holdfast_messages::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use holdfast_node::Node;
+use holdfast_raft::replica::Failure;
+
+use holdfast_etcd_api::{convert, header};
+use holdfast_grpc::connection::Connection;
+use holdfast_grpc::status::{self, Refusal, as_unknown};
+use holdfast_grpc::{callers, deadline};
+
+/// Response metadata: the lease of the key, its TTL in seconds, and the fencing token.
+static LEASE_ID: HeaderName = HeaderName::from_static("holdfast-lease-id");
+static LEASE_TTL: HeaderName = HeaderName::from_static("holdfast-lease-ttl");
+static FENCE: HeaderName = HeaderName::from_static("holdfast-fence");
+/// Whether an Unlock has deleted a key.
+static RELEASED: HeaderName = HeaderName::from_static("holdfast-released");
+
+pub struct LockService {
+    queues: QueueServices,
+}
+
+impl LockService {
+    pub fn new(queues: QueueServices) -> LockService {
+        LockService { queues }
+    }
+}
+
+#[tonic::async_trait]
+impl Lock for LockService {
+    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
+        check_size(&self.queues.node, request.get_ref())?;
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
+        let until = deadline::wait_until(request.metadata(), request.extensions());
+        let renew_while = lease0_lifetime(self.queues.rules, &request);
+        let caller = callers::caller(&self.queues.node, request.metadata()).await;
+        let caller = caller.map_err(as_unknown)?;
+        let request = request.into_inner();
+        let (name, lease, kind) =
+            (request.name, LeaseId(request.lease), Kind::EtcdLock { renew_while });
+        let memory = connection.memory.clone();
+        let enter = request::Request { caller, name, lease, client, until, kind, memory };
+        let (granted, undo) =
+            call::enter(&self.queues, enter).await.map_err(|failure| match failure {
+                EnterFailure::Expired => Refusal::SessionExpired.into(),
+                failure => enter_error(failure),
+            })?;
+        let header = Some(header::at(&self.queues.node, granted.revision));
+        let mut response = Response::new(LockResponse { header, key: granted.key.clone() });
+        add_grant_metadata(response.metadata_mut(), &granted);
+        connection.grant_tracker.mark(response.metadata_mut().as_mut(), || undo.start());
+        Ok(response)
+    }
+
+    async fn unlock(
+        &self,
+        request: Request<UnlockRequest>,
+    ) -> Result<Response<UnlockResponse>, Status> {
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, _, request) = request.into_parts();
+        check_size(&self.queues.node, &request)?;
+        let key = request.key;
+        if key.is_empty() {
+            return Err(as_unknown(Refusal::EmptyKey));
+        }
+        let caller = callers::caller(&self.queues.node, &metadata).await.map_err(as_unknown)?;
+        let released = call::unlock(&self.queues, caller, key, client).await.map_err(as_unknown)?;
+        let header = Some(header::current(&self.queues.node));
+        let mut response = Response::new(UnlockResponse { header });
+        let text = if released { "true" } else { "false" };
+        response.metadata_mut().as_mut().insert(&RELEASED, HeaderValue::from_static(text));
+        Ok(response)
+    }
+}
+
+/// Rejects a request that is larger than the cluster allows.
+pub fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
+    let max = node.limits().max_request_bytes;
+    convert::check_size(request.encoded_len(), max).map_err(as_unknown)
+}
+
+/// Converts errors that are the same for Lock and Campaign.
+pub fn enter_error(failure: EnterFailure) -> Status {
+    match failure {
+        EnterFailure::LeaseNotFound => status::unknown_lease(),
+        // Only calls of Holdfast's own API can ask not to wait.
+        EnterFailure::Expired | EnterFailure::Busy => Refusal::NotElected.into(),
+        EnterFailure::DeadlineNear => Failure::TimedOut.into(),
+        // etcd closes the connection, which clients see as UNAVAILABLE, too. They then use another member.
+        EnterFailure::Failed(Failure::Stopping) => Failure::Stopping.into(),
+        EnterFailure::Failed(failure) => as_unknown(failure),
+    }
+}
+
+/// The lifetime of the caller's connection, if a lease created by the server must end with it.
+pub fn lease0_lifetime<T>(rules: Rules, request: &Request<T>) -> Option<ConnectionLifetime> {
+    match rules.lease0 {
+        Lease0::Etcd => None,
+        Lease0::Connection => Connection::from_extensions(request.extensions()).lifetime,
+    }
+}
+
+/// Adds the data of the granted lock to the response metadata, as decimal integers.
+pub fn add_grant_metadata(metadata: &mut MetadataMap, granted: &Granted) {
+    let headers = metadata.as_mut();
+    headers.insert(&LEASE_ID, granted.lease.0.into());
+    headers.insert(&LEASE_TTL, granted.lease_ttl_seconds.into());
+    headers.insert(&FENCE, granted.create_revision.into());
+}

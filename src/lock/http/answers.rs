@@ -1,0 +1,82 @@
+//! The answers of `/v1/locks` in JSON.
+
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::handle::Handle;
+use super::problem::Problem;
+use crate::locks::NotGranted;
+use crate::polled::{Grant, Start, Verdict};
+use crate::services::convert::ResponseBuilder;
+use holdfast_node::Node;
+use holdfast_state_machine::ReleaseRequest;
+
+/// The part of a lease's time that a caller may rely on. The rest covers the drift of clocks.
+const TRUSTED: f64 = 0.95;
+
+pub fn granted(handle: &Handle, grant: &Grant, arrived_at: Instant) -> Value {
+    let lasts = (grant.renewed_at - arrived_at).as_secs_f64() + grant.ttl_seconds as f64;
+    // The margin is a part of the TTL alone, or a long wait would use up the whole lease.
+    let valid_seconds = lasts - (1.0 - TRUSTED) * grant.ttl_seconds as f64;
+    json!({
+        "handle": handle.to_string(),
+        "token": grant.token,
+        "slot": grant.place.slot,
+        "floor": grant.place.floor,
+        "ttl_seconds": grant.ttl_seconds,
+        "valid_seconds": (valid_seconds * 1e3).floor() / 1e3,
+        "asked": asked(grant.asked.as_ref()),
+    })
+}
+
+pub fn started(secret: u128, grant: &Grant, start: Start, arrived_at: Instant) -> Value {
+    let Start { run, crashed } = start;
+    let attempt = run.attempt;
+    let mut body =
+        granted(&Handle { secret, token: grant.token, run: Some(run) }, grant, arrived_at);
+    body["attempt"] = attempt.into();
+    body["crashed"] = crashed.map(|it| json!({"attempt": it.attempt, "owner": it.owner})).into();
+    body
+}
+
+pub fn asked(request: Option<&ReleaseRequest>) -> Value {
+    request.map(|it| json!({"by": it.by, "reason": it.reason})).into()
+}
+
+pub fn busy(node: &Node, queue: &NotGranted) -> Problem {
+    let holder = queue.holder.as_ref().map(|holder| {
+        let place = ResponseBuilder { node }.place(holder, 0, queue.now);
+        json!({"owner": place.owner, "token": place.token, "held_seconds": place.held_ms / 1000})
+    });
+    let busy = Problem::new(StatusCode::CONFLICT, "busy", "the lock was not granted in time");
+    busy.with("holder", holder).with("ahead", queue.ahead)
+}
+
+pub fn settled(verdict: Verdict) -> Problem {
+    match verdict {
+        Verdict::Done { attempt } => {
+            let text = format!("the work has succeeded in attempt {attempt}");
+            Problem::new(StatusCode::CONFLICT, "done", text).with("attempt", attempt)
+        }
+        Verdict::Exhausted(text) => Problem::new(StatusCode::CONFLICT, "exhausted", text),
+        Verdict::Unreadable(text) => Problem::new(StatusCode::CONFLICT, "unreadable", text),
+        Verdict::Withdrawn => {
+            let text =
+                "this request was given up as unused: a further attempt needs a new request_id";
+            Problem::new(StatusCode::GONE, "lost", text)
+        }
+        Verdict::Finished => {
+            let text =
+                "this request has recorded its result: a further attempt needs a new request_id";
+            Problem::new(StatusCode::GONE, "lost", text)
+        }
+    }
+}
+
+pub fn respond(status: StatusCode, body: &Value) -> Response {
+    let text = holdfast_base::types::text::json(body) + "\n";
+    (status, [(CONTENT_TYPE, "application/json")], text).into_response()
+}

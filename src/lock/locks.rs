@@ -1,0 +1,485 @@
+//! The operations of our own Locks API: acquire, release, list, watch and check locks.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::QueueServices;
+use super::call::{self, EnterFailure, GrantUndo, Granted};
+use super::request::{IfTaken, JoinInfo, Request};
+use holdfast_base::types::{KeyRange, LeaseId, Timestamp};
+use holdfast_fairness::budget::Charge;
+use holdfast_mvcc::Record;
+use holdfast_node::{Caller, LockQuery, Node, QueueFront, QueuePosition};
+use holdfast_raft::replica::Failure;
+use holdfast_state_machine::{
+    Command, EndingCall, ForcedRelease, QueueKey, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
+    names_lease, names_request, queue_key, queue_name, queue_range,
+};
+use holdfast_watch::{Delivery, WatchSpec, WatchStream};
+
+/// The maximum number of waiters to return for one lock.
+pub const MAX_WAITERS_SHOWN: usize = 1_000;
+/// The maximum number of waiters to return for each lock in a list.
+const MAX_WAITERS_LISTED: usize = 16;
+/// The maximum number of forced releases to return for one lock.
+const MAX_FORCED_SHOWN: usize = 16;
+/// How many queues a list call checks at most. Keys of applications can look like queues.
+const MAX_QUEUES_SCANNED: usize = 10_000;
+/// The maximum number of locks at the start of a watch.
+const MAX_WATCHED_LOCKS: usize = 1_000;
+/// What a watch needs for a name in one of its collections, apart from its bytes.
+const WATCHED_NAME_BYTES: usize = 64;
+/// How long to wait until the holder has received a release request.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state of a lock at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LockState {
+    pub name: Bytes,
+    /// The first places of the queue.
+    pub queue: Vec<QueueKey>,
+    /// The length of the whole queue.
+    pub length: usize,
+    /// How many places have their turn, and the sum of their weights.
+    pub turns: (usize, u64),
+    /// Newest first.
+    pub forced: Vec<ForcedRelease>,
+    /// Cluster time.
+    pub now: Timestamp,
+}
+
+impl LockState {
+    /// The first holder.
+    pub fn holder(&self) -> Option<&QueueKey> {
+        self.queue.iter().take(self.turns.0).find(|key| key.holds)
+    }
+
+    /// The state of the lock on this member.
+    pub fn read_local(node: &Node, name: &Bytes, max_waiters: usize) -> LockState {
+        let QueueFront { keys: queue, length, turns, now } =
+            node.queue_front(name, 1 + max_waiters);
+        LockState { name: name.clone(), queue, length, turns, forced: Vec::new(), now }
+    }
+}
+
+pub async fn get(node: &Node, name: &Bytes) -> Result<LockState, Failure> {
+    let now = node.reader.read_time().await?;
+    let state = LockState::read_local(node, name, MAX_WAITERS_SHOWN);
+    Ok(LockState { now, forced: node.forced_releases(name, None, MAX_FORCED_SHOWN), ..state })
+}
+
+/// A page of locks at `revision`.
+pub struct LockList {
+    pub locks: Vec<LockState>,
+    /// The name to continue after, if there may be more.
+    pub next: Option<Bytes>,
+    pub revision: i64,
+}
+
+/// Locks whose names begin with `prefix` and come after `after`, at most `max_locks`.
+pub async fn list(
+    node: &Node,
+    prefix: Bytes,
+    after: Option<Bytes>,
+    max_locks: usize,
+) -> Result<LockList, Failure> {
+    let read_at = node.reader.read_time().await?;
+    let (max_queues, max_keys) = (MAX_QUEUES_SCANNED, 1 + MAX_WAITERS_LISTED);
+    let page = node.lock_page(LockQuery { prefix, after, max_locks, max_queues, max_keys }).await;
+    let now = read_at.max(node.cluster_time());
+    let state = |(name, QueueFront { keys: queue, length, turns, .. })| LockState {
+        name,
+        queue,
+        length,
+        turns,
+        forced: Vec::new(),
+        now,
+    };
+    let locks = page.locks.into_iter().map(state).collect();
+    Ok(LockList { locks, next: page.next, revision: page.revision })
+}
+
+/// How long a call waits for a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    Never,
+    For(Duration),
+    /// As long as the call lasts.
+    Unbounded,
+}
+
+impl Wait {
+    /// A call that waits sends its place to `joined`.
+    pub(super) fn if_taken(self, joined: oneshot::Sender<JoinInfo>) -> IfTaken {
+        if self == Wait::Never { IfTaken::GiveUp } else { IfTaken::Report(joined) }
+    }
+}
+
+/// The state of the queue for a call that was not granted the lock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NotGranted {
+    pub holder: Option<QueueKey>,
+    /// The number of places before the call.
+    pub ahead: usize,
+    /// Cluster time.
+    pub now: Timestamp,
+}
+
+impl NotGranted {
+    /// The state on this member, for the place with this token or for a new one.
+    pub fn read_local(node: &Node, name: &Bytes, token: Option<i64>) -> NotGranted {
+        let QueuePosition { first, ahead, length, now, .. } = node.queue_position(name, token);
+        let holder = first.filter(|first| first.holds);
+        NotGranted { holder, ahead: ahead.unwrap_or(length), now }
+    }
+}
+
+/// Returns the state of the queue if a call with `lease` would have to wait. Uses a linearizable read instead of a
+/// write, because try-lock calls may be frequent.
+pub async fn busy(
+    node: &Node,
+    name: &Bytes,
+    lease: LeaseId,
+) -> Result<Option<NotGranted>, EnterFailure> {
+    node.reader.read_barrier().await.map_err(EnterFailure::Failed)?;
+    let own = queue_key(name, lease);
+    let is_busy = node.would_wait(name, &own);
+    // Another call with this lease may be in the queue.
+    let token = node.replica.view().get(&own).map(|own| own.create_revision());
+    Ok(is_busy.then(|| NotGranted::read_local(node, name, token)))
+}
+
+/// The result of a call that waits for a lock.
+type AcquireResult = Result<(Granted, GrantUndo), NotGranted>;
+
+/// Acquires a lock for a call of our own API, or returns the current holder.
+pub async fn acquire(
+    queues: &QueueServices,
+    request: impl Into<Request>,
+    wait: Wait,
+) -> Result<AcquireResult, EnterFailure> {
+    let mut request = request.into();
+    let (node, name) = (&queues.node, request.name.clone());
+    if wait == Wait::Never
+        && let Some(busy) = busy(node, &name, request.lease).await?
+    {
+        return Ok(Err(busy));
+    }
+    let (joined, join_receiver) = oneshot::channel();
+    request.kind.replace_if_taken(wait.if_taken(joined));
+    let mut entering = pin!(call::enter(queues, request));
+    let entered = match wait {
+        Wait::For(timeout) => match tokio::time::timeout(timeout, &mut entering).await {
+            Ok(entered) => entered,
+            Err(_) => return result_after_timeout(node, &name, entering, join_receiver).await,
+        },
+        Wait::Never | Wait::Unbounded => entering.await,
+    };
+    match entered {
+        Ok(granted) => Ok(Ok(granted)),
+        Err(EnterFailure::Busy) => Ok(Err(NotGranted::read_local(node, &name, None))),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// The result of a call whose wait has timed out. Dropping `entering` undoes the call.
+///
+/// The call reports "not granted" only after its position is known, because its lease may already hold the lock
+/// from an earlier call.
+async fn result_after_timeout(
+    node: &Node,
+    name: &Bytes,
+    entering: impl Future<Output = Result<(Granted, GrantUndo), EnterFailure>>,
+    join_receiver: oneshot::Receiver<JoinInfo>,
+) -> Result<AcquireResult, EnterFailure> {
+    let result = async {
+        // No place is sent for a call that does not wait. Then only its result matters.
+        if let Ok(joined) = join_receiver.await {
+            let place = NotGranted::read_local(node, name, Some(joined.create_revision));
+            if place.ahead > 0 {
+                return Ok(Err(place));
+            }
+        }
+        entering.await.map(Ok)
+    };
+    let unknown = |_| Err(EnterFailure::Failed(Failure::Unknown));
+    tokio::time::timeout(node.limits().call_timeout, result).await.unwrap_or_else(unknown)
+}
+
+/// The state of a fencing token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenStatus {
+    Current,
+    Stale,
+    Future,
+    Unknown,
+    /// It is that of a holder whose limit is above 1.
+    Shared,
+}
+
+pub async fn check(node: &Node, name: &Bytes, token: i64) -> Result<TokenStatus, Failure> {
+    node.reader.read_barrier().await?;
+    let QueuePosition { first, own, ahead, view, .. } = node.queue_position(name, Some(token));
+    let has_turn =
+        |own: &QueueKey| ahead == Some(0) || own.share().is_some_and(|it| it.slot.is_some());
+    if let Some(own) = own.filter(has_turn) {
+        // A key that is not attached to its lease holds nothing, and never will again.
+        return Ok(match own.holds && own.has_token() {
+            true if own.is_exclusive() => TokenStatus::Current,
+            true => TokenStatus::Shared,
+            false => TokenStatus::Stale,
+        });
+    }
+    if first.is_some_and(|first| first.record.create_revision() > token) {
+        return Ok(TokenStatus::Stale);
+    }
+    if ahead.is_some() || token > view.revision() {
+        return Ok(TokenStatus::Future);
+    }
+    // No key in the queue has this token. Check the uncompacted history for one that did.
+    let existed =
+        view.has_created(token, |it| queue_name(it.key()) == Some(&name[..]) && is_attached(it));
+    Ok(if existed { TokenStatus::Stale } else { TokenStatus::Unknown })
+}
+
+/// The result of releasing a place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReleaseResult {
+    Done,
+    /// The place belonged to another client. The release was recorded.
+    OwnedByOther,
+    /// There was no place with the token.
+    Gone,
+}
+
+/// Releases the place with this token.
+pub async fn release(
+    node: &Node,
+    caller: Caller,
+    release: ReleaseFrom,
+) -> Result<ReleaseResult, Failure> {
+    let command = match node.replica.supports(ReleaseFrom::SINCE) {
+        true => Command::ReleaseFrom(release),
+        false => Command::Release(release.release),
+    };
+    match node.logins.propose_for(caller, command).await?.reply {
+        Reply::Left(true) => Ok(ReleaseResult::Done),
+        Reply::ReleasedByOther => Ok(ReleaseResult::OwnedByOther),
+        Reply::Left(false) => Ok(ReleaseResult::Gone),
+        other => unreachable!("a release was answered with {other:?}"),
+    }
+}
+
+/// The result of releasing one hold of a place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReleaseHoldResult {
+    /// It was the last hold, so the place was released.
+    Last,
+    /// The place stays, because it has other holds.
+    StillHeld,
+    /// There was no place with the token.
+    Gone,
+}
+
+/// Releases one hold of a reentrant lock. Idempotent. `client` is the caller's address.
+pub async fn release_hold(
+    node: &Node,
+    caller: Caller,
+    release: ReleaseHold,
+    client: String,
+) -> Result<ReleaseHoldResult, Failure> {
+    let command = holdfast_node::endings::command(node, EndingCall::ReleaseHold(release), client);
+    match node.logins.propose_for(caller, command).await?.reply {
+        Reply::Left(true) => Ok(ReleaseHoldResult::Last),
+        Reply::StillClaimed => Ok(ReleaseHoldResult::StillHeld),
+        Reply::Left(false) => Ok(ReleaseHoldResult::Gone),
+        other => unreachable!("the release of a hold was answered with {other:?}"),
+    }
+}
+
+/// The result of asking a holder to release its lock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReleaseRequestResult {
+    pub token: i64,
+    /// Whether the holder has received the request over a stream, or has already left the queue.
+    pub delivered: bool,
+    /// `None` if it has left the queue.
+    pub holder: Option<QueueKey>,
+}
+
+/// Asks a holder, or a waiter of a session, to leave; `None` if no such place has this token.
+pub async fn request_release(
+    node: &Node,
+    caller: Caller,
+    request: RequestRelease,
+) -> Result<Option<ReleaseRequestResult>, Failure> {
+    let name = request.name.clone();
+    let reply = node.logins.propose_for(caller, Command::RequestRelease(request)).await?.reply;
+    let Reply::ReleaseRequested(reply) = reply else {
+        unreachable!("a request for a release is answered with the holder")
+    };
+    let Some((key, token)) = reply else { return Ok(None) };
+    let mut waiter = node.waiters().listen(key);
+    let deadline = tokio::time::Instant::now() + DELIVERY_TIMEOUT;
+    loop {
+        waiter.key_status.borrow_and_update();
+        let Some(holder) = node.queue_position(&name, Some(token)).own else {
+            return Ok(Some(ReleaseRequestResult { token, delivered: true, holder: None }));
+        };
+        let request = holder.info.as_ref().and_then(|info| info.release_request.as_ref());
+        let is_pending = request.is_some_and(|it| !it.delivered);
+        let delivered = request.is_some_and(|it| it.delivered);
+        if !is_pending
+            || tokio::time::timeout_at(deadline, waiter.key_status.changed()).await.is_err()
+        {
+            return Ok(Some(ReleaseRequestResult { token, delivered, holder: Some(holder) }));
+        }
+    }
+}
+
+/// The locks that a watch covers.
+#[derive(Debug, Clone)]
+pub enum Scope {
+    Name(Bytes),
+    Prefix(Bytes),
+}
+
+impl Scope {
+    /// All keys that may be places of these locks.
+    pub fn range(&self) -> KeyRange {
+        match self {
+            Scope::Name(name) => queue_range(name),
+            Scope::Prefix(prefix) => KeyRange::prefix(prefix),
+        }
+    }
+
+    fn contains(&self, name: &[u8]) -> bool {
+        match self {
+            Scope::Name(wanted) => wanted == name,
+            Scope::Prefix(prefix) => name.starts_with(prefix),
+        }
+    }
+}
+
+/// Watches locks: returns the current state of each, then the latest state of each lock that changes.
+pub struct LockWatch {
+    scope: Scope,
+    watch: WatchStream,
+    /// The cluster time at the start. The time of the newest entry may be earlier.
+    started_at: Timestamp,
+    /// The names of locks that may have changed. Their state is read when it is returned.
+    pending: VecDeque<Bytes>,
+    /// Locks to report even if they are free: the initial set, and those last reported as held.
+    reported: BTreeSet<Bytes>,
+    /// For these names.
+    charge: Charge,
+}
+
+/// Why a watch cannot start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchFailure {
+    TooManyLocks(usize),
+    Failed(Failure),
+}
+
+impl LockWatch {
+    pub async fn begin(node: &Node, scope: Scope) -> Result<LockWatch, WatchFailure> {
+        let failed = WatchFailure::Failed;
+        let started_at = node.reader.read_time().await.map_err(failed)?;
+        // Read before the scan, so that the watch reports what changes during it.
+        let revision = node.store().revision();
+        let names = match &scope {
+            Scope::Name(name) => vec![name.clone()],
+            Scope::Prefix(prefix) => {
+                let query = LockQuery {
+                    prefix: prefix.clone(),
+                    after: None,
+                    max_locks: MAX_WATCHED_LOCKS,
+                    max_queues: 10 * MAX_QUEUES_SCANNED,
+                    max_keys: 0,
+                };
+                node.lock_names(query).await.ok_or(WatchFailure::TooManyLocks(MAX_WATCHED_LOCKS))?
+            }
+        };
+        let mut watch = node.hub().stream(Duration::from_secs(600));
+        let spec = WatchSpec::new(scope.range(), revision + 1);
+        watch.create(spec).map_err(|_| failed(Failure::TooManyRequests))?;
+        let reported = names.iter().cloned().collect();
+        Ok(LockWatch {
+            scope,
+            watch,
+            started_at,
+            pending: names.into(),
+            reported,
+            charge: Charge::default(),
+        })
+    }
+
+    /// Charges the watch's memory to the account of `charge`, unless that may have no more.
+    pub fn within(mut self, mut charge: Charge) -> Result<LockWatch, WatchFailure> {
+        if !charge.grow_lasting(self.memory_bytes()) {
+            return Err(WatchFailure::Failed(Failure::TooManyRequests));
+        }
+        self.watch.charge_to(charge.sibling());
+        Ok(LockWatch { charge, ..self })
+    }
+
+    /// An estimate, which takes the newest name for typical.
+    fn memory_bytes(&self) -> usize {
+        let name_bytes = self.pending.back().or(self.reported.last()).map_or(0, Bytes::len);
+        (self.pending.len() + self.reported.len()) * (WATCHED_NAME_BYTES + name_bytes)
+    }
+
+    /// Whether all locks that existed at the start were returned.
+    pub fn is_synced(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// The next lock.
+    pub async fn next(&mut self, node: &Node) -> Result<LockState, WatchFailure> {
+        loop {
+            while let Some(name) = self.pending.pop_front() {
+                let state = LockState::read_local(node, &name, MAX_WAITERS_SHOWN);
+                if state.queue.iter().any(|key| key.attached) {
+                    self.reported.insert(name);
+                } else if !self.reported.remove(&name) {
+                    continue;
+                }
+                return Ok(LockState { now: state.now.max(self.started_at), ..state });
+            }
+            match self.watch.next().await {
+                Delivery::Events { events, .. } => {
+                    let names: BTreeSet<Bytes> = events
+                        .iter()
+                        .filter_map(|event| queue_name(event.record.key()))
+                        .filter(|name| self.scope.contains(name))
+                        .map(Bytes::copy_from_slice)
+                        .collect();
+                    self.pending.extend(names);
+                    self.charge.resize(self.memory_bytes());
+                }
+                // The watch fell behind a compaction. Restart from the current state, and also report locks that
+                // have disappeared since.
+                Delivery::Compacted { .. } => {
+                    let mut restarted = LockWatch::begin(node, self.scope.clone()).await?;
+                    restarted
+                        .pending
+                        .extend(self.reported.difference(&restarted.reported).cloned());
+                    restarted.reported.append(&mut self.reported);
+                    self.charge.resize(0);
+                    *self = restarted.within(self.charge.sibling())?;
+                }
+                Delivery::Progress { .. } => {}
+            }
+        }
+    }
+}
+
+/// Whether the key is attached to the lease that it names. A detached candidate cannot lead.
+pub fn is_attached(record: &Record) -> bool {
+    names_lease(record.key(), record.lease()) || names_request(record.key(), record.lease())
+}

@@ -1,0 +1,520 @@
+//! A session with one request and no stream: its caller acquires, renews and releases by separate calls, at any member.
+//!
+//! The ids of the lease and the request are hashes of the caller's secret. So the cluster stores nothing else, a listing
+//! does not reveal the secret, and a repeated call finds its place.
+//!
+//! Each call of acquire is an *attempt* with an epoch of its own. It removes its place with a Close in that epoch, which
+//! the state machine refuses once a later attempt has attached. Two rules keep such a clean-up from ending a hold:
+//!
+//! 1. An attempt owns its epoch only after it has received the success of its own Open or Attach. The stored epoch is
+//!    no proof of that.
+//! 2. An attempt that finds the lock granted never closes the session, because an earlier one may have reported that
+//!    grant. The exception is a verdict of [`once`], which shows that none has.
+//!
+//! [`renewal`] extends any number of holds together.
+
+mod once;
+mod renewal;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+pub use self::once::{Recorded, Run, Start, Verdict};
+pub use self::renewal::{Pacing, Renewed, renew};
+use super::locks::NotGranted;
+use holdfast_base::mutant;
+use holdfast_base::sync::until_true;
+use holdfast_base::types::LeaseId;
+use holdfast_client::internal::once::Plan;
+use holdfast_node::{Caller, Credentials, Node, endings};
+use holdfast_raft::replica::Failure;
+use holdfast_state_machine::{
+    AuthRejection, Command, Enter, GiveUpCause, GivenUpHold, HeldPlace, Rejection, ReleaseRequest,
+    Reply, RequestStanding, RequestState, Right, SessionAction, SessionCommand, SessionRejection,
+    Want, queue_name,
+};
+
+/// A waiter reads its state this often, because an installed snapshot sends no notification.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a member tries to remove an abandoned place during an outage. Afterwards it ends with its lease.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(300);
+const CLOSE_PAUSE: Duration = Duration::from_millis(200);
+/// How often an attempt tries to open or attach, if the session ends between these two steps.
+const MAX_OPENS: usize = 3;
+/// Members of release 0.4.0 open sessions with random epochs below this.
+const FIRST_EPOCH: u64 = 1 << 63;
+/// The random part of an epoch, which leaves 45 bits for the log index.
+const EPOCH_RANDOM_BITS: u32 = 18;
+
+/// Whether a session with this epoch has no stream. Streams count their epochs from 1.
+pub(super) fn is_polled_epoch(epoch: u64) -> bool {
+    epoch >= FIRST_EPOCH
+}
+
+/// The ids of the lease and of the request that belong to `secret`.
+pub fn ids(secret: u128) -> (LeaseId, u64) {
+    let hash = Sha256::digest(secret.to_be_bytes());
+    (LeaseId(id_from(&hash).cast_signed()), id_from(&hash[8..]))
+}
+
+/// A positive number of 63 bits from the beginning of `hash`.
+fn id_from(hash: &[u8]) -> u64 {
+    (u64::from_be_bytes(hash[..8].try_into().expect("8 bytes")) >> 1).max(1)
+}
+
+/// A caller, and the token with which it was authenticated.
+#[derive(Clone)]
+pub struct Login {
+    pub caller: Caller,
+    pub token: Option<String>,
+}
+
+/// The session of one caller.
+#[derive(Clone)]
+pub struct Polled {
+    node: Arc<Node>,
+    caller: Caller,
+    login_token: Option<String>,
+    secret: u128,
+    lease: LeaseId,
+    id: u64,
+}
+
+/// A hold, as its caller names it. It may have ended.
+pub struct Hold {
+    pub session: Polled,
+    pub token: i64,
+    pub run: Option<Run>,
+}
+
+pub struct Wish {
+    pub want: Want,
+    pub owner: String,
+    pub client: String,
+    pub ttl_seconds: i64,
+    pub wait: Duration,
+    /// How long the place stays after a call that was not granted.
+    pub keep: Duration,
+    /// Whether the call ends when its place, which is kept, is asked to leave the queue.
+    pub is_candidate: bool,
+    pub once: Option<Plan>,
+}
+
+pub struct Grant {
+    pub token: i64,
+    pub place: HeldPlace,
+    pub ttl_seconds: i64,
+    /// The lease lasts for its TTL from this time at least.
+    pub renewed_at: Instant,
+    pub asked: Option<ReleaseRequest>,
+}
+
+pub enum Acquired {
+    Granted(Grant),
+    /// The grant of a call with [`Wish::once`], whose caller must work.
+    Started(Grant, Box<Start>),
+    /// Such a caller must not work.
+    Settled(Verdict),
+    /// The queue, and a request to the caller to leave it.
+    Busy(Box<NotGranted>, Option<ReleaseRequest>),
+}
+
+/// The way to the caller of an attempt, who gets only the first answer.
+struct Answer(Option<oneshot::Sender<Result<Acquired, Failure>>>);
+
+impl Answer {
+    /// Returns whether the caller may receive it.
+    fn send(&mut self, answer: Result<Acquired, Failure>) -> bool {
+        self.0.take().is_some_and(|sender| sender.send(answer).is_ok())
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.0.as_ref().is_some_and(|sender| !sender.is_closed())
+    }
+
+    /// Returns when the caller has hung up or has been answered.
+    async fn closed(&mut self) {
+        if let Some(sender) = &mut self.0 {
+            sender.closed().await;
+        }
+    }
+}
+
+impl Polled {
+    pub fn new(node: Arc<Node>, login: Login, secret: u128) -> Polled {
+        let (lease, id) = ids(secret);
+        Polled { node, caller: login.caller, login_token: login.token, secret, lease, id }
+    }
+
+    /// Whether an earlier attempt has opened the session, in the state of this member.
+    pub fn exists(&self) -> bool {
+        self.node.session_epoch(self.lease).is_some()
+    }
+
+    /// Takes the lock or waits for it. Its task keeps `permit`, and removes the place even if this future is dropped.
+    pub async fn acquire(
+        self,
+        wish: Wish,
+        permit: impl Send + 'static,
+    ) -> Result<Acquired, Failure> {
+        if let Some(plan) = &wish.once
+            && let Some(verdict) = self.find_success(plan).await?
+        {
+            return Ok(Acquired::Settled(verdict));
+        }
+        let (answer, answered) = oneshot::channel();
+        self.node.clone().replica.spawn(async move {
+            self.serve(&wish, Answer(Some(answer))).await;
+            drop(permit);
+        });
+        answered.await.unwrap_or(Err(Failure::Stopping))
+    }
+
+    async fn serve(&self, wish: &Wish, mut answer: Answer) {
+        let deadline = Instant::now() + wish.wait;
+        let epoch = match self.open(wish, &mut answer).await {
+            Ok(epoch) => epoch,
+            Err(failure) => {
+                answer.send(Err(failure));
+                return;
+            }
+        };
+        // How long the place stays unless the caller receives a grant. With `None`, this attempt must not remove it.
+        let mut keep = self.granted().is_none().then_some(wish.keep);
+        let mut stopping = self.node.replica.stopping();
+        let waited = tokio::select! {
+            biased;
+            () = until_true(&mut stopping) => Err(Failure::Stopping),
+            () = answer.closed() => Err(Failure::Unknown),
+            waited = self.wait(wish, epoch, deadline) => waited,
+        };
+        let acquired = match (waited, &wish.once) {
+            (Ok(Acquired::Granted(grant)), Some(plan)) if answer.is_awaited() => {
+                let begun = Box::pin(self.begin(plan, grant, epoch)).await;
+                keep = once::keep_after(&begun, keep);
+                begun
+            }
+            (waited, _) => waited,
+        };
+        let is_granted = matches!(acquired, Ok(Acquired::Granted(_)));
+        // Before the answer, so that the caller's next try does not find this place ahead of it.
+        let is_closed = keep.is_some_and(|keep| keep.is_zero())
+            && matches!(acquired, Ok(Acquired::Busy(..) | Acquired::Settled(_)))
+            && self.propose(epoch, SessionAction::Close).await.is_ok();
+        let is_delivered = answer.send(acquired);
+        let is_finished = is_closed || is_granted && is_delivered;
+        if let Some(keep) = keep.filter(|_| !is_finished) {
+            self.close_after(keep, epoch).await;
+        }
+    }
+
+    /// Opens the session, or takes it over from an earlier attempt. Returns the epoch that this attempt owns.
+    async fn open(&self, wish: &Wish, answer: &mut Answer) -> Result<u64, Failure> {
+        let ttl_seconds = wish.ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
+        let (owner, client) = (wish.owner.clone(), wish.client.clone());
+        let open = SessionAction::Open { ttl_seconds, owner, client };
+        let ended = Failure::Rejected(SessionRejection::Ended.into());
+        for _ in 0..MAX_OPENS {
+            let epoch = self.new_epoch();
+            let refusal = match self.propose(epoch, open.clone()).await {
+                Err(Failure::Rejected(refusal)) => refusal,
+                opened => return opened.map(|_| epoch),
+            };
+            // A caller that has hung up may have repeated its request, and must not be superseded by this one.
+            if !answer.is_awaited() {
+                break;
+            }
+            match self.node.session_epoch(self.lease) {
+                Some(stored) => match self.attach(wish, stored, answer).await {
+                    Err(failure) if failure == ended && answer.is_awaited() => {}
+                    attached => return attached,
+                },
+                None if matches!(refusal, Rejection::LeaseExists(_)) => {}
+                None => return Err(refusal.into()),
+            }
+        }
+        Err(ended)
+    }
+
+    /// Takes over the session, whose epoch is `stored`.
+    ///
+    /// During an outage this answers the caller in time, and continues to wait for the outcome. If the Attach succeeds
+    /// after all, the earlier attempt can no longer remove the place, so this one has to.
+    async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<u64, Failure> {
+        self.node.logins.check_lease(&self.caller, Right::Write, self.lease)?;
+        // A member of release 0.4.0 takes the stored epoch plus one for its own, even if its Attach was lost.
+        let mut epoch = self.new_epoch().max(stored.saturating_add(2));
+        if mutant::is("lost-attach-owns-epoch") {
+            epoch = stored + 1;
+        }
+        let attach = self.command(epoch, SessionAction::Attach { client: wish.client.clone() });
+        let mut attaching = Box::pin(self.node.logins.propose_untimed_for(&self.caller, attach));
+        tokio::select! {
+            biased;
+            attached = &mut attaching => return attached.map(|_| epoch),
+            () = self.node.replica.call_timeout() => answer.send(Err(Failure::TimedOut)),
+        };
+        let attached = timeout(CLOSE_TIMEOUT, attaching).await.map_err(|_| Failure::TimedOut)?;
+        if mutant::is("lost-attach-owns-epoch") {
+            return Ok(epoch);
+        }
+        attached.map(|_| epoch)
+    }
+
+    /// Epochs grow with the log, also from one session of a secret to the next. So the state machine refuses a delayed
+    /// Attach once the caller has repeated its request.
+    fn new_epoch(&self) -> u64 {
+        let random = self.node.new_claim() >> (u64::BITS - EPOCH_RANDOM_BITS);
+        FIRST_EPOCH | self.node.replica.applied_index() << EPOCH_RANDOM_BITS | random
+    }
+
+    async fn wait(&self, wish: &Wish, epoch: u64, deadline: Instant) -> Result<Acquired, Failure> {
+        let (node, changes) = (&self.node, self.node.changed_requests(self.lease));
+        let busy = |token, asked| {
+            let queue = NotGranted::read_local(node, &wish.want.name, token);
+            Ok(Acquired::Busy(Box::new(queue), asked))
+        };
+        if self.state().is_none() {
+            let (wants, only_if_free) =
+                (vec![wish.want.clone()], (wish.wait + wish.keep).is_zero());
+            let enter = Enter { id: self.id, wants, only_if_free, plain_keys: false };
+            if let Reply::Busy = self.propose(epoch, SessionAction::Enter(enter)).await? {
+                return busy(None, None);
+            }
+        }
+        self.remember_login(epoch).await?;
+        let interval = Duration::from_secs(wish.ttl_seconds.unsigned_abs()) / 3;
+        let (mut renew_at, mut leaderless) =
+            (Instant::now() + interval, node.replica.watch_leaderless());
+        loop {
+            let is_over = Instant::now() >= deadline;
+            if is_over || Instant::now() >= renew_at {
+                renew_at = Instant::now() + interval;
+                self.renew_lease().await?;
+            }
+            let state = self.state().ok_or(Rejection::from(SessionRejection::Ended))?;
+            if state.standing != RequestStanding::Waiting {
+                let grant = self.confirm(state.token).await?;
+                self.check_epoch(epoch)?;
+                let grant = grant.ok_or(Rejection::from(SessionRejection::Ended))?;
+                return Ok(Acquired::Granted(grant));
+            }
+            self.check_epoch(epoch)?;
+            let is_asked =
+                wish.is_candidate && !wish.keep.is_zero() && self.acknowledge(&state).await?;
+            if is_over || is_asked {
+                return busy(Some(state.token), state.asked.map(|(_, it)| it));
+            }
+            tokio::select! {
+                biased;
+                () = until_true(&mut leaderless) => return Err(Failure::NoLeader),
+                () = changes.any() => {}
+                () = changes.session_changed() => {}
+                () = sleep_until(deadline.min(renew_at).min(Instant::now() + POLL_INTERVAL)) => {}
+            }
+        }
+    }
+
+    /// Ends the session after `keep`, unless a later attempt has taken it over. If this member stops earlier, the place
+    /// stays for the caller's next poll, or until its lease ends.
+    async fn close_after(&self, keep: Duration, epoch: u64) {
+        let due = Instant::now() + keep;
+        let mut stopping = self.node.replica.stopping();
+        let changes = self.node.changed_requests(self.lease);
+        while self.check_epoch(epoch).is_ok() && Instant::now() < due {
+            tokio::select! {
+                biased;
+                () = changes.session_changed() => {}
+                () = sleep_until(due) => {}
+                () = until_true(&mut stopping) => return,
+            }
+        }
+        if timeout(CLOSE_TIMEOUT, Box::pin(self.close(epoch))).await.is_err() {
+            tracing::warn!("a queue key could not be removed and stays until its lease ends");
+        }
+    }
+
+    /// Tries until `epoch` is over. Its proposals are untimed, because only those work while this member stops.
+    async fn close(&self, epoch: u64) {
+        while self.check_epoch(epoch).is_ok() {
+            let close = self.command(epoch, SessionAction::Close);
+            let mut closed = self.node.logins.propose_untimed_for(&self.caller, close).await;
+            if let Err(Failure::InvalidToken | Failure::Rejected(Rejection::Auth(_))) = closed {
+                // The login has ended meanwhile. This needs none, and keeps a waiter from being granted.
+                let detach = self.command(epoch, SessionAction::Detach);
+                closed = self.node.proposer.propose_untimed(None, detach).await;
+            }
+            match closed {
+                Ok(_) | Err(Failure::Rejected(Rejection::Session(_)) | Failure::Stopping) => return,
+                Err(_) => sleep(CLOSE_PAUSE).await,
+            }
+        }
+    }
+
+    /// Removes the place, whether it waits or holds, if there is one. With the plan of an `unused` call of `once`, it
+    /// first takes back the start of that place.
+    pub async fn cancel(&self, unused: Option<&Plan>) -> Result<(), Failure> {
+        self.node.reader.read_barrier().await?;
+        let Some(epoch) = self.node.session_epoch(self.lease) else { return Ok(()) };
+        let unused = unused.zip(self.state().map(|state| state.token));
+        if let Some((plan, token)) = unused {
+            Box::pin(self.take_back(plan, token)).await?;
+        }
+        self.close_once(epoch).await?;
+        if let Some((plan, token)) = unused {
+            self.revoke_empty_lease(plan, token);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the session had lasted until now.
+    async fn close_once(&self, epoch: u64) -> Result<bool, Failure> {
+        match self.propose(epoch, SessionAction::Close).await {
+            Err(Failure::Rejected(Rejection::Session(SessionRejection::Ended))) => Ok(false),
+            closed => closed.map(|_| true),
+        }
+    }
+
+    /// Records that the caller receives the request to release in `state`. Returns whether that request is new.
+    async fn acknowledge(&self, state: &RequestState) -> Result<bool, Failure> {
+        let Some((key, _)) = state.asked.as_ref().filter(|(_, it)| !it.delivered) else {
+            return Ok(false);
+        };
+        let command = Command::AckReleaseRequest { key: key.clone(), create_revision: state.token };
+        Box::pin(self.node.proposer.propose(None, command)).await?;
+        Ok(true)
+    }
+
+    /// Lets the caller's token renew and release at any member, even after it has expired there.
+    async fn remember_login(&self, epoch: u64) -> Result<(), Failure> {
+        if mutant::is("hold-forgets-token") {
+            return Ok(());
+        }
+        let credentials = Credentials { token: self.login_token.as_deref(), certified: None };
+        if let Some(action) = self.node.logins.new_login(credentials.into(), self.lease) {
+            self.propose(epoch, action).await?;
+        }
+        Ok(())
+    }
+
+    fn holds_here(&self, token: i64) -> Result<bool, Failure> {
+        let owner = self.node.logins.session_user(self.lease).filter(|user| !user.is_empty());
+        if owner.zip(self.caller.user()).is_some_and(|(owner, user)| owner != user) {
+            return Err(Rejection::from(AuthRejection::PermissionDenied).into());
+        }
+        // A restore keeps places until their leases end, but no session.
+        let has_session = self.node.session_epoch(self.lease).is_some();
+        Ok(has_session && self.granted().is_some_and(|(state, _)| state.token == token))
+    }
+
+    /// Renews the lease, and returns the grant if the place still holds after that.
+    async fn confirm(&self, token: i64) -> Result<Option<Grant>, Failure> {
+        let renewed_at = Instant::now();
+        let Some(ttl_seconds) = self.renew_lease().await? else { return Ok(None) };
+        Ok(self.grant(token, ttl_seconds, renewed_at))
+    }
+
+    /// The grant after a renewal, if the place with this token holds in the state of this member.
+    fn grant(&self, token: i64, ttl_seconds: i64, renewed_at: Instant) -> Option<Grant> {
+        let (state, place) = self.granted().filter(|(state, _)| state.token == token)?;
+        Some(Grant { token, place, ttl_seconds, renewed_at, asked: state.asked.map(|(_, it)| it) })
+    }
+
+    /// On return, this member has applied everything before the renewal.
+    async fn renew_lease(&self) -> Result<Option<i64>, Failure> {
+        let ttl_seconds = self.node.leases.lease_renew(self.lease).await?;
+        self.node.reader.read_barrier().await.map(|()| ttl_seconds)
+    }
+
+    fn state(&self) -> Option<RequestState> {
+        self.node.request_state(self.lease, self.id)
+    }
+
+    fn granted(&self) -> Option<(RequestState, HeldPlace)> {
+        let state = self.state()?;
+        let RequestStanding::Granted { places, .. } = &state.standing else { return None };
+        let place = places.first()?.clone();
+        Some((state, place))
+    }
+
+    fn check_epoch(&self, epoch: u64) -> Result<(), Rejection> {
+        match self.node.session_epoch(self.lease) {
+            Some(stored) if stored == epoch => Ok(()),
+            Some(_) => Err(SessionRejection::Superseded.into()),
+            None => Err(SessionRejection::Ended.into()),
+        }
+    }
+
+    fn command(&self, epoch: u64, action: SessionAction) -> Command {
+        Command::Session(SessionCommand { lease: self.lease, epoch, action })
+    }
+
+    async fn propose(&self, epoch: u64, action: SessionAction) -> Result<Reply, Failure> {
+        let proposed =
+            self.node.logins.propose_for(self.caller.clone(), self.command(epoch, action));
+        Ok(Box::pin(proposed).await?.reply)
+    }
+}
+
+impl Hold {
+    /// Ends the hold. Returns whether it had lasted until now.
+    pub async fn release(&self) -> Result<bool, Failure> {
+        self.session.node.reader.read_barrier().await?;
+        self.release_here().await
+    }
+
+    /// As [`Hold::release`], and first takes back the start of `run`, whose work will never begin.
+    pub async fn release_unused(&self, run: &Run) -> Result<bool, Failure> {
+        self.session.node.reader.read_barrier().await?;
+        if self.session.holds_here(self.token)? {
+            self.session.take_back(&run.plan, self.token).await?;
+        }
+        self.release_here().await
+    }
+
+    /// As [`Hold::release`], and then records that the caller had given the hold up.
+    pub async fn release_lost(&self, cause: GiveUpCause) -> Result<bool, Failure> {
+        let node = &self.session.node;
+        node.reader.read_barrier().await?;
+        let hold = Hold { session: self.session.clone(), token: self.token, run: self.run.clone() };
+        let (answer, released) = oneshot::channel();
+        // The caller may hang up, and a repetition of its call would no longer find the name.
+        node.replica.spawn(hold.release_and_report(cause, answer));
+        released.await.unwrap_or(Err(Failure::Stopping))
+    }
+
+    async fn release_and_report(
+        self,
+        cause: GiveUpCause,
+        answer: oneshot::Sender<Result<bool, Failure>>,
+    ) {
+        let key = self.session.granted().map(|(_, place)| place.key);
+        let released = self.release_here().await;
+        let has_lasted = matches!(released, Ok(true));
+        // Fails if the caller has hung up.
+        let _ = answer.send(released);
+        let Some(name) = key.as_deref().and_then(queue_name).filter(|_| has_lasted) else { return };
+        let hold = GivenUpHold { name: name.to_vec().into(), token: self.token, cause };
+        let Polled { node, caller, .. } = self.session;
+        if let Err(failure) = endings::report(&node, caller, vec![hold]).await {
+            tracing::debug!(%failure, "a reported loss stays recorded as a release");
+        }
+    }
+
+    /// As [`Hold::release`], for a member that is up to date.
+    async fn release_here(&self) -> Result<bool, Failure> {
+        let Hold { session, token, run } = self;
+        // Before the token is checked, so that this cannot be the epoch of a later hold.
+        let epoch = session.node.session_epoch(session.lease);
+        let (Some(epoch), true) = (epoch, session.holds_here(*token)?) else { return Ok(false) };
+        let has_lasted = session.close_once(epoch).await?;
+        if let Some(run) = run.as_ref().filter(|_| has_lasted) {
+            session.revoke_empty_lease(&run.plan, *token);
+        }
+        Ok(has_lasted)
+    }
+}

@@ -1,0 +1,166 @@
+//! What a client asks for when it enters a queue: the five kinds of call, and how they differ.
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use holdfast_base::types::LeaseId;
+use holdfast_fairness::budget::CallMemory;
+use holdfast_node::Caller;
+use holdfast_state_machine::{Enqueue, Join, JoinKind};
+
+/// The TTL of a lease that the server creates for a call without one. The same as for sessions in etcd.
+pub const SESSION_TTL_SECONDS: i64 = 60;
+
+/// Closed when the client's connection ends.
+pub type ConnectionLifetime = tokio::sync::watch::Receiver<()>;
+
+/// The request of a client to enter a queue.
+#[derive(Debug)]
+pub struct Request {
+    /// The client, whose permissions apply. An undo runs with the server's own permissions.
+    pub caller: Caller,
+    pub name: Bytes,
+    /// [`LeaseId::NONE`] lets the server create one.
+    pub lease: LeaseId,
+    /// The client's address; empty if unknown.
+    pub client: String,
+    /// When the call must give up, so that the caller receives the response in time.
+    pub until: Option<Instant>,
+    pub kind: Kind,
+    /// Kept until the call is undone, so that cancelled calls count against the client budget, too.
+    pub memory: CallMemory,
+}
+
+/// The RPC that the client has called.
+///
+/// With `renew_while`, a lease that the server created is renewed until that is closed. With `keep_place`, a place on
+/// the client's own lease stays however the call ends.
+#[derive(Debug)]
+pub enum Kind {
+    EtcdLock {
+        renew_while: Option<ConnectionLifetime>,
+    },
+    EtcdCampaign {
+        value: Bytes,
+        renew_while: Option<ConnectionLifetime>,
+    },
+    /// `hold` identifies one hold of a reentrant lock. It is empty if the client does not count holds.
+    Acquire {
+        terms: Terms,
+        hold: String,
+    },
+    Campaign {
+        terms: Terms,
+        value: Bytes,
+        keep_place: bool,
+    },
+    Hold {
+        terms: Terms,
+        keep_place: bool,
+    },
+}
+
+/// What all calls of `holdfast.v1` have, and etcd's do not.
+#[derive(Debug)]
+pub struct Terms {
+    pub owner: String,
+    /// The TTL of a lease that the server creates.
+    pub ttl_seconds: i64,
+    pub if_taken: IfTaken,
+}
+
+/// What a call does if the lock is not free.
+#[derive(Debug)]
+pub enum IfTaken {
+    GiveUp,
+    Wait,
+    /// Waits, and sends its place first.
+    Report(oneshot::Sender<JoinInfo>),
+}
+
+/// The place of a waiting call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinInfo {
+    pub create_revision: i64,
+    pub lease: LeaseId,
+    pub lease_ttl_seconds: i64,
+}
+
+impl Kind {
+    /// `None` for etcd's calls.
+    pub(super) fn terms(&self) -> Option<&Terms> {
+        match self {
+            Kind::EtcdLock { .. } | Kind::EtcdCampaign { .. } => None,
+            Kind::Acquire { terms, .. }
+            | Kind::Campaign { terms, .. }
+            | Kind::Hold { terms, .. } => Some(terms),
+        }
+    }
+
+    /// Sets what the call does if the lock is not free, and returns the previous choice. etcd's calls always wait.
+    pub(super) fn replace_if_taken(&mut self, if_taken: IfTaken) -> IfTaken {
+        match self {
+            Kind::EtcdLock { .. } | Kind::EtcdCampaign { .. } => IfTaken::Wait,
+            Kind::Acquire { terms, .. }
+            | Kind::Campaign { terms, .. }
+            | Kind::Hold { terms, .. } => std::mem::replace(&mut terms.if_taken, if_taken),
+        }
+    }
+
+    pub(super) fn is_etcd(&self) -> bool {
+        self.terms().is_none()
+    }
+
+    pub(super) fn hold(&self) -> &str {
+        if let Kind::Acquire { hold, .. } = self { hold } else { "" }
+    }
+
+    pub(super) fn keeps_place(&self) -> bool {
+        matches!(
+            self,
+            Kind::Campaign { keep_place: true, .. } | Kind::Hold { keep_place: true, .. }
+        )
+    }
+
+    /// Whether the member renews the client's own lease while the call waits.
+    pub(super) fn renews_while_waiting(&self) -> bool {
+        matches!(self, Kind::Hold { keep_place: false, .. })
+    }
+
+    pub(super) fn renew_while(&self) -> Option<ConnectionLifetime> {
+        match self {
+            Kind::EtcdLock { renew_while } | Kind::EtcdCampaign { renew_while, .. } => {
+                renew_while.clone()
+            }
+            Kind::Acquire { .. } | Kind::Campaign { .. } | Kind::Hold { .. } => None,
+        }
+    }
+}
+
+impl Request {
+    /// The command that joins the queue with `lease`, which the server has created if the request names none.
+    pub(super) fn join(&self, lease: LeaseId) -> JoinKind {
+        // A campaign gives its value to an existing key, too.
+        let (value, rewrite) = match &self.kind {
+            Kind::EtcdCampaign { value, .. } | Kind::Campaign { value, .. } => {
+                (value.clone(), true)
+            }
+            Kind::EtcdLock { .. } | Kind::Acquire { .. } | Kind::Hold { .. } => {
+                (Bytes::new(), false)
+            }
+        };
+        let enqueue = Enqueue { name: self.name.clone(), lease, value, rewrite };
+        let client = self.client.clone();
+        match self.kind.terms() {
+            None => JoinKind::EnqueueFrom { enqueue, client },
+            Some(terms) => JoinKind::Join(Join {
+                enqueue,
+                owner: terms.owner.clone(),
+                client,
+                session: self.lease.is_none(),
+                only_if_free: matches!(terms.if_taken, IfTaken::GiveUp),
+            }),
+        }
+    }
+}

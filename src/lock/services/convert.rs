@@ -1,0 +1,237 @@
+//! Converts lock states into messages.
+
+use std::time::Duration;
+
+use prost::Message;
+
+use crate::hold::{Cause, Loss, ToClient};
+use crate::locks::{LockList, LockState, NotGranted, TokenStatus};
+use holdfast_base::types::Timestamp;
+use holdfast_messages::pb::holdfastpb as pb;
+use holdfast_messages::pb::holdfastpb::check_response;
+use holdfast_messages::pb::holdfastpb::hold_response::{self, Response};
+use holdfast_node::Node;
+use holdfast_state_machine::{ForcedRelease, QueueKey, ReleaseRequest};
+
+/// Lists end at this size, so that a response stays below the 4 MiB that gRPC clients accept by default. The rest
+/// is for the header and the framing of a thousand items.
+pub const MAX_LISTED_BYTES: usize = (4 << 20) - (16 << 10);
+
+/// A longer value of a place is left out.
+const MAX_SHOWN_VALUE_BYTES: usize = 1_024;
+
+/// Creates the messages of one response.
+pub struct ResponseBuilder<'a> {
+    pub node: &'a Node,
+}
+
+/// The header of a response at `revision`.
+pub fn header(node: &Node, revision: i64) -> Option<pb::Header> {
+    let header = node.header();
+    Some(pb::Header {
+        cluster_id: header.cluster_id.0,
+        member_id: header.member_id.0,
+        revision,
+        term: header.raft_term,
+    })
+}
+
+pub fn count(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}
+
+/// The first of `items` that fit into a response beside `used_bytes`. Later ones are not built.
+pub fn fitting<M: Message>(items: impl Iterator<Item = M>, mut used_bytes: usize) -> Vec<M> {
+    let fits = |item: &M| {
+        used_bytes += item.encoded_len();
+        used_bytes <= MAX_LISTED_BYTES
+    };
+    items.take_while(fits).collect()
+}
+
+pub fn wire_token_status(status: TokenStatus) -> i32 {
+    use check_response::Standing as Wire;
+    i32::from(match status {
+        TokenStatus::Current => Wire::Current,
+        TokenStatus::Shared => Wire::Shared,
+        TokenStatus::Stale => Wire::Stale,
+        TokenStatus::Future => Wire::Future,
+        TokenStatus::Unknown => Wire::Unknown,
+    })
+}
+
+pub fn whole_ms(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+impl ResponseBuilder<'_> {
+    pub fn header(&self) -> Option<pb::Header> {
+        header(self.node, self.node.header().revision)
+    }
+
+    /// As many locks of `list` as fit into a response, and at least one.
+    pub fn list(&self, list: LockList) -> pb::ListResponse {
+        let (mut locks, mut used_bytes) = (Vec::<pb::Lock>::new(), 0);
+        let mut next = list.next;
+        for lock in list.locks.iter().map(|state| self.lock(state)) {
+            // The name may be repeated in `next`.
+            if !locks.is_empty()
+                && used_bytes + lock.encoded_len() + lock.name.len() > MAX_LISTED_BYTES
+            {
+                break;
+            }
+            used_bytes += lock.encoded_len();
+            locks.push(lock);
+        }
+        // `next` can be the name of a later queue that is no lock, and of any length.
+        let is_next_too_long =
+            next.as_ref().is_some_and(|it| used_bytes + it.len() > MAX_LISTED_BYTES);
+        if let Some(last) =
+            locks.last().filter(|_| locks.len() < list.locks.len() || is_next_too_long)
+        {
+            next = Some(last.name.clone());
+        }
+        let header = header(self.node, list.revision);
+        pb::ListResponse { header, locks, next: next.unwrap_or_default() }
+    }
+
+    /// A lock with its first holder, and as many other places as fit into a response. Each of their keys repeats the name.
+    pub fn lock(&self, state: &LockState) -> pb::Lock {
+        let (turns, turns_weight) = state.turns;
+        let detached = state.queue.iter().take(turns).filter(|key| !key.holds);
+        let holding = turns - detached.clone().count();
+        let detached_weight: u64 =
+            detached.map(|key| key.share().map_or(1, |it| u64::from(it.weight))).sum();
+        let place = |(ahead, key)| self.place(key, ahead, state.now);
+        let places = state.queue.iter().enumerate();
+        let mut lock = pb::Lock {
+            name: state.name.clone(),
+            holder: places.clone().find(|(_, key)| key.holds).map(place),
+            waiting: count(state.length - holding),
+            forced: state.forced.iter().map(|forced| wire_forced(forced, state.now)).collect(),
+            holding: count(holding),
+            held_weight: i64::try_from(turns_weight - detached_weight).unwrap_or(i64::MAX),
+            ..pb::Lock::default()
+        };
+        // A list may repeat the name in `next`.
+        let holders = places.clone().filter(|(_, key)| key.holds && !key.is_exclusive());
+        lock.holders = fitting(holders.map(place), lock.encoded_len() + lock.name.len());
+        let waiters = places.filter(|(_, key)| !key.holds);
+        lock.waiters = fitting(waiters.map(place), lock.encoded_len() + lock.name.len());
+        lock
+    }
+
+    /// A key in the queue with `ahead` others before it.
+    pub fn place(&self, key: &QueueKey, ahead: usize, now: Timestamp) -> pb::Place {
+        let label = key.info.as_ref();
+        let registration = label.and_then(|label| label.registration.as_ref());
+        let label = label.filter(|_| !registration.is_some_and(|it| it.is_retroactive));
+        let joined_at = label.map(|label| label.joined_at);
+        let granted_at = label.and_then(|label| label.granted_at);
+        let waited = joined_at.map(|joined| granted_at.unwrap_or(now).since(joined));
+        let held = granted_at.map(|granted| now.since(granted));
+        let wall_ms = i64::try_from(self.node.clock().wall_ms()).unwrap_or(i64::MAX);
+        let share = key.share();
+        let value = Some(key.record.value()).filter(|it| it.len() <= MAX_SHOWN_VALUE_BYTES);
+        pb::Place {
+            position: count(ahead),
+            key: bytes::Bytes::copy_from_slice(key.record.key()),
+            token: key.record.create_revision(),
+            lease: key.record.lease().0,
+            live: key.attached,
+            inferred: label.is_none(),
+            owner: label.map(|label| label.owner.clone()).unwrap_or_default(),
+            client: label.map(|label| label.client.clone()).unwrap_or_default(),
+            ttl_seconds: key.lease.map_or(0, |(ttl_seconds, _)| ttl_seconds),
+            left_ms: key.lease.map_or(0, |(_, deadline)| whole_ms(deadline.since(now))),
+            waited_ms: waited.map_or(0, whole_ms),
+            held_ms: held.map_or(0, whole_ms),
+            held_since_unix_ms: held.map_or(0, |held| wall_ms.saturating_sub(whole_ms(held))),
+            asked: label
+                .and_then(|label| label.release_request.as_ref())
+                .map(|asked| wire_release_request(asked, now)),
+            user: registration.map(|it| it.user.clone()).unwrap_or_default(),
+            weight: share.map_or(1, |share| share.weight),
+            limit: share.map_or(1, |share| share.limit),
+            slot: share.map_or(key.holds.then_some(0), |share| share.slot),
+            value: bytes::Bytes::copy_from_slice(value.unwrap_or_default()),
+        }
+    }
+
+    pub fn hold_response(&self, message: ToClient) -> pb::HoldResponse {
+        let holder = |not_granted: &NotGranted| {
+            not_granted.holder.as_ref().map(|key| self.place(key, 0, not_granted.now))
+        };
+        let response = match message {
+            ToClient::Queued { lease, place } => Response::Queued(hold_response::Queued {
+                position: count(place.ahead),
+                holder: holder(&place),
+                lease: lease.0,
+            }),
+            ToClient::Granted { granted, left } => Response::Granted(hold_response::Granted {
+                token: granted.create_revision,
+                key: granted.key,
+                lease: granted.lease.0,
+                ttl_seconds: granted.lease_ttl_seconds,
+                left_ms: whole_ms(left),
+            }),
+            ToClient::Renewed { ping, ttl_seconds } => {
+                Response::Renewed(hold_response::Renewed { ping_id: ping, ttl_seconds })
+            }
+            ToClient::RevokeRequested { by, reason } => {
+                Response::RevokeRequested(hold_response::RevokeRequested { by, reason })
+            }
+            ToClient::Uncertain { left } => {
+                Response::Uncertain(hold_response::Uncertain { left_ms: whole_ms(left) })
+            }
+            ToClient::Lost(Loss { cause, reason, user }) => {
+                Response::Lost(hold_response::Lost { reason, cause: wire_cause(cause), user })
+            }
+            ToClient::Released { released } => {
+                Response::Released(hold_response::Released { released })
+            }
+            ToClient::NotGranted(not_granted) => Response::NotGranted(hold_response::NotGranted {
+                holder: holder(&not_granted),
+                position: count(not_granted.ahead),
+            }),
+        };
+        pb::HoldResponse { header: self.header(), response: Some(response) }
+    }
+}
+
+pub(crate) fn wire_cause(cause: Cause) -> i32 {
+    use hold_response::lost::Cause as Wire;
+    i32::from(match cause {
+        Cause::LeaseEnded => Wire::LeaseEnded,
+        Cause::Released => Wire::Released,
+        Cause::Forced => Wire::Forced,
+        Cause::KeyDeleted => Wire::KeyDeleted,
+        Cause::Detached => Wire::Detached,
+        Cause::Unconfirmed => Wire::Unconfirmed,
+        Cause::Silent => Wire::Silent,
+    })
+}
+
+fn wire_release_request(asked: &ReleaseRequest, now: Timestamp) -> pb::ReleaseWish {
+    pb::ReleaseWish {
+        by: asked.by.clone(),
+        reason: asked.reason.clone(),
+        age_ms: whole_ms(now.since(asked.at)),
+        told: asked.delivered,
+    }
+}
+
+fn wire_forced(forced: &ForcedRelease, now: Timestamp) -> pb::Forced {
+    let releaser = forced.releaser.as_ref();
+    pb::Forced {
+        token: forced.token,
+        owner: forced.owner.clone(),
+        client: forced.client.clone(),
+        by: forced.by.clone(),
+        reason: forced.reason.clone(),
+        age_ms: whole_ms(now.since(forced.at)),
+        user: releaser.map(|it| it.user.clone()).unwrap_or_default(),
+        by_client: releaser.map(|it| it.client.clone()).unwrap_or_default(),
+        released: releaser.is_some_and(|it| !it.by_force),
+    }
+}

@@ -1,0 +1,27 @@
+//! The errors of `holdfast.v1` for taking and watching locks.
+
+use tonic::Status;
+
+use crate::call::EnterFailure;
+use crate::locks::WatchFailure;
+use holdfast_grpc::status::{LockRefusal, holdfast_status};
+
+/// Converts an error of taking a lock.
+pub fn from_enter_failure(failure: EnterFailure) -> Status {
+    match failure {
+        EnterFailure::LeaseNotFound => LockRefusal::LeaseNotFound.into(),
+        EnterFailure::Expired => LockRefusal::SessionEnded.into(),
+        // Calls that can get this result return it in a normal response.
+        EnterFailure::Busy => LockRefusal::Internal.into(),
+        EnterFailure::DeadlineNear => LockRefusal::DeadlineNear.into(),
+        EnterFailure::Failed(failure) => holdfast_status(failure),
+    }
+}
+
+/// Converts an error of watching locks.
+pub fn from_watch_failure(failure: WatchFailure) -> Status {
+    match failure {
+        WatchFailure::TooManyLocks(max) => LockRefusal::TooManyLocks(max).into(),
+        WatchFailure::Failed(failure) => holdfast_status(failure),
+    }
+}

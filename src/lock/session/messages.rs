@@ -1,0 +1,119 @@
+//! What the client of a session and the leader say to each other, after the checks of the API.
+
+use crate::hold::Loss;
+use crate::locks::NotGranted;
+use holdfast_base::types::LeaseId;
+use holdfast_raft::replica::Failure;
+use holdfast_state_machine::{Enter, HeldPlace, Relax};
+
+/// The first message of a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Begin {
+    Open {
+        owner: String,
+        ttl_seconds: i64,
+    },
+    /// `granted`: the requests whose grants the client has, in ascending order.
+    Attach {
+        lease: LeaseId,
+        epoch: u64,
+        granted: Vec<u64>,
+    },
+    /// As Attach, for a stream that has `epoch` already and whose leader has changed. It renews nothing.
+    Resume {
+        lease: LeaseId,
+        epoch: u64,
+        granted: Vec<u64>,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FromClient {
+    Ping(u64),
+    Order(Order),
+    /// An order that the API has refused.
+    Invalid {
+        id: u64,
+        kind: OrderKind,
+        text: String,
+    },
+    Close,
+    /// The client has closed its side of the stream, or its connection.
+    Gone,
+}
+
+/// A command about one request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Order {
+    Enter(Enter),
+    Leave { id: u64 },
+    Relax(Relax),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OrderKind {
+    Enter,
+    Leave,
+    Relax,
+}
+
+impl Order {
+    pub fn id(&self) -> u64 {
+        match self {
+            Order::Enter(Enter { id, .. })
+            | Order::Leave { id }
+            | Order::Relax(Relax { id, .. }) => *id,
+        }
+    }
+
+    pub fn kind(&self) -> OrderKind {
+        match self {
+            Order::Enter(_) => OrderKind::Enter,
+            Order::Leave { .. } => OrderKind::Leave,
+            Order::Relax(_) => OrderKind::Relax,
+        }
+    }
+
+    /// The size of its names and values.
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            Order::Enter(enter) => {
+                enter.wants.iter().map(|it| it.name.len() + it.value.len()).sum()
+            }
+            Order::Leave { .. } => 0,
+            Order::Relax(relax) => relax.name.len(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ToClient {
+    Attached { lease: LeaseId, epoch: u64, ttl_seconds: i64, granted: Vec<u64> },
+    Renewed { ping: u64 },
+    Queued { id: u64, token: i64 },
+    Granted { id: u64, token: i64, revision: i64, places: Vec<HeldPlace> },
+    Busy { id: u64, name: bytes::Bytes, queue: Box<NotGranted> },
+    Refused { id: u64, kind: OrderKind, failure: Failure },
+    Invalid { id: u64, kind: OrderKind, text: String },
+    Relaxed(Relax),
+    Asked { id: u64, by: String, reason: String },
+    Lost { id: u64, loss: Loss },
+    Left { id: u64 },
+    Closed,
+}
+
+impl ToClient {
+    /// About the memory that it keeps.
+    pub fn size_bytes(&self) -> usize {
+        let variable = match self {
+            ToClient::Attached { granted, .. } => size_of_val(&granted[..]),
+            ToClient::Granted { places, .. } => places.iter().map(|it| 2 * it.key.len()).sum(),
+            ToClient::Busy { name, queue, .. } => {
+                2 * name.len() + queue.holder.as_ref().map_or(0, |it| it.record.value().len())
+            }
+            ToClient::Relaxed(relax) => relax.name.len(),
+            _ => 0,
+        };
+        2 * size_of::<ToClient>() + variable
+    }
+}

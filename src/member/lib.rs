@@ -1,7 +1,0 @@
-//! One member without its sockets: proposals, reads, leases, locks, membership and backups.
-//!
-//! This crate is internal. `docs/internals/architecture.md` shows its place among the others.
-
-pub mod backup;
-pub mod concurrency;
-pub mod node;

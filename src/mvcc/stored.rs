@@ -1,0 +1,66 @@
+//! A record as a pair of the storage engine. Its key is the revision, so new records are always added at the end.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Record, RecordParts};
+use holdfast_base::encoding::{decode_as, decode_borrowed, encode, encode_as};
+use holdfast_base::types::{LeaseId, Revision};
+use holdfast_sled_store::RECORD_PREFIX;
+
+/// A tombstone as its key and former role.
+const FORMAT_WITH_ROLE: u8 = 2;
+
+/// A record without its modification revision, which is in its key.
+#[derive(Serialize, Deserialize)]
+struct StoredRecord<'a> {
+    #[serde(borrow, with = "serde_bytes")]
+    key: &'a [u8],
+    #[serde(borrow, with = "serde_bytes")]
+    value: &'a [u8],
+    create_revision: i64,
+    version: i64,
+    lease: LeaseId,
+}
+
+pub fn record_key(revision: Revision) -> [u8; 13] {
+    let mut key = [RECORD_PREFIX; 13];
+    key[1..].copy_from_slice(&revision.to_bytes());
+    key
+}
+
+/// The inverse of [`record_key`].
+pub fn record_revision(key: &[u8]) -> Option<Revision> {
+    Revision::from_bytes(key.strip_prefix(&[RECORD_PREFIX])?)
+}
+
+pub fn encode_record(record: &Record) -> Vec<u8> {
+    if let Some(role) = record.former_role() {
+        let key = serde_bytes::Bytes::new(record.key());
+        return encode_as(FORMAT_WITH_ROLE, &(key, role), key.len() + 20);
+    }
+    let stored = StoredRecord {
+        key: record.key(),
+        value: record.value(),
+        create_revision: record.create_revision(),
+        version: record.version(),
+        lease: record.lease(),
+    };
+    // Two lengths and three numbers, at most nine bytes each.
+    encode(&stored, record.key().len() + record.value().len() + 45)
+}
+
+pub fn decode_record(revision: Revision, bytes: &[u8]) -> Result<Record, String> {
+    if bytes.first() == Some(&FORMAT_WITH_ROLE) {
+        let (key, role): (serde_bytes::ByteBuf, _) = decode_as(FORMAT_WITH_ROLE, bytes)?;
+        return Ok(Record::tombstone_with(&key, revision, role));
+    }
+    let stored: StoredRecord<'_> = decode_borrowed(bytes)?;
+    Ok(Record::new(RecordParts {
+        key: stored.key,
+        value: stored.value,
+        create_revision: stored.create_revision,
+        mod_revision: revision,
+        version: stored.version,
+        lease: stored.lease,
+    }))
+}

@@ -1,0 +1,58 @@
+//! After a rotation, a user has two passwords until the deadline of the old one.
+//!
+//! Each token has the auth revision of its login, or the lowest revision if that login used the old password. At the
+//! deadline the leader proposes one entry, which ends the old password and all tokens from before its replacement. So no
+//! rule of apply reads a clock.
+
+use std::collections::BTreeMap;
+
+use super::{Caller, Logins, Proof};
+use holdfast_base::types::CHANGE;
+use holdfast_base::types::text::escaped;
+use holdfast_fairness::fair::{self, Resource};
+use holdfast_raft::replica::Failure;
+use holdfast_state_machine::{AuthChange, Command, Principal};
+
+impl Caller {
+    pub(super) fn has_used_old_password(&self) -> bool {
+        let (Some(auth), Some(Proof::Password(name, hash))) = (&self.auth, &self.proof) else {
+            return false;
+        };
+        auth.user(name).is_some_and(|user| user.password_hash.as_ref() != Some(hash))
+    }
+}
+
+impl Logins {
+    /// The deadline of a password that is kept for at least `seconds` from now, in seconds since the Unix epoch.
+    pub fn password_deadline(&self, seconds: u64) -> u64 {
+        self.replica.clock.wall_ms().div_ceil(1_000) + seconds
+    }
+
+    /// Ends the old passwords whose deadline has passed. The leader calls this regularly.
+    pub(crate) async fn end_old_passwords(&self) {
+        let (auth, now_ms) = (self.auth(), self.replica.clock.wall_ms());
+        let due = auth.users().filter_map(|(name, user)| {
+            let old = user.old_password.as_ref().filter(|old| old.is_due(now_ms))?;
+            Some((name.to_owned(), old.replaced_at))
+        });
+        for (name, replaced_at) in Vec::from_iter(due) {
+            let account = escaped(name.as_bytes());
+            let end = Command::Auth(AuthChange::UserEndOldPassword { name, replaced_at });
+            let _turn = self.state.pacer.turn().await;
+            if let Err(failure) = self.proposer.propose(Some(Principal::Server), end).await {
+                tracing::debug!(%failure, account, "an old password is not ended yet");
+                return;
+            }
+            tracing::info!(target: CHANGE, account, "a user's old password has ended");
+        }
+    }
+
+    /// For each user, the sessions that will lose their login with its old password.
+    pub async fn old_logins(&self) -> Result<BTreeMap<String, u64>, Failure> {
+        if self.auth().users().all(|(_, user)| user.old_password.is_none()) {
+            return Ok(BTreeMap::new());
+        }
+        let count = self.replica.machine().old_logins();
+        fair::on_thread(Resource::Reading, count).await.map_err(|_| Failure::Stopping)
+    }
+}

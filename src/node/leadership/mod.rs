@@ -1,0 +1,83 @@
+//! The leader of the cluster, and changes of leadership.
+//!
+//! - [`role`], [`tracking`]: the leader that this member follows;
+//! - [`report`]: the log lines about leaders, the quorum, and a leader that commits nothing;
+//! - [`clock`], [`wall_clock`]: cluster time on the leader, and the time of day;
+//! - [`reluctance`]: which members would rather not lead;
+//! - [`backlog`], [`candidates`]: whether this member is behind, and which others are caught up;
+//! - [`rank`], [`succession`]: which member should lead, and the hand-over to it;
+//! - [`heartbeats`], [`resignation`]: the leader's heartbeats, and what it does if no quorum answers them;
+//! - [`failover`]: an election as soon as the leader's process has died;
+//! - [`transfer`]: moves leadership on request, or when this member cannot lead any more.
+
+mod backlog;
+mod candidates;
+pub(super) mod failover;
+mod heartbeats;
+pub(super) mod rank;
+pub(super) mod reluctance;
+mod report;
+mod resignation;
+mod succession;
+mod tracking;
+pub(super) mod transfer;
+pub(super) mod wall_clock;
+
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
+
+use self::backlog::Backlog;
+use self::reluctance::Reluctance;
+use self::succession::RankHistory;
+use crate::membership::contacts::{Contacts, Pinger};
+use holdfast_raft::confirmations::Confirmations;
+use holdfast_raft::failover::FastFailover;
+use holdfast_raft::replica::Replica;
+
+/// Tracks the leader, and begins, keeps and ends this member's leadership.
+pub struct Leadership {
+    replica: Arc<Replica>,
+    pinger: Arc<Pinger>,
+    contacts: Arc<Contacts>,
+    confirmations: Arc<Confirmations>,
+    reluctance: Arc<Reluctance>,
+    pub failover: Arc<FastFailover>,
+    /// Locked while the membership is changed or a transfer begins, so that there is one at a time.
+    change_lock: tokio::sync::Mutex<()>,
+    /// Whether this member leads, but its entries have been waiting for long and none is committed.
+    commits_nothing: tokio::sync::watch::Sender<bool>,
+    /// The last term in which this member has begun a transfer, which ends its heartbeats.
+    transferred_term: AtomicU64,
+    /// Whether this member is about to stop.
+    is_leaving: AtomicBool,
+    backlog: Mutex<Backlog>,
+    ranks: Mutex<RankHistory>,
+    rank_changed: tokio::sync::Notify,
+}
+
+impl Leadership {
+    pub fn new(
+        replica: Arc<Replica>,
+        pinger: Arc<Pinger>,
+        contacts: Arc<Contacts>,
+        confirmations: Arc<Confirmations>,
+        reluctance: Arc<Reluctance>,
+        failover: Arc<FastFailover>,
+    ) -> Leadership {
+        Leadership {
+            replica,
+            pinger,
+            contacts,
+            confirmations,
+            reluctance,
+            failover,
+            change_lock: Default::default(),
+            commits_nothing: Default::default(),
+            transferred_term: Default::default(),
+            is_leaving: Default::default(),
+            backlog: Default::default(),
+            ranks: Default::default(),
+            rank_changed: Default::default(),
+        }
+    }
+}

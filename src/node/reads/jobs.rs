@@ -1,0 +1,168 @@
+//! Finds the jobs that run once, each with its latest run and its last success.
+//!
+//! Their records are ordinary keys, so no index is kept and a write costs nothing extra. A walk reads keys in order and in
+//! short steps. The records of a job follow each other, so only the current job is kept, and few records of each step
+//! are parsed. "Latest" is the order of revisions, which depends neither on the form of the ids nor on any clock.
+
+use std::cmp::Reverse;
+
+use bytes::Bytes;
+use holdfast_client::internal::once::{self, SEPARATOR, State};
+
+use crate::Node;
+use holdfast_base::types::KeyRange;
+use holdfast_mvcc::{Range, Record};
+use holdfast_raft::replica::Failure;
+
+const KEYS_PER_STEP: i64 = 512;
+/// These bound the work of a step. A longer key is no record, and a longer value is unreadable.
+const MAX_KEY_BYTES: usize = 4 << 10;
+const MAX_VALUE_BYTES: usize = 8 << 10;
+
+pub struct Job {
+    name_bytes: usize,
+    /// That of the latest run.
+    pub state: JobState,
+    latest: Record,
+    last_success: Option<Record>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JobState {
+    Running,
+    Crashed,
+    Succeeded,
+    Failed,
+    Unreadable,
+}
+
+/// One record. If it is unreadable, this has only its id.
+#[derive(Default)]
+pub struct JobRun {
+    pub id: Bytes,
+    pub attempt: u32,
+    /// The end of the attempt, or else its start.
+    pub unix_ms: i64,
+    pub detail: String,
+}
+
+impl Node {
+    /// Passes on each job with records in `ranges`, which must ascend. Returns the number of visited keys.
+    pub async fn walk_jobs(
+        &self,
+        ranges: Vec<KeyRange>,
+        mut found: impl FnMut(Job),
+    ) -> Result<usize, Failure> {
+        let (mut current, mut visited) = (None, 0);
+        for mut rest in ranges {
+            loop {
+                let query = Range { limit: KEYS_PER_STEP, ..Range::all(rest.clone()) };
+                let (mut page, _) = self.replica.long_range(self.replica.view(), query).await?;
+                visited += page.records.len();
+                let last = page.records.last().filter(|_| page.more);
+                let next = last.map(|last| Bytes::from([last.key(), b"\0"].concat()));
+                page.records.retain(|record| record.key().len() <= MAX_KEY_BYTES);
+                gather(&mut page.records, &mut current, |job| found(self.with_crash(job)));
+                tokio::task::yield_now().await;
+                rest = match (next, rest) {
+                    (None, _) => break,
+                    (Some(start), KeyRange::Span { end, .. }) => KeyRange::Span { start, end },
+                    (Some(start), _) => KeyRange::From(start),
+                };
+            }
+        }
+        if let Some(job) = current {
+            found(self.with_crash(job));
+        }
+        Ok(visited)
+    }
+
+    /// An attempt has crashed if its record is the same before and after a moment in which it did not hold the lock.
+    fn with_crash(&self, mut job: Job) -> Job {
+        if job.state == JobState::Running {
+            let holder = self.first_in_queue(job.name()).map(|it| it.record.create_revision());
+            let revision = self.replica.view().get(job.latest.key()).map(|it| it.mod_revision());
+            let holds = holder == parse(&job.latest).map(|it| it.token);
+            if !holds && revision == Some(job.latest.mod_revision()) {
+                job.state = JobState::Crashed;
+            }
+        }
+        job
+    }
+}
+
+/// Adds `keys`, which ascend, to the `current` job, and passes on each job that they complete.
+fn gather(mut keys: &mut [Record], current: &mut Option<Job>, mut complete: impl FnMut(Job)) {
+    while let Some(first) = keys.first().cloned() {
+        let Some(name) = once::job_of(first.key()) else {
+            keys = &mut keys[1..];
+            continue;
+        };
+        let prefix = &first.key()[..name.len() + SEPARATOR.len()];
+        let count = keys.iter().take_while(|it| it.key().starts_with(prefix)).count();
+        let (records, rest) = keys.split_at_mut(count);
+        keys = rest;
+        if let Some(job) = current.take_if(|job| job.name() != name) {
+            complete(job);
+        }
+        let (name_bytes, state) = (name.len(), JobState::Unreadable);
+        current
+            .get_or_insert(Job { name_bytes, state, latest: first, last_success: None })
+            .add(records);
+    }
+}
+
+impl Job {
+    pub fn name(&self) -> &[u8] {
+        &self.latest.key()[..self.name_bytes]
+    }
+
+    pub fn is_failing(&self) -> bool {
+        !matches!(self.state, JobState::Running | JobState::Succeeded)
+    }
+
+    pub fn latest(&self) -> JobRun {
+        self.run(&self.latest)
+    }
+
+    pub fn last_success(&self) -> Option<JobRun> {
+        self.last_success.as_ref().map(|record| self.run(record))
+    }
+
+    fn run(&self, record: &Record) -> JobRun {
+        let id = Bytes::copy_from_slice(&record.key()[self.name_bytes + SEPARATOR.len()..]);
+        let Some(parsed) = parse(record) else { return JobRun { id, ..JobRun::default() } };
+        let unix_ms = parsed.ended_ms.unwrap_or(parsed.started_ms);
+        JobRun { id, attempt: parsed.attempt, unix_ms, detail: parsed.detail.unwrap_or_default() }
+    }
+
+    fn add(&mut self, records: &mut [Record]) {
+        records.sort_unstable_by_key(|record| Reverse(record.mod_revision()));
+        for record in records {
+            if self
+                .last_success
+                .as_ref()
+                .is_some_and(|it| it.mod_revision() > record.mod_revision())
+            {
+                return;
+            }
+            let state = match parse(record).map(|it| it.state) {
+                Some(State::Started) => JobState::Running,
+                Some(State::Succeeded) => JobState::Succeeded,
+                Some(State::Failed) => JobState::Failed,
+                None => JobState::Unreadable,
+            };
+            if record.mod_revision() >= self.latest.mod_revision() {
+                (self.latest, self.state) = (record.clone(), state);
+            }
+            if state == JobState::Succeeded {
+                self.last_success = Some(record.clone());
+            }
+        }
+    }
+}
+
+fn parse(record: &Record) -> Option<once::Record> {
+    let value = Some(record.value()).filter(|value| value.len() <= MAX_VALUE_BYTES)?;
+    once::Record::parse(value).ok()
+}

@@ -1,0 +1,160 @@
+//! Counts the locks under a prefix, and finds those whose waiters have waited longest.
+//!
+//! No index is kept for this, so taking a lock costs nothing extra. A survey visits every queue under the prefix, in
+//! short steps between which entries are applied. It sees each lock that exists for the whole time exactly once.
+
+use std::collections::BinaryHeap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use crate::Node;
+use holdfast_state_machine::{Machine, QueueKey};
+
+const QUEUES_PER_STEP: usize = 512;
+
+/// The position of a lock in a survey's order: a rank, then the name. The rank is the token of the first waiter, which
+/// orders waiters by their arrival. Locks without a waiter, and all in the order of names, have [`i64::MAX`].
+pub type SurveyPosition = (i64, Bytes);
+
+pub struct SurveyQuery {
+    pub prefix: Bytes,
+    pub by_wait: bool,
+    /// The page begins after this position.
+    pub after: Option<SurveyPosition>,
+    pub max_locks: usize,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Survey {
+    /// In order.
+    pub page: Vec<SurveyPosition>,
+    pub has_more: bool,
+    pub locks: usize,
+    pub contended: usize,
+    /// The places that have their turn.
+    pub holders: usize,
+    pub waiters: usize,
+}
+
+impl Node {
+    /// Surveys the locks in this member's state whose names `is_visible` accepts.
+    pub async fn survey(&self, query: SurveyQuery, is_visible: impl Fn(&[u8]) -> bool) -> Survey {
+        let mut scan = Scan::new(query);
+        while scan.step(&self.replica.machine(), &is_visible) {
+            tokio::task::yield_now().await;
+        }
+        scan.finish()
+    }
+
+    /// The first place of the queue `name` that does not have its turn, and the number of places before it.
+    pub fn first_waiter(&self, name: &[u8]) -> Option<(QueueKey, usize)> {
+        let machine = self.replica.machine();
+        let (_, size) = machine.queue_sizes(Bound::Included(name)).next()?;
+        Some((machine.place_at(name, size?.first_waiter?)?, size?.turns))
+    }
+}
+
+struct Scan {
+    query: SurveyQuery,
+    /// The last queue that was visited.
+    last: Option<Bytes>,
+    /// The first positions so far: at most one more than the page has.
+    best: BinaryHeap<SurveyPosition>,
+    survey: Survey,
+}
+
+impl Scan {
+    fn new(query: SurveyQuery) -> Scan {
+        Scan { query, last: None, best: BinaryHeap::new(), survey: Survey::default() }
+    }
+
+    /// Visits some more queues. Returns whether others may follow.
+    fn step(&mut self, machine: &Machine, is_visible: &impl Fn(&[u8]) -> bool) -> bool {
+        let Scan { query, last, best, survey } = self;
+        let start = last.as_deref().map_or(Bound::Included(&query.prefix[..]), Bound::Excluded);
+        let mut visited = None;
+        for (name, size) in machine.queue_sizes(start).take(QUEUES_PER_STEP) {
+            if !name.starts_with(&query.prefix) {
+                return false;
+            }
+            visited = Some(name);
+            let Some(size) = size.filter(|_| is_visible(name)) else { continue };
+            survey.locks += 1;
+            survey.contended += usize::from(size.first_waiter.is_some());
+            survey.holders += size.turns;
+            survey.waiters += size.length - size.turns;
+            let rank = size.first_waiter.filter(|_| query.by_wait).unwrap_or(i64::MAX);
+            // Names ascend, so with an equal rank this lock is behind those that were found before.
+            let is_full = best.len() > query.max_locks;
+            if is_full && best.peek().is_some_and(|(worst, _)| *worst <= rank)
+                || query.after.as_ref().is_some_and(|after| (rank, name) <= (after.0, &after.1[..]))
+            {
+                continue;
+            }
+            if is_full {
+                best.pop();
+            }
+            best.push((rank, Bytes::copy_from_slice(name)));
+        }
+        *last = visited.map(Bytes::copy_from_slice);
+        last.is_some()
+    }
+
+    fn finish(self) -> Survey {
+        let mut page = self.best.into_sorted_vec();
+        let has_more = page.len() > self.query.max_locks;
+        page.truncate(self.query.max_locks);
+        Survey { page, has_more, ..self.survey }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_base::random::Random;
+    use holdfast_state_machine::testing::{Member, grant, put_on};
+    use holdfast_state_machine::{ClusterVersion, Command};
+
+    #[test]
+    fn the_pages_of_a_survey_have_each_visible_lock_once_and_in_order() {
+        let (mut random, mut member) = (Random::new(1), Member::new());
+        member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+        for lease in 1..=3 {
+            member.ok(grant(lease, 60));
+        }
+        for _ in 0..4_000 {
+            let (prefix, lease) = (random.pick(&["a", "b", "b", "c"]), 1 + random.below(3) as i64);
+            let key = format!("{prefix}{}/{lease}", random.below(1_500));
+            member.ok(Command::Put(put_on(&key, "", lease)));
+        }
+        let machine = &member.machine;
+        let is_visible = |name: &[u8]| !name.ends_with(b"7");
+        let (mut names, _) = machine.queue_names(b"b", None, usize::MAX, usize::MAX);
+        names.retain(|name| is_visible(name));
+        assert!(names.len() > QUEUES_PER_STEP);
+        let waiters: usize = names.iter().map(|name| machine.queue(name, 0).1 - 1).sum();
+        let first_waiter =
+            |name: &Bytes| machine.queue(name, 2).0.get(1).map(|it| it.record.create_revision());
+        let contended = names.iter().filter_map(first_waiter).count();
+        for by_wait in [true, false] {
+            let rank = |name| first_waiter(name).filter(|_| by_wait).unwrap_or(i64::MAX);
+            let mut expected: Vec<_> = names.iter().map(|it| (rank(it), it.clone())).collect();
+            expected.sort();
+            let mut found = Vec::new();
+            loop {
+                let (prefix, after) = ("b".into(), found.last().cloned());
+                let mut scan = Scan::new(SurveyQuery { prefix, by_wait, after, max_locks: 150 });
+                while scan.step(machine, &is_visible) {}
+                let survey = scan.finish();
+                let totals = (survey.locks, survey.contended, survey.holders, survey.waiters);
+                assert_eq!(totals, (names.len(), contended, names.len(), waiters));
+                found.extend(survey.page);
+                if !survey.has_more {
+                    break;
+                }
+            }
+            assert_eq!(found, expected);
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! What a member reports about itself, and how another member asks for that.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Response, Status};
+
+use crate::{Drift, Node};
+use holdfast_base::types::MemberId;
+use holdfast_messages::pb::holdfastpb as pb;
+use holdfast_messages::pb::peer::{Frame, reports_server};
+use holdfast_raft::frame;
+use holdfast_raft::replica::disk_space::DiskSpace;
+
+/// A member that takes longer counts as not answering.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Marks a request for the connections by user, and its answer. Counting them is too much work for every report.
+const CONNECTIONS: &str = "holdfast-connections";
+
+/// Answers the other members.
+pub struct ReportService {
+    pub node: Arc<Node>,
+}
+
+#[tonic::async_trait]
+impl reports_server::Reports for ReportService {
+    async fn report(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
+        frame::decode::<()>(request.get_ref())?;
+        if request.metadata().contains_key(CONNECTIONS) {
+            let counts = self.node.connections_by_user().await?;
+            let mut response = Response::new(frame::encode(&counts)?);
+            response.metadata_mut().insert(CONNECTIONS, MetadataValue::from_static("1"));
+            return Ok(response);
+        }
+        frame::encode(&own_report(&self.node).encode_to_vec()).map(Response::new)
+    }
+}
+
+fn own_report(node: &Node) -> pb::MemberReport {
+    let (size, locks) = (node.compactor.store_size(), node.lock_counts());
+    let alarms = node.alarms().into_iter().map(|alarm| pb::RaisedAlarm {
+        name: alarm.kind.name().to_owned(),
+        member_id: alarm.member.0,
+    });
+    let certificates =
+        node.certificates.certificates().into_iter().map(|it| pb::CertificateExpiry {
+            file: it.file,
+            expires_unix_seconds: it.expires_at,
+            warn_unix_seconds: it.warn_at,
+        });
+    let could_found_second_cluster = node.members.could_found_second_cluster();
+    let mut drift = node.drift.drift();
+    // The first has its own note about the list. With the second, the stored URL may be wrong instead of the list.
+    if could_found_second_cluster || drift.iter().any(|it| matches!(it, Drift::Unreachable { .. }))
+    {
+        drift.retain(|it| !matches!(it, Drift::InitialCluster { .. }));
+    }
+    pb::MemberReport {
+        release: node.upgrade.support().release.to_string(),
+        leader_id: node.replica.leader().map_or(0, |leader| leader.0),
+        applied_index: node.replica.applied_index(),
+        used_bytes: size.used_bytes,
+        needed_bytes: size.needed_bytes(),
+        limit_bytes: node.memory_guard.expected_limit_bytes().unwrap_or(0),
+        compacts_when_full: size.compacts,
+        is_disk_low: node.replica.disk().room < DiskSpace::Enough,
+        alarms: alarms.collect(),
+        certificates: certificates.collect(),
+        last_backup_unix_seconds: node.last_backup_of_cluster().unwrap_or(0),
+        has_refused_files: node.certificates.has_refused_files(),
+        overload: node.replica.scheduler().largest_consumer().map(|it| pb::LargestConsumer {
+            user: it.user,
+            client: it.client,
+            user_percent: it.user_percent,
+            client_percent: it.client_percent,
+            is_hidden: false,
+        }),
+        could_found_second_cluster,
+        drift: drift.iter().map(Drift::to_string).collect(),
+        commits_nothing: node.leadership.commits_nothing(),
+        locks_held: Some(locks.held),
+        lock_waiters: Some(locks.waiters),
+        sessions: Some(node.replica.meters().sessions.get()),
+        session_capacity: Some(node.intake.session_capacity()),
+        default_session_ttl_seconds: Some(node.intake.default_session_ttl_seconds()),
+    }
+}
+
+/// The id of `member`, whether it answers, its release and its report. The other fields are not set.
+pub async fn ask(node: &Node, member: MemberId) -> pb::MemberOverview {
+    let answer = match member == node.identity().member_id {
+        true => Some(with_release(own_report(node))),
+        false => tokio::time::timeout(TIMEOUT, ask_peer(node, member)).await.ok().flatten(),
+    };
+    let answers = answer.is_some();
+    let (release, report) = answer.unwrap_or_default();
+    pb::MemberOverview { id: member.0, answers, release, report, ..Default::default() }
+}
+
+/// The connections of `member` by user. `None` if it does not answer, or runs a release that does not count them.
+pub async fn connections(node: &Node, member: MemberId) -> Option<BTreeMap<String, u64>> {
+    if member == node.identity().member_id {
+        return node.connections_by_user().await.ok();
+    }
+    let mut request = Request::new(frame::encode(&()).ok()?);
+    request.metadata_mut().insert(CONNECTIONS, MetadataValue::from_static("1"));
+    let mut peer = node.replica.links_to(member)?.reports();
+    let response = tokio::time::timeout(TIMEOUT, peer.report(request)).await.ok()?.ok()?;
+    response.metadata().get(CONNECTIONS)?;
+    frame::decode(response.get_ref()).ok()
+}
+
+fn with_release(report: pb::MemberReport) -> (String, Option<pb::MemberReport>) {
+    (report.release.clone(), Some(report))
+}
+
+async fn ask_peer(node: &Node, member: MemberId) -> Option<(String, Option<pb::MemberReport>)> {
+    let peer = node.replica.links_to(member)?;
+    match peer.reports().report(frame::encode(&()).ok()?).await {
+        Ok(response) => {
+            let encoded: Vec<u8> = frame::decode(response.get_ref()).ok()?;
+            pb::MemberReport::decode(&encoded[..]).ok().map(with_release)
+        }
+        Err(status) if status.code() == Code::Unimplemented => {
+            Some((crate::Support::fetch(&peer).await.ok()?.release.to_string(), None))
+        }
+        Err(_) => None,
+    }
+}

@@ -1,0 +1,85 @@
+//! The replicated state machine: the same entries in the same order give the same state and the same
+//! answers on every member.
+//!
+//! It is a pure function, without clock, randomness or I/O. An entry carries its time, and changes to store
+//! are returned in a batch. One thread calls [`Machine::apply`]; any number of threads read through a
+//! [`Store`] at the same time.
+//!
+//! ```text
+//! CommandEntry ──> Machine::apply ──> Outcome   the answer, the events, the effects
+//!                       │    └──────> Batch     for the engine
+//!                       └───────────> Store     for readers: a published revision
+//! ```
+//!
+//! | modules | |
+//! | --- | --- |
+//! | [`command`], [`group`], [`properties`], [`outcome`] | what is applied, and what it yields |
+//! | [`cost`] | what a member must have to spare before it proposes a command |
+//! | [`state`], [`apply`], [`txn`], [`txn_limit`] | the machine, and the rules of each command |
+//! | [`mvcc`], [`record`], [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state |
+//! | [`reserve`] | the locks that a full store still grants |
+//! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
+//! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
+
+mod command;
+mod cost;
+mod outcome;
+mod properties;
+
+mod alarm;
+mod apply;
+mod auth;
+mod codec;
+mod deletion;
+mod digest;
+mod group;
+mod incarnation;
+mod lease;
+mod lease_keys;
+mod locks;
+mod notes;
+mod reserve;
+pub mod schema;
+mod snapshot;
+mod state;
+mod state_part;
+mod table;
+mod tables;
+pub mod testing;
+mod txn;
+mod version;
+
+mod status;
+#[cfg(test)]
+mod tests;
+
+pub use alarm::{Alarm, AlarmAction, AlarmKind, AlarmKinds, SELF_CLEARING_SINCE};
+pub use auth::{
+    ACCOUNTS_SINCE, Access, Auth, AuthChange, AuthRejection, OLDEST_LOGIN, PasswordHash,
+    Permission, PermissionKind, Principal, ROOT, Right,
+};
+pub use command::*;
+pub use cost::{Cost, CostSource, STEPS_PER_WRITE};
+pub use digest::{DIGEST_VERSION, Digest};
+pub use group::{GROUPS_SINCE, SERIES_SINCE};
+pub use incarnation::stored_incarnation;
+pub use lease::{Lease, LeaseTable, OWNERS_SINCE};
+pub use lease_keys::LeaseKeys;
+pub use locks::{
+    Candidacy, Claim, ENDINGS_SINCE, End, Ender, Ending, EndingCall, Enter, ForcedRelease,
+    GiveUpCause, GivenUpHold, HISTORY_SINCE, HeldPlace, JoinKind, JoinWithClaim,
+    LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, PackedPlace, PastJob, PastPlace, PlaceChange,
+    PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax, ReleaseHold, ReleaseRequest,
+    Releaser, RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session,
+    SessionAction, SessionCommand, SessionRejection, Share, Taker, Want, names_lease,
+    names_request, queue_key, queue_name, queue_range,
+};
+pub use notes::{NOTES_SINCE, Note};
+pub use outcome::*;
+pub use properties::Operation;
+pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase, without_history};
+pub use state::{Machine, Position, PublishedMember};
+pub use state_part::{StateMeta, StatePart};
+pub use version::ClusterVersion;
+
+use table::Table;

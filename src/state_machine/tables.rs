@@ -1,0 +1,291 @@
+//! The state other than the key history, copied from the machine in a time that does not grow with it.
+//!
+//! Its rows are encoded only as they are read. Until then each takes one word, so a full member can still send its state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::auth::User;
+use super::lease::LeaseTerms;
+use super::locks::{PackedPlace, SessionRow};
+use super::state::Meta;
+use super::table::{Row, Table};
+use super::{Claim, ClusterVersion, Fault, Image, Machine, Pair, PlaceInfo, codec, schema};
+use holdfast_base::mutant;
+use holdfast_base::types::LeaseId;
+
+/// A chunk ends at this many pairs or at this size, so that encoding it is a short step.
+const CHUNK_PAIRS: usize = 500;
+pub(super) const CHUNK_BYTES: usize = 256 * 1024;
+
+/// The tables with a limit are encoded at once, and the others are shared with the machine.
+#[derive(Clone)]
+pub(super) struct Tables {
+    pub meta: Meta,
+    leases: Table<LeaseId, LeaseTerms>,
+    sessions: Table<LeaseId, SessionRow>,
+    about_members: Arc<[Pair]>,
+    places: Table<Bytes, PackedPlace>,
+    claims: Table<Bytes, BTreeSet<Claim>>,
+    rest: Arc<[Pair]>,
+    layout: Layout,
+}
+
+/// Under which keys the places of sessions and the history of locks are stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// The same on all members. A machine must be loaded from such pairs before it changes them.
+    Portable,
+    /// Those that this machine's later batches change.
+    Own,
+}
+
+impl Machine {
+    /// The whole state as pairs for an engine that replaces this machine's own. All changes must have been put into a batch.
+    pub fn own_image(&self) -> Image {
+        if mutant::is("rewrite-with-other-keys") {
+            return self.image();
+        }
+        Image::new(&self.history, self.tables_in(Layout::Own))
+    }
+
+    pub(super) fn tables(&self) -> Tables {
+        self.tables_in(Layout::Portable)
+    }
+
+    fn tables_in(&self, layout: Layout) -> Tables {
+        let members = self.members.iter();
+        let members = members
+            .map(|(id, member)| (schema::member_key(*id).into(), codec::encode_member(member)));
+        let retired = self.retired.iter().map(|id| (schema::retired_key(*id).into(), vec![1]));
+        let mut alarms = self.alarms.raised.iter();
+        if mutant::is("snapshot-without-alarms") {
+            alarms = Default::default();
+        }
+        let alarms = alarms
+            .map(|alarm| (schema::alarm_key(*alarm).into(), self.alarms.value(*alarm).into()));
+        let forced = self.places.forced.iter().map(|(number, forced)| {
+            (schema::forced_key(*number).into(), codec::encode_forced(forced))
+        });
+        let mut auth = self.auth.pairs();
+        if mutant::is("snapshot-without-auth") {
+            auth.clear();
+        }
+        Tables {
+            meta: self.meta(),
+            leases: self.leases.terms().clone(),
+            sessions: self.sessions.by_lease.clone(),
+            about_members: members.chain(retired).chain(alarms).chain(self.notes.pair()).collect(),
+            places: self.places.by_key.clone(),
+            claims: self.places.claims.clone(),
+            rest: forced
+                .chain(self.places.history.pairs(layout))
+                .chain(self.reserve.pairs())
+                .chain(auth)
+                .collect(),
+            layout,
+        }
+    }
+}
+
+impl Tables {
+    /// The number of rows that are not encoded yet.
+    pub fn rows(&self) -> usize {
+        self.leases.len() + self.sessions.len() + self.places.len() + self.claims.len()
+    }
+
+    /// The pairs for an engine, beginning with the meta record. Sorting a million rows takes about a second.
+    pub fn stored(&self) -> Pairs {
+        let mut pairs = Pairs::default();
+        pairs.add([self.meta_pair(self.meta.version)], Pair::clone);
+        pairs.add(self.sorted_leases(), lease_pair);
+        pairs.add(self.sessions.sorted_rows(), |row| {
+            (schema::session_key(row.0).into(), codec::encode_session(&row.1))
+        });
+        pairs.add(self.about_members.clone(), Pair::clone);
+        let mut places = self.sorted_places();
+        if self.layout == Layout::Own {
+            // An engine fills its pages best in the order of their keys.
+            places.sort_by_key(|row| row.1.cell);
+            pairs.add(places, own_place_pair);
+        } else {
+            pairs.add(places, place_pair);
+        }
+        pairs.add(self.claims.sorted_rows(), claims_pair);
+        pairs.add(self.rest.clone(), Pair::clone);
+        pairs
+    }
+
+    /// See [`super::Image::convert_for_backup`].
+    pub fn for_backup(&self) -> Result<BackupTables, Fault> {
+        let version = self.meta.version.of_stored_forms();
+        if version == self.meta.version {
+            return Ok(BackupTables { pairs: self.stored(), newer: Default::default() });
+        }
+        let (places, mut users) = (self.sorted_places(), Vec::new());
+        let shared_places = self.shared_places(&places);
+        let leases = self.sorted_leases();
+        let owned_leases: Vec<_> =
+            leases.iter().filter(|row| !row.1.user().is_empty()).cloned().collect();
+        let mut pairs = Pairs::default();
+        pairs.add([self.meta_pair(version)], Pair::clone);
+        pairs.add(leases, |row| {
+            (schema::lease_key(row.0).into(), codec::encode_lease(&row.1.without_user()))
+        });
+        pairs.add(in_earliest_forms(&self.about_members, &mut users)?, Pair::clone);
+        pairs.add(places, |row| {
+            let exclusive = PlaceInfo { share: None, ..row.1.info() };
+            (schema::place_key(&row.0), codec::encode_place(&exclusive))
+        });
+        pairs.add(self.claims.sorted_rows(), claims_pair);
+        pairs.add(in_earliest_forms(&self.rest, &mut users)?, Pair::clone);
+        let mut accounts = Pairs::default();
+        if !users.is_empty() || !owned_leases.is_empty() {
+            accounts.add(owned_leases, lease_pair);
+            // Release 0.5.0 reads these pairs, and would refuse the file for a later version.
+            users.push(self.meta_pair(ClusterVersion::WITH_ACCOUNTS));
+            accounts.add(users, Pair::clone);
+        }
+        Ok(BackupTables { pairs, newer: [shared_places, accounts] })
+    }
+
+    /// The places of sessions, if there are any, and then the meta record of a version that has them.
+    fn shared_places(&self, places: &[Row<Bytes, PackedPlace>]) -> Pairs {
+        let shared =
+            places.iter().filter(|row| codec::has_share(&codec::encode_place(&row.1.info())));
+        let shared: Vec<_> = shared.cloned().collect();
+        let mut pairs = Pairs::default();
+        if !shared.is_empty() {
+            pairs.add(shared, place_pair);
+            // Release 0.3.0 reads these pairs, and would refuse the file for a later version.
+            pairs.add([self.meta_pair(ClusterVersion::WITH_SESSIONS)], Pair::clone);
+        }
+        pairs
+    }
+
+    fn meta_pair(&self, version: ClusterVersion) -> Pair {
+        (schema::META_KEY.into(), codec::encode_meta(&Meta { version, ..self.meta }))
+    }
+
+    fn sorted_leases(&self) -> Vec<Row<LeaseId, LeaseTerms>> {
+        if mutant::is("snapshot-without-leases") {
+            return Vec::new();
+        }
+        self.leases.sorted_rows()
+    }
+
+    fn sorted_places(&self) -> Vec<Row<Bytes, PackedPlace>> {
+        if mutant::is("snapshot-without-labels") {
+            return Vec::new();
+        }
+        self.places.sorted_rows()
+    }
+}
+
+fn lease_pair(row: &Row<LeaseId, LeaseTerms>) -> Pair {
+    (schema::lease_key(row.0).into(), codec::encode_lease(&row.1))
+}
+
+fn place_pair(row: &Row<Bytes, PackedPlace>) -> Pair {
+    (schema::place_key(&row.0), codec::encode_place(&row.1.info()))
+}
+
+fn own_place_pair(row: &Row<Bytes, PackedPlace>) -> Pair {
+    match row.1.cell {
+        Some(cell) => (schema::cell_key(cell).into(), codec::encode_cell(&row.0, &row.1.info())),
+        None => place_pair(row),
+    }
+}
+
+fn claims_pair(row: &Row<Bytes, BTreeSet<Claim>>) -> Pair {
+    (schema::claims_key(&row.0), codec::encode_claims(&row.1))
+}
+
+/// Converts the small tables for a backup. Adds the users that lose a field to `extended_users`.
+fn in_earliest_forms(pairs: &[Pair], extended_users: &mut Vec<Pair>) -> Result<Vec<Pair>, Fault> {
+    let mut converted = Vec::new();
+    for (key, value) in pairs {
+        let value = match key.first() {
+            _ if *key == schema::NOTES_KEY => continue,
+            Some(&(schema::PAST_PREFIX | schema::RESERVE_PREFIX)) => continue,
+            // No alarm is self-clearing in that version. A restore drops alarms in any case.
+            Some(&schema::ALARM_PREFIX) => Vec::new(),
+            Some(&schema::USER_PREFIX) if User::is_extended(value) => {
+                extended_users.push((key.clone(), value.clone()));
+                let User { password_hash, roles, .. } = User::decode(value)?;
+                User::new(password_hash, roles).encode()
+            }
+            _ => value.clone(),
+        };
+        converted.push((key.clone(), value));
+    }
+    Ok(converted)
+}
+
+pub(super) struct BackupTables {
+    pub pairs: Pairs,
+    /// See [`super::Image::newer`].
+    pub newer: [Pairs; 2],
+}
+
+/// A list of pairs, which are encoded each time they are read.
+#[derive(Default)]
+pub struct Pairs(Vec<Section>);
+
+struct Section {
+    rows: usize,
+    encode: Box<dyn Fn(usize) -> Pair + Send + Sync>,
+}
+
+impl Pairs {
+    fn add<T: 'static>(
+        &mut self,
+        rows: impl AsRef<[T]> + Send + Sync + 'static,
+        encode: fn(&T) -> Pair,
+    ) {
+        self.0.push(Section {
+            rows: rows.as_ref().len(),
+            encode: Box::new(move |at| encode(&rows.as_ref()[at])),
+        });
+    }
+
+    /// The pairs after the first `skipped`.
+    pub fn after(&self, mut skipped: usize) -> impl Iterator<Item = Pair> {
+        self.0.iter().flat_map(move |section| {
+            let first = skipped.min(section.rows);
+            skipped -= first;
+            (first..section.rows).map(&section.encode)
+        })
+    }
+
+    /// The next pairs after the first `skipped`. Empty at the end.
+    pub fn chunk(&self, skipped: usize) -> Vec<Pair> {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        for (key, value) in self.after(skipped).take(CHUNK_PAIRS) {
+            bytes += key.len() + value.len();
+            chunk.push((key, value));
+            if bytes >= CHUNK_BYTES {
+                break;
+            }
+        }
+        chunk
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chunk_is_bounded_and_encodes_only_its_own_rows() {
+        let mut pairs = Pairs::default();
+        pairs.add([()], |()| unreachable!("it is skipped"));
+        for sizes in [vec![1; 600], Vec::new(), vec![CHUNK_BYTES / 2; 4]] {
+            pairs.add(sizes, |bytes| (Vec::new(), vec![0; *bytes]));
+        }
+        pairs.add([()], |()| unreachable!("it is not reached"));
+        assert_eq!([1, 501, 603, 606].map(|skipped| pairs.chunk(skipped).len()), [500, 102, 2, 0]);
+    }
+}

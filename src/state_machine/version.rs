@@ -1,0 +1,153 @@
+//! The cluster version: which commands, stored forms, messages between members and rules of apply may be
+//! used.
+//!
+//! During an upgrade, members of two releases run side by side and must apply each entry with the same
+//! effect. So nothing new may be used before every member supports it. The version is replicated and only
+//! rises, by [`Command::RaiseVersion`](super::Command), which the leader proposes once all members support
+//! it (`node/upgrade.rs`).
+//!
+//! | version | since | allows |
+//! | --- | --- | --- |
+//! | 0 | 0.1.0 | |
+//! | 1 | 0.2.0 | entries in format 3; the meta record in format 3, which names the release that can read the state |
+//! | | | a HashKV that does not change with a compaction at its revision |
+//! | | | an alarm for a member that differs from the majority, which refuses no writes |
+//! | | | places in queues are registered (`locks/registration.rs`): decimal lease ids count, data does not |
+//! | | | the client and user of a forced release; revisions that grow with the time of a restore |
+//! | | | snapshots that clients save are in etcd's format |
+//! | | | several commands in one entry of the log (`group.rs`) |
+//! | 2 | 0.3.0 | alarm NOSPACE does not refuse a lock call that only repeats an earlier one (`alarm.rs`) |
+//! | | | members clear the NOSPACE alarms that they raised; the command `DropTombstones` |
+//! | | | sessions, with places that have a weight and a limit (`locks/sessions.rs`); shared fences; the command `ExpireRequests` |
+//! | | | the history of locks (`locks/history.rs`) |
+//! | 3 | 0.4.0 | the command `Note` (`notes.rs`); names and exit codes in the history of locks |
+//! | | | sessions remember their logins, and their streams continue at the next leader |
+//! | | | waiters that are absent or lack rights block no queue (`locks/holders.rs`); NOSPACE allows a downgrade |
+//! | | | the tombstone of a session's place remembers whether that was shared (`record.rs`) |
+//! | | | a series of a session's commands with one envelope (`group.rs`) |
+//! | 4 | 0.5.0 | a user's old password, and its right to make backups (`auth/user.rs`); sessions remember the age of their login |
+//! | | | leases have users (`lease.rs`), and other users cannot use a session without a place (`auth/rights.rs`) |
+//! | | | a full store grants locks from a reserve (`reserve.rs`); the command `LeaseGrantForLock` |
+//! | | | the largest user makes room in the history of locks |
+//! | 5 | 0.7.0 | the command `Ending`; the history of locks names who has ended a place (`locks/endings.rs`) |
+//! | | | it records a request that still waits for one of its names as a waiter for all |
+//! | 6 | 0.9.0 | `apply` limits the work of a transaction (`txn_limit.rs`), and the size of the list of forced releases |
+//!
+//! Changes of the replicated core depend on the version:
+//!
+//! - a new command: [`Command::since`](super::Command::since) names its version. A command whose form
+//!   changes is a new command;
+//! - a changed rule, limit or answer of apply, and a changed or new stored form: check the version of the
+//!   machine. The old branch stays as long as upgrades from its releases are supported;
+//! - a new message between members: a new method, called from its version on or with a fallback for
+//!   UNIMPLEMENTED. Existing messages keep their form.
+//!
+//! `cargo test machine::tests::applied` replays entries of earlier releases and fails if a change does not
+//! follow these rules.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::Fault;
+use holdfast_base::types::Release;
+
+/// The feature level that all members of a cluster support.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClusterVersion {
+    pub number: u32,
+    /// The first release that supports it. It is stored with the number, so that an earlier release can
+    /// name the one to start.
+    pub release: Release,
+}
+
+/// The version as the first bytes of a stored value.
+pub(super) type VersionBytes = [u8; 10];
+
+impl ClusterVersion {
+    /// The version of a new cluster, which members of every release support.
+    pub const FIRST: ClusterVersion =
+        ClusterVersion { number: 0, release: Release { major: 0, minor: 1, patch: 0 } };
+
+    /// The newest version that this release supports.
+    pub const SUPPORTED: ClusterVersion =
+        ClusterVersion { number: 6, release: Release { major: 0, minor: 9, patch: 0 } };
+
+    /// The first version that has places of sessions. Later ones store them in the same form.
+    pub(super) const WITH_SESSIONS: ClusterVersion =
+        ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } };
+
+    /// The first version that has users of leases, old passwords and the right to make backups. Later ones store them in the
+    /// same form.
+    pub(super) const WITH_ACCOUNTS: ClusterVersion =
+        ClusterVersion { number: 4, release: Release { major: 0, minor: 5, patch: 0 } };
+
+    /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
+    /// notes, users and those of leases, the reserve, the roles in tombstones and the history of locks.
+    pub(super) fn of_stored_forms(self) -> ClusterVersion {
+        match self.number {
+            2..=6 => {
+                ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } }
+            }
+            _ => self,
+        }
+    }
+
+    /// # Errors
+    ///
+    /// [`Fault::LaterVersion`] if this release does not support this version.
+    pub(super) fn check(self) -> Result<(), Fault> {
+        if self.number > ClusterVersion::SUPPORTED.number {
+            return Err(Fault::LaterVersion(self));
+        }
+        Ok(())
+    }
+
+    /// Little-endian. No later release may change this form.
+    pub(super) fn to_bytes(self) -> VersionBytes {
+        let Release { major, minor, patch } = self.release;
+        let mut bytes = [0; 10];
+        bytes[..4].copy_from_slice(&self.number.to_le_bytes());
+        for (chunk, part) in bytes[4..].chunks_exact_mut(2).zip([major, minor, patch]) {
+            chunk.copy_from_slice(&part.to_le_bytes());
+        }
+        bytes
+    }
+
+    pub(super) fn from_bytes(bytes: VersionBytes) -> ClusterVersion {
+        let [a, b, c, d, rest @ ..] = bytes;
+        let [major, minor, patch] =
+            [[rest[0], rest[1]], [rest[2], rest[3]], [rest[4], rest[5]]].map(u16::from_le_bytes);
+        let number = u32::from_le_bytes([a, b, c, d]);
+        ClusterVersion { number, release: Release { major, minor, patch } }
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_round_trips() {
+        let release = Release { major: 1, minor: 258, patch: u16::MAX };
+        let version = ClusterVersion { number: 70_000, release };
+        assert_eq!(ClusterVersion::from_bytes(version.to_bytes()), version);
+        assert_eq!(version.to_bytes(), [112, 17, 1, 0, 1, 0, 2, 1, 255, 255]);
+    }
+
+    #[test]
+    fn this_release_supports_what_it_may_write() {
+        const { assert!(ClusterVersion::FIRST.number < ClusterVersion::SUPPORTED.number) };
+        ClusterVersion::SUPPORTED.check().expect("its own");
+        let later =
+            ClusterVersion { number: 99, release: Release { major: 7, minor: 8, patch: 9 } };
+        let fault = later.check().expect_err("a later release's").to_string();
+        assert!(fault.contains("start release 7.8.9 or later"), "{fault}");
+    }
+}
