@@ -12,7 +12,7 @@ use clap_complete::Shell;
 use holdfast::cli;
 use holdfast_base::clock::SystemClock;
 use holdfast_base::metrics::{memory_limit_bytes, return_expired_memory, use_huge_pages};
-use holdfast_client::internal::secrets::hide;
+use holdfast_common::secrets::hide;
 use holdfast_server::config::{
     self, CommandLine, Config, ENVIRONMENT_HELP, InvokedAs, ServerArgs, one_line,
 };

@@ -7,8 +7,8 @@ use clap::{Args, ValueEnum};
 
 use crate::cli::duration;
 use crate::cli::login::LoginOptions;
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The default of etcdctl.

@@ -23,8 +23,8 @@ use holdfast_etcd_api::maintenance::{NO_BACKUP, NO_HISTORY, NOTED_LATER, SAVED_C
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{SnapshotRequest, TxnRequest};
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::{
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{
     Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
 };
 

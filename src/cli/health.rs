@@ -23,8 +23,8 @@ use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{RangeRequest, StatusRequest};
 use holdfast_messages::pb::holdfastpb::HealthRequest;
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_server::client::endpoints::{Endpoints, reason, within};
-use holdfast_server::client::{Cause, ClientError};
+use crate::cli::client::endpoints::{Endpoints, reason, within};
+use crate::cli::client::{Cause, ClientError};
 
 /// The key of the test read, which need not exist. etcdctl reads the same key.
 const KEY: &str = "health";

@@ -9,8 +9,8 @@ use clap::Args;
 use holdfast_client::internal::{Login, Password, TWO_PASSWORDS};
 
 use super::password;
-use holdfast_server::client::ClientError;
-use holdfast_server::client::tls::TlsOptions;
+use crate::cli::client::ClientError;
+use holdfast_server::tls::TlsOptions;
 
 /// etcdctl's variables, so its settings work here, too.
 const USER: &str = "ETCDCTL_USER";

@@ -10,6 +10,7 @@ mod admin;
 mod bench;
 mod boot_time;
 mod check;
+mod client;
 mod cluster;
 mod compare;
 mod demo;

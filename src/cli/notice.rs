@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
 use holdfast_base::types::text::printable;
-use holdfast_client::internal::secrets::hide;
+use holdfast_common::secrets::hide;
 
 /// The maximum number of unwritten messages. Further ones are dropped.
 const MAX_QUEUED: usize = 64;

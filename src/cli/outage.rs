@@ -10,8 +10,8 @@ use holdfast_client::Client;
 use tokio::time::{Instant, sleep};
 
 use super::notice;
-use holdfast_server::client::endpoints::{CALL_TIMEOUT, Endpoints};
-use holdfast_server::client::{ClientError, RETRY_PAUSE};
+use crate::cli::client::endpoints::{CALL_TIMEOUT, Endpoints};
+use crate::cli::client::{ClientError, RETRY_PAUSE};
 
 /// The pause between two probes of the member that has the call.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use clap::{Args, ValueEnum};
-use holdfast_client::internal::secrets::hide;
+use holdfast_common::secrets::hide;
 use serde::Serialize;
 
 use holdfast_base::types::text;

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::{fmt, fs, io};
 
 use clap::Args;
-use holdfast_client::internal::secrets::hide;
+use holdfast_common::secrets::hide;
 
 use super::progress::Progress;
 use holdfast_backup::new_cluster::{

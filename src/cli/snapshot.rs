@@ -27,8 +27,8 @@ use holdfast_backup::verify::{Totals, verify};
 use holdfast_base::types::text::byte_size;
 use holdfast_messages::pb::holdfastpb::NoteBackupRequest;
 use holdfast_messages::pb::holdfastpb::journal_client::JournalClient;
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::{Endpoints, is_learner_error};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, is_learner_error};
 
 /// How often a save removes old files and begins again. Once may not be enough, because the state grows meanwhile.
 const MAX_ROOM_ATTEMPTS: usize = 2;

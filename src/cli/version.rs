@@ -24,8 +24,8 @@ use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
 use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
 use holdfast_messages::pb::holdfastpb::{SupportRequest, SupportResponse};
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::{Endpoints, within};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, within};
 use holdfast_state_machine::ClusterVersion;
 
 /// A member that needs longer to answer and to catch up is not ready.

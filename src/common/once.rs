@@ -1,13 +1,14 @@
-//! The record of an id, and what it allows a holder to do. This is pure.
+//! The record of a job that runs once for each id, and what it allows the holder of the job's lock to do.
+//!
+//! These rules are pure. The Rust library applies them in its caller, and a member for callers over HTTP.
+//! `tests/clients/once.md` specifies them for all languages.
 
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::defect::defect;
-use crate::error::Error;
-use crate::internal::quoted;
+use crate::shell::quoted;
 
 /// The value of each caller's place. The cluster counts a waiter with a value as a standby, which raises no alert.
 pub const LOCK_VALUE: &str = "holdfast:once";
@@ -28,7 +29,6 @@ const ASSUMED_OUTAGE: Duration = Duration::from_secs(60);
 
 /// What a caller asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "it is internal, and tests/clients/once.md describes its parts")]
 pub struct Plan {
     pub name: String,
     pub id: String,
@@ -40,15 +40,24 @@ pub struct Plan {
 
 /// What a holder does about the record that it has read.
 #[derive(Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "it is internal, and tests/clients/once.md describes its parts")]
 pub enum Decision {
     Skip(Record),
     Start { attempt: u32 },
 }
 
+/// Why a record allows no attempt. Each text names the command that clears the record.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("{0}")]
+    Unreadable(String),
+    /// All attempts have failed or crashed.
+    #[error("{0}")]
+    Exhausted(String),
+}
+
 impl Plan {
-    /// Returns [`Error::Invalid`] for a wrong argument.
-    pub fn check(&self) -> Result<(), Error> {
+    /// The error says which argument is wrong.
+    pub fn check(&self) -> Result<(), String> {
         check_name(&self.name)?;
         let problem = if !(1..=MAX_ID_BYTES).contains(&self.id.len()) {
             format!("an id must have 1 to {MAX_ID_BYTES} bytes, not {}", self.id.len())
@@ -65,7 +74,7 @@ impl Plan {
         } else {
             return Ok(());
         };
-        Err(Error::Invalid(problem))
+        Err(problem)
     }
 
     /// The key of the record.
@@ -100,16 +109,16 @@ impl Plan {
     }
 
     /// `value` is that of the record, if it exists. This call has lost the holds with the `unused` tokens before any work.
-    pub fn decide(&self, value: Option<&[u8]>, unused: &[i64]) -> Result<Decision, Error> {
+    pub fn decide(&self, value: Option<&[u8]>, unused: &[i64]) -> Result<Decision, Refusal> {
         let Some(value) = value else { return Ok(Decision::Start { attempt: 1 }) };
         let cure = format!("to run it again, use `{}`", self.clear_command());
         let record = Record::parse(value).map_err(|cause| {
-            Error::Invalid(format!("the record {:?} cannot be read: {cause}; {cure}", self.key()))
+            Refusal::Unreadable(format!(
+                "the record {:?} cannot be read: {cause}; {cure}",
+                self.key()
+            ))
         })?;
         let Record { state, attempt, owner, token, detail, .. } = record.clone();
-        if defect("repeat-success") && state == State::Succeeded {
-            return Ok(Decision::Start { attempt: attempt + 1 });
-        }
         let end = match state {
             State::Succeeded => return Ok(Decision::Skip(record)),
             State::Started if unused.contains(&token) => return Ok(Decision::Start { attempt }),
@@ -119,7 +128,7 @@ impl Plan {
             State::Started => "has recorded no result".to_owned(),
             State::Failed => format!("has failed with {:?}", detail.unwrap_or_default()),
         };
-        Err(Error::Exhausted(format!(
+        Err(Refusal::Exhausted(format!(
             "{self} has no attempt left: attempt {attempt} by {owner:?} {end}; {cure}"
         )))
     }
@@ -131,12 +140,12 @@ impl fmt::Display for Plan {
     }
 }
 
-/// Returns [`Error::Invalid`] for a name whose records could lie in its queue, or mix with the keys of another name.
-pub fn check_name(name: &str) -> Result<(), Error> {
+/// Refuses a name whose records could lie in its queue, or mix with the keys of another name.
+pub fn check_name(name: &str) -> Result<(), String> {
     if name.is_empty() || name.ends_with('/') || format!("{name}/").contains(SEPARATOR) {
-        return Err(Error::Invalid(format!(
+        return Err(format!(
             "the name {name:?} must not be empty, contain \".once/\", or end with \".once\" or \"/\""
-        )));
+        ));
     }
     Ok(())
 }
@@ -149,7 +158,6 @@ pub fn job_of(key: &[u8]) -> Option<&[u8]> {
 
 /// The latest attempt at an id. Times are in Unix milliseconds, by the clock of its owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "it is internal, and tests/clients/once.md describes its parts")]
 pub struct Record {
     pub state: State,
     pub attempt: u32,
@@ -168,7 +176,6 @@ pub struct Record {
 /// How far an attempt has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[allow(missing_docs, reason = "it is internal, and tests/clients/once.md describes its parts")]
 pub enum State {
     Started,
     Succeeded,
@@ -234,7 +241,7 @@ mod tests {
         }
         for state in ["started", "failed"] {
             assert_eq!(decide(state, 2), Ok(Decision::Start { attempt: 3 }));
-            assert!(matches!(decide(state, 3), Err(Error::Exhausted(_))));
+            assert!(matches!(decide(state, 3), Err(Refusal::Exhausted(_))));
         }
     }
 
@@ -243,7 +250,7 @@ mod tests {
         let value = br#"{"state":"started","attempt":3,"token":7}"#;
         let decide = |unused| plan("a", "1").decide(Some(value), unused);
         assert_eq!(decide(&[7, 9]), Ok(Decision::Start { attempt: 3 }));
-        assert!(matches!(decide(&[9]), Err(Error::Exhausted(_))));
+        assert!(matches!(decide(&[9]), Err(Refusal::Exhausted(_))));
     }
 
     #[test]
@@ -256,7 +263,10 @@ mod tests {
             r#"{"state":"failed","attempt":0}"#,
         ] {
             let error = plan("a", "1").decide(Some(value.as_bytes()), &[]).unwrap_err();
-            assert!(matches!(error, Error::Invalid(text) if text.contains("a.once/1")), "{value}");
+            assert!(
+                matches!(error, Refusal::Unreadable(text) if text.contains("a.once/1")),
+                "{value}"
+            );
         }
     }
 

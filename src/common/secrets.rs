@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn only_evident_paths_and_addresses_are_shown() {
-        for path in ["/missing/ca", "./ca", "ca.crt", "src/missing", "Cargo.toml"] {
+        for path in ["/missing/ca", "./ca", "ca.crt", "trust/missing", "Cargo.toml"] {
             assert_eq!(shown_path(Path::new(path)), path);
         }
         for address in ["ftp://a", "a b:2379", "http://[::1]", "http://a:65536/b"] {

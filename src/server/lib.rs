@@ -3,7 +3,6 @@
 //! This crate is internal. `docs/internals/architecture.md` shows its place among the others.
 
 pub mod api;
-pub mod client;
 pub mod config;
 pub mod process;
 pub mod telemetry;

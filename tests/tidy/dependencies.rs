@@ -53,6 +53,8 @@ fn each_crate_uses_only_those_below_it() {
     for (level, name) in CRATES.iter().enumerate() {
         let used = libraries(&package(name), "normal,build");
         let above = CRATES[level + 1..].iter().map(|it| package(it));
+        // The library for Rust lies above the whole server.
+        let above = above.chain(["holdfast-client".to_owned()]);
         let wrong = above.filter(|it| used.iter().any(|line| line.starts_with(&format!("{it} "))));
         report(wrong.map(|it| format!("{name} uses {it}, which does not lie below it")).collect());
     }
@@ -71,7 +73,8 @@ fn cargo_test_builds_the_libraries_as_cargo_run_does() {
 fn the_tests_of_one_crate_use_the_libraries_that_cargo_test_has_built() {
     let built = libraries("holdfast", "normal,build,dev");
     let advice = "has other features: add the library that enables them to tests/support/features";
-    for name in CRATES {
+    // The first also belongs to the Rust library, so it cannot depend on a crate of the tests.
+    for name in &CRATES[1..] {
         let own = libraries(&package(name), "normal,build,dev");
         let other = own.difference(&built).filter(|it| !it.starts_with("holdfast-features "));
         report(other.map(|library| format!("in {name}, {library} {advice}")).collect());

@@ -18,7 +18,8 @@ use std::path::Path;
 use files::collect_files;
 
 /// The crates in `src/`, from the bottom up. Each may use only those before it.
-const CRATES: [&str; 16] = [
+const CRATES: [&str; 17] = [
+    "common",
     "messages",
     "base",
     "fairness",
@@ -50,7 +51,7 @@ const LAYERS: [(&str, &[&[&str]]); 4] = [
         ],
     ),
     ("fairness", &[&["payer", "token_bucket"], &["budget"], &["fair"]]),
-    ("server", &[&["api"], &["telemetry", "tls"], &["client", "config"], &["process"]]),
+    ("server", &[&["api"], &["telemetry", "tls"], &["config"], &["process"]]),
 ];
 
 /// Words that may be used in some places only.
@@ -99,8 +100,7 @@ const CONFINED: [Confined; 4] = [
             "election/etcd_service.rs",
             "election/service.rs",
             "server/api/",
-            "server/client/",
-            "server/process/discovery.rs",
+            "server/process/registry.rs",
             "state_machine/status.rs",
             "fairness/budget/status.rs",
         ],
@@ -127,8 +127,7 @@ const CONFINED: [Confined; 4] = [
             "election/etcd_service.rs",
             "election/service.rs",
             "server/api/",
-            "server/client/",
-            "server/process/discovery.rs",
+            "server/process/registry.rs",
             "server/process/peer_routes.rs",
         ],
         reason: "protobuf is for the wire: between members it stops where messages are decoded",

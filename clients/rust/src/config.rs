@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_common::secrets::{has_secret, shown_address};
 use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
@@ -14,7 +15,6 @@ use tokio::runtime::Handle;
 use crate::client::Client;
 use crate::dial::{Connector, Tls};
 use crate::error::Error;
-use crate::internal::secrets::{has_secret, shown_address};
 use crate::login::Login;
 use crate::machine::{Grace, Settings};
 use crate::password::Password;

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use holdfast_common::secrets::shown_path;
+use holdfast_common::trust::{AnyCertificate, Trust, with_remedy};
 use http::Uri;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -22,8 +24,6 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 
 use crate::error::Error;
 use crate::flight::{Flight, locked};
-use crate::internal::secrets::shown_path;
-use crate::internal::trust::{AnyCertificate, Trust, with_remedy};
 
 /// A host accepts a connection at once, even if its member is overloaded. After a partition, the kernel's own retries
 /// would be up to a minute apart.

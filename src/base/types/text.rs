@@ -99,36 +99,6 @@ pub fn time_span(seconds: u64) -> String {
     }
 }
 
-/// Decodes UTF-8 or UTF-16, with or without a byte order mark, because editors save both.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units = bytes.chunks(2).map(|pair| match pair {
-            [one, two] => unit([*one, *two]),
-            // An incomplete character: the file is truncated.
-            _ => 0xD800,
-        });
-        char::decode_utf16(units).collect::<Result<String, _>>().map_err(|_| ())
-    };
-    let text = match bytes {
-        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
-        [0, first, ..] if *first != 0 => utf16(bytes, u16::from_be_bytes),
-        _ => {
-            let bytes = bytes.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(bytes);
-            match std::str::from_utf8(bytes) {
-                Ok(text) => Ok(text.to_owned()),
-                Err(error) => {
-                    let before = &bytes[..error.valid_up_to()];
-                    let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
-                    return Err(format!("line {line} is not in UTF-8; save the file in UTF-8"));
-                }
-            }
-        }
-    };
-    text.map_err(|()| "it is damaged UTF-16; save the file in UTF-8".to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

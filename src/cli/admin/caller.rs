@@ -13,10 +13,10 @@ use crate::cli::cluster::ClusterOptions;
 use holdfast_etcd_api::fence::{FENCE_BINARY, FENCE_CHECKED};
 use holdfast_messages::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
 use holdfast_messages::pb::holdfastpb::SupportResponse;
-use holdfast_server::client::endpoints::{
+use crate::cli::client::endpoints::{
     Endpoints, is_retryable, reason, smallest_read, with_leader, within,
 };
-use holdfast_server::client::{Cause, ClientError, RETRY_PAUSE};
+use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
 
 /// Members accept a change of membership only after they have been connected for 5 s.
 const MAX_UNHEALTHY: Duration = Duration::from_secs(15);

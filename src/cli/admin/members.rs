@@ -10,8 +10,8 @@ use holdfast_base::types::text::json;
 use holdfast_messages::pb::etcdserverpb::{self as pb, Member};
 use holdfast_messages::pb::holdfastpb::OverviewRequest;
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_server::client::Cause;
-use holdfast_server::client::endpoints::{CALL_TIMEOUT, within};
+use crate::cli::client::Cause;
+use crate::cli::client::endpoints::{CALL_TIMEOUT, within};
 
 #[derive(Debug, Subcommand)]
 pub enum Action {

@@ -22,7 +22,7 @@ use clap::{Args, Subcommand};
 use self::caller::Caller;
 use super::cluster::ClusterOptions;
 use super::notice;
-use holdfast_server::client::{Cause, ClientError};
+use crate::cli::client::{Cause, ClientError};
 
 /// The exit code of etcdctl for wrong arguments.
 const EXIT_ARGUMENTS: u8 = 128;

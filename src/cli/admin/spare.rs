@@ -3,7 +3,7 @@
 //! Only keys that were read are deleted, each by its name. If locks are spared, a key must also still have the lease that it
 //! had then. So a lock that is taken meanwhile is safe, even under the name of such a key.
 
-use holdfast_client::internal::once::job_of;
+use holdfast_common::once::{job_of};
 
 use super::scan::{Scan, lock_of};
 use super::{Caller, Result};
@@ -15,7 +15,7 @@ use holdfast_messages::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use holdfast_messages::pb::mvccpb::KeyValue;
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 
 /// Fits the default of `--max-txn-ops`. It is halved while the cluster refuses a transaction as too large.
 const KEYS_PER_TXN: usize = 100;

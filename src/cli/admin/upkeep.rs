@@ -18,8 +18,8 @@ use holdfast_etcd_api::lease::READABLE_ONLY;
 use holdfast_messages::pb::etcdserverpb as pb;
 use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_server::client::Cause;
-use holdfast_server::client::endpoints::{CALL_TIMEOUT, with_leader};
+use crate::cli::client::Cause;
+use crate::cli::client::endpoints::{CALL_TIMEOUT, with_leader};
 
 /// While so many lines of `keep-alive` wait for standard output, further ones are dropped.
 const MAX_UNPRINTED: usize = 64;
@@ -252,7 +252,7 @@ pub(super) async fn compact(command: Connected<Compact>) -> Result {
     let (Compact { revision, physical }, mut caller) = command.open().await?;
     let revision = match revision.as_str() {
         "now" => {
-            let read = holdfast_server::client::endpoints::smallest_read().into_inner();
+            let read = crate::cli::client::endpoints::smallest_read().into_inner();
             caller
                 .read::<pb::RangeResponse>("KV/Range", read)
                 .await?

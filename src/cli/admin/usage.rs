@@ -13,7 +13,7 @@ use crate::cli::notice;
 use crate::cli::table::aligned;
 use holdfast_base::types::text::{byte_size, escaped};
 use holdfast_messages::pb::holdfastpb::{MeasureRequest, MeasureResponse};
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 
 /// A busy member needs longer than the usual time limit to visit millions of keys.
 const MIN_TIME_LIMIT: Duration = Duration::from_secs(60);

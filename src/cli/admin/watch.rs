@@ -18,10 +18,10 @@ use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
 use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast_messages::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use holdfast_messages::pb::mvccpb::{Event, KeyValue};
-use holdfast_server::client::endpoints::{
+use crate::cli::client::endpoints::{
     CALL_TIMEOUT, Endpoints, is_retryable, with_leader, within,
 };
-use holdfast_server::client::{Cause, ClientError, RETRY_PAUSE};
+use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
 
 /// The exit code of etcdctl when the cluster ends a watch.
 const EXIT_CANCELLED: u8 = 5;

@@ -6,8 +6,8 @@ use super::connection::Connection;
 use super::{BenchError, Case, Options};
 use holdfast_messages::pb::etcdserverpb::StatusRequest;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_server::client::endpoints::CALL_TIMEOUT;
-use holdfast_server::client::tls::TlsOptions;
+use crate::cli::client::endpoints::CALL_TIMEOUT;
+use holdfast_server::tls::TlsOptions;
 
 /// Open connections, distributed evenly over the endpoints.
 pub struct Channels {

@@ -36,7 +36,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use holdfast_client::internal::secrets::hide;
+use holdfast_common::secrets::hide;
 use tokio::runtime::{Builder, Runtime};
 
 use super::cluster::ClusterOptions;
@@ -44,8 +44,8 @@ use super::duration;
 use super::output::{OutputOptions, json_line};
 use channels::Channels;
 use cpu::CpuMeter;
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::{reason, root_cause};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{reason, root_cause};
 use load::Plan;
 use report::Report;
 

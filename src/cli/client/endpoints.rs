@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast_client::internal::secrets::has_secret;
+use holdfast_common::secrets::has_secret;
 use holdfast_client::internal::{Channel, Login, Members, with_default_port};
 pub use holdfast_client::internal::{NO_USER, is_learner_error, is_retryable, root_cause, within};
 use http::{Request, Uri};
@@ -15,8 +15,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use super::ClientError;
-use super::tls::TlsOptions;
-use crate::tls::speaks_tls;
+use holdfast_server::tls::{TlsOptions, speaks_tls};
 use holdfast_messages::pb::etcdserverpb::RangeRequest;
 
 /// The timeout of a call that does not wait for other clients.

@@ -1,18 +1,17 @@
-//! What the commands and discovery add to the crate `holdfast-client`, which has their connections and logins.
+//! What the commands add to the crate `holdfast-client`, which has their connections and logins.
 //!
-//! [`endpoints`] explains why members do not answer, and [`tls`] has the options for encrypted connections.
+//! [`endpoints`] explains why members do not answer, and [`Cause`] names the failures on which commands branch.
 
 mod cause;
 pub mod endpoints;
-pub mod tls;
 
 use std::time::Duration;
 
-use holdfast_client::internal::secrets::shown_address;
+use holdfast_common::secrets::shown_address;
 use tonic::Status;
 
 pub use self::cause::Cause;
-use crate::tls::TlsError;
+use holdfast_server::tls::OptionsError;
 
 /// The pause between two attempts.
 pub const RETRY_PAUSE: Duration = holdfast_client::internal::Members::RETRY_PAUSE;
@@ -20,12 +19,10 @@ pub const RETRY_PAUSE: Duration = holdfast_client::internal::Members::RETRY_PAUS
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    #[error("endpoint {}: write http:// or https://", shown_address(.0))]
-    Scheme(String),
     #[error("endpoint {}: {reason}", shown_address(url))]
     Endpoint { url: String, reason: String },
-    #[error("TLS: {0}")]
-    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Options(#[from] OptionsError),
     /// The text omits the user, because that may be a password or a token without a name.
     #[error(
         "no password for the user: give --password or --password-file, or set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"

@@ -17,8 +17,8 @@ use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
 use holdfast_messages::pb::holdfastpb::{
     GetRequest, OverviewRequest, OverviewResponse, SupportRequest,
 };
-use holdfast_server::client::endpoints::{Endpoints, within};
-use holdfast_server::client::tls::TlsOptions;
+use crate::cli::client::endpoints::{Endpoints, within};
+use holdfast_server::tls::TlsOptions;
 use holdfast_state_machine::SESSIONS_SINCE;
 
 const MEMBERS: usize = 3;

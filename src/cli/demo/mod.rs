@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::cluster::Cluster;
 use self::processes::{Folder, Process};
 use super::notice;
-use holdfast_server::client::endpoints::reason;
+use crate::cli::client::endpoints::reason;
 
 const COMMANDS: &str = "\
 Type a letter and Enter:

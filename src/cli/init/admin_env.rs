@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use holdfast_client::internal::quoted;
+use holdfast_common::shell::quoted;
 
 use super::files::{at, read_if_present};
 use super::plan::{Member, Plan};

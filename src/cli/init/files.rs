@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use super::Result;
-use holdfast_base::types::text::decode;
+use holdfast_common::text::decode;
 use holdfast_base::vfs::read_key_file;
 
 pub fn read_if_present(path: &Path) -> Result<Option<String>> {
@@ -15,7 +15,7 @@ pub fn read_if_present(path: &Path) -> Result<Option<String>> {
         read => read.map_err(at(path))?,
     };
     let text = decode(&bytes).map_err(|problem| format!("{}: {problem}", path.display()))?;
-    Ok(Some(text))
+    Ok(Some(text.to_owned()))
 }
 
 pub fn create_folder(folder: &Path) -> Result {

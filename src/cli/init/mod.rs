@@ -27,7 +27,7 @@ use self::files::{create_folder, lock, write, write_files};
 use self::plan::{Member, Plan};
 use super::cluster::ClusterOptions;
 use super::notice;
-use holdfast_client::internal::quoted;
+use holdfast_common::shell::quoted;
 
 const PLAN_FILE: &str = "authority.json";
 const ADMIN_FILE: &str = "admin.env";

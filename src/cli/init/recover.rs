@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use holdfast_client::internal::trust::CertificateInfo;
+use holdfast_common::trust::CertificateInfo;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use x509_cert::ext::pkix::SubjectAltName;

@@ -11,7 +11,7 @@ use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast_messages::pb::etcdserverpb::{self as pb, AuthenticateRequest, MemberListRequest};
 use holdfast_messages::pb::holdfastpb::OverviewRequest;
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use holdfast_server::client::endpoints::{Endpoints, with_leader};
+use crate::cli::client::endpoints::{Endpoints, with_leader};
 use holdfast_state_machine::ROOT;
 
 pub struct RunningCluster {

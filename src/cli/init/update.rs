@@ -9,7 +9,7 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast_client::internal::quoted;
+use holdfast_common::shell::quoted;
 
 use super::files::{lock, read_if_present, write, write_files};
 use super::plan::{Member, Plan};

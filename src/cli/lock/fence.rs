@@ -3,7 +3,7 @@
 use crate::cli::notice;
 use holdfast_messages::pb::etcdserverpb::TxnRequest;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_server::client::endpoints::{CALL_TIMEOUT, Endpoints, within};
+use crate::cli::client::endpoints::{CALL_TIMEOUT, Endpoints, within};
 
 /// Warns if the current endpoint accepts an empty transaction with a malformed fence. Every release of Holdfast
 /// refuses that at once, without a write.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
 use holdfast_client::internal::note_finished;
-use holdfast_client::internal::once::Start;
+use holdfast_client::internal::once::{Start};
 use holdfast_client::{Error, Reason};
 use tokio::time::{Instant, timeout};
 
@@ -23,8 +23,8 @@ use super::locks::waiting;
 use super::{login, notice, outage, run_single_threaded};
 use holdfast_messages::pb::holdfastpb::NoteExitRequest;
 use holdfast_messages::pb::holdfastpb::journal_client::JournalClient;
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::{Endpoints, login_required};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, login_required};
 use once::Admission;
 pub use options::{ElectOptions, LockOptions};
 use options::{HoldOptions, Mode, Wanted};

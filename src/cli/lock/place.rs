@@ -3,7 +3,7 @@
 use std::mem::ManuallyDrop;
 use std::time::Duration;
 
-use holdfast_client::internal::once::LOCK_VALUE;
+use holdfast_common::once::{LOCK_VALUE};
 use holdfast_client::internal::{give_up, patient, with_grace};
 use holdfast_client::{
     Asked, Cause, Client, Closed, Error, Grant, Held, Loss, QueueEntry, Request,
@@ -17,7 +17,7 @@ use crate::cli::job::{HoldState, StopPolicy};
 use crate::cli::locks::{owner_text, transfer};
 use crate::cli::notice;
 use holdfast_messages::pb::holdfastpb::Place;
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::endpoints::Endpoints;
 
 /// How long a release may take before the session is closed instead, which tries the other members too.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use crate::cli::table::aligned;
 use holdfast_messages::pb::holdfastpb::inspector_client::InspectorClient;
 use holdfast_messages::pb::holdfastpb::past_place::End;
 use holdfast_messages::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::endpoints::Endpoints;
 use holdfast_state_machine::GiveUpCause;
 
 /// Prints the newest `limit` places that have left the queue `name`. Zero: all that are kept.

@@ -16,8 +16,8 @@ use holdfast_messages::pb::etcdserverpb::{
 };
 use holdfast_messages::pb::holdfastpb::{Lock, Place};
 use holdfast_messages::pb::mvccpb::KeyValue;
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 use holdfast_state_machine::names_lease;
 
 /// The maximum number of keys in one response.

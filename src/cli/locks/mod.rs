@@ -21,7 +21,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use holdfast_client::internal::Channel;
-use holdfast_client::internal::once::LOCK_VALUE;
+use holdfast_common::once::{LOCK_VALUE};
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -36,8 +36,8 @@ use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::{Endpoints, reason, with_leader};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, reason, with_leader};
 pub use table::{SHARED_LIMIT, holders, owner_text};
 use waits::Waits;
 

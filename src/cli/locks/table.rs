@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_client::internal::once::LOCK_VALUE;
+use holdfast_common::once::{LOCK_VALUE};
 use serde_json::{Value, json};
 
 use super::waits::Waits;

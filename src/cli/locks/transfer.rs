@@ -19,8 +19,8 @@ use crate::cli::output::json_line;
 use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
 use holdfast_messages::pb::holdfastpb::{self, CandidatesRequest, Place, RequestReleaseRequest};
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 
 /// The beginning of the reason in the release requests of a transfer. `holdfast elect` yields only to these.
 pub const REASON: &str = "holdfast elections transfer";

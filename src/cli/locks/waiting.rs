@@ -9,7 +9,7 @@ use super::waits::Waits;
 use crate::cli::notice;
 use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::holdfastpb::Lock;
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::endpoints::Endpoints;
 
 /// Shorter waits show nothing.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);

@@ -10,8 +10,8 @@ use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::holdfastpb::find_waits_request::Holder;
 use holdfast_messages::pb::holdfastpb::waits_client::WaitsClient;
 use holdfast_messages::pb::holdfastpb::{FindWaitsRequest, Lock, Place};
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 
 /// The service's limit for one call.
 const MAX_HOLDERS: usize = 1_000;

@@ -18,8 +18,8 @@ use holdfast_messages::pb::holdfastpb::{
     CheckRequest, MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportRequest,
 };
 use holdfast_server::api::holdfast::monitor::overview;
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::{Endpoints, within};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, within};
 use holdfast_state_machine::ClusterVersion;
 
 /// Asks `endpoints`, and then the other members at the URLs that they advertise.

@@ -22,8 +22,8 @@ use holdfast_base::clock::{Clock, SystemClock};
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
 use holdfast_messages::pb::holdfastpb::{OverviewRequest, OverviewResponse};
 use holdfast_server::api::holdfast::monitor::add_members_behind;
-use holdfast_server::client::endpoints::within;
-use holdfast_server::client::{Cause, ClientError};
+use crate::cli::client::endpoints::within;
+use crate::cli::client::{Cause, ClientError};
 
 /// Longer than a member waits for the others.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -157,5 +157,5 @@ async fn ask_again(
 /// Whether the endpoint may be etcd or an earlier release. Their learners refuse unknown methods like most others.
 fn lacks_method(status: &tonic::Status) -> bool {
     status.code() == Code::Unimplemented
-        || holdfast_server::client::endpoints::is_learner_error(status)
+        || crate::cli::client::endpoints::is_learner_error(status)
 }

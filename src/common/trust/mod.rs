@@ -1,4 +1,4 @@
-//! Verification of the certificate at the other end of a connection, for this library, the commands and members.
+//! Verification of the certificate at the other end of a connection, for members, the CLI and the Rust library.
 //!
 //! A certificate that is itself in the file of trusted ones is admitted, whatever has signed it. That includes the
 //! CA certificates of `openssl req -x509`, which many deployments use for servers and clients as well. Any other

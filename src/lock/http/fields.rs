@@ -14,7 +14,7 @@ use super::problem::Problem;
 use crate::polled::{Run, Wish};
 use crate::services::locks::MAX_TEXT_BYTES;
 use holdfast_base::types::text::shortened;
-use holdfast_client::internal::once::{DEFAULT_ATTEMPTS, LOCK_VALUE, Plan};
+use holdfast_common::once::{DEFAULT_ATTEMPTS, LOCK_VALUE, Plan};
 use holdfast_state_machine::{GiveUpCause, Want};
 
 pub const MAX_NAME_BYTES: usize = 2048;

@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use crate::polled::{self, Run, Wish};
 use holdfast_base::types::LeaseId;
-use holdfast_client::internal::once::{Plan, SEPARATOR};
+use holdfast_common::once::{Plan, SEPARATOR};
 
 use super::fields::MAX_NAME_BYTES;
 

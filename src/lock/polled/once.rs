@@ -19,8 +19,7 @@ use sha2::{Digest, Sha256};
 use super::{Acquired, Grant, Hold, Polled, id_from};
 use holdfast_base::mutant;
 use holdfast_base::types::{KeyRange, LeaseId};
-use holdfast_client::Error;
-use holdfast_client::internal::once::{Decision, Plan, Record, State};
+use holdfast_common::once::{Decision, Plan, Record, Refusal, State};
 use holdfast_mvcc::{Compare, CompareResult, CompareTarget, DeleteRange, Put, Range, Txn, TxnOp};
 use holdfast_node::Applied;
 use holdfast_raft::replica::Failure;
@@ -422,7 +421,7 @@ fn next_attempt(plan: &Plan, stored: &Stored) -> Result<u32, Verdict> {
     match plan.decide(stored.value.as_deref(), &[]) {
         Ok(Decision::Start { attempt }) => Ok(attempt),
         Ok(Decision::Skip(record)) => Err(Verdict::Done { attempt: record.attempt }),
-        Err(Error::Exhausted(text)) => Err(Verdict::Exhausted(text)),
-        Err(error) => Err(Verdict::Unreadable(error.to_string())),
+        Err(Refusal::Exhausted(text)) => Err(Verdict::Exhausted(text)),
+        Err(Refusal::Unreadable(text)) => Err(Verdict::Unreadable(text)),
     }
 }

@@ -18,7 +18,7 @@ use aws_lc_rs::signature::{
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use holdfast_client::internal::secrets::shown_path;
+use holdfast_common::secrets::shown_path;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::pem::{self, SectionKind};

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use holdfast_base::mutant;
 use holdfast_base::types::MemberId;
-use holdfast_client::internal::once::{Record, State};
+use holdfast_common::once::{Record, State};
 use holdfast_mvcc::{Put, Txn, TxnOp};
 use holdfast_raft::frame;
 use holdfast_raft::replica::Replica;

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use holdfast_client::internal::once::{self, SEPARATOR, State};
+use holdfast_common::once::{self, SEPARATOR, State};
 
 use crate::Node;
 use holdfast_base::types::KeyRange;

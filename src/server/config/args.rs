@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 
 use clap::Args as _;
-use holdfast_client::internal::secrets::hide;
+use holdfast_common::secrets::hide;
 
 use super::ConfigError;
 use super::discovery::DiscoveryArgs;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_client::internal::secrets::shown_address;
+use holdfast_common::secrets::shown_address;
 use sha2::{Digest, Sha256};
 
 use super::args::flag;

@@ -13,7 +13,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use holdfast_client::internal::secrets::{is_evident_path, shown_path};
+use holdfast_common::secrets::{is_evident_path, shown_path};
 
 use super::ConfigError;
 use super::args::{flag, flag_names, variable};
@@ -89,7 +89,7 @@ pub(super) fn read(path: &str) -> Result<ParsedFile, ConfigError> {
             "it is larger than {MAX_BYTES} bytes; keep only the settings in it"
         )));
     }
-    let mut parsed = decode(&bytes).and_then(|text| parse(&text)).map_err(failed)?;
+    let mut parsed = decode(&bytes).and_then(parse).map_err(failed)?;
     if let Some(folder) = &mut parsed.folder {
         folder.extend(Path::new(path).parent());
         for (name, value) in &mut parsed.settings {

@@ -613,7 +613,7 @@ fn watched_jobs(given: Option<String>) -> Result<WatchedJobs, ConfigError> {
     let (flag, mut jobs) = (flag::JOBS, WatchedJobs::new());
     for entry in urls::split(given.as_deref().unwrap_or_default()) {
         let (name, age) = entry.rsplit_once('=').unwrap_or((entry, ""));
-        if holdfast_client::internal::once::check_name(name).is_err() {
+        if holdfast_common::once::check_name(name).is_err() {
             let choices = "the whole names of jobs, which `holdfast runs` lists";
             return Err(ConfigError::NotAChoice { flag, value: name.to_owned(), choices });
         }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
-use holdfast_client::internal::secrets::shown_address;
+use holdfast_common::secrets::shown_address;
 use url::Url;
 
 use super::ConfigError;

@@ -3,7 +3,7 @@
 //! | module | |
 //! | --- | --- |
 //! | [`lifecycle`] | the order of start, serving and shutdown |
-//! | [`prepare`], [`discovery`], [`srv`], [`wal_dir`] | what some flags require before the start |
+//! | [`prepare`], [`discovery`], [`registry`], [`srv`], [`wal_dir`] | what some flags require before the start |
 //! | [`etcd_data`] | the refusal to start empty beside data of etcd |
 //! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
 //! | [`metered`] | what connections occupy of the client budget |
@@ -26,6 +26,7 @@ mod metered;
 mod metrics_ports;
 mod peer_routes;
 mod prepare;
+mod registry;
 mod service_manager;
 pub mod settings;
 mod srv;

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
-use holdfast_client::internal::secrets::hide;
+use holdfast_common::secrets::hide;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 

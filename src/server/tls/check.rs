@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_client::internal::trust::{self, CLIENT_AUTH, CertificateInfo, Purpose, SERVER_AUTH};
+use holdfast_common::trust::{self, CLIENT_AUTH, CertificateInfo, Purpose, SERVER_AUTH};
 use tokio_rustls::rustls::CertificateError;
 use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
 

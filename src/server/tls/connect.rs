@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use holdfast_client::internal::trust::{self, AnyCertificate};
+use holdfast_common::trust::{self, AnyCertificate};
 use http::Uri;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -162,7 +162,7 @@ impl Dial for Dialer {
 impl Dialer {
     /// Connects to one `address` of the host in `url`, which must accept within `limit`. The caller limits the handshake,
     /// for which an overloaded member can need much longer.
-    pub(crate) fn dial_at(&self, url: &Uri, address: SocketAddr, limit: Duration) -> DialFuture {
+    pub fn dial_at(&self, url: &Uri, address: SocketAddr, limit: Duration) -> DialFuture {
         let via = format!("http://{address}").parse().unwrap_or_else(|_| url.clone());
         let late = |elapsed| io::Error::new(io::ErrorKind::TimedOut, elapsed);
         self.dial_over(url, async move {

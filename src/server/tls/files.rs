@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use holdfast_client::internal::secrets::is_evident_path;
-use holdfast_client::internal::trust::{CertificateInfo, RevocationList, Trust};
+use holdfast_common::secrets::is_evident_path;
+use holdfast_common::trust::{CertificateInfo, RevocationList, Trust};
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::{
 };
 
 use super::{IdentityFiles, TlsError};
-use holdfast_base::types::text::decode;
+use holdfast_common::text::decode;
 use holdfast_base::vfs::read_key_file;
 
 /// The tag of a DER sequence, which no PEM file begins with.
@@ -34,10 +34,10 @@ fn items<T: PemObject>(path: &Path, kind: &str) -> Result<Vec<T>, TlsError> {
         .map_err(|problem| TlsError::Pem { path: path.to_owned(), problem })
 }
 
-/// Reads PEM whatever has happened to its line breaks and its encoding. No damaged section is passed over.
+/// Reads PEM whatever has happened to its line breaks. No damaged section is passed over.
 fn parse<T: PemObject>(bytes: &[u8], kind: &str) -> Result<Vec<T>, String> {
-    let text = decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
-    let text = text.replace("\\r", "\n").replace("\\n", "\n");
+    // PEM is ASCII, so the encoding of the comments around it does not matter.
+    let text = String::from_utf8_lossy(bytes).replace("\\r", "\n").replace("\\n", "\n");
     let (mut items, sections) = (Vec::new(), text.split("-----BEGIN ").skip(1));
     let mut is_encrypted = false;
     for ((number, section), before) in (1..).zip(sections.clone()).zip(text.split("-----BEGIN ")) {
@@ -71,7 +71,9 @@ fn parse<T: PemObject>(bytes: &[u8], kind: &str) -> Result<Vec<T>, String> {
         () if text.trim_start().starts_with("LS0tLS1") => {
             "it is PEM inside base64; decode it with `base64 -d`".to_owned()
         }
-        () => format!("it contains no PEM data of the expected kind, which is {kind}"),
+        () => decode(bytes).err().unwrap_or_else(|| {
+            format!("it contains no PEM data of the expected kind, which is {kind}")
+        }),
     })
 }
 

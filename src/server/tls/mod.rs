@@ -1,8 +1,8 @@
 //! TLS for incoming connections ([`Acceptor`]) and for outgoing ones ([`Connector`]).
 //!
 //! Certificates and keys are PEM files. They are reloaded regularly, so new files apply to new connections
-//! without a restart. If the new files are invalid, the previous ones stay in use. The verifier is that of the crate
-//! `holdfast-client`.
+//! without a restart. If the new files are invalid, the previous ones stay in use. The verifier is
+//! [`holdfast_common::trust`].
 
 mod accept;
 mod check;
@@ -10,6 +10,7 @@ mod connect;
 mod expiry;
 mod files;
 mod names;
+mod options;
 mod reload;
 mod self_signed;
 
@@ -17,7 +18,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use holdfast_client::internal::secrets::shown_path;
+use holdfast_common::secrets::shown_path;
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{self, CipherSuite, SupportedProtocolVersion};
@@ -27,6 +28,7 @@ pub(crate) use check::Side;
 pub use connect::{ClientTls, Connector, Dialer, speaks_tls};
 pub use expiry::Expiry;
 pub use names::AllowedNames;
+pub use options::{OptionsError, TlsOptions};
 pub(crate) use reload::RELOAD_INTERVAL;
 pub use self_signed::SelfSigned;
 

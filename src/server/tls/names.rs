@@ -2,7 +2,7 @@
 
 use std::io;
 
-use holdfast_client::internal::trust::{CertificateInfo, has_dns_name, verify_host};
+use holdfast_common::trust::{CertificateInfo, has_dns_name, verify_host};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{Tag, Tagged as _};

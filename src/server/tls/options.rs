@@ -1,4 +1,4 @@
-//! TLS options for the connections of a command.
+//! etcdctl's TLS options, for the connections of commands and of discovery.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -6,8 +6,16 @@ use std::sync::Arc;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 
-use super::ClientError;
-use crate::tls::{ClientTls, Connector, Dialer, IdentityFiles};
+use super::{ClientTls, Connector, Dialer, IdentityFiles, TlsError};
+use holdfast_common::secrets::shown_address;
+
+#[derive(Debug, thiserror::Error)]
+pub enum OptionsError {
+    #[error("endpoint {}: write http:// or https://", shown_address(.0))]
+    Scheme(String),
+    #[error("TLS: {0}")]
+    Tls(#[from] TlsError),
+}
 
 /// The TLS options of a command that connects to members. The variables are those of etcdctl.
 #[derive(Debug, Clone, Default, Args)]
@@ -47,7 +55,7 @@ impl TlsOptions {
     /// # Errors
     ///
     /// The first endpoint with another scheme than http or https; invalid TLS files.
-    pub fn open(&self, endpoints: &[String]) -> Result<(Vec<String>, Arc<Dialer>), ClientError> {
+    pub fn open(&self, endpoints: &[String]) -> Result<(Vec<String>, Arc<Dialer>), OptionsError> {
         let [trusted_ca, cert, key] = [&self.cacert, &self.cert, &self.key].map(path);
         let skip_verify = self.insecure_skip_tls_verify;
         // As in etcdctl.
@@ -57,7 +65,7 @@ impl TlsOptions {
             || self.insecure_transport == Some(false);
         let default = if requires_tls { "https" } else { "http" };
         let urls = endpoints.iter().map(|endpoint| {
-            with_scheme(endpoint, default).ok_or_else(|| ClientError::Scheme(endpoint.clone()))
+            with_scheme(endpoint, default).ok_or_else(|| OptionsError::Scheme(endpoint.clone()))
         });
         let urls: Vec<String> = urls.collect::<Result<_, _>>()?;
         let connector = if urls.iter().any(|url| url.starts_with("https")) {

@@ -1,19 +1,15 @@
 //! What the program `holdfast` shares with this library. It is not part of the API, and may change in any release.
 //!
 //! The commands make calls that the library has no method for, also at members without a leader. [`Members`] gives
-//! them its connections, census and [`Login`], as a [`Channel`] for generated clients. [`trust`] verifies certificates.
+//! them its connections, census and [`Login`], as a [`Channel`] for generated clients.
 
 mod channel;
 mod home;
 mod members;
-pub mod secrets;
-mod shell;
-pub mod trust;
 
 pub use self::channel::Channel;
 pub use self::home::{Clusters, Successor, conflict};
 pub use self::members::{Members, is_learner_error, is_retryable, within};
-pub use self::shell::quoted;
 pub use crate::config::TWO_PASSWORDS;
 pub use crate::error::{CLUSTER, NO_USER, root_cause};
 pub use crate::login::{Login, TOKEN};
@@ -45,12 +41,9 @@ pub fn with_grace(
     config.with_grace(crate::machine::Grace::new(for_ttl).supervised())
 }
 
-/// The record and the steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
+/// The steps of [`Client::once`](crate::Client::once), for a holder that supervises its work itself.
 pub mod once {
     pub use crate::once::patience::Patience;
-    pub use crate::once::record::{
-        DEFAULT_ATTEMPTS, Decision, LOCK_VALUE, Plan, Record, SEPARATOR, State, check_name, job_of,
-    };
     pub use crate::once::start::{Start, Turn, begin, lost_after_wait};
     pub use crate::once::turn::{Started, find_success, pause, unix_ms};
 }

@@ -3,8 +3,9 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use holdfast_common::once::{LOCK_VALUE, Plan};
+
 use super::patience::Patience;
-use super::record::{LOCK_VALUE, Plan};
 use super::start::{self, Start, Turn};
 use super::turn::{self, Started};
 use super::{Attempt, Done, Once};
@@ -36,7 +37,7 @@ pub(super) enum Admission {
 
 impl Call {
     pub fn new(Once { client, plan, wait }: Once) -> Result<Call, Error> {
-        plan.check()?;
+        plan.check().map_err(Error::Invalid)?;
         let ttl = client.session()?.ttl();
         let has_chosen_wait = wait.is_some();
         let wait = wait.unwrap_or_else(|| plan.default_wait(None, ttl));

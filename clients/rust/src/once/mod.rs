@@ -5,13 +5,12 @@
 //!    \-> it has succeeded                  \-> it has succeeded, or has no attempt left -------------------------^
 //! ```
 //!
-//! `record.rs` has the format and the pure rules, and `store.rs` the reads and writes. `patience.rs`, `start.rs` and
-//! `turn.rs` have the steps, which `holdfast lock --once` shares. `call.rs` puts them around a future.
+//! [`holdfast_common::once`] has the format and the pure rules, and `store.rs` the reads and writes. `patience.rs`,
+//! `start.rs` and `turn.rs` have the steps, which `holdfast lock --once` shares. `call.rs` puts them around a future.
 //! `tests/clients/once.md` is the contract with the other libraries.
 
 mod call;
 pub(crate) mod patience;
-pub(crate) mod record;
 pub(crate) mod start;
 mod store;
 pub(crate) mod turn;
@@ -20,8 +19,9 @@ use std::fmt::Display;
 use std::ops::Deref;
 use std::time::Duration;
 
+use holdfast_common::once::{DEFAULT_ATTEMPTS, Plan};
+
 use self::call::{Admission, Call};
-use self::record::{DEFAULT_ATTEMPTS, Plan};
 use crate::client::Client;
 use crate::error::Error;
 use crate::held::{Grant, Held};

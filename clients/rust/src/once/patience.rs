@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use holdfast_common::once::Plan;
 use log::Level;
 use tokio::time::sleep;
 
-use super::record::Plan;
 use crate::client::Client;
 use crate::error::Error;
 use crate::machine::with_jitter;

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use holdfast_common::once::{Decision, Plan, Record, State};
 use log::Level;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::patience::Patience;
-use super::record::{Decision, Plan, Record, State};
 use super::store::Store;
-use super::turn::{CHECK_INTERVAL, Started, idle_until, unix_ms};
+use super::turn::{CHECK_INTERVAL, Started, idle_until, next_step, unix_ms};
 use crate::error::{Cause, Error};
 use crate::held::{Grant, Held};
 
@@ -147,7 +147,7 @@ impl Unused {
 async fn decide(grant: &Grant, store: &mut Store, unused: &[i64]) -> Result<Record, Error> {
     store.read().await?;
     let record = loop {
-        let attempt = match store.plan().decide(store.value(), unused)? {
+        let attempt = match next_step(store.plan(), store.value(), unused)? {
             Decision::Skip(success) => return Ok(success),
             Decision::Start { attempt } => attempt,
         };

@@ -7,12 +7,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_common::once::{Plan, Record, SEPARATOR, State};
 use log::Level;
 use prost::Message;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::patience::MAX_REFUSED;
-use super::record::{Plan, Record, SEPARATOR, State};
 use crate::calls::{Backoff, Effect};
 use crate::error::Error;
 use crate::flight::locked;

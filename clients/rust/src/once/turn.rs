@@ -5,15 +5,16 @@
 
 use std::time::{Duration, SystemTime};
 
+use holdfast_common::once::{Decision, Plan, Record, Refusal, State};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::patience::MAX_REFUSED;
-use super::record::{Decision, Plan, Record, State};
 use super::store::Store;
 use crate::calls::Backoff;
 use crate::client::{Client, GUARD_TIMEOUT};
+use crate::defect::defect;
 use crate::error::{Cause, Error, Loss};
 use crate::held::Grant;
 
@@ -70,10 +71,28 @@ pub async fn find_success(
         () = session.closing() => return Err(Error::Closed),
         read = task.join() => read?.unwrap_or(Ok(None))?,
     };
-    Ok(match plan.decide(value.as_deref(), &[]) {
+    Ok(match next_step(plan, value.as_deref(), &[]) {
         Ok(Decision::Skip(record)) => Some(record),
         _ => None,
     })
+}
+
+/// As [`Plan::decide`], with the library's errors.
+pub(super) fn next_step(
+    plan: &Plan,
+    value: Option<&[u8]>,
+    unused: &[i64],
+) -> Result<Decision, Error> {
+    let decision = plan.decide(value, unused).map_err(|refusal| match refusal {
+        Refusal::Unreadable(text) => Error::Invalid(text),
+        Refusal::Exhausted(text) => Error::Exhausted(text),
+    })?;
+    if defect("repeat-success")
+        && let Decision::Skip(record) = &decision
+    {
+        return Ok(Decision::Start { attempt: record.attempt + 1 });
+    }
+    Ok(decision)
 }
 
 impl Started {

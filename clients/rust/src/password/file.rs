@@ -5,7 +5,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::internal::secrets::{is_evident_path, shown_path};
+use holdfast_common::secrets::{is_evident_path, shown_path};
+use holdfast_common::text::decode;
 
 /// Only so much of a file is read, because a wrong path may lead to a huge one. A member uses 72 bytes.
 const MAX_BYTES: usize = 64 << 10;
@@ -65,16 +66,6 @@ fn first_line(bytes: &[u8]) -> Result<&str, String> {
         "" => Err("its first line is empty; put the password there".to_owned()),
         password => Ok(password),
     }
-}
-
-/// The text of a file in UTF-8, without a byte order mark.
-fn decode(bytes: &[u8]) -> Result<&str, String> {
-    let text = str::from_utf8(bytes).map_err(|error| format!("{error}; save the file in UTF-8"))?;
-    // UTF-16 without a byte order mark is often valid UTF-8, and would silently become another text.
-    if text.contains('\0') {
-        return Err("it contains a NUL character; save the file in UTF-8".to_owned());
-    }
-    Ok(text.strip_prefix('\u{FEFF}').unwrap_or(text))
 }
 
 #[cfg(test)]

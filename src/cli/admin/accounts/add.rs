@@ -14,7 +14,7 @@ use crate::cli::notice;
 use holdfast_messages::pb::authpb::permission::Type;
 use holdfast_messages::pb::authpb::{Permission, UserAddOptions};
 use holdfast_messages::pb::etcdserverpb as pb;
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 
 #[derive(Debug, Args)]
 #[command(mut_args = as_in_go)]

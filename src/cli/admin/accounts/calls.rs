@@ -9,7 +9,7 @@ use holdfast_messages::pb::etcdserverpb as pb;
 use holdfast_messages::pb::holdfastpb::{
     Account, AllowBackupsRequest, ListAccountsRequest, ListAccountsResponse,
 };
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 use holdfast_state_machine::ACCOUNTS_SINCE;
 
 pub const ROOT: &str = "root";

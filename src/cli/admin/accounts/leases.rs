@@ -12,7 +12,7 @@ use holdfast_messages::pb::holdfastpb::{
     RevokeLeasesRequest, RevokeLeasesResponse, UserLeasesRequest, UserLeasesResponse,
 };
 use holdfast_server::api::holdfast::usage::MAX_REVOKED_LEASES;
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 
 #[derive(Debug, Args)]
 pub struct Revocation {

@@ -18,7 +18,7 @@ pub(super) use self::users::{User, user};
 use super::danger::{Caution, Danger};
 use super::print::{Listing, json_line, line};
 use super::{Connected, Nothing, Result};
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 
 #[derive(Debug, Subcommand)]
 pub enum Auth {

@@ -17,7 +17,7 @@ use self::findings::Findings;
 pub(super) use self::rights::Narrowing;
 use super::{Caller, Error, Result};
 use crate::cli::notice;
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 
 /// The longest delay of a change, which may be urgent, as after a leaked password.
 const MAX_DELAY: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@ use crate::cli::admin::{Caller, Result};
 use holdfast_base::types::KeyRange;
 use holdfast_messages::pb::authpb::Permission;
 use holdfast_messages::pb::authpb::permission::Type;
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 use holdfast_state_machine::queue_range;
 
 /// A change that can take rights away.

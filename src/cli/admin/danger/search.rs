@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_client::internal::once::job_of;
+use holdfast_common::once::{job_of};
 
 use super::Danger;
 use super::findings::Findings;
@@ -21,7 +21,7 @@ use holdfast_messages::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiv
 use holdfast_messages::pb::holdfastpb::{
     GetRequest, GetResponse, ListRequest, ListResponse, Lock, Place,
 };
-use holdfast_server::client::Cause;
+use crate::cli::client::Cause;
 
 /// The most that a member returns.
 const PAGE_LOCKS: i64 = 1_000;

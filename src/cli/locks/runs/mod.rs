@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, value_parser};
-use holdfast_client::internal::once::{check_name, unix_ms};
+use holdfast_client::internal::once::{unix_ms};
+use holdfast_common::once::{check_name};
 use serde_json::json;
 use tonic::Code;
 
@@ -19,8 +20,8 @@ use super::table::format_duration;
 use super::{CommonOptions, LocksError, code, write};
 use crate::cli::output::json_line;
 use crate::cli::{duration, notice};
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 
 /// They come in one answer, of a few megabytes.
 const MAX_LISTED: i64 = 10_000;

@@ -3,7 +3,7 @@
 //! "Latest" is the order of the records' revisions, which depends neither on the form of the ids nor on any clock.
 
 use bytes::Bytes;
-use holdfast_client::internal::once::{Record, SEPARATOR, State};
+use holdfast_common::once::{Record, SEPARATOR, State};
 
 use crate::cli::locks::inferred::prefix_end;
 use crate::cli::locks::{find, kv_client};
@@ -14,8 +14,8 @@ use holdfast_messages::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
 use holdfast_messages::pb::mvccpb::KeyValue;
-use holdfast_server::client::ClientError;
-use holdfast_server::client::endpoints::Endpoints;
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 
 /// The records in one page of a search, which then has about a megabyte at most.
 const PAGE_RECORDS: i64 = 1_000;

@@ -48,19 +48,13 @@ fn a_config_file_replaces_flags_and_environment() {
 }
 
 #[test]
-fn a_file_parses_the_same_in_any_encoding_and_line_ending() {
+fn a_file_parses_the_same_however_an_editor_has_saved_it() {
     let expected = check_file(SAMPLE);
     assert!(expected.is_ok());
     let windows = SAMPLE.replace('\n', "\r\n");
-    let utf16 =
-        |order: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(order).collect::<Vec<u8>>();
-    let (little, big) = (utf16(u16::to_le_bytes), utf16(u16::to_be_bytes));
     for (kind, bytes) in [
         ("CRLF", windows.clone().into_bytes()),
         ("UTF-8 with a byte order mark", [b"\xEF\xBB\xBF", windows.as_bytes()].concat()),
-        ("UTF-16 LE", [b"\xFF\xFE", little.as_slice()].concat()),
-        ("UTF-16 BE", [b"\xFE\xFF", big.as_slice()].concat()),
-        ("UTF-16 LE without a mark", little),
         ("no line end at the end", SAMPLE.trim_end().into()),
         (
             "other letters",
@@ -72,6 +66,15 @@ fn a_file_parses_the_same_in_any_encoding_and_line_ending() {
         ("YAML 1.1", SAMPLE.replace("check: false", "check: Off").into()),
     ] {
         assert_eq!(check_bytes(&bytes), expected, "{kind}");
+    }
+}
+
+#[test]
+fn a_file_in_utf_16_is_refused_with_the_cause() {
+    let unmarked: Vec<u8> = SAMPLE.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [[b"\xFF\xFE", unmarked.as_slice()].concat(), unmarked] {
+        let error = check_bytes(&bytes).unwrap_err().to_string();
+        assert!(error.ends_with("line 1 is not in UTF-8; save the file in UTF-8"), "{error}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Which certificates a file of trusted ones admits. Each case is tried for a client and for a server.
 
-use holdfast_client::internal::trust::verify_host;
+use holdfast_common::trust::verify_host;
 use rcgen::{DnValue, ExtendedKeyUsagePurpose, SigningKey as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use x509_cert::der::asn1::{AnyRef, BitStringRef};
