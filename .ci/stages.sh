@@ -226,9 +226,8 @@ stage_e2e() {
     needs nextest protoc etcd curl optimized
     e2e "not ($e2e_of_deployments or $e2e_of_manual or $e2e_under_load)" --test helpers --test program --bin faults
     nextest "$differential" --test semantics
-    # The stage `integration` has left these out if the releases were not built.
-    nextest 'test(/^(earlier::jobs_and_waiters|users::earlier_releases)/)' --test commands
-    HOLDFAST_LOCK_CLUSTER=etcd nextest 'all()' --test commands
+    # Only these modules have tests of commands that take no lock.
+    HOLDFAST_LOCK_CLUSTER=etcd nextest 'test(/^(conventions|listings|saves|usage|users|warnings)::/)' --test commands
 }
 
 stage full manual 9 manual "the commands, examples and links of the manual"

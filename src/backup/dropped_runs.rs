@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_common::once::{SEPARATOR};
+use holdfast_common::once::SEPARATOR;
 
 use holdfast_base::types::text::escaped;
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use crate::cli::duration;
-use crate::cli::login::LoginOptions;
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
+use crate::cli::duration;
+use crate::cli::login::LoginOptions;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The default of etcdctl.

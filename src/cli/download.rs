@@ -18,15 +18,15 @@ use tonic::{Code, Response, Status};
 use super::progress::Progress;
 use super::snapshot_target::room::{Reserve, Shortage};
 use super::{notice, outage};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{
+    Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
+};
 use holdfast_backup::save::History;
 use holdfast_etcd_api::maintenance::{NO_BACKUP, NO_HISTORY, NOTED_LATER, SAVED_CLUSTER};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{SnapshotRequest, TxnRequest};
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::{
-    Endpoints, is_learner_error, is_retryable, smallest_read, with_leader, within,
-};
 
 /// The timeout for each chunk. It is long because a member reads its whole state before it sends the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);

@@ -17,14 +17,14 @@ use super::output::{OutputOptions, json_line, print_report};
 use super::status::by_etcd_api;
 use super::table::aligned;
 use super::{duration, notice};
+use crate::cli::client::endpoints::{Endpoints, reason, within};
+use crate::cli::client::{Cause, ClientError};
 use holdfast_base::types::text::printable;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{RangeRequest, StatusRequest};
 use holdfast_messages::pb::holdfastpb::HealthRequest;
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use crate::cli::client::endpoints::{Endpoints, reason, within};
-use crate::cli::client::{Cause, ClientError};
 
 /// The key of the test read, which need not exist. etcdctl reads the same key.
 const KEY: &str = "health";
@@ -132,20 +132,11 @@ async fn write_problem(member: &Endpoints) -> Option<String> {
     }
 }
 
-/// As [`write_problem`], for etcd and earlier releases. Only `/health` needs no login, but etcd does not serve it on a
-/// connection for gRPC, and it ignores the disk.
+/// As [`write_problem`], for etcd.
 async fn reported_problem(member: &Endpoints) -> Option<String> {
-    let health = member.health_reason().await;
-    if let Some(alarm) = health.as_ref().and_then(|reason| reason.strip_prefix("ALARM ")) {
-        return Some(format!("alarm {alarm} is raised"));
-    }
     let status = MaintenanceClient::new(member.channel()).status(StatusRequest {}).await.ok()?;
     let report = by_etcd_api::report(status.get_ref(), String::new());
-    // An alarm that `/health` ignores is that of a diverged member, which refuses nothing.
-    match report.alarms.first().filter(|_| health.is_none()) {
-        Some(alarm) => Some(format!("alarm {} is raised", alarm.name)),
-        None => report.is_disk_low.then(|| "its disk is nearly full".to_owned()),
-    }
+    report.alarms.first().map(|alarm| format!("alarm {} is raised", alarm.name))
 }
 
 /// Whether a member that rejected a read with `status` is healthy. A member checks the user and its permissions

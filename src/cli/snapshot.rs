@@ -18,6 +18,8 @@ use super::notice;
 use super::output::{OutputOptions, json_line};
 use super::snapshot_target::room::Reserve;
 use super::snapshot_target::{Target, make_room};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, is_learner_error};
 use holdfast_backup::offline;
 use holdfast_backup::restore::{Contents, inspect};
 use holdfast_backup::save::History;
@@ -27,8 +29,6 @@ use holdfast_backup::verify::{Totals, verify};
 use holdfast_base::types::text::byte_size;
 use holdfast_messages::pb::holdfastpb::NoteBackupRequest;
 use holdfast_messages::pb::holdfastpb::journal_client::JournalClient;
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::{Endpoints, is_learner_error};
 
 /// How often a save removes old files and begins again. Once may not be enough, because the state grows meanwhile.
 const MAX_ROOM_ATTEMPTS: usize = 2;

@@ -18,14 +18,14 @@ use super::cluster::ClusterOptions;
 use super::output::{OutputOptions, json_line, print_report};
 use super::table::aligned;
 use super::{duration, notice};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, within};
 use holdfast_base::types::Release;
 use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
 use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
 use holdfast_messages::pb::holdfastpb::{SupportRequest, SupportResponse};
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::{Endpoints, within};
 use holdfast_state_machine::ClusterVersion;
 
 /// A member that needs longer to answer and to catch up is not ready.
@@ -81,7 +81,7 @@ struct Report {
 /// The responses of one endpoint.
 struct MemberStatus {
     status: StatusResponse,
-    /// `None` for a release without this RPC.
+    /// `None` for etcd.
     support: Option<SupportResponse>,
 }
 
@@ -224,13 +224,12 @@ fn row(
 ) -> Row {
     let id = member_id(&responses.status);
     let support = responses.support.as_ref();
-    // Releases without the RPC support the first version.
-    let first = ClusterVersion::FIRST;
+    let of_etcd = || format!("etcd {}", responses.status.version);
     Row {
         name: names.get(&id).cloned().unwrap_or_default(),
         endpoint: endpoint.to_owned(),
-        release: Some(support.map_or(first.release.to_string(), |it| it.release.clone())),
-        supported_version: Some(support.map_or(first.number, |it| it.supported_version)),
+        release: Some(support.map_or_else(of_etcd, |it| it.release.clone())),
+        supported_version: support.map(|it| it.supported_version),
         is_leader: responses.status.leader == id,
         holds_version: support.is_some_and(|it| it.holds_version),
         problem,

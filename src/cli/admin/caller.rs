@@ -9,14 +9,14 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Error, Result};
-use crate::cli::cluster::ClusterOptions;
-use holdfast_etcd_api::fence::{FENCE_BINARY, FENCE_CHECKED};
-use holdfast_messages::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
-use holdfast_messages::pb::holdfastpb::SupportResponse;
 use crate::cli::client::endpoints::{
     Endpoints, is_retryable, reason, smallest_read, with_leader, within,
 };
 use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
+use crate::cli::cluster::ClusterOptions;
+use holdfast_etcd_api::fence::{FENCE_BINARY, FENCE_CHECKED};
+use holdfast_messages::pb::etcdserverpb::{RangeResponse, TxnRequest, TxnResponse};
+use holdfast_messages::pb::holdfastpb::SupportResponse;
 
 /// Members accept a change of membership only after they have been connected for 5 s.
 const MAX_UNHEALTHY: Duration = Duration::from_secs(15);
@@ -53,11 +53,11 @@ impl Caller {
         Ok(self.endpoints.call_with_attempts_of(limit, limit, call).await?)
     }
 
-    /// The cluster version that the current member has applied. `None` for etcd and release 0.1.0.
-    pub async fn cluster_version(&mut self) -> Result<Option<u32>> {
+    /// Whether the current member runs Holdfast, and not etcd.
+    pub async fn is_holdfast(&mut self) -> Result<bool> {
         match self.read::<SupportResponse>("/holdfast.v1.Upgrade/Support", ()).await {
-            Err(error) if error.is(Cause::Unimplemented) => Ok(None),
-            support => Ok(Some(support?.cluster_version)),
+            Err(error) if error.is(Cause::Unimplemented) => Ok(false),
+            support => support.map(|_| true),
         }
     }
 

@@ -5,13 +5,13 @@ use clap::{Args, Subcommand};
 use super::keys::as_in_go;
 use super::print::{Form, header, line, list, object};
 use super::{Caller, Connected, Result};
+use crate::cli::client::Cause;
+use crate::cli::client::endpoints::{CALL_TIMEOUT, within};
 use crate::cli::table::aligned;
 use holdfast_base::types::text::json;
 use holdfast_messages::pb::etcdserverpb::{self as pb, Member};
 use holdfast_messages::pb::holdfastpb::OverviewRequest;
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use crate::cli::client::Cause;
-use crate::cli::client::endpoints::{CALL_TIMEOUT, within};
 
 #[derive(Debug, Subcommand)]
 pub enum Action {

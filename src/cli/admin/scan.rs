@@ -12,9 +12,6 @@ use holdfast_state_machine::{names_lease, names_request, queue_name};
 const PAGE_KEYS: i64 = 10_000;
 /// Each value can have more than a megabyte.
 const PAGE_PAIRS: i64 = 250;
-/// From this cluster version on, every member reports leases with `keys_only`. Release 0.4.0 and etcd 3.7 omit them, so
-/// other clusters have to send the values too.
-const LEASES_WITHOUT_VALUES_SINCE: u32 = 4;
 
 /// Pages are read at the latest revision, so that a compaction cannot end the scan.
 pub(super) struct Scan {
@@ -25,8 +22,8 @@ pub(super) struct Scan {
 
 impl Scan {
     pub async fn open(caller: &mut Caller, (key, range_end): (Bytes, Bytes)) -> Result<Scan> {
-        let version = caller.cluster_version().await?;
-        let keys_only = version.is_some_and(|it| it >= LEASES_WITHOUT_VALUES_SINCE);
+        // With `keys_only`, etcd 3.7 omits the leases too.
+        let keys_only = caller.is_holdfast().await?;
         Ok(Scan { next_key: Some(key), range_end, keys_only })
     }
 

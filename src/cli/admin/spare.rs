@@ -3,10 +3,11 @@
 //! Only keys that were read are deleted, each by its name. If locks are spared, a key must also still have the lease that it
 //! had then. So a lock that is taken meanwhile is safe, even under the name of such a key.
 
-use holdfast_common::once::{job_of};
+use holdfast_common::once::job_of;
 
 use super::scan::{Scan, lock_of};
 use super::{Caller, Result};
+use crate::cli::client::Cause;
 use crate::cli::notice;
 use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use holdfast_messages::pb::etcdserverpb::request_op::Request;
@@ -15,7 +16,6 @@ use holdfast_messages::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use holdfast_messages::pb::mvccpb::KeyValue;
-use crate::cli::client::Cause;
 
 /// Fits the default of `--max-txn-ops`. It is halved while the cluster refuses a transaction as too large.
 const KEYS_PER_TXN: usize = 100;

@@ -13,13 +13,13 @@ use super::danger::{Danger, Risky};
 use super::keys::as_in_go;
 use super::print::{Listing, base64, json_line, line};
 use super::{Caller, Connected, Result, wrong};
+use crate::cli::client::Cause;
+use crate::cli::client::endpoints::{CALL_TIMEOUT, with_leader};
 use crate::cli::notice;
 use holdfast_etcd_api::lease::READABLE_ONLY;
 use holdfast_messages::pb::etcdserverpb as pb;
 use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::cli::client::Cause;
-use crate::cli::client::endpoints::{CALL_TIMEOUT, with_leader};
 
 /// While so many lines of `keep-alive` wait for standard output, further ones are dropped.
 const MAX_UNPRINTED: usize = 64;
@@ -143,7 +143,7 @@ async fn list(command: Connected<Listing>) -> Result {
     ids.iter().try_for_each(line)
 }
 
-/// etcd and releases before 0.5.0 refuse this call as they refuse the whole list.
+/// etcd refuses this call as it refuses the whole list.
 async fn readable_leases(caller: &mut Caller) -> Result<pb::LeaseLeasesResponse> {
     let call = |channel| {
         let mut request = Request::new(());

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 
 use super::print::{Listing, base64, json_line, line};
 use super::{Caller, Connected, Result};
+use crate::cli::client::Cause;
 use crate::cli::notice;
 use crate::cli::table::aligned;
 use holdfast_base::types::text::{byte_size, escaped};
 use holdfast_messages::pb::holdfastpb::{MeasureRequest, MeasureResponse};
-use crate::cli::client::Cause;
 
 /// A busy member needs longer than the usual time limit to visit millions of keys.
 const MIN_TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ pub(super) async fn call<A: Message + Default + 'static>(
     let limit = caller.endpoints.time_limit().max(MIN_TIME_LIMIT);
     match caller.read_within(limit, &format!("/holdfast.v1.Usage/{method}"), request).await {
         Err(error) if error.is(Cause::Unimplemented) => Err(format!(
-            "{} does not know what its users have: this command needs a member of Holdfast 0.5.0 or later",
+            "{} runs etcd, which does not report usage: this command needs Holdfast",
             caller.endpoints.address()
         )
         .into()),

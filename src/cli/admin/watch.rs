@@ -11,6 +11,8 @@ use tonic::{Code, Status};
 use super::keys::{MAX_ANSWER_BYTES, Span, as_in_go};
 use super::print::{self, Form, header, line, list, object};
 use super::{Caller, Connected, Error, Result};
+use crate::cli::client::endpoints::{CALL_TIMEOUT, Endpoints, is_retryable, with_leader, within};
+use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
 use crate::cli::outage;
 use holdfast_messages::pb::WatchResponse;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
@@ -18,10 +20,6 @@ use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
 use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast_messages::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use holdfast_messages::pb::mvccpb::{Event, KeyValue};
-use crate::cli::client::endpoints::{
-    CALL_TIMEOUT, Endpoints, is_retryable, with_leader, within,
-};
-use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
 
 /// The exit code of etcdctl when the cluster ends a watch.
 const EXIT_CANCELLED: u8 = 5;

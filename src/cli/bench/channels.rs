@@ -4,9 +4,9 @@ use http::HeaderValue;
 
 use super::connection::Connection;
 use super::{BenchError, Case, Options};
+use crate::cli::client::endpoints::CALL_TIMEOUT;
 use holdfast_messages::pb::etcdserverpb::StatusRequest;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::cli::client::endpoints::CALL_TIMEOUT;
 use holdfast_server::tls::TlsOptions;
 
 /// Open connections, distributed evenly over the endpoints.

@@ -42,10 +42,10 @@ use tokio::runtime::{Builder, Runtime};
 use super::cluster::ClusterOptions;
 use super::duration;
 use super::output::{OutputOptions, json_line};
-use channels::Channels;
-use cpu::CpuMeter;
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::{reason, root_cause};
+use channels::Channels;
+use cpu::CpuMeter;
 use load::Plan;
 use report::Report;
 

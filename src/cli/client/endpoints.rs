@@ -5,9 +5,9 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast_common::secrets::has_secret;
 use holdfast_client::internal::{Channel, Login, Members, with_default_port};
 pub use holdfast_client::internal::{NO_USER, is_learner_error, is_retryable, root_cause, within};
+use holdfast_common::secrets::has_secret;
 use http::{Request, Uri};
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
@@ -15,8 +15,8 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use super::ClientError;
-use holdfast_server::tls::{TlsOptions, speaks_tls};
 use holdfast_messages::pb::etcdserverpb::RangeRequest;
+use holdfast_server::tls::{TlsOptions, speaks_tls};
 
 /// The timeout of a call that does not wait for other clients.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -137,11 +137,6 @@ impl Endpoints {
     pub async fn explain(&self, status: &Status) -> String {
         let diagnosis = diagnose(&self.anonymous(self.current())).await;
         with_default_port(self.url(), diagnosis.unwrap_or_else(|| reason(status)))
-    }
-
-    /// Why `/health` of the current member fails; empty if it succeeds. `None` without such an answer.
-    pub async fn health_reason(&self) -> Option<String> {
-        health_reason(self.anonymous(self.current())).await
     }
 
     /// As [`Members::repeat`]. Each attempt has half of `limit`, which leaves time for another member, but at least

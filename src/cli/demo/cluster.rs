@@ -9,6 +9,7 @@ use holdfast_client::internal::Channel;
 
 use super::DemoError;
 use super::processes::{Folder, Process};
+use crate::cli::client::endpoints::{Endpoints, within};
 use holdfast_messages::pb::etcdserverpb::MoveLeaderRequest;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
@@ -17,7 +18,6 @@ use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
 use holdfast_messages::pb::holdfastpb::{
     GetRequest, OverviewRequest, OverviewResponse, SupportRequest,
 };
-use crate::cli::client::endpoints::{Endpoints, within};
 use holdfast_server::tls::TlsOptions;
 use holdfast_state_machine::SESSIONS_SINCE;
 

@@ -6,8 +6,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use super::Result;
-use holdfast_common::text::decode;
 use holdfast_base::vfs::read_key_file;
+use holdfast_common::text::decode;
 
 pub fn read_if_present(path: &Path) -> Result<Option<String>> {
     let bytes = match read_key_file(path) {

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::Result;
 use super::plan::{Member, Plan};
+use crate::cli::client::endpoints::{Endpoints, with_leader};
 use crate::cli::cluster::ClusterOptions;
 use holdfast_backup::scratch::ScratchDir;
 use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
@@ -11,7 +12,6 @@ use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
 use holdfast_messages::pb::etcdserverpb::{self as pb, AuthenticateRequest, MemberListRequest};
 use holdfast_messages::pb::holdfastpb::OverviewRequest;
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
-use crate::cli::client::endpoints::{Endpoints, with_leader};
 use holdfast_state_machine::ROOT;
 
 pub struct RunningCluster {

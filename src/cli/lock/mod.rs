@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
 use holdfast_client::internal::note_finished;
-use holdfast_client::internal::once::{Start};
+use holdfast_client::internal::once::Start;
 use holdfast_client::{Error, Reason};
 use tokio::time::{Instant, timeout};
 
@@ -21,10 +21,10 @@ use super::boot_time::BootTime;
 use super::job::{self, HoldState, Job, Kind, Outcome, Signals, wait_until};
 use super::locks::waiting;
 use super::{login, notice, outage, run_single_threaded};
-use holdfast_messages::pb::holdfastpb::NoteExitRequest;
-use holdfast_messages::pb::holdfastpb::journal_client::JournalClient;
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::{Endpoints, login_required};
+use holdfast_messages::pb::holdfastpb::NoteExitRequest;
+use holdfast_messages::pb::holdfastpb::journal_client::JournalClient;
 use once::Admission;
 pub use options::{ElectOptions, LockOptions};
 use options::{HoldOptions, Mode, Wanted};
@@ -334,7 +334,7 @@ async fn hold(
 /// Adds the exit code to the history of each lock.
 async fn note_exits(endpoints: &Endpoints, wanted: &Wanted, token: i64, code: u8) {
     let notes = wanted.names.iter().map(|name| note_exit(endpoints.clone(), name, token, code));
-    // If this fails, as on etcd, the history only lacks the code.
+    // If this fails, the history only lacks the code.
     _ = timeout(EXIT_DELAY, join_all(notes)).await;
 }
 

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use holdfast_common::once::{Plan};
+use holdfast_common::once::Plan;
 
 use super::once::{self, OnceOptions};
 use crate::cli::cluster::ClusterOptions;

@@ -3,21 +3,21 @@
 use std::mem::ManuallyDrop;
 use std::time::Duration;
 
-use holdfast_common::once::{LOCK_VALUE};
 use holdfast_client::internal::{give_up, patient, with_grace};
 use holdfast_client::{
     Asked, Cause, Client, Closed, Error, Grant, Held, Loss, QueueEntry, Request,
 };
+use holdfast_common::once::LOCK_VALUE;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::options::{Mode, Wanted};
+use crate::cli::client::endpoints::Endpoints;
 use crate::cli::job::{HoldState, StopPolicy};
 use crate::cli::locks::{owner_text, transfer};
 use crate::cli::notice;
 use holdfast_messages::pb::holdfastpb::Place;
-use crate::cli::client::endpoints::Endpoints;
 
 /// How long a release may take before the session is closed instead, which tries the other members too.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,13 +4,13 @@ use serde_json::{Value, json};
 
 use super::table::{format_duration, or_placeholder, releaser_text};
 use super::{LocksError, write};
+use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
 use crate::cli::output::json_line;
 use crate::cli::table::aligned;
 use holdfast_messages::pb::holdfastpb::inspector_client::InspectorClient;
 use holdfast_messages::pb::holdfastpb::past_place::End;
 use holdfast_messages::pb::holdfastpb::{HistoryRequest, HistoryResponse, PastPlace};
-use crate::cli::client::endpoints::Endpoints;
 use holdfast_state_machine::GiveUpCause;
 
 /// Prints the newest `limit` places that have left the queue `name`. Zero: all that are kept.

@@ -1,4 +1,4 @@
-//! Infers locks from their keys, for clusters without our lock service.
+//! Infers locks from their keys, for etcd, which lacks our lock service.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Code, Status};
 
 use super::{LocksError, MAX_CONCURRENT_REQUESTS, MAX_RESPONSE_BYTES, kv_client};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 use holdfast_base::types::LeaseId;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::watch_client::WatchClient;
@@ -16,8 +18,6 @@ use holdfast_messages::pb::etcdserverpb::{
 };
 use holdfast_messages::pb::holdfastpb::{Lock, Place};
 use holdfast_messages::pb::mvccpb::KeyValue;
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::Endpoints;
 use holdfast_state_machine::names_lease;
 
 /// The maximum number of keys in one response.
@@ -188,12 +188,15 @@ fn group_into_locks(found: Vec<KeyValue>) -> Vec<Lock> {
             lease: found.lease,
             live: true,
             inferred: true,
+            weight: 1,
+            limit: 1,
+            slot: (position == 0).then_some(0),
             ..Place::default()
         });
         let holder = places.next();
         let waiters: Vec<Place> = places.collect();
         let waiting = i64::try_from(waiters.len()).unwrap_or(i64::MAX);
-        Lock { name, holder, waiters, waiting, ..Lock::default() }
+        Lock { name, holder, waiters, waiting, holding: 1, held_weight: 1, ..Lock::default() }
     };
     queues.into_iter().map(lock).collect()
 }

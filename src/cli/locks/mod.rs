@@ -21,7 +21,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use holdfast_client::internal::Channel;
-use holdfast_common::once::{LOCK_VALUE};
+use holdfast_common::once::LOCK_VALUE;
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -29,6 +29,8 @@ use super::cluster::ClusterOptions;
 use super::lock::default_owner;
 use super::output::{OutputOptions, json_line};
 use super::{notice, outage};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, reason, with_leader};
 use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::etcdserverpb::RangeRequest;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
@@ -36,8 +38,6 @@ use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::{Endpoints, reason, with_leader};
 pub use table::{SHARED_LIMIT, holders, owner_text};
 use waits::Waits;
 
@@ -165,10 +165,7 @@ enum LocksError {
     Session(#[from] ClientError),
     #[error("release is not available: the members lack the service holdfast.v1.Locks")]
     NotAvailable,
-    #[error(
-        "the cluster keeps no history of locks: that needs Holdfast 0.3.0 or later on every member, and \
-         cluster version 2; see `holdfast version`"
-    )]
+    #[error("the endpoint is etcd, which keeps no history of locks: that needs Holdfast")]
     NoHistory,
     #[error("stale token {token}: {now}")]
     Stale { token: i64, now: String },

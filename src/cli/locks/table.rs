@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_common::once::{LOCK_VALUE};
+use holdfast_common::once::LOCK_VALUE;
 use serde_json::{Value, json};
 
 use super::waits::Waits;
@@ -20,11 +20,6 @@ pub const SHARED_LIMIT: u32 = u32::MAX;
 /// The holders of `lock`, as far as they are listed.
 pub fn holders(lock: &Lock) -> &[Place] {
     if lock.holders.is_empty() { lock.holder.as_slice() } else { &lock.holders }
-}
-
-/// The number of holders, listed or not. Releases before 0.3.0 do not send it.
-fn holding(lock: &Lock) -> usize {
-    holders(lock).len().max(usize::try_from(lock.holding).unwrap_or(0))
 }
 
 /// Whether other places can hold the lock together with `place`.
@@ -44,8 +39,8 @@ pub fn owner_text(place: &Place) -> String {
 
 /// What follows the name of the first holder: ` and 2 others`, or nothing.
 pub fn other_holders_text(lock: &Lock) -> String {
-    match holding(lock) {
-        0 | 1 => String::new(),
+    match lock.holding {
+        ..=1 => String::new(),
         2 => " and 1 other".to_owned(),
         all => format!(" and {} others", all - 1),
     }
@@ -68,7 +63,7 @@ fn holder_rows<'a>(
 ) -> Vec<Row<'a>> {
     let listed = holders(lock).iter().map(Some).map(|it| (row(lock, it, waits, &last(it)), it));
     let mut rows: Vec<Row> = listed.collect();
-    let unlisted = holding(lock) - rows.len();
+    let unlisted = lock.holding - rows.len() as i64;
     if rows.is_empty() || unlisted > 0 {
         let mut cells = row(lock, None, waits, &last(None));
         if unlisted > 0 {
@@ -225,8 +220,8 @@ pub fn json(lock: &Lock, waits: &Waits) -> Value {
         "name": String::from_utf8_lossy(&lock.name),
         "holder": lock.holder.as_ref().map(holder_json),
         "holders": holders(lock).iter().map(holder_json).collect::<Vec<_>>(),
-        "holding": holding(lock),
-        "held_weight": lock.held_weight.max(lock.holder.is_some().into()),
+        "holding": lock.holding,
+        "held_weight": lock.held_weight,
         "waiters": lock.waiters.iter().map(place_json).collect::<Vec<_>>(),
         "waiting": lock.waiting,
         "forced": lock.forced.iter().map(forced_json).collect::<Vec<_>>(),
@@ -255,10 +250,9 @@ fn place_json(place: &Place) -> Value {
         "held_ms": place.held_ms,
         "held_since_unix_ms": place.held_since_unix_ms,
         "asked": asked,
-        // Releases before 0.3.0 send none of these three.
-        "weight": place.weight.max(1),
-        "limit": place.limit.max(1),
-        "slot": place.slot.or((place.position == 0).then_some(0)),
+        "weight": place.weight,
+        "limit": place.limit,
+        "slot": place.slot,
     });
     if !place.value.is_empty() {
         json["value"] = String::from_utf8_lossy(&place.value).into();
@@ -375,15 +369,6 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_of_an_earlier_release_is_exclusive_in_json() {
-        let lock = json(&held(), &Waits::default());
-        assert_eq!(lock["holders"], json!([lock["holder"]]));
-        let (holder, waiter) = (&lock["holder"], &lock["waiters"][0]);
-        assert_eq!([&lock["holding"], &lock["held_weight"], &holder["weight"]], [1, 1, 1]);
-        assert_eq!([&holder["slot"], &waiter["slot"]], [&json!(0), &Value::Null]);
-    }
-
-    #[test]
     fn users_are_shown_beside_names_and_instead_of_them() {
         let mut lock = held();
         let holder = |lock: &Lock| {
@@ -414,8 +399,10 @@ mod tests {
     fn an_absent_holder_is_null_in_json() {
         let lock = json(&Lock { name: "a".into(), ..Lock::default() }, &Waits::default());
         assert_eq!(lock["holder"], Value::Null);
-        assert_eq!(json(&held(), &Waits::default())["waiters"][0]["token"], 50);
-        assert!(!json(&held(), &Waits::default()).to_string().contains('\n'));
+        let lock = json(&held(), &Waits::default());
+        assert_eq!(lock["holders"], json!([lock["holder"]]));
+        assert_eq!(lock["waiters"][0]["token"], 50);
+        assert!(!lock.to_string().contains('\n'));
     }
 
     #[test]

@@ -13,14 +13,14 @@ use tonic::Code;
 
 use super::table::{is_shared, owner_text, value_text};
 use super::{CommonOptions, LocksError, MAX_RESPONSE_BYTES, locks_client, write};
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 use crate::cli::duration;
 use crate::cli::lock::default_owner;
 use crate::cli::output::json_line;
 use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
 use holdfast_messages::pb::holdfastpb::{self, CandidatesRequest, Place, RequestReleaseRequest};
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::Endpoints;
 
 /// The beginning of the reason in the release requests of a transfer. `holdfast elect` yields only to these.
 pub const REASON: &str = "holdfast elections transfer";
@@ -227,8 +227,7 @@ impl Election<'_> {
                 let why = match is_told {
                     true => format!("it was asked {limit:?} ago"),
                     false => {
-                        "the request has not reached it, as with etcdctl, an earlier release, or a \
-                              process that has ended"
+                        "the request has not reached it, as with etcdctl or a process that has ended"
                             .to_owned()
                     }
                 };

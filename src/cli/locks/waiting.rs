@@ -6,10 +6,10 @@ use std::time::Duration;
 use super::find;
 use super::table::{self, owner_text};
 use super::waits::Waits;
+use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
 use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::holdfastpb::Lock;
-use crate::cli::client::endpoints::Endpoints;
 
 /// Shorter waits show nothing.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::table::holders;
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
 use holdfast_base::types::text::escaped;
 use holdfast_messages::pb::holdfastpb::find_waits_request::Holder;
 use holdfast_messages::pb::holdfastpb::waits_client::WaitsClient;
 use holdfast_messages::pb::holdfastpb::{FindWaitsRequest, Lock, Place};
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::Endpoints;
 
 /// The service's limit for one call.
 const MAX_HOLDERS: usize = 1_000;

@@ -5,6 +5,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tonic::Code;
 
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::{Endpoints, within};
 use crate::cli::cluster::ClusterOptions;
 use holdfast_grpc::status::is_disk_error;
 use holdfast_messages::pb::etcdserverpb::cluster_client::ClusterClient;
@@ -18,8 +20,6 @@ use holdfast_messages::pb::holdfastpb::{
     CheckRequest, MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportRequest,
 };
 use holdfast_server::api::holdfast::monitor::overview;
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::{Endpoints, within};
 use holdfast_state_machine::ClusterVersion;
 
 /// Asks `endpoints`, and then the other members at the URLs that they advertise.

@@ -18,12 +18,12 @@ use self::failures::FailedEndpoint;
 use super::cluster::ClusterOptions;
 use super::output::{OutputOptions, json_line, print_report};
 use super::{duration, notice};
+use crate::cli::client::endpoints::within;
+use crate::cli::client::{Cause, ClientError};
 use holdfast_base::clock::{Clock, SystemClock};
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
 use holdfast_messages::pb::holdfastpb::{OverviewRequest, OverviewResponse};
 use holdfast_server::api::holdfast::monitor::add_members_behind;
-use crate::cli::client::endpoints::within;
-use crate::cli::client::{Cause, ClientError};
 
 /// Longer than a member waits for the others.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -156,6 +156,5 @@ async fn ask_again(
 
 /// Whether the endpoint may be etcd or an earlier release. Their learners refuse unknown methods like most others.
 fn lacks_method(status: &tonic::Status) -> bool {
-    status.code() == Code::Unimplemented
-        || crate::cli::client::endpoints::is_learner_error(status)
+    status.code() == Code::Unimplemented || crate::cli::client::endpoints::is_learner_error(status)
 }

@@ -6,7 +6,7 @@ use http::{HeaderValue, StatusCode};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use holdfast_common::once::{SEPARATOR};
+use holdfast_common::once::SEPARATOR;
 use holdfast_fairness::budget::Exhausted;
 use holdfast_grpc::status;
 use holdfast_messages::pb::holdfastpb::Reason;

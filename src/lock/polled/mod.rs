@@ -29,7 +29,7 @@ use super::locks::NotGranted;
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
-use holdfast_common::once::{Plan};
+use holdfast_common::once::Plan;
 use holdfast_node::{Caller, Credentials, Node, endings};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{

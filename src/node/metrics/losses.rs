@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use holdfast_base::types::text::escaped;
-use holdfast_common::once::{job_of};
+use holdfast_common::once::job_of;
 use holdfast_mvcc::Record;
 use holdfast_state_machine::{
     Command, CommandEntry, End, Ender, GiveUpCause, Machine, Outcome, PackedPlace, Release,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use holdfast_common::once::{SEPARATOR};
+use holdfast_common::once::SEPARATOR;
 
 use crate::Node;
 use holdfast_base::types::LeaseId;

@@ -12,8 +12,8 @@ use tokio_rustls::rustls::pki_types::{
 };
 
 use super::{IdentityFiles, TlsError};
-use holdfast_common::text::decode;
 use holdfast_base::vfs::read_key_file;
+use holdfast_common::text::decode;
 
 /// The tag of a DER sequence, which no PEM file begins with.
 const DER: u8 = 0x30;

@@ -53,9 +53,6 @@ fn remains(parent: &Path) -> usize {
 
 #[tokio::test]
 async fn a_demo_survives_its_leader_shows_a_paused_holder_expire_and_leaves_nothing() {
-    if is_etcd() {
-        return;
-    }
     let parent = tempfile::tempdir().unwrap();
     let (mut demo, url) = start(parent.path()).await;
     assert_eq!(remains(parent.path()), 1 + 3 + 9);
@@ -83,9 +80,6 @@ async fn a_demo_survives_its_leader_shows_a_paused_holder_expire_and_leaves_noth
 
 #[tokio::test]
 async fn a_killed_demo_leaves_nothing() {
-    if is_etcd() {
-        return;
-    }
     let parent = tempfile::tempdir().unwrap();
     let (mut demo, _) = start(parent.path()).await;
     demo.child.kill().await.unwrap();

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::{LIMIT, Running, holdfast, is_etcd, lock, member, run};
+use crate::{LIMIT, Running, holdfast, lock, member, run};
 
 /// Exits with the code in its argument when it is unblocked, and with 0 at TERM.
 const JOB: &str = "trap 'echo TERM; exit 0' TERM; echo begins; read -r line; echo ends; exit $0";
@@ -41,9 +41,6 @@ async fn state(at: &str) -> Value {
 
 #[tokio::test]
 async fn a_job_that_ends_within_the_drain_keeps_its_result_and_a_wait_ends_at_once() {
-    if is_etcd() {
-        return;
-    }
     for (code, expected) in [(0, "succeeded"), (3, "failed")] {
         let (cluster, at) = member().await;
         let mut running = draining(&at, "1h", &code.to_string()).await;
@@ -64,9 +61,6 @@ async fn a_job_that_ends_within_the_drain_keeps_its_result_and_a_wait_ends_at_on
 
 #[tokio::test]
 async fn a_job_that_outlasts_the_drain_is_stopped_and_is_no_success() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, at) = member().await;
     let mut running = draining(&at, "100ms", "0").await;
     running.expect_line("TERM").await;

@@ -11,13 +11,18 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use holdfast_messages::pb::holdfastpb::RequestReleaseRequest;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
+use tokio::net::TcpListener;
 use tokio::process::Command;
+use tower::ServiceExt;
 
 use crate::{
-    Proxy, Running, WAITS, code, holdfast, is_etcd, is_portable, member, program, queued, revoke,
-    run, signal,
+    Proxy, Running, WAITS, code, holdfast, is_portable, member, program, queued, revoke, run,
+    signal,
 };
 
 /// Prints its key and the id of its parent, and runs the script `$1` in each place that a process can go to: the
@@ -164,15 +169,9 @@ async fn a_job_is_renewed_and_stopped_although_standard_error_fails_or_blocks() 
         let proxy = Proxy::start(&at).await;
         let mut command = tree(&proxy.address(), name, &["--ttl=6s", "--grace=1s"], STUBBORN);
         let holder = Holder::start(name, command.stderr(output)).await;
-        if !is_etcd() {
-            // The wrapper prints this request.
-            let request =
-                RequestReleaseRequest { name: name.to_owned().into(), ..Default::default() };
-            LocksClient::new(cluster.channel(0))
-                .request_release(request)
-                .await
-                .expect("it is held");
-        }
+        // The wrapper prints this request.
+        let request = RequestReleaseRequest { name: name.to_owned().into(), ..Default::default() };
+        LocksClient::new(cluster.channel(0)).request_release(request).await.expect("it is held");
         // Longer than the lease would last without a renewal.
         tokio::time::sleep(Duration::from_secs(7)).await;
         assert_eq!(
@@ -234,9 +233,6 @@ async fn a_signal_from_the_job_to_its_parent_is_passed_on() {
 
 #[tokio::test]
 async fn what_a_failed_attempt_leaves_is_gone_before_the_next() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, at) = member().await;
     let dir = TempDir::new().unwrap();
     let script = r#"if [ $HOLDFAST_ONCE_ATTEMPT = 2 ]; then read -r id < "$0"; [ ! -e /proc/$id ]; exit; fi
@@ -258,12 +254,7 @@ async fn a_process_that_may_not_be_signalled_is_reported_and_awaited() {
     let mut command = Command::new("sh");
     command.args(["-c", script]).arg(program()).args([&at, job]).kill_on_drop(true);
     let mut running = Running::start(&mut command);
-    // With etcd, the command also warns that writes are not fenced, before or after the job has begun.
-    let mut lines = Vec::new();
-    for _ in 0..1 + usize::from(is_etcd()) {
-        lines.extend(running.line().await);
-    }
-    assert!(lines.iter().any(|line| line == "works"), "{lines:?}");
+    running.expect_line("works").await;
     signal(&running.child, Signal::TERM);
     let report = running.line().await.expect("a report");
     assert!(report.contains("may not be signalled"), "{report}");
@@ -425,11 +416,26 @@ async fn a_short_job_keeps_the_lock_for_the_least_time_unless_a_signal_ends_that
 }
 
 #[tokio::test]
-async fn a_server_that_ignores_fences_is_reported() {
-    let (_cluster, at) = member().await;
-    let output = run(&at, &["lock", "a", "--", "sleep", "1"]).await;
-    let warning = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(warning.contains("ignores the metadata holdfast-fence"), is_etcd(), "{warning}");
+async fn a_proxy_that_removes_fences_is_reported() {
+    let (cluster, at) = member().await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (proxy, channel) = (listener.local_addr().unwrap().to_string(), cluster.channel(0));
+    let forward = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+        request.headers_mut().remove("holdfast-fence");
+        channel.clone().oneshot(request.map(tonic::body::Body::new))
+    });
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let server = http2::Builder::new(TokioExecutor::new());
+            tokio::spawn(server.serve_connection(TokioIo::new(stream), forward.clone()));
+        }
+    });
+    for (endpoint, is_reported) in [(&at, false), (&proxy, true)] {
+        let output = run(endpoint, &["lock", "a", "--", "sleep", "1"]).await;
+        assert_eq!(code(&output), Some(0));
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(text.contains("ignores the metadata holdfast-fence"), is_reported, "{text}");
+    }
 }
 
 #[tokio::test]

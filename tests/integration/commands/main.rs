@@ -7,7 +7,7 @@ mod accounts;
 mod conventions;
 mod demo;
 mod drains;
-mod earlier;
+mod etcd;
 mod jobs;
 mod listings;
 mod machines;
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use holdfast_harness::ports::Port;
-use holdfast_harness::program::{etcd, program};
+use holdfast_harness::program::program;
 use holdfast_harness::{Cluster, Proxy};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
@@ -44,8 +44,8 @@ use tonic::transport::Channel;
 /// How long anything here may take.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A member of Holdfast; of etcd, found through `ETCD`, when `HOLDFAST_LOCK_CLUSTER` is `etcd`. The
-/// commands fall back to etcd's own services then.
+/// A member of Holdfast; of etcd, found through `ETCD`, when `HOLDFAST_LOCK_CLUSTER` is `etcd`. That is
+/// only for the modules that `.ci/stages.sh` names, because no command takes a lock on etcd.
 async fn member() -> (Cluster, String) {
     member_with(&[]).await
 }
@@ -57,7 +57,7 @@ async fn member_with(flags: &[&str]) -> (Cluster, String) {
 }
 
 async fn cluster_of(size: usize, flags: &[&str]) -> Cluster {
-    let program = if is_etcd() { etcd() } else { program() };
+    let program = if is_etcd() { holdfast_harness::program::etcd() } else { program() };
     Cluster::start_program(program, size, flags).await
 }
 
@@ -391,9 +391,6 @@ async fn a_waiter_whose_lease_ends_queues_again() {
 
 #[tokio::test]
 async fn a_waiter_keeps_its_place_when_its_member_dies() {
-    if is_etcd() {
-        return;
-    }
     let mut cluster = Cluster::start(3).await;
     let at = [0, 1].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));
     let channel = cluster.channel(1);
@@ -526,10 +523,7 @@ async fn locks_are_listed_shown_watched_and_taken_by_force() {
     let channel = cluster.channel(0);
     let begin = ["lock", "jobs/a", "--owner", "me", "--", "sh", "-c", PRINTS_TERM];
     let mut running = Running::spawn(&at, &begin);
-    let key = running.line().await.expect("the command prints its key");
-    if is_etcd() {
-        return check_locks_on_etcd(&at, running, &key).await;
-    }
+    running.line().await.expect("the command prints its key");
     let token = holder(&channel, "jobs/a").await.token.to_string();
 
     for arguments in [&["locks", "ls", "jobs/"][..], &["locks", "show", "jobs/a"]] {
@@ -563,36 +557,6 @@ async fn locks_are_listed_shown_watched_and_taken_by_force() {
     assert_eq!(String::from_utf8_lossy(&again.stderr), expected);
     let shown = lock(&channel, "jobs/a").await;
     assert_eq!(shown.forced[0].reason, "test");
-}
-
-/// With etcd, only what the keys show of the lock `jobs/a` is listed, and a forced release is
-/// refused.
-async fn check_locks_on_etcd(at: &str, mut running: Running, key: &str) {
-    for arguments in [&["locks", "ls", "jobs/"][..], &["locks", "show", "jobs/a"]] {
-        let output = run(at, arguments).await;
-        assert_eq!(code(&output), Some(0));
-        let text = String::from_utf8(output.stdout).unwrap();
-        let row: Vec<&str> = text.lines().nth(1).expect("a lock").split_whitespace().collect();
-        assert_eq!((row[0], row[1]), ("jobs/a", "(inferred)"), "{text}");
-        assert!(key.ends_with(row[3]), "{text}");
-        assert!(row[4].ends_with('s'), "the lease has seconds left: {text}");
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(stderr.contains("inferred from keys"), "{stderr}");
-    }
-    let release = ["locks", "release", "jobs/a", "--token", "1", "--reason", "test"];
-    let output = run(at, &release).await;
-    assert_eq!(code(&output), Some(1));
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(stderr.contains("is not available"), "{stderr}");
-    assert_eq!(stderr.lines().count(), 1, "{stderr}");
-
-    let mut watching = Running::spawn(at, &["locks", "watch", "jobs/a", "--json"]);
-    let first = watching.line().await.expect("the present state");
-    assert!(first.contains(key), "{first}");
-    terminate(&running.child);
-    running.expect_line("TERM").await;
-    let then = watching.line().await.expect("what has changed");
-    assert!(then.contains("\"holder\":null"), "{then}");
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::process::Output;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::{Running, WAITS, code, holdfast, is_etcd, member, program, queued, run};
+use crate::{Running, WAITS, code, holdfast, member, program, queued, run};
 
 fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
@@ -32,9 +32,6 @@ async fn shown(at: &str, name: &str) -> Value {
 
 #[tokio::test]
 async fn readers_share_a_lock_and_do_not_overtake_a_writer() {
-    if is_etcd() {
-        return;
-    }
     let (cluster, at) = member().await;
     let (mut readers, mut keys, mut tokens) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..2 {
@@ -60,9 +57,6 @@ async fn readers_share_a_lock_and_do_not_overtake_a_writer() {
 
 #[tokio::test]
 async fn a_semaphore_counts_weights_and_passes_slots_on() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, at) = member().await;
     let mut heavy = job(&at, &["s", "--limit=3", "--weight=2", "--owner=heavy"], "$HOLDFAST_SLOT");
     heavy.expect_line("0").await;
@@ -92,9 +86,6 @@ async fn a_semaphore_counts_weights_and_passes_slots_on() {
 
 #[tokio::test]
 async fn several_names_are_taken_all_or_none_and_the_loss_of_one_stops_the_job() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, at) = member().await;
     let mut single = Running::spawn(&at, &["lock", "b", "--owner=one", "--", "sh", "-c", WAITS]);
     single.line().await.expect("the key");
@@ -135,9 +126,6 @@ async fn fenced_put(at: &str, header: &str) -> String {
 
 #[tokio::test]
 async fn one_header_fences_all_names_in_every_mode() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, at) = member().await;
     for (arguments, names) in [
         (&["a"][..], 1),
@@ -159,9 +147,6 @@ async fn one_header_fences_all_names_in_every_mode() {
 
 #[tokio::test]
 async fn a_nested_job_has_no_variable_of_the_outer_lock() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, at) = member().await;
     let outer = ["lock", "outer", "--and=outer2", "--limit=2", "--", program().to_str().unwrap()];
     let inner = ["lock", "inner", "--endpoints", &at, "--", "env"];
@@ -174,15 +159,4 @@ async fn a_nested_job_has_no_variable_of_the_outer_lock() {
     let names: Vec<_> = names.iter().map(|it| it.split('=').next().unwrap()).collect();
     assert_eq!(names, ["FENCE", "FENCE_HEADER", "FLOOR", "TOKEN"]);
     assert!(!text.contains("outer"), "{text}");
-}
-
-#[tokio::test]
-async fn a_cluster_without_sessions_says_what_the_modes_need() {
-    let (_cluster, at) = crate::earlier::member_without_sessions().await;
-    for mode in ["--shared", "--limit=2", "--and=b"] {
-        let output = run(&at, &["lock", "a", mode, "--", "echo", "ran"]).await;
-        assert_eq!((code(&output), &output.stdout[..]), (Some(1), &b""[..]), "{mode}");
-        assert!(stderr(&output).contains("cluster version 2"), "{mode}");
-    }
-    assert_eq!(try_lock(&at, &["a"]).await, Some(0));
 }

@@ -5,13 +5,10 @@ use std::process::Stdio;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::{PRINTS_TERM, Running, WAITS, code, is_etcd, member, member_with, program, run};
+use crate::{PRINTS_TERM, Running, WAITS, code, member, member_with, program, run};
 
 #[tokio::test]
 async fn a_refused_caller_notes_its_exit_code_and_prints_a_cure_that_works() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, at) = member().await;
     let call = ["lock", "a b", "--once=-it's", "--attempts=1", "--", "sh", "-c", "exit 3"];
     let cure_works = async |expected: i32| {
@@ -53,9 +50,6 @@ async fn in_shell_with_retry(shell: &str, script: &str) -> String {
 
 #[tokio::test]
 async fn a_retry_gets_the_input_of_the_first_attempt_or_does_not_take_place() {
-    if is_etcd() {
-        return;
-    }
     let lines = "printf '%s\\n' a b c d > list";
     let rest_of_file = format!("{lines}; {{ read -r _; retry cat; }} < list");
     assert_eq!(with_retry(&rest_of_file).await, "b c d b c d");
@@ -76,9 +70,6 @@ async fn a_retry_gets_the_input_of_the_first_attempt_or_does_not_take_place() {
 
 #[tokio::test]
 async fn an_open_stream_prevents_a_retry_only_where_a_user_would_put_input() {
-    if is_etcd() {
-        return;
-    }
     // A named pipe that is open for both directions never ends.
     let pipe = |number| format!("mkfifo pipe; exec {number}<> pipe");
     let socket = |number| format!("exec {number}<> /dev/tcp/${{ETCDCTL_ENDPOINTS/://}}");
@@ -103,9 +94,6 @@ async fn an_open_stream_prevents_a_retry_only_where_a_user_would_put_input() {
 
 #[tokio::test]
 async fn a_job_that_has_ended_in_an_outage_is_not_reported_as_lost() {
-    if is_etcd() {
-        return;
-    }
     let (mut cluster, at) = member().await;
     let mut ending =
         Running::spawn(&at, &["lock", "a", "--once=1", "--ttl=10s", "--", "sh", "-c", WAITS]);
@@ -128,9 +116,6 @@ async fn a_job_that_has_ended_in_an_outage_is_not_reported_as_lost() {
 /// Scripts take 75 to mean that another machine has the job.
 #[tokio::test]
 async fn a_full_store_is_no_busy_lock() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, at) = member_with(&["--quota-backend-bytes=500000"]).await;
     let value = "x".repeat(100_000);
     let mut keys = 0..100;
@@ -146,9 +131,6 @@ async fn a_full_store_is_no_busy_lock() {
 
 #[tokio::test]
 async fn the_log_filter_of_a_failed_attempt_finishes_before_the_next() {
-    if is_etcd() {
-        return;
-    }
     let job = "echo begins; [ $HOLDFAST_ONCE_ATTEMPT = 2 ] || { (sleep 0.2; echo logged) & }";
     assert_eq!(with_retry(&format!("retry '{job}'")).await, "begins logged begins");
 }

@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use crate::{LIMIT, Proxy, Running, WAITS, holdfast, is_etcd, member, member_with, queued, revoke};
+use crate::{LIMIT, Proxy, Running, WAITS, holdfast, member, member_with, queued, revoke};
 
 /// Both commands, on the names `a` and `b`.
 const COMMANDS: [&[&str]; 2] = [&["lock", "a"], &["elect", "b", "v"]];
@@ -66,9 +66,6 @@ async fn holders_and_waiters_outlast_a_member_that_is_away_for_a_while() {
 
 #[tokio::test]
 async fn waiters_keep_their_places_through_an_outage_that_is_longer_than_their_ttl() {
-    if is_etcd() {
-        return;
-    }
     let (mut cluster, at) = member().await;
     let mut waiters = Vec::new();
     for command in COMMANDS {
@@ -130,40 +127,23 @@ async fn a_holder_replaces_a_connection_that_stays_silent() {
     join_all(COMMANDS.map(keeps)).await;
 }
 
-/// In a cluster that holds an earlier version, the call is refused, and the holder renews its lease directly.
 #[tokio::test]
 async fn a_full_store_ends_no_hold() {
-    if is_etcd() {
-        return;
-    }
-    let keeps = async |flag: &str| {
-        let (cluster, at) = member_with(&[flag]).await;
-        let (channel, proxy) = (cluster.channel(0), Proxy::start(&at).await);
-        let through = proxy.address();
-        let queues =
-            join_all(COMMANDS.map(|command| Queue::start(&channel, [&through; 3], command, &[])))
-                .await;
-        let alarm = async |action: AlarmAction| {
-            let request = AlarmRequest {
-                action: action.into(),
-                member_id: 1,
-                alarm: AlarmType::Nospace.into(),
-            };
-            MaintenanceClient::new(channel.clone())
-                .alarm(request)
-                .await
-                .expect("the member responds");
-        };
-        alarm(AlarmAction::Activate).await;
-        proxy.close_connections();
-        // Longer than the job would last without a renewal.
-        sleep(Duration::from_secs(8)).await;
-        if flag.ends_with("true") {
-            alarm(AlarmAction::Deactivate).await;
-        }
-        join_all(queues.into_iter().map(Queue::expect_turns)).await;
+    let (cluster, at) = member().await;
+    let (channel, proxy) = (cluster.channel(0), Proxy::start(&at).await);
+    let through = proxy.address();
+    let queues = COMMANDS.map(|command| Queue::start(&channel, [&through; 3], command, &[]));
+    let queues = join_all(queues).await;
+    let request = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 1,
+        alarm: AlarmType::Nospace.into(),
     };
-    join_all(["--holdfast-hold-version=false", "--holdfast-hold-version=true"].map(keeps)).await;
+    MaintenanceClient::new(channel.clone()).alarm(request).await.expect("the member responds");
+    proxy.close_connections();
+    // Longer than the job would last without a renewal.
+    sleep(Duration::from_secs(8)).await;
+    join_all(queues.into_iter().map(Queue::expect_turns)).await;
 }
 
 #[tokio::test]
@@ -207,17 +187,14 @@ async fn waiters_and_watches_leave_a_member_without_a_leader() {
     let mut watch = Running::spawn(&both, &["locks", "watch", "a", "--json"]);
     let first = watch.line().await.expect("the present state");
     proxies[lost].silence();
-    if is_etcd() {
-        // Its members also receive over the connections that they have opened.
-        cluster.pause(lost);
-    }
     join_all(queues.into_iter().map(Queue::expect_turns)).await;
     assert_ne!(watch.line().await.expect("it follows the other endpoint"), first);
 }
 
 /// A cluster, and for each member the proxy through which its peers reach it.
 pub async fn behind_peer_proxies(size: usize, flags: &[&str]) -> (Cluster, Vec<Proxy>) {
-    let program = if is_etcd() { crate::etcd() } else { crate::program() };
+    let program =
+        if crate::is_etcd() { holdfast_harness::program::etcd() } else { crate::program() };
     let mut cluster = Cluster::prepare_program(program, size, flags);
     let mut proxies = Vec::new();
     for member in 0..size {
@@ -232,10 +209,6 @@ pub async fn behind_peer_proxies(size: usize, flags: &[&str]) -> (Cluster, Vec<P
 /// The followers still receive the leader's messages, so they have a leader.
 #[tokio::test]
 async fn waiters_leave_a_member_that_cannot_reach_its_leader() {
-    // etcd's members send over the connections that their peers have opened.
-    if is_etcd() {
-        return;
-    }
     let (mut cluster, proxies) = behind_peer_proxies(2, &["--election-timeout=3000"]).await;
     let leader = cluster.leader().await;
     let [at, follower] =

@@ -10,7 +10,7 @@ use holdfast_server::config::ServerArgs;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use crate::{LIMIT, code, is_etcd, member, program, run};
+use crate::{LIMIT, code, member, program, run};
 
 /// Each secret has this in each of its parts. A message might change its case.
 const MARK: &str = "s3cr3t";
@@ -260,9 +260,6 @@ async fn a_server_logs_no_secret() {
 
 #[tokio::test]
 async fn a_login_in_an_endpoint_that_answers_is_not_shown() {
-    if is_etcd() {
-        return;
-    }
     let ((_cluster, at), mut findings) = (member().await, Findings::default());
     for endpoint in [format!("http://app:S3cr3t@{at}"), format!("app:S3cr3t@{at}")] {
         for (command, format) in

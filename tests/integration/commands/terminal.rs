@@ -122,10 +122,9 @@ async fn a_waiter_prints_the_holder() {
     let (_cluster, at) = member().await;
     let begin = ["lock", "jobs", "--owner", "me", "--", "sh", "-c", WAITS];
     let mut holding = Running::spawn(&at, &begin);
-    let key = holding.line().await.expect("the command prints its key");
+    holding.line().await.expect("the command prints its key");
     let mut waiting = Terminal::spawn(holdfast(&at, &["lock", "jobs", "--", "echo", "mine"]));
-    let holder = if crate::is_etcd() { format!("key {key}") } else { "me for ".to_owned() };
-    waiting.shows(&format!("waiting for jobs: held by {holder}")).await;
+    waiting.shows("waiting for jobs: held by me for ").await;
     holding.unblock().await;
     waiting.shows("mine").await;
     assert_eq!(waiting.code().await, Some(0));
@@ -179,9 +178,6 @@ async fn a_hold_without_a_command_says_how_it_ends() {
 
 #[tokio::test]
 async fn a_skipped_id_is_named_in_the_command_that_clears_it() {
-    if crate::is_etcd() {
-        return;
-    }
     let (_cluster, at) = member().await;
     let call = ["lock", "nightly", "--once=monday", "--", "true"];
     assert_eq!(crate::code(&crate::run(&at, &call).await), Some(0));

@@ -13,8 +13,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tonic::transport::Channel;
 
 use crate::{
-    LIMIT, PRINTS_TERM, Running, code, holder, holdfast, is_etcd, lock, member, member_with,
-    queued, run, signal,
+    LIMIT, PRINTS_TERM, Running, code, holder, holdfast, lock, member, member_with, queued, run,
+    signal,
 };
 
 /// The candidates of the election `e`, in the order of the queue.
@@ -53,9 +53,6 @@ impl Election {
 
 #[tokio::test]
 async fn waiters_go_to_the_back_and_the_leader_stops_its_job_in_good_order() {
-    if is_etcd() {
-        return;
-    }
     let (cluster, at) = member().await;
     let mut election = Election::new(&at, cluster.channel(0));
     let mut first = election.join("a").await;
@@ -77,9 +74,6 @@ async fn waiters_go_to_the_back_and_the_leader_stops_its_job_in_good_order() {
 
 #[tokio::test]
 async fn the_leader_stays_if_a_waiter_does_not_yield_or_the_target_is_silent() {
-    if is_etcd() {
-        return;
-    }
     let (cluster, at) = member().await;
     let mut election = Election::new(&at, cluster.channel(0));
     let _leader = election.join("a").await;
@@ -105,9 +99,6 @@ async fn the_leader_stays_if_a_waiter_does_not_yield_or_the_target_is_silent() {
 /// At an earlier cluster version too, where only the leader can be asked.
 #[tokio::test]
 async fn a_leader_only_reports_other_release_requests() {
-    if is_etcd() {
-        return;
-    }
     let reports = async |flag: &str| {
         let (cluster, at) = member_with(&[flag]).await;
         let mut election = Election::new(&at, cluster.channel(0));
@@ -133,9 +124,6 @@ async fn a_leader_only_reports_other_release_requests() {
 
 #[tokio::test]
 async fn leadership_moves_between_a_command_and_a_library() {
-    if is_etcd() {
-        return;
-    }
     let (cluster, at) = member().await;
     let mut election = Election::new(&at, cluster.channel(0));
     let first = election.join("a").await;

@@ -42,7 +42,7 @@ async fn the_largest_prefix_is_first_and_can_be_divided() {
     let (cluster, at) = member().await;
     let shell = Shell::new(at);
     if is_etcd() {
-        assert_has(&shell.refusal("usage").await, "0.5.0 or later");
+        assert_has(&shell.refusal("usage").await, "needs Holdfast");
         return;
     }
     let client = KvClient::new(cluster.channel(0));

@@ -169,8 +169,11 @@ async fn a_rotation_and_the_backup_right_are_shown_until_they_end() {
     assert_eq!(root.out("user get red").await, "User: red\nRoles: red\n");
 }
 
-/// What needs cluster version 4 changes nothing, and the rest works.
-async fn check_without_accounts(cluster: Cluster) {
+/// What needs Holdfast changes nothing, and the rest works.
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn etcd_is_left_with_nothing_half_done() {
+    let cluster = Cluster::start_program(etcd(), 1, &["--bcrypt-cost=4"]).await;
     let shell = Shell::new(format!("127.0.0.1:{}", cluster.client_port(0)));
     for _ in 0..2 {
         shell.out("user add a:pw --prefix a/ --if-missing").await;
@@ -178,7 +181,7 @@ async fn check_without_accounts(cluster: Cluster) {
     for line in
         ["user add b:pw --backups", "user passwd a:new --keep-old 1h", "user grant-backups a"]
     {
-        assert_has(&shell.refusal(line).await, "cluster version 4, but");
+        assert_has(&shell.refusal(line).await, "needs Holdfast, but");
     }
     assert_eq!(shell.out("user list").await, "a\n");
     assert_eq!(shell.json("user list").await["users"][0]["roles"], json!(["a"]));
@@ -186,37 +189,12 @@ async fn check_without_accounts(cluster: Cluster) {
     shell.out("user add root:pw").await;
     shell.out("auth enable").await;
     let (root, user) = (shell.of("root:pw"), shell.of("a:pw"));
-    let _job = user.holder("lock a/job").await;
+    let lease = user.lease().await;
+    user.out(&format!("put a/job/{} v --lease {lease}", lease.trim_start_matches('0'))).await;
     user.out(&format!("put a/job/data v --lease {}", user.lease().await)).await;
     assert_eq!(user.out("del a/ --prefix --spare-locks").await, "1\n");
     for line in ["del a/ --prefix --dry-run", "role delete a --dry-run", "user delete a"] {
         assert_has(&root.notes(line).await, "1 holder or waiter");
-    }
-}
-
-const CHEAP_PASSWORDS: &str = "--bcrypt-cost=4";
-
-#[tokio::test]
-async fn a_held_cluster_version_leaves_nothing_half_done() {
-    if is_etcd() {
-        return;
-    }
-    let (cluster, _) = member_with(&["--holdfast-hold-version=true", CHEAP_PASSWORDS]).await;
-    check_without_accounts(cluster).await;
-}
-
-#[tokio::test]
-#[ignore = "needs etcd"]
-async fn etcd_is_left_with_nothing_half_done() {
-    check_without_accounts(Cluster::start_program(etcd(), 1, &[CHEAP_PASSWORDS]).await).await;
-}
-
-#[tokio::test]
-#[ignore = "needs releases"]
-async fn earlier_releases_are_left_with_nothing_half_done() {
-    for release in Release::all().into_iter().filter(|it| it.cluster_version < 4) {
-        let cluster = Cluster::start_program(&release.program(), 1, &[CHEAP_PASSWORDS]).await;
-        check_without_accounts(cluster).await;
     }
 }
 

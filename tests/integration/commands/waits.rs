@@ -8,8 +8,8 @@ use holdfast_messages::pb::holdfastpb::waits_client::WaitsClient;
 use serde_json::Value;
 use tonic::{Code, Request};
 
+use crate::Running;
 use crate::users::Shell;
-use crate::{Running, is_etcd};
 
 /// Reads a watch until its lock has a holder with this value of `waits_for`.
 async fn await_holder(watch: &mut Running, waits_for: Value) {
@@ -24,9 +24,6 @@ async fn await_holder(watch: &mut Running, waits_for: Value) {
 
 #[tokio::test]
 async fn a_request_is_shown_with_a_missing_name_that_the_user_may_read() {
-    if is_etcd() {
-        return;
-    }
     let (_cluster, root) = Shell::with_teams().await;
     let red = root.of("red:pw");
     let mut obstacles = [root.job("lock red/busy"), root.job("lock blue/busy")];
@@ -61,9 +58,6 @@ async fn a_request_is_shown_with_a_missing_name_that_the_user_may_read() {
 
 #[tokio::test]
 async fn the_call_refuses_unreadable_locks_and_too_many_holders() {
-    if is_etcd() {
-        return;
-    }
     let (cluster, _) = Shell::with_teams().await;
     let login = AuthenticateRequest { name: "red".into(), password: "pw".into() };
     let login = AuthClient::new(cluster.channel(0)).authenticate(login).await.unwrap();

@@ -10,11 +10,11 @@ use super::users::NewLogin;
 use crate::cli::admin::keys::{as_in_go, with_prefix};
 use crate::cli::admin::print::line;
 use crate::cli::admin::{Caller, Connected, Result};
+use crate::cli::client::Cause;
 use crate::cli::notice;
 use holdfast_messages::pb::authpb::permission::Type;
 use holdfast_messages::pb::authpb::{Permission, UserAddOptions};
 use holdfast_messages::pb::etcdserverpb as pb;
-use crate::cli::client::Cause;
 
 #[derive(Debug, Args)]
 #[command(mut_args = as_in_go)]

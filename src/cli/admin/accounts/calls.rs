@@ -3,14 +3,13 @@
 use bytes::Bytes;
 
 use crate::cli::admin::{Caller, Result};
+use crate::cli::client::Cause;
 use holdfast_messages::pb::authpb::Permission;
 use holdfast_messages::pb::authpb::permission::Type;
 use holdfast_messages::pb::etcdserverpb as pb;
 use holdfast_messages::pb::holdfastpb::{
     Account, AllowBackupsRequest, ListAccountsRequest, ListAccountsResponse,
 };
-use crate::cli::client::Cause;
-use holdfast_state_machine::ACCOUNTS_SINCE;
 
 pub const ROOT: &str = "root";
 
@@ -38,7 +37,7 @@ pub(in crate::cli::admin) async fn permissions_of(
     Ok(caller.read::<pb::AuthRoleGetResponse>("Auth/RoleGet", request).await?.perm)
 }
 
-/// The account `name`, or all if that is empty. `None` if the member lacks that service or the caller the role root.
+/// The account `name`, or all if that is empty. `None` on etcd, or if the caller lacks the role root.
 pub(super) async fn accounts(caller: &mut Caller, name: &str) -> Result<Option<Vec<Account>>> {
     let request = ListAccountsRequest { name: name.to_owned() };
     match caller.read::<ListAccountsResponse>("/holdfast.v1.Accounts/ListAccounts", request).await {
@@ -79,16 +78,11 @@ pub(super) async fn allow_backups(caller: &mut Caller, user: &str, allowed: bool
     caller.change("/holdfast.v1.Accounts/AllowBackups", request).await
 }
 
-/// Fails unless the cluster can rotate passwords and allow backups. `feature` is the one that the command needs.
+/// Fails on etcd, which can neither rotate passwords nor allow backups. `feature` is the one that the command needs.
 pub(super) async fn require_accounts(caller: &mut Caller, feature: &str) -> Result {
-    // After this read, the member has applied any rise of the version.
-    caller.find_member().await?;
-    let found = match caller.cluster_version().await? {
-        Some(ACCOUNTS_SINCE..) => return Ok(()),
-        Some(version) => format!(
-            "this cluster has version {version}: upgrade every member, end any hold of the version, and check `holdfast version`"
-        ),
-        None => format!("{} runs etcd or Holdfast 0.1", caller.endpoints.address()),
-    };
-    Err(format!("nothing was changed: {feature} needs Holdfast 0.5.0 and cluster version {ACCOUNTS_SINCE}, but {found}").into())
+    if caller.is_holdfast().await? {
+        return Ok(());
+    }
+    let address = caller.endpoints.address();
+    Err(format!("nothing was changed: {feature} needs Holdfast, but {address} runs etcd").into())
 }

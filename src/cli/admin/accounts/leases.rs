@@ -6,13 +6,13 @@ use super::calls::roles_of;
 use crate::cli::admin::print::line;
 use crate::cli::admin::usage::{NO_USER, call};
 use crate::cli::admin::{Connected, Result};
+use crate::cli::client::Cause;
 use crate::cli::notice;
 use holdfast_base::types::text::{escaped, printable};
 use holdfast_messages::pb::holdfastpb::{
     RevokeLeasesRequest, RevokeLeasesResponse, UserLeasesRequest, UserLeasesResponse,
 };
 use holdfast_server::api::holdfast::usage::MAX_REVOKED_LEASES;
-use crate::cli::client::Cause;
 
 #[derive(Debug, Args)]
 pub struct Revocation {

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use self::findings::Findings;
 pub(super) use self::rights::Narrowing;
 use super::{Caller, Error, Result};
-use crate::cli::notice;
 use crate::cli::client::Cause;
+use crate::cli::notice;
 
 /// The longest delay of a change, which may be urgent, as after a leaked password.
 const MAX_DELAY: Duration = Duration::from_secs(3);

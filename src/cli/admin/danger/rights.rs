@@ -7,10 +7,10 @@ use bytes::Bytes;
 use crate::cli::admin::accounts::calls::{ROOT, permission, permissions_of, roles_of};
 use crate::cli::admin::keys::with_prefix;
 use crate::cli::admin::{Caller, Result};
+use crate::cli::client::Cause;
 use holdfast_base::types::KeyRange;
 use holdfast_messages::pb::authpb::Permission;
 use holdfast_messages::pb::authpb::permission::Type;
-use crate::cli::client::Cause;
 use holdfast_state_machine::queue_range;
 
 /// A change that can take rights away.

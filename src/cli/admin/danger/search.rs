@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::once::{job_of};
+use holdfast_common::once::job_of;
 
 use super::Danger;
 use super::findings::Findings;
@@ -15,13 +15,13 @@ use crate::cli::admin::accounts::calls::{is_auth_enabled, roles_of};
 use crate::cli::admin::keys::with_prefix;
 use crate::cli::admin::scan::{Scan, lock_of, may_be_place};
 use crate::cli::admin::{Caller, Result};
+use crate::cli::client::Cause;
 use crate::cli::locks::holders;
 use holdfast_base::types::KeyRange;
 use holdfast_messages::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 use holdfast_messages::pb::holdfastpb::{
     GetRequest, GetResponse, ListRequest, ListResponse, Lock, Place,
 };
-use crate::cli::client::Cause;
 
 /// The most that a member returns.
 const PAGE_LOCKS: i64 = 1_000;
@@ -198,9 +198,8 @@ async fn page_with_users(
     *cursor = Some(page.next).filter(|next| !next.is_empty());
     let listed = page.locks.iter().flat_map(Queued::all_of);
     let known = Vec::from_iter(listed.filter(|it| !it.place.user.is_empty()));
-    // Long queues are listed in part, and releases before 0.3.0 do not count the holder.
-    let length = |lock: &Lock| lock.waiting + lock.holding.max(lock.holder.is_some().into());
-    let total: i64 = page.locks.iter().map(length).sum();
+    // Long queues are listed in part.
+    let total: i64 = page.locks.iter().map(|lock| lock.waiting + lock.holding).sum();
     findings.unknown += usize::try_from(total).unwrap_or(0).saturating_sub(known.len());
     Ok(Some(known))
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, value_parser};
-use holdfast_client::internal::once::{unix_ms};
-use holdfast_common::once::{check_name};
+use holdfast_client::internal::once::unix_ms;
+use holdfast_common::once::check_name;
 use serde_json::json;
 use tonic::Code;
 
@@ -18,10 +18,10 @@ pub(in crate::cli) use self::print::time_text;
 use self::records::{Records, Run, RunState};
 use super::table::format_duration;
 use super::{CommonOptions, LocksError, code, write};
-use crate::cli::output::json_line;
-use crate::cli::{duration, notice};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
+use crate::cli::output::json_line;
+use crate::cli::{duration, notice};
 
 /// They come in one answer, of a few megabytes.
 const MAX_LISTED: i64 = 10_000;
@@ -80,7 +80,7 @@ fn valid_name(name: &str) -> Result<String, holdfast_client::Error> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RunsError {
-    #[error("this member cannot list all jobs, which needs Holdfast 0.6.0 or later: give a NAME")]
+    #[error("the endpoint is etcd, which cannot list all jobs: give a NAME")]
     NoList,
     #[error("{name} has no record of the run {id}")]
     Unknown { name: String, id: String },

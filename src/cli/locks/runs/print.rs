@@ -1,6 +1,6 @@
 //! Formats runs: a table for people, a line of JSON each for programs.
 
-use holdfast_client::internal::once::{unix_ms};
+use holdfast_client::internal::once::unix_ms;
 use serde_json::{Value, json};
 
 use super::records::{Run, RunState};

@@ -5,6 +5,8 @@
 use bytes::Bytes;
 use holdfast_common::once::{Record, SEPARATOR, State};
 
+use crate::cli::client::ClientError;
+use crate::cli::client::endpoints::Endpoints;
 use crate::cli::locks::inferred::prefix_end;
 use crate::cli::locks::{find, kv_client};
 use holdfast_messages::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -14,8 +16,6 @@ use holdfast_messages::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
 use holdfast_messages::pb::mvccpb::KeyValue;
-use crate::cli::client::ClientError;
-use crate::cli::client::endpoints::Endpoints;
 
 /// The records in one page of a search, which then has about a megabyte at most.
 const PAGE_RECORDS: i64 = 1_000;

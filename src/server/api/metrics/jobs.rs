@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::once::{SEPARATOR};
+use holdfast_common::once::SEPARATOR;
 use tokio::sync::watch;
 
 use holdfast_base::metrics::{Kind, Page};
