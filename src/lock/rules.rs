@@ -1,7 +1,6 @@
 //! The operator's settings for etcd's Lock and Election services, and a count of the leases that the server
 //! creates for calls without one.
 
-use std::str::FromStr;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -32,30 +31,6 @@ pub enum UnlockRule {
 pub struct Rules {
     pub lease0: Lease0,
     pub unlock: UnlockRule,
-}
-
-impl FromStr for Lease0 {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Lease0, ()> {
-        match text {
-            "etcd" => Ok(Lease0::Etcd),
-            "connection" => Ok(Lease0::Connection),
-            _ => Err(()),
-        }
-    }
-}
-
-impl FromStr for UnlockRule {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<UnlockRule, ()> {
-        match text {
-            "strict" => Ok(UnlockRule::Strict),
-            "etcd" => Ok(UnlockRule::Etcd),
-            _ => Err(()),
-        }
-    }
 }
 
 /// The interval between two warnings about leases that the server created.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::args::flag;
+use super::flags;
 use super::{ConfigError, duration};
 use holdfast_node::{JwtOptions, jwt_methods};
 
@@ -62,7 +62,7 @@ pub(super) fn warning(unknown: &str) -> String {
     // A secret in base64 ends with that sign.
     let name = unknown.split_once('=').filter(|(_, value)| !value.trim_matches('=').is_empty());
     let name = name.map_or("without a value", |(name, _)| name);
-    format!("--{}: unknown option {name}", flag::AUTH_TOKEN)
+    format!("--{}: unknown option {name}", flags::AUTH_TOKEN.name())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use holdfast_common::secrets::shown_address;
 use sha2::{Digest, Sha256};
 
-use super::args::flag;
+use super::flags;
 use super::urls::{advertised_url, split};
 use super::{ConfigError, InitialClusterState};
 use holdfast_base::types::text::escaped;
@@ -54,10 +54,10 @@ pub(super) fn initial_cluster(
             }
             _ => return Err(ConfigError::NotAMember(shown_address(item).into())),
         };
-        let url = advertised_url(flag::INITIAL_CLUSTER, url)?;
+        let url = advertised_url(flags::INITIAL_CLUSTER.name(), url)?;
         if let Some(owner) = owners.insert(url.clone(), name.to_owned()) {
             return Err(if owner == name {
-                ConfigError::RepeatedUrl { flag: flag::INITIAL_CLUSTER, url }
+                ConfigError::RepeatedUrl { flag: flags::INITIAL_CLUSTER.name(), url }
             } else {
                 let [first, second] = [&owner, name].map(|name| escaped(name.as_bytes()));
                 ConfigError::SharedPeerUrl { url, first, second }

@@ -7,9 +7,7 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use clap::{Arg, Args, Command};
-
-use super::ServerArgs;
+use super::args;
 
 /// A command line, ready for the parser.
 #[derive(Debug, PartialEq, Eq)]
@@ -57,11 +55,7 @@ pub fn command_line(arguments: impl IntoIterator<Item = OsString>) -> CommandLin
         words.extend(arguments);
         return CommandLine { words, invoked_as };
     }
-    let server = ServerArgs::augment_args(Command::new("server"));
-    let find = |word: &OsStr| {
-        let (name, _) = flag(word)?;
-        server.get_arguments().find(|arg| has_long_name(arg, name))
-    };
+    let find = |word: &OsStr| args::named(flag(word)?.0);
     while let Some(word) = arguments.next() {
         if word == "--" {
             words.extend([word].into_iter().chain(arguments));
@@ -75,7 +69,7 @@ pub fn command_line(arguments: impl IntoIterator<Item = OsString>) -> CommandLin
         if let Some(value) = value {
             written.push("=");
             written.push(value);
-        } else if find(&word).is_some_and(|arg| !arg.is_require_equals_set())
+        } else if find(&word).is_some_and(|flag| flag.value_name.is_some())
             // If the user forgot the value of a flag, the next flag is not its value.
             && let Some(value) = arguments.next_if(|next| find(next).is_none())
         {
@@ -120,10 +114,6 @@ fn flag(word: &OsStr) -> Option<(&str, Option<&str>)> {
         Some((name, value)) => Some((name, Some(value))),
         None => Some((body, None)),
     }
-}
-
-fn has_long_name(arg: &Arg, name: &str) -> bool {
-    arg.get_long() == Some(name) || arg.get_all_aliases().is_some_and(|all| all.contains(&name))
 }
 
 #[cfg(test)]

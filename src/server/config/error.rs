@@ -26,7 +26,7 @@ pub enum ConfigError {
     #[error("--{flag}={value} is out of range; choose {min} to {max}")]
     OutOfRange { flag: &'static str, value: u64, min: u64, max: u64 },
     #[error("--{flag}={value:?} is not one of {choices}; choose one of them")]
-    NotAChoice { flag: &'static str, value: String, choices: &'static str },
+    NotAChoice { flag: &'static str, value: String, choices: String },
 
     #[error(
         "--name={0:?} cannot name a member; choose a name without comma, equals sign or control \
@@ -87,9 +87,6 @@ pub enum ConfigError {
     )]
     AdvertiseClientUrlsMissing,
 
-    /// Never returned. It exists for programs that match on it.
-    #[error("--force-new-cluster and --wal-dir exclude each other")]
-    ForceWithWalDir,
     #[error(
         "--initial-cluster, --discovery-srv and --discovery-endpoints each list the members; give one of them"
     )]

@@ -5,14 +5,10 @@
 //! rejected: a member that admits everyone where the operator restricted access is worse than one that does not
 //! start.
 
-use std::collections::BTreeMap;
-
-use clap::builder::ValueParser;
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-
-use super::ConfigError;
 use super::args::variable;
+use super::flag::Spec;
 use super::value::normalize_bool;
+use super::{ConfigError, ServerArgs};
 
 /// Flags that share a reason.
 struct Group {
@@ -30,21 +26,17 @@ enum Policy {
 
 #[derive(Debug, Clone, Copy)]
 struct EtcdFlag {
-    name: &'static str,
-    /// The flag without a value means `true`.
-    is_switch: bool,
+    spec: Spec,
     /// Values that match the behaviour of Holdfast. They cause no warning.
     harmless: &'static [&'static str],
-    /// The name in etcd 3.5, if it begins with `experimental-`.
-    old_name: Option<&'static str>,
 }
 
 const fn value(name: &'static str) -> EtcdFlag {
-    EtcdFlag { name, is_switch: false, harmless: &[""], old_name: None }
+    EtcdFlag { spec: Spec::new(name, Some("VALUE")), harmless: &[""] }
 }
 
 const fn switch(name: &'static str) -> EtcdFlag {
-    EtcdFlag { name, is_switch: true, harmless: &["false"], old_name: None }
+    EtcdFlag { spec: Spec::new(name, None), harmless: &["false"] }
 }
 
 impl EtcdFlag {
@@ -53,9 +45,15 @@ impl EtcdFlag {
     }
 
     /// Marks a flag whose prefix `experimental-` was dropped after etcd 3.5. Both names are accepted.
-    const fn formerly_experimental(self) -> EtcdFlag {
-        let (_, name) = self.name.split_at("experimental-".len());
-        EtcdFlag { name, old_name: Some(self.name), ..self }
+    const fn formerly_experimental(mut self) -> EtcdFlag {
+        self.spec.old_name = Some(self.spec.name);
+        self.spec.name = self.spec.name.split_at("experimental-".len()).1;
+        self
+    }
+
+    const fn key(mut self, section: &'static str, key: &'static str) -> EtcdFlag {
+        self.spec.key = Some((section, key));
+        self
     }
 }
 
@@ -80,6 +78,7 @@ const GROUPS: &[Group] = &[
         reason: "a peer's source address is never checked against its certificate",
         flags: &[switch("experimental-peer-skip-client-san-verification")
             .formerly_experimental()
+            .key("client-transport-security", "skip-client-san-verification")
             .harmless_if(&["true"])],
     },
     Group {
@@ -169,96 +168,34 @@ const GROUPS: &[Group] = &[
     },
 ];
 
-/// The flags that were given, with their values.
-#[derive(Debug, Clone, Default)]
-pub struct EtcdFlags {
-    pub(super) given: BTreeMap<&'static str, String>,
+pub(super) fn all() -> impl Iterator<Item = &'static Spec> {
+    GROUPS.iter().flat_map(|group| group.flags).map(|flag| &flag.spec)
 }
 
-impl EtcdFlags {
-    /// Removes the environment variables of these flags from `variables`, and uses them for flags that were not
-    /// given.
-    pub(super) fn fill_from(&mut self, variables: &mut BTreeMap<String, String>) {
-        for flag in all() {
-            let old = flag.old_name.and_then(|old_name| variables.remove(&variable(old_name)));
-            if let Some(env_value) = variables.remove(&variable(flag.name)).or(old) {
-                self.given.entry(flag.name).or_insert(env_value);
-            }
-        }
-    }
-
-    /// Returns one warning for each given flag that can be ignored and is not harmless.
-    ///
-    /// # Errors
-    ///
-    /// The first flag that cannot be ignored.
-    pub(super) fn check(&self) -> Result<Vec<String>, ConfigError> {
-        let mut warnings = Vec::new();
-        for Group { policy, reason, flags } in GROUPS {
-            for flag in *flags {
-                let Some(value) = self.given.get(flag.name) else { continue };
-                let value = if flag.is_switch { normalize_bool(value) } else { value };
-                if flag.harmless.contains(&value) {
-                    continue;
-                }
-                match policy {
-                    Policy::Ignore => {
-                        warnings.push(format!("--{} has no effect: {reason}", flag.name));
-                    }
-                    Policy::Refuse => {
-                        return Err(ConfigError::NotSupported {
-                            flag: flag.name,
-                            variable: variable(flag.name),
-                            reason,
-                        });
-                    }
+/// Returns one warning for each given flag that can be ignored and is not harmless.
+///
+/// # Errors
+///
+/// The first flag that cannot be ignored.
+pub(super) fn check(args: &ServerArgs) -> Result<Vec<String>, ConfigError> {
+    let mut warnings = Vec::new();
+    for Group { policy, reason, flags } in GROUPS {
+        for EtcdFlag { spec, harmless } in *flags {
+            let Some(value) = args.given.get(spec.name) else { continue };
+            let value = if spec.value_name.is_none() { normalize_bool(value) } else { value };
+            let flag = spec.name;
+            match policy {
+                _ if harmless.contains(&value) => {}
+                Policy::Ignore => warnings.push(format!("--{flag} has no effect: {reason}")),
+                Policy::Refuse => {
+                    return Err(ConfigError::NotSupported {
+                        flag,
+                        variable: variable(flag),
+                        reason,
+                    });
                 }
             }
         }
-        Ok(warnings)
     }
-}
-
-fn all() -> impl Iterator<Item = &'static EtcdFlag> {
-    GROUPS.iter().flat_map(|group| group.flags)
-}
-
-impl Args for EtcdFlags {
-    fn augment_args(command: Command) -> Command {
-        command.args(all().map(|flag| {
-            let arg = Arg::new(flag.name)
-                .long(flag.name)
-                .hide(true)
-                .action(ArgAction::Set)
-                .value_parser(ValueParser::string())
-                .allow_hyphen_values(!flag.is_switch);
-            let arg = arg.aliases(flag.old_name);
-            if flag.is_switch {
-                arg.num_args(0..=1).require_equals(true).default_missing_value("true")
-            } else {
-                arg
-            }
-        }))
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        EtcdFlags::augment_args(command)
-    }
-}
-
-impl FromArgMatches for EtcdFlags {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<EtcdFlags, clap::Error> {
-        let mut flags = EtcdFlags::default();
-        flags.update_from_arg_matches(matches)?;
-        Ok(flags)
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        for flag in all() {
-            if let Some(value) = matches.get_one::<String>(flag.name) {
-                self.given.insert(flag.name, value.clone());
-            }
-        }
-        Ok(())
-    }
+    Ok(warnings)
 }

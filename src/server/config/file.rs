@@ -7,19 +7,20 @@
 //! `holdfast init` writes `holdfast-portable: true` into its files. Their paths are then relative to the file, flags
 //! take precedence over them, and variables set what they leave open, such as the data directory of a container.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use holdfast_common::secrets::{is_evident_path, shown_path};
 
 use super::ConfigError;
-use super::args::{flag, flag_names, variable};
+use super::args::{self, variable};
+use super::flag::Spec;
 use super::value::{switch, whole_number};
 use super::yaml::{self, Yaml};
-use holdfast_base::types::text::{decode, escaped};
+use holdfast_base::types::text::escaped;
+use holdfast_common::text::decode;
 
 /// The settings of one member take a few kilobytes.
 const MAX_BYTES: usize = 1 << 20;
@@ -37,28 +38,6 @@ const SECTIONS: [(&str, &str); 7] = [
     ("discovery-secure", "discovery-"),
     ("discovery-auth", "discovery-"),
 ];
-
-/// Keys whose flag is not the section's prefix plus the key, as (section, key, flag).
-const IRREGULAR_KEYS: [(&str, &str, &str); 6] = [
-    ("client-transport-security", "allowed-cn", flag::CLIENT_CERT_ALLOWED_CN),
-    ("client-transport-security", "allowed-hostname", flag::CLIENT_CERT_ALLOWED_HOSTNAME),
-    ("client-transport-security", "skip-client-san-verification", flag::SKIP_SAN),
-    ("peer-transport-security", "allowed-cn", flag::PEER_CERT_ALLOWED_CN),
-    ("peer-transport-security", "allowed-hostname", flag::PEER_CERT_ALLOWED_HOSTNAME),
-    ("discovery-auth", "username", "discovery-user"),
-];
-
-/// etcd's file contains these durations as nanoseconds without a unit.
-const DURATIONS: [&str; 6] = [
-    flag::DISCOVERY_DIAL_TIMEOUT,
-    flag::DISCOVERY_REQUEST_TIMEOUT,
-    flag::PROGRESS_INTERVAL,
-    flag::KEEPALIVE_INTERVAL,
-    flag::KEEPALIVE_TIMEOUT,
-    flag::WARNING_APPLY_DURATION,
-];
-
-static FLAG_NAMES: LazyLock<BTreeSet<String>> = LazyLock::new(flag_names);
 
 /// The contents of a file.
 #[derive(Debug, Default)]
@@ -156,7 +135,8 @@ impl ParsedFile {
         // etcd's parser ignores case.
         let key = given.trim().to_ascii_lowercase().replace('_', "-");
         if key == "holdfast-portable" {
-            let is_on = switch("holdfast-portable", flag_value(&key, value), false);
+            let flag = Spec::new("holdfast-portable", None);
+            let is_on = flag_value(&flag, value).map_or(Ok(false), |text| switch(&flag, &text));
             self.folder = is_on.map_err(|error| error.to_string())?.then(PathBuf::new);
             return Ok(());
         }
@@ -171,19 +151,19 @@ impl ParsedFile {
             };
         }
         let special =
-            IRREGULAR_KEYS.iter().find(|(of, name, _)| section == Some(*of) && key == *name);
+            section.and_then(|section| args::all().find(|it| it.key == Some((section, &key))));
         let prefix = SECTIONS.iter().find(|(name, _)| section == Some(*name)).map_or("", |it| it.1);
-        let name = special.map_or_else(|| format!("{prefix}{key}"), |it| it.2.to_owned());
-        if !FLAG_NAMES.contains(&name) {
+        let name = special.map_or_else(|| format!("{prefix}{key}"), |it| it.name.to_owned());
+        let Some(flag) = args::named(&name) else {
             if let Some(section) = section.filter(|_| !value.is_empty()) {
                 return Err(format!("{section} has no setting {given:?}; correct or remove it"));
             }
             self.warnings.push(format!("unrecognized setting in --config-file: {given}"));
             return Ok(());
-        }
+        };
         // A name without a value has no effect. etcd's sample file contains many.
         if !value.is_empty() {
-            let text = flag_value(&name, value)
+            let text = flag_value(flag, value)
                 .ok_or_else(|| format!("{given} does not have a plain value"))?;
             if text.len() > MAX_VALUE_BYTES {
                 return Err(format!("{given} is longer than {MAX_VALUE_BYTES} bytes; shorten it"));
@@ -194,11 +174,10 @@ impl ParsedFile {
     }
 }
 
-fn flag_value(name: &str, value: &Yaml) -> Option<String> {
+fn flag_value(flag: &Spec, value: &Yaml) -> Option<String> {
     match value {
         Yaml::Text(text) => {
-            let is_duration = DURATIONS.iter().any(|known| name.ends_with(known));
-            let ns = whole_number(text).filter(|_| is_duration);
+            let ns = whole_number(text).filter(|_| flag.has_nanoseconds_in_file);
             Some(ns.map_or_else(|| text.clone(), |ns| format!("{ns}ns")))
         }
         Yaml::List(items) => {

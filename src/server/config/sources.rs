@@ -12,9 +12,8 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::args::{flag, flags_by_variable};
-use super::value::switch;
-use super::{ConfigError, ServerArgs, file};
+use super::args::flags_by_variable;
+use super::{ConfigError, ServerArgs, file, flags};
 
 /// Variables of the commands, which often share a member's environment.
 const OF_COMMANDS: [&str; 3] =
@@ -31,53 +30,59 @@ const MAX_TYPOS: usize = 2;
 type Values = BTreeMap<&'static str, String>;
 
 impl ServerArgs {
-    /// Adds the settings of the environment and of the file. Returns that file, and warnings.
+    /// Adds the settings of the environment and of the file. Returns warnings.
     pub(super) fn gather(
         &mut self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<(Option<String>, Vec<String>), ConfigError> {
-        let mut flags = self.clone();
+    ) -> Result<Vec<String>, ConfigError> {
+        let of_command_line = self.clone();
         let environment = self.without_carriage_returns(Vec::from_iter(environment));
         self.fill_from(environment.clone())?;
-        let config_file = self.config_file.clone().filter(|path| !path.is_empty());
-        let hold = self.holdfast_hold_version.clone();
+        let hold = self
+            .text(&flags::HOLD_VERSION)
+            .map(|text| (text.to_owned(), self.get(flags::HOLD_VERSION)));
         let mut warnings = Vec::new();
         let mut file_reason = None;
-        if let Some(path) = &config_file {
-            let found = file::read(path)?;
-            *self = if found.folder.is_some() { flags.clone() } else { ServerArgs::default() };
+        if let Some(path) = self.get(flags::CONFIG_FILE)? {
+            let found = file::read(&path)?;
+            *self = if found.folder.is_some() {
+                of_command_line.clone()
+            } else {
+                ServerArgs::default()
+            };
             self.fill_from(found.settings)?;
             file_reason =
                 Some("--config-file replaces all flags and variables; set it in that file");
             if let Some(folder) = found.folder {
                 self.fill_from(environment.clone())?;
-                self.data_dir.get_or_insert_with(|| folder.join("data").display().to_string());
+                let data_dir = self.given.entry(flags::DATA_DIR.name());
+                data_dir.or_insert_with(|| folder.join("data").display().to_string());
                 file_reason = Some("--config-file has another value; change it in that file");
             }
-            self.config_file.clone_from(&config_file);
+            self.given.insert(flags::CONFIG_FILE.name(), path);
             warnings = found.warnings;
         }
-        let mut used = self.values();
-        if let Some(hold) = hold.filter(|it| Some(it) != self.holdfast_hold_version.as_ref()) {
-            let holds = switch(flag::HOLD_VERSION, Some(hold.clone()), false);
+        let mut used = self.given.clone();
+        if let Some((text, holds)) =
+            hold.filter(|(text, _)| Some(&**text) != self.text(&flags::HOLD_VERSION))
+        {
             if holds.is_err() {
                 let text = "HOLDFAST_HOLD_VERSION or its flag is neither true nor false, and counts as true";
                 warnings.push(text.to_owned());
             }
             if holds != Ok(false) {
-                self.holdfast_hold_version = Some("true".to_owned());
-                used.insert(flag::HOLD_VERSION, hold);
+                self.given.insert(flags::HOLD_VERSION.name(), "true".to_owned());
+                used.insert(flags::HOLD_VERSION.name(), text);
             }
         }
-        warnings.extend(ignored(&flags.values(), &environment, &used, file_reason));
-        Ok((config_file, warnings))
-    }
-
-    fn values(&mut self) -> Values {
-        let mut values = self.etcd_flags.given.clone();
-        let settings = self.settings().into_iter();
-        values.extend(settings.filter_map(|(flag, value)| Some((flag, value.clone()?))));
-        values
+        warnings.extend(ignored(&of_command_line.given, &environment, &used, file_reason));
+        // As in etcd, an empty value of these counts as not given.
+        for flag in
+            [flags::DISCOVERY, flags::TLS].into_iter().flatten().chain([&flags::LOG_FORMAT.spec])
+        {
+            self.given.retain(|name, text| *name != flag.name || !text.is_empty());
+        }
+        Ok(warnings)
     }
 
     /// Removes what a shell leaves of the line ends of an env file with CRLF, except where a member may have run with
@@ -88,7 +93,9 @@ impl ServerArgs {
     ) -> Vec<(OsString, OsString)> {
         let stripped = |value: &OsString| value.to_str()?.strip_suffix('\r').map(OsString::from);
         // No member has run with a carriage return in its name.
-        let name = environment.iter().find(|(name, _)| name == "ETCD_NAME" && self.name.is_none());
+        let name = environment
+            .iter()
+            .find(|(name, _)| name == "ETCD_NAME" && self.text(&flags::NAME).is_none());
         let keeps_token = name.is_none_or(|(_, value)| stripped(value).is_none());
         for (name, value) in &mut environment {
             if let Some(clean) = stripped(value)
@@ -118,10 +125,10 @@ fn ignored(
     }
     for (name, value) in environment.iter().filter(|(_, value)| !value.is_empty()) {
         let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
-        warnings.extend(match known.get(&*name).map(String::as_str) {
+        warnings.extend(match known.get(&*name).copied() {
             None if is_for_others(&name, &value) => None,
             None if asks_for_password(&name, &value)
-                && !used.contains_key(flag::ROOT_PASSWORD_HASH) =>
+                && !used.contains_key(flags::ROOT_PASSWORD_HASH.name()) =>
             {
                 Some(open_cluster(unrecognized(&name, known.keys())))
             }

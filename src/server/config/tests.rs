@@ -1,6 +1,5 @@
 //! Tests of flags, variables and files as operators write them.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use clap::{CommandFactory, Parser};
@@ -11,6 +10,7 @@ use crate::telemetry::{LogFormat, LogLevel, LogOutput, Rotation};
 use crate::tls::AllowedNames;
 use holdfast_base::fuzz::{mutations, pick};
 use holdfast_lock::rules::{Lease0, UnlockRule};
+use holdfast_lock::services::locks::MAX_TTL_SECONDS;
 
 mod access;
 mod files;
@@ -224,27 +224,15 @@ fn every_flag_overrides_its_environment_variable() {
 }
 
 #[test]
-fn environment_variables_match_the_flags_in_the_help() {
-    let shown: BTreeSet<String> = Program::command()
-        .get_arguments()
-        .filter(|arg| !arg.is_hide_set())
-        .filter_map(|arg| arg.get_long().map(str::to_owned))
-        .filter(|long| long != "help")
-        .collect();
-    let mut args = ServerArgs::default();
-    let with_variables: BTreeSet<String> =
-        args.settings().iter().map(|(flag, _)| (*flag).to_owned()).collect();
-    assert_eq!(shown, with_variables);
-    // Each flag must set the setting with its own name.
-    for flag in with_variables {
-        let mut args = parse(&[&format!("--{flag}=x")]);
-        let set: Vec<&str> = args
-            .settings()
-            .into_iter()
-            .filter(|(_, setting)| setting.is_some())
-            .map(|(name, _)| name)
-            .collect();
-        assert_eq!(set, [flag.as_str()]);
+fn each_flag_is_set_by_its_names_and_by_their_variables() {
+    for flag in args::all() {
+        for name in flag.names() {
+            let expected = [(flag.name, "x".to_owned())].into();
+            assert_eq!(parse(&[&format!("--{name}=x")]).given, expected);
+            let mut args = ServerArgs::default();
+            args.fill_from([(variable(name).into(), "x".into())]).unwrap();
+            assert_eq!(args.given, expected);
+        }
     }
     assert_eq!(variable("initial-cluster"), "ETCD_INITIAL_CLUSTER");
 }

@@ -1,10 +1,15 @@
-//! Parses values of flags, variables and YAML files: switches, whole numbers, durations, choices.
+//! The types of flags: each function turns the text of one into its value, or says how to write it.
 
-use std::ops::RangeInclusive;
-use std::str::FromStr;
 use std::time::Duration;
 
-use super::{ConfigError, go_duration};
+use super::flag::Spec;
+use super::{ConfigError, ListenUrl, go_duration, urls};
+use crate::api::metrics::jobs::WatchedJobs;
+use holdfast_lock::services::locks::MAX_TTL_SECONDS;
+use holdfast_node::DEFAULT_SESSION_TTL_SECONDS;
+use holdfast_state_machine::PasswordHash;
+
+const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// Returns `true` or `false` for a switch in any spelling of Go or YAML 1.1, in any case. Returns other text
 /// unchanged.
@@ -53,64 +58,161 @@ fn decimal(text: &str) -> Option<i128> {
     }
 }
 
-pub(super) fn number(
-    flag: &'static str,
-    given: Option<String>,
-    default: u64,
-    range: RangeInclusive<u64>,
-) -> Result<u64, ConfigError> {
-    let Some(text) = given else { return Ok(default) };
-    let value = whole_number(&text).and_then(|value| u64::try_from(value).ok());
-    let Some(value) = value else {
-        return Err(ConfigError::NotANumber { flag, value: text, example: default });
-    };
-    if !range.contains(&value) {
-        let (min, max) = range.into_inner();
-        return Err(ConfigError::OutOfRange { flag, value, min, max });
-    }
-    Ok(value)
+/// The range must fit into a `T`.
+pub(super) fn number<T: TryFrom<u64>, const MIN: u64, const MAX: u64>(
+    flag: &Spec,
+    text: &str,
+) -> Result<T, ConfigError> {
+    let (example, flag) = (flag.default.parse().unwrap_or(MIN), flag.name);
+    let value = whole_number(text).and_then(|value| u64::try_from(value).ok());
+    let value =
+        value.ok_or_else(|| ConfigError::NotANumber { flag, value: text.to_owned(), example })?;
+    let fitting = T::try_from(value).ok().filter(|_| (MIN..=MAX).contains(&value));
+    fitting.ok_or(ConfigError::OutOfRange { flag, value, min: MIN, max: MAX })
 }
 
-/// `default` also serves as the example in the error.
-pub(super) fn duration(
-    flag: &'static str,
-    given: Option<String>,
-    default: &'static str,
-) -> Result<Duration, ConfigError> {
-    let text = given.as_deref().map_or(default, str::trim);
-    go_duration(text).ok_or_else(|| ConfigError::NotADuration {
-        flag,
-        value: text.to_owned(),
-        example: default,
+/// A number for which zero means the default, as in etcd.
+pub(super) fn nonzero<const MAX: u64>(flag: &Spec, text: &str) -> Result<u64, ConfigError> {
+    match number::<_, 0, MAX>(flag, text)? {
+        0 => number::<_, 0, MAX>(flag, flag.default),
+        number => Ok(number),
+    }
+}
+
+pub(super) fn duration(flag: &Spec, text: &str) -> Result<Duration, ConfigError> {
+    let (value, example) = (text.trim().to_owned(), flag.default);
+    go_duration(&value).ok_or(ConfigError::NotADuration { flag: flag.name, value, example })
+}
+
+pub(super) fn switch(flag: &Spec, text: &str) -> Result<bool, ConfigError> {
+    let choices = "true, false".to_owned();
+    let refusal = |_| ConfigError::NotAChoice { flag: flag.name, value: text.to_owned(), choices };
+    normalize_bool(text).parse().map_err(refusal)
+}
+
+/// The value may be in any case. An empty one means the default.
+pub(super) fn choose<T: Copy>(
+    flag: &Spec,
+    text: &str,
+    choices: &[(&str, T)],
+) -> Result<T, ConfigError> {
+    let wanted = if text.is_empty() { flag.default } else { text.trim() };
+    let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
+    found.map(|(_, value)| *value).ok_or_else(|| {
+        let choices = Vec::from_iter(choices.iter().map(|(name, _)| *name)).join(", ");
+        ConfigError::NotAChoice { flag: flag.name, value: text.to_owned(), choices }
     })
 }
 
-pub(super) fn switch(
-    flag: &'static str,
-    given: Option<String>,
-    default: bool,
-) -> Result<bool, ConfigError> {
-    let Some(text) = given else { return Ok(default) };
-    match normalize_bool(&text) {
-        "true" => Ok(true),
-        "false" => Ok(false),
-        _ => Err(ConfigError::NotAChoice { flag, value: text, choices: "true, false" }),
+pub(super) fn text(_: &Spec, text: &str) -> Result<String, ConfigError> {
+    Ok(text.to_owned())
+}
+
+/// As in etcd, an empty value counts as not given.
+pub(super) fn optional<T: From<String>>(_: &Spec, text: &str) -> Result<Option<T>, ConfigError> {
+    Ok((!text.is_empty()).then(|| text.to_owned().into()))
+}
+
+pub(super) fn list(_: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
+    Ok(urls::split(text).map(str::to_owned).collect())
+}
+
+pub(super) fn listen_urls(flag: &Spec, text: &str) -> Result<Vec<ListenUrl>, ConfigError> {
+    urls::listen_urls(flag.name, text, flag.default)
+}
+
+pub(super) fn optional_urls(
+    flag: &Spec,
+    text: &str,
+    example: &'static str,
+) -> Result<Vec<ListenUrl>, ConfigError> {
+    if text.is_empty() { Ok(Vec::new()) } else { urls::listen_urls(flag.name, text, example) }
+}
+
+pub(super) fn client_urls(flag: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
+    urls::client_urls(flag.name, text, flag.default)
+}
+
+pub(super) fn peer_urls(flag: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
+    urls::advertised_urls(flag.name, text, flag.default)
+}
+
+/// The name is used in `--initial-cluster`, which is split at commas and equals signs, and trimmed.
+pub(super) fn member_name(_: &Spec, name: &str) -> Result<String, ConfigError> {
+    let is_bad = |character: char| matches!(character, ',' | '=') || character.is_control();
+    if name.trim().is_empty() || name.trim() != name || name.contains(is_bad) {
+        return Err(ConfigError::Name(name.to_owned()));
+    }
+    Ok(name.to_owned())
+}
+
+/// As in etcd, zero means the default and a negative number means no quota.
+pub(super) fn quota(flag: &Spec, text: &str) -> Result<Option<u64>, ConfigError> {
+    match whole_number(text).and_then(|bytes| i64::try_from(bytes).ok()) {
+        Some(0) => Ok(Some(DEFAULT_QUOTA_BYTES)),
+        Some(bytes) => Ok(u64::try_from(bytes).ok()),
+        None => Err(ConfigError::NotANumber {
+            flag: flag.name,
+            value: text.to_owned(),
+            example: DEFAULT_QUOTA_BYTES,
+        }),
     }
 }
 
-/// All choices are in lower case. The value may be in any case. An empty one means the default.
-pub(super) fn choice<T: FromStr + Default>(
-    flag: &'static str,
-    given: Option<String>,
-    choices: &'static str,
-) -> Result<T, ConfigError> {
-    let Some(text) = given.filter(|text| !text.is_empty()) else { return Ok(T::default()) };
-    let lower = text.trim().to_ascii_lowercase();
-    lower.parse().map_err(|_| ConfigError::NotAChoice { flag, value: text, choices })
+/// `None` for all hosts, which an empty list and `*` allow, as in etcd.
+pub(super) fn allowed_hosts(flag: &Spec, text: &str) -> Result<Option<Vec<String>>, ConfigError> {
+    let hosts = list(flag, &text.to_ascii_lowercase())?;
+    Ok(Some(hosts).filter(|hosts| !hosts.is_empty() && !hosts.iter().any(|host| host == "*")))
 }
 
-pub(super) fn bounded_usize(value: u64) -> usize {
-    usize::try_from(value).expect("the flag's range fits into 32 bits")
+pub(super) fn password_hash(_: &Spec, text: &str) -> Result<PasswordHash, ConfigError> {
+    text.trim().parse::<bcrypt::HashParts>().map_err(|_| ConfigError::NotAHash)?;
+    Ok(PasswordHash(text.trim().to_owned()))
+}
+
+/// Libraries check an application's grace against the TTL that they ask for, so this cannot be shorter.
+pub(super) fn session_ttl_seconds(flag: &Spec, text: &str) -> Result<i64, ConfigError> {
+    let ttl = duration(&Spec { default: "30s", ..*flag }, text)?;
+    let seconds = ttl.as_secs().cast_signed();
+    let is_in_range = (DEFAULT_SESSION_TTL_SECONDS..=MAX_TTL_SECONDS).contains(&seconds);
+    if !is_in_range || ttl.subsec_nanos() != 0 {
+        let choices =
+            format!("the whole seconds from {DEFAULT_SESSION_TTL_SECONDS}s to {MAX_TTL_SECONDS}s");
+        return Err(ConfigError::NotAChoice { flag: flag.name, value: text.to_owned(), choices });
+    }
+    Ok(seconds)
+}
+
+pub(super) fn lock_prefixes(flag: &Spec, text: &str) -> Result<Vec<String>, ConfigError> {
+    /// Each prefix adds about 40 series to the metrics.
+    const MAX_PREFIXES: usize = 32;
+    let prefixes = list(flag, text)?;
+    match prefixes.len() {
+        ..=MAX_PREFIXES => Ok(prefixes),
+        count => Err(ConfigError::TooMany { flag: flag.name, count, max: MAX_PREFIXES }),
+    }
+}
+
+pub(super) fn watched_jobs(flag: &Spec, text: &str) -> Result<WatchedJobs, ConfigError> {
+    /// Each job adds three series to the metrics.
+    const MAX_JOBS: usize = 256;
+    let (flag, mut jobs) = (flag.name, WatchedJobs::new());
+    for entry in urls::split(text) {
+        let (name, age) = entry.rsplit_once('=').unwrap_or((entry, ""));
+        if holdfast_common::once::check_name(name).is_err() {
+            let choices = "the whole names of jobs, which `holdfast runs` lists".to_owned();
+            return Err(ConfigError::NotAChoice { flag, value: name.to_owned(), choices });
+        }
+        let Some(age) = go_duration(age) else {
+            let example = "billing/nightly=26h";
+            return Err(ConfigError::NotADuration { flag, value: entry.to_owned(), example });
+        };
+        jobs.insert(name.to_owned(), age);
+    }
+    match jobs.len() {
+        ..=MAX_JOBS => Ok(jobs),
+        count => Err(ConfigError::TooMany { flag, count, max: MAX_JOBS }),
+    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use futures::future::join_all;
 
 use super::check::{Findings, sides};
 use super::on_another_thread;
-use crate::config::{Config, DEFAULT_PEER_URL, InitialClusterState};
+use crate::config::{Config, InitialClusterState, flags};
 use crate::tls::{Connector, Dialer, Side};
 use holdfast_base::clock::{Clock, SystemClock, time_to_aligned_tick};
 use holdfast_base::sync::until_true;
@@ -30,7 +30,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 fn expectations(config: &Config) -> Expectations {
     let own = &config.initial_advertise_peer_urls;
     let lists_others = config.initial_cluster.len() > 1;
-    let has_own = lists_others || *own != [DEFAULT_PEER_URL];
+    let has_own = lists_others || *own != [flags::INITIAL_ADVERTISE_PEER_URLS.spec.default];
     let founds_alone = has_own && config.initial_cluster_state == InitialClusterState::New;
     let uses_list = config.discovery.is_none() && config.bootstrap_error.is_none();
     let listed = config.initial_cluster.iter().flat_map(|(_, urls)| urls.clone());

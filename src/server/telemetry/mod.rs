@@ -13,7 +13,6 @@ mod outputs;
 mod repeats;
 
 use std::io::{self, IsTerminal as _};
-use std::str::FromStr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
@@ -56,22 +55,6 @@ impl LogLevel {
     }
 }
 
-impl FromStr for LogLevel {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<LogLevel, ()> {
-        Ok(match text {
-            "debug" => LogLevel::Debug,
-            "info" => LogLevel::Info,
-            "warn" => LogLevel::Warn,
-            "error" => LogLevel::Error,
-            "panic" => LogLevel::Panic,
-            "fatal" => LogLevel::Fatal,
-            _ => return Err(()),
-        })
-    }
-}
-
 /// The format of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
@@ -79,18 +62,6 @@ pub enum LogFormat {
     Json,
     /// Time, level, caller and message between tabs, then the fields as JSON.
     Console,
-}
-
-impl FromStr for LogFormat {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<LogFormat, ()> {
-        match text {
-            "json" => Ok(LogFormat::Json),
-            "console" => Ok(LogFormat::Console),
-            _ => Err(()),
-        }
-    }
 }
 
 /// The log settings of a process.

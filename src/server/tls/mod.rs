@@ -15,7 +15,6 @@ mod reload;
 mod self_signed;
 
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
 
 use holdfast_common::secrets::shown_path;
@@ -44,18 +43,6 @@ pub enum Version {
     #[default]
     Tls12,
     Tls13,
-}
-
-impl FromStr for Version {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Version, ()> {
-        match text.to_ascii_uppercase().as_str() {
-            "TLS1.2" => Ok(Version::Tls12),
-            "TLS1.3" => Ok(Version::Tls13),
-            _ => Err(()),
-        }
-    }
 }
 
 /// The protocol versions and cipher suites that a handshake may choose from.

@@ -45,9 +45,8 @@ const ETCD_FLAGS: &str = "
 
 #[test]
 fn every_flag_of_etcd_is_known() {
-    let known = args::flag_names();
     let unknown: Vec<&str> =
-        ETCD_FLAGS.split_whitespace().filter(|flag| !known.contains(*flag)).collect();
+        ETCD_FLAGS.split_whitespace().filter(|flag| args::named(flag).is_none()).collect();
     assert!(unknown.is_empty(), "{unknown:?}");
 }
 
