@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use holdfast_base::metrics::{DISK_BOUNDS_US, Histogram, Page};
+use holdfast_base::metrics::{Buckets, Histogram, Page};
 
 #[derive(Debug)]
 pub struct SendTimes {
@@ -28,7 +28,7 @@ pub enum ResponseKind {
 
 impl Default for SendTimes {
     fn default() -> SendTimes {
-        let new = || Histogram::new(DISK_BOUNDS_US);
+        let new = || Histogram::new(Buckets::DISK);
         SendTimes { events: new(), per_event: new(), control: new(), progress: new() }
     }
 }

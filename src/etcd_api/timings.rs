@@ -4,10 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_base::clock::Clock;
-use holdfast_base::metrics::{
-    APPLY_BOUNDS_US, Attempts, DEFRAG_BOUNDS_US, Gauge, HASH_BOUNDS_US, Histogram, Kind, Page,
-    SNAPSHOT_BOUNDS_US,
-};
+use holdfast_base::metrics::{Attempts, Buckets, Gauge, Histogram, Kind, Page};
 
 pub struct Timings {
     clock: Arc<dyn Clock>,
@@ -25,11 +22,11 @@ impl Timings {
     pub fn new(clock: Arc<dyn Clock>) -> Timings {
         Timings {
             clock,
-            ranges: Attempts::new(APPLY_BOUNDS_US),
-            hashes: Histogram::new(HASH_BOUNDS_US),
-            hashes_by_revision: Histogram::new(HASH_BOUNDS_US),
-            snapshots: Histogram::new(SNAPSHOT_BOUNDS_US),
-            defragmentations: Histogram::new(DEFRAG_BOUNDS_US),
+            ranges: Attempts::new(Buckets::APPLY),
+            hashes: Histogram::new(Buckets::HASH),
+            hashes_by_revision: Histogram::new(Buckets::HASH),
+            snapshots: Histogram::new(Buckets::SNAPSHOT),
+            defragmentations: Histogram::new(Buckets::DEFRAG),
             defragmenting: Gauge::default(),
         }
     }
@@ -45,7 +42,7 @@ impl Timings {
     pub fn write(&self, page: &mut Page) {
         let name = "etcd_server_range_duration_seconds";
         let mut family =
-            page.family(name, Kind::Histogram, "Time to read a range from this member's state.");
+            page.family(name, Kind::HISTOGRAM, "Time to read a range from this member's state.");
         family.attempts(&[], &self.ranges);
         let histograms = [
             ("etcd_mvcc_hash_duration_seconds", "Duration of Hash calls.", &self.hashes),

@@ -58,7 +58,7 @@ impl ClientVersions {
     pub fn write(&self, page: &mut Page) {
         let name = "etcd_server_client_requests_total";
         let help = "Requests by the API version that clients report.";
-        let mut family = page.family(name, Kind::Counter, help);
+        let mut family = page.family(name, Kind::COUNTER, help);
         let known = self.known.iter().filter_map(|(name, requests)| Some((name.get()?, requests)));
         let known = known.map(|(name, requests)| (name.as_str(), requests));
         for (name, requests) in known.chain([(OTHER, &self.other)]) {

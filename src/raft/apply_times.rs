@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use holdfast_base::metrics::{APPLY_BOUNDS_US, Attempts};
+use holdfast_base::metrics::{Attempts, Buckets};
 use holdfast_state_machine::Operation;
 
 /// etcd's names for the operations, in the order of [`Operation`].
@@ -20,7 +20,7 @@ pub struct ApplyTimes {
 impl Default for ApplyTimes {
     fn default() -> ApplyTimes {
         ApplyTimes {
-            operations: OPERATIONS.map(|_| Attempts::new(APPLY_BOUNDS_US)),
+            operations: OPERATIONS.map(|_| Attempts::new(Buckets::APPLY)),
             long_entry: Mutex::default(),
         }
     }

@@ -18,7 +18,7 @@ use tower::Service;
 use super::links;
 use super::notices::Audience;
 use super::receipts::{Arrivals, SlowTransfers};
-use holdfast_base::metrics::{Counter, Histogram, ROUND_TRIP_BOUNDS_US};
+use holdfast_base::metrics::{Buckets, Counter, Histogram};
 use holdfast_base::types::MemberId;
 
 /// The traffic with one other member. Bytes are those of gRPC messages with their frames, without HTTP
@@ -49,7 +49,7 @@ impl Traffic {
                 sent_bytes: Counter::default(),
                 received_bytes: Counter::default(),
                 sent_failures: Counter::default(),
-                round_trip: Histogram::new(ROUND_TRIP_BOUNDS_US),
+                round_trip: Histogram::new(Buckets::ROUND_TRIP),
             })
         };
         peers.entry(peer).or_insert_with(new).clone()

@@ -18,6 +18,8 @@
 //! Numbers are LEB128. A block keeps its key even after its first record was removed. This module encodes and
 //! decodes blocks; `packed.rs` decides which blocks exist.
 
+use prost::encoding::{decode_varint, encode_varint};
+
 use std::collections::BTreeSet;
 use std::io;
 
@@ -108,7 +110,7 @@ impl Block {
     /// Appends a record. It must be later than all others in the block.
     pub fn push(&mut self, revision: Revision, value: &[u8]) {
         put_revision(&mut self.bytes, self.first, revision);
-        put_varint(&mut self.bytes, value.len() as u64);
+        encode_varint(value.len() as u64, &mut self.bytes);
         self.bytes.extend_from_slice(value);
         self.records += 1;
     }
@@ -129,7 +131,7 @@ pub fn read(
     let mut rest = body(bytes).ok_or_else(|| damaged("its format is not known"))?;
     while !rest.is_empty() {
         let revision = take_revision(&mut rest, first);
-        let length = take_varint(&mut rest).and_then(|length| usize::try_from(length).ok());
+        let length = decode_varint(&mut rest).ok().and_then(|length| usize::try_from(length).ok());
         let value = length.and_then(|length| rest.split_at_checked(length));
         let (Some(revision), Some((value, tail))) = (revision, value) else {
             return Err(damaged("a record cannot be decoded"));
@@ -171,35 +173,14 @@ fn damaged(key: &[u8], what: &str) -> io::Error {
 }
 
 fn put_revision(bytes: &mut Vec<u8>, first: Revision, revision: Revision) {
-    put_varint(bytes, revision.main.wrapping_sub(first.main) as u64);
-    put_varint(bytes, u64::from(revision.sub));
+    encode_varint(revision.main.wrapping_sub(first.main) as u64, bytes);
+    encode_varint(u64::from(revision.sub), bytes);
 }
 
 fn take_revision(bytes: &mut &[u8], first: Revision) -> Option<Revision> {
-    let main = i64::try_from(take_varint(bytes)?).ok()?;
-    let sub = u32::try_from(take_varint(bytes)?).ok()?;
+    let main = i64::try_from(decode_varint(bytes).ok()?).ok()?;
+    let sub = u32::try_from(decode_varint(bytes).ok()?).ok()?;
     Some(Revision::new(first.main.checked_add(main)?, sub))
-}
-
-fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        bytes.push(number as u8 | 0x80);
-        number >>= 7;
-    }
-    bytes.push(number as u8);
-}
-
-fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..64).step_by(7) {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(number);
-        }
-    }
-    None
 }
 
 #[cfg(test)]

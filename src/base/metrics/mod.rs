@@ -1,11 +1,7 @@
-//! Counters and histograms of a running member, and their text format.
+//! Counters and histograms of a running member.
 //!
-//! Each layer owns its counters as plain values and updates them with one relaxed atomic operation, so a
-//! request touches no names, labels or locks. Names and labels are added when the metrics are queried
-//! ([`page`]). Values that can be determined at that time are not counted at all.
-//!
-//! The text format is written here because metrics libraries want to own the counters. The lower layers would
-//! then depend on a library and its registry.
+//! Each layer owns its counters as plain values, so a request touches no names, labels or locks. Names and labels are added when
+//! the metrics are queried ([`page`]). Values that can be determined at that time are not counted at all.
 
 mod memory;
 mod page;
@@ -13,6 +9,8 @@ mod process;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use prometheus::{HistogramOpts, exponential_buckets};
 
 pub use memory::{
     anonymous_memory_bytes, memory_limit_bytes, request_memory_return, return_expired_memory,
@@ -67,87 +65,46 @@ impl Drop for GaugeGuard<'_> {
     }
 }
 
-// The buckets of etcd. Each bound is twice the previous one.
-
-/// For disk operations of the log and the state, and for requests.
-pub const DISK_BOUNDS_US: &[u64] = &exponential_bounds::<14>(1_000);
-/// For round trips to other members.
-pub const ROUND_TRIP_BOUNDS_US: &[u64] = &exponential_bounds::<16>(100);
-/// For applying entries and reading ranges.
-pub const APPLY_BOUNDS_US: &[u64] = &exponential_bounds::<20>(100);
-/// For hashing the whole state.
-pub const HASH_BOUNDS_US: &[u64] = &exponential_bounds::<15>(10_000);
-pub const SNAPSHOT_BOUNDS_US: &[u64] = &exponential_bounds::<17>(10_000);
-pub const DEFRAG_BOUNDS_US: &[u64] = &exponential_bounds::<13>(100_000);
-
-/// For waiting for a lock and for holding it: from a millisecond to hours, each bound four times the previous one.
-pub const LOCK_BOUNDS_US: &[u64] = &[
-    1_000,
-    4_000,
-    16_000,
-    64_000,
-    256_000,
-    1_024_000,
-    4_096_000,
-    16_384_000,
-    65_536_000,
-    262_144_000,
-    1_048_576_000,
-    4_194_304_000,
-    16_777_216_000,
-];
-
-const fn exponential_bounds<const N: usize>(first: u64) -> [u64; N] {
-    let mut bounds = [first; N];
-    let mut at = 1;
-    while at < N {
-        bounds[at] = 2 * bounds[at - 1];
-        at += 1;
-    }
-    bounds
+/// The upper bounds of a histogram's buckets, in seconds.
+#[derive(Debug, Clone, Copy)]
+pub enum Buckets {
+    /// The first bound, the factor between two, and their number.
+    Exponential(f64, f64, usize),
+    /// Those of Prometheus, which Go's gRPC servers use for calls.
+    Default,
 }
 
-/// The default buckets of Prometheus, which Go's gRPC servers use for calls.
-pub const CALL_BOUNDS_US: &[u64] = &[
-    5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000, 5_000_000,
-    10_000_000,
-];
+/// All but the last are etcd's.
+impl Buckets {
+    /// For disk operations of the log and the state, and for requests.
+    pub const DISK: Buckets = Buckets::Exponential(0.001, 2.0, 14);
+    /// For round trips to other members.
+    pub const ROUND_TRIP: Buckets = Buckets::Exponential(0.0001, 2.0, 16);
+    /// For applying entries and reading ranges.
+    pub const APPLY: Buckets = Buckets::Exponential(0.0001, 2.0, 20);
+    /// For hashing the whole state.
+    pub const HASH: Buckets = Buckets::Exponential(0.01, 2.0, 15);
+    pub const SNAPSHOT: Buckets = Buckets::Exponential(0.01, 2.0, 17);
+    pub const DEFRAG: Buckets = Buckets::Exponential(0.1, 2.0, 13);
+    /// For waiting for a lock and for holding it: from a millisecond to hours.
+    pub const LOCK: Buckets = Buckets::Exponential(0.001, 4.0, 13);
+}
 
 /// A histogram of durations.
 #[derive(Debug)]
-pub struct Histogram {
-    /// The upper bounds of all buckets but the last, in microseconds, ascending.
-    bounds_us: &'static [u64],
-    /// One more bucket than bounds.
-    buckets: Box<[Counter]>,
-    sum_ns: Counter,
-}
+pub struct Histogram(prometheus::Histogram);
 
 impl Histogram {
-    pub fn new(bounds_us: &'static [u64]) -> Histogram {
-        let buckets = (0..=bounds_us.len()).map(|_| Counter::default()).collect();
-        Histogram { bounds_us, buckets, sum_ns: Counter::default() }
+    pub fn new(buckets: Buckets) -> Histogram {
+        let mut options = HistogramOpts::new("unnamed", "The page has the name and the help.");
+        if let Buckets::Exponential(first, factor, count) = buckets {
+            options.buckets = exponential_buckets(first, factor, count).expect("the bounds ascend");
+        }
+        Histogram(prometheus::Histogram::with_opts(options).expect("the options are valid"))
     }
 
     pub fn observe(&self, took: Duration) {
-        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        // A bucket includes its upper bound.
-        let bucket = self.bounds_us.partition_point(|bound_us| bound_us.saturating_mul(1_000) < ns);
-        self.buckets[bucket].increment();
-        self.sum_ns.add(ns);
-    }
-
-    /// Returns for each bound, in seconds, how many durations were at most that long; then the sum in seconds
-    /// and the total count.
-    fn cumulative(&self) -> (Vec<(f64, u64)>, f64, u64) {
-        let mut below = 0;
-        let bounded = self.bounds_us.iter().zip(&self.buckets).map(|(bound_us, bucket)| {
-            below += bucket.get();
-            (*bound_us as f64 / 1e6, below)
-        });
-        let bounded = bounded.collect();
-        let all = below + self.buckets.last().map_or(0, Counter::get);
-        (bounded, self.sum_ns.get() as f64 / 1e9, all)
+        self.0.observe(took.as_secs_f64());
     }
 }
 
@@ -159,8 +116,8 @@ pub struct Attempts {
 }
 
 impl Attempts {
-    pub fn new(bounds_us: &'static [u64]) -> Attempts {
-        Attempts { succeeded: Histogram::new(bounds_us), failed: Histogram::new(bounds_us) }
+    pub fn new(buckets: Buckets) -> Attempts {
+        Attempts { succeeded: Histogram::new(buckets), failed: Histogram::new(buckets) }
     }
 
     pub fn observe(&self, took: Duration, has_succeeded: bool) {
@@ -171,26 +128,6 @@ impl Attempts {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_duration_counts_in_the_first_bucket_that_holds_it() {
-        let histogram = Histogram::new(&[1_000, 2_000]);
-        for us in [0, 1_000, 1_001, 2_000, 2_001, 60_000_000] {
-            histogram.observe(Duration::from_micros(us));
-        }
-        let (bounded, sum, all) = histogram.cumulative();
-        assert_eq!(bounded, [(0.001, 2), (0.002, 4)]);
-        assert_eq!(all, 6);
-        assert!((sum - 60.006002).abs() < 1e-9, "{sum}");
-    }
-
-    #[test]
-    fn bounds_ascend() {
-        for bounds in [DISK_BOUNDS_US, ROUND_TRIP_BOUNDS_US, CALL_BOUNDS_US] {
-            assert!(bounds.is_sorted_by(|a, b| a < b));
-        }
-        assert_eq!(exponential_bounds::<4>(100), [100, 200, 400, 800]);
-    }
 
     #[test]
     fn a_gauge_counts_operations_in_flight() {

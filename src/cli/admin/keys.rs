@@ -7,7 +7,8 @@ use bytes::Bytes;
 use clap::{Arg, ArgAction, Args};
 
 use super::danger::{Caution, Danger};
-use super::print::{self, Form, header, line, list, object};
+use super::json::{self, header, pair};
+use super::print::{Form, json_line, line};
 use super::{Connected, Error, Result, spare, wrong};
 use holdfast_base::types::KeyRange;
 use holdfast_etcd_api::fence::{FENCE_BINARY, SHARED_FENCE_BINARY};
@@ -132,8 +133,10 @@ pub(super) async fn put(command: Connected<Put>) -> Result {
     let request = PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease };
     let answer: PutResponse = caller.write("KV/Put", request, &change.fences()).await?;
     if change.form.is_json() {
-        let previous = answer.prev_kv.as_ref().map(print::pair).unwrap_or_default();
-        return line(object(&[("header", &header(answer.header)), ("prev_kv", &previous)]));
+        return json_line(&json::Put {
+            header: header(answer.header),
+            prev_kv: answer.prev_kv.as_ref().map(pair),
+        });
     }
     line("OK")?;
     answer.prev_kv.iter().try_for_each(|pair| change.form.pair(pair))
@@ -208,12 +211,12 @@ pub(super) async fn get(command: Connected<Get>) -> Result {
     };
     let RangeResponse { header: head, kvs, more, count } = caller.read("KV/Range", request).await?;
     if get.form.is_json() {
-        line(object(&[
-            ("header", &header(head)),
-            ("kvs", &list(kvs.iter().map(print::pair))),
-            ("more", &more),
-            ("count", &count),
-        ]))
+        json_line(&json::Range {
+            header: header(head),
+            kvs: kvs.iter().map(pair).collect(),
+            more,
+            count,
+        })
     } else if get.count_only {
         line(count.to_string())
     } else if get.print_value_only {
@@ -259,12 +262,12 @@ pub(super) async fn del(command: Connected<Del>) -> Result {
         false => caller.write("KV/DeleteRange", request, &fence).await?,
     };
     if form.is_json() {
-        let previous = list(answer.prev_kvs.iter().map(print::pair));
-        return line(object(&[
-            ("header", &header(answer.header)),
-            ("deleted", &answer.deleted),
-            ("prev_kvs", &previous),
-        ]));
+        let prev_kvs = answer.prev_kvs.iter().map(pair).collect();
+        return json_line(&json::Delete {
+            header: header(answer.header),
+            deleted: answer.deleted,
+            prev_kvs,
+        });
     }
     line(answer.deleted.to_string())?;
     answer.prev_kvs.iter().try_for_each(|pair| form.pair(pair))

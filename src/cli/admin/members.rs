@@ -2,13 +2,13 @@
 
 use clap::{Args, Subcommand};
 
+use super::json::{Members, header, member};
 use super::keys::as_in_go;
-use super::print::{Form, header, line, list, object};
+use super::print::{Form, json_line, line};
 use super::{Caller, Connected, Result};
 use crate::cli::client::Cause;
 use crate::cli::client::endpoints::{CALL_TIMEOUT, within};
 use crate::cli::table::aligned;
-use holdfast_base::types::text::json;
 use holdfast_messages::pb::etcdserverpb::{self as pb, Member};
 use holdfast_messages::pb::holdfastpb::OverviewRequest;
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
@@ -120,16 +120,10 @@ async fn print_list(command: Connected<Form>) -> Result {
         ]
     });
     if form.is_json() {
-        let members = answer.members.iter().map(|it| {
-            object(&[
-                ("ID", &it.id),
-                ("name", &json(&it.name)),
-                ("peerURLs", &json(&it.peer_ur_ls)),
-                ("clientURLs", &json(&it.client_ur_ls)),
-                ("isLearner", &it.is_learner),
-            ])
-        });
-        line(object(&[("header", &header(answer.header)), ("members", &list(members))]))
+        json_line(&Members {
+            header: header(answer.header),
+            members: answer.members.iter().map(member).collect(),
+        })
     } else if form.is_table() {
         line(
             aligned(

@@ -8,7 +8,6 @@ use clap::Args;
 
 use super::{Error, Result};
 use holdfast_base::types::text::{json, printable};
-use holdfast_messages::pb::etcdserverpb::ResponseHeader;
 use holdfast_messages::pb::mvccpb::KeyValue;
 
 /// What a shell reports for a process that SIGPIPE has ended.
@@ -76,7 +75,7 @@ impl Listing {
     }
 }
 
-pub(super) fn json_line(value: &serde_json::Value) -> Result {
+pub(super) fn json_line(value: &impl serde::Serialize) -> Result {
     line(json(value))
 }
 
@@ -97,41 +96,4 @@ pub(super) fn line(bytes: impl AsRef<[u8]>) -> Result {
         io::ErrorKind::BrokenPipe => Error::new(String::new(), EXIT_CLOSED_PIPE),
         _ => format!("standard output: {error}").into(),
     })
-}
-
-/// A JSON object in the given order and without empty fields, as Go writes etcd's messages.
-pub(super) fn object(fields: &[(&str, &dyn ToString)]) -> String {
-    let fields = fields.iter().map(|(name, value)| (name, value.to_string()));
-    let fields =
-        fields.filter(|(_, value)| !["", "0", "false", "[]", "\"\""].contains(&value.as_str()));
-    format!(
-        "{{{}}}",
-        Vec::from_iter(fields.map(|(name, value)| format!("\"{name}\":{value}"))).join(",")
-    )
-}
-
-pub(super) fn list(items: impl Iterator<Item = String>) -> String {
-    format!("[{}]", Vec::from_iter(items).join(","))
-}
-
-pub(super) fn header(header: Option<ResponseHeader>) -> String {
-    let ResponseHeader { cluster_id, member_id, revision, raft_term } = header.unwrap_or_default();
-    object(&[
-        ("cluster_id", &cluster_id),
-        ("member_id", &member_id),
-        ("revision", &revision),
-        ("raft_term", &raft_term),
-    ])
-}
-
-pub(super) fn pair(pair: &KeyValue) -> String {
-    let base64 = |bytes| format!("\"{}\"", STANDARD.encode(bytes));
-    object(&[
-        ("key", &base64(&pair.key)),
-        ("create_revision", &pair.create_revision),
-        ("mod_revision", &pair.mod_revision),
-        ("version", &pair.version),
-        ("value", &base64(&pair.value)),
-        ("lease", &pair.lease),
-    ])
 }

@@ -8,8 +8,9 @@ use clap::Args;
 use futures::{StreamExt, stream};
 use tonic::{Code, Status};
 
+use super::json;
 use super::keys::{MAX_ANSWER_BYTES, Span, as_in_go};
-use super::print::{self, Form, header, line, list, object};
+use super::print::{Form, json_line, line};
 use super::{Caller, Connected, Error, Result};
 use crate::cli::client::endpoints::{CALL_TIMEOUT, Endpoints, is_retryable, with_leader, within};
 use crate::cli::client::{Cause, ClientError, RETRY_PAUSE};
@@ -191,15 +192,9 @@ impl Watch {
 
     fn print(&self, answer: &WatchResponse) -> Result {
         if self.form.is_json() {
-            let json = |event: &Event| {
-                let [pair, previous] = [&event.kv, &event.prev_kv]
-                    .map(|it| it.as_ref().map(print::pair).unwrap_or_default());
-                object(&[("type", &event.r#type), ("kv", &pair), ("prev_kv", &previous)])
-            };
-            let (head, events) = (header(answer.header), list(answer.events.iter().map(json)));
-            line(format!(
-                r#"{{"Header":{head},"Events":{events},"CompactRevision":0,"Canceled":false,"Created":false}}"#
-            ))?;
+            let (header, events) =
+                (json::header(answer.header), answer.events.iter().map(json::event).collect());
+            json_line(&json::Watch { header, events, ..Default::default() })?;
         } else {
             for event in &answer.events {
                 line(event.r#type().as_str_name())?;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::losses::{AppliedEntry, LOSS_NAMES};
 use crate::Node;
-use holdfast_base::metrics::{Counter, Histogram, LOCK_BOUNDS_US};
+use holdfast_base::metrics::{Buckets, Counter, Histogram};
 use holdfast_base::sync::locked;
 use holdfast_base::types::Timestamp;
 use holdfast_state_machine::{
@@ -130,8 +130,8 @@ impl LockLedger {
         prefixes.dedup();
         let meters = prefixes.into_iter().map(|prefix| LockMeters {
             prefix,
-            waits: Histogram::new(LOCK_BOUNDS_US),
-            holds: Histogram::new(LOCK_BOUNDS_US),
+            waits: Histogram::new(Buckets::LOCK),
+            holds: Histogram::new(Buckets::LOCK),
             losses: Default::default(),
         });
         let (refused_fences, ages) = Default::default();

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::apply_times::ApplyTimes;
-use holdfast_base::metrics::{Counter, DISK_BOUNDS_US, Gauge, Histogram};
+use holdfast_base::metrics::{Buckets, Counter, Gauge, Histogram};
 use holdfast_mvcc::{TxnOpReply, TxnReply};
 use holdfast_state_machine::Reply;
 
@@ -36,7 +36,7 @@ pub struct Meters {
     pub removing_history: Gauge,
     pub health_successes: Counter,
     pub health_failures: Counter,
-    /// The open Hold streams.
+    /// The open Session streams.
     pub sessions: Gauge,
 
     // For all entries applied here, regardless of the member that proposed them.
@@ -91,8 +91,8 @@ impl Default for Meters {
             disk_stalls: Counter::default(),
             engine_defects: Counter::default(),
             log_bytes: Arc::default(),
-            log_sync: Arc::new(Histogram::new(DISK_BOUNDS_US)),
-            state_flush: Arc::new(Histogram::new(DISK_BOUNDS_US)),
+            log_sync: Arc::new(Histogram::new(Buckets::DISK)),
+            state_flush: Arc::new(Histogram::new(Buckets::DISK)),
         }
     }
 }

@@ -1,20 +1,22 @@
 //! `--discovery-srv`: the members of a new cluster, listed in SRV records (RFC 2782).
-//!
-//! The standard library resolves addresses only. So [`resolver`] asks the system's name servers directly, with the
-//! messages of [`message`].
 
-mod message;
-mod resolver;
+use hickory_resolver::TokioResolver;
+use hickory_resolver::net::NetError;
+use hickory_resolver::proto::rr::RData;
+use hickory_resolver::proto::rr::rdata::SRV;
 
-use std::io;
-
-use self::resolver::Resolver;
 use crate::config::{Config, RESOLUTION_WAIT, SrvRecords, find_own_urls};
 
 #[derive(Debug, thiserror::Error)]
 pub enum SrvError {
+    #[error("--discovery-srv: cannot use the name servers of /etc/resolv.conf: {0}")]
+    Resolver(NetError),
+    #[error(
+        "--discovery-srv: a record has the target {0:?}, which is not HOST:PORT; correct the record"
+    )]
+    Target(String),
     #[error("--discovery-srv: no name server resolves {name}: {source}")]
-    Lookup { name: String, source: io::Error },
+    Lookup { name: String, source: NetError },
     #[error(
         "--discovery-srv: there are no records {ssl} or {plain}; add them, or use --initial-cluster"
     )]
@@ -33,7 +35,8 @@ pub enum SrvError {
 ///
 /// If no name server answers, no records exist, or this member is not listed.
 pub async fn discover(config: &mut Config, records: &SrvRecords) -> Result<(), SrvError> {
-    let members = members(&Resolver::of_system().await, records).await?;
+    let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
+    let members = members(&resolver.map_err(SrvError::Resolver)?, records).await?;
     let listed: Vec<String> = members.iter().map(|(_, url)| url.clone()).collect();
     let advertised = &config.initial_advertise_peer_urls;
     // Each record is a member.
@@ -50,7 +53,7 @@ pub async fn discover(config: &mut Config, records: &SrvRecords) -> Result<(), S
 /// The name and peer URL of each member. As in etcd, records of one kind are enough if the lookup of the other
 /// kind fails: some name servers refuse or drop questions for names that they do not have.
 async fn members(
-    resolver: &Resolver,
+    resolver: &TokioResolver,
     records: &SrvRecords,
 ) -> Result<Vec<(String, String)>, SrvError> {
     let SrvRecords { domain, service } = records;
@@ -59,11 +62,22 @@ async fn members(
         .map(|kind| format!("_etcd-server{kind}{suffix}._tcp.{}", domain.trim_start_matches('.')));
     let (mut members, mut failure) = (Vec::new(), None);
     for (name, scheme) in [(&ssl, "https"), (&plain, "http")] {
-        match resolver.lookup(name).await {
-            Ok(targets) => members.extend(
-                targets.into_iter().map(|target| (target.clone(), format!("{scheme}://{target}"))),
-            ),
-            Err(source) => failure = Some(SrvError::Lookup { name: name.clone(), source }),
+        let found = match resolver.srv_lookup(name).await {
+            Ok(found) => found,
+            Err(error) if error.is_no_records_found() => continue,
+            Err(source) => {
+                failure = Some(SrvError::Lookup { name: name.clone(), source });
+                continue;
+            }
+        };
+        for record in found.answers() {
+            // Aliases may have led to the records. The target "." means that the service does not exist.
+            if let RData::SRV(record) = &record.data
+                && !record.target.is_root()
+            {
+                let target = target(record)?;
+                members.push((target.clone(), format!("{scheme}://{target}")));
+            }
         }
     }
     if members.is_empty() {
@@ -75,6 +89,17 @@ async fn members(
     members.sort();
     members.dedup();
     Ok(members)
+}
+
+/// `HOST:PORT` in lower case. It becomes part of a URL, but DNS allows any byte in a label.
+fn target(record: &SRV) -> Result<String, SrvError> {
+    let labels = Vec::from_iter(record.target.iter());
+    let target = format!("{}:{}", String::from_utf8_lossy(&labels.join(&b'.')), record.port);
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+    match record.port != 0 && labels.concat().iter().all(is_plain) {
+        true => Ok(target.to_ascii_lowercase()),
+        false => Err(SrvError::Target(target)),
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,9 @@
 //!
 //! An output can block for any time, like a pipe that is not read. So each has a queue and a thread, and a line that
 //! does not fit into the queue is dropped and counted.
+//!
+//! The rotation is our own because `--log-rotation-config-json` must act as in etcd: it limits the age and the number of full files
+//! together, and shippers of logs match their names. `file-rotate` 0.8 takes one of those limits, and has other names.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -31,7 +31,6 @@ pub(super) async fn revoke(command: Connected<Revocation>) -> Result {
     }
     let request = UserLeasesRequest { user: name.clone() };
     let mut found: UserLeasesResponse = call(&mut caller, "UserLeases", request).await?;
-    found.notes.iter().for_each(notice::print);
     if found.lock_leases.is_empty() && found.other_leases.is_empty() && found.spared == 0 {
         match roles_of(&mut caller, &name).await {
             Ok(_) => {}

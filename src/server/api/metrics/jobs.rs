@@ -52,7 +52,7 @@ async fn read(node: &Node, jobs: &WatchedJobs) -> Result<(Page, usize), Failure>
     }
     let mut page = Page::default();
     let mut gauge = |metric, help, value: fn(Option<&Job>, Duration) -> f64| {
-        let mut family = page.family(metric, Kind::Gauge, help);
+        let mut family = page.family(metric, Kind::GAUGE, help);
         for (name, job, max_age) in &rows {
             family.sample(&[("name", *name)], value(job.as_ref(), *max_age));
         }

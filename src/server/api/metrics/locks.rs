@@ -6,7 +6,7 @@ use holdfast_node::{LockCounts, LockMeters, Node};
 pub(super) fn write(page: &mut Page, node: &Node) {
     let groups = node.locks_by_prefix();
     let mut gauge = |name, help, value: fn(&LockCounts) -> f64| {
-        let mut family = page.family(name, Kind::Gauge, help);
+        let mut family = page.family(name, Kind::GAUGE, help);
         for (meters, counts) in &groups {
             family.sample(&[("prefix", &meters.prefix)], value(counts));
         }
@@ -18,13 +18,13 @@ pub(super) fn write(page: &mut Page, node: &Node) {
     let help = "How long the oldest waiter in the cluster has waited.";
     gauge("holdfast_lock_oldest_wait_seconds", help, |it| it.oldest_wait.as_secs_f64());
     let help = "The same without the standbys of elections, which are the waiters with a value.";
-    let mut family = page.family("holdfast_lock_oldest_blocked_seconds", Kind::Gauge, help);
+    let mut family = page.family("holdfast_lock_oldest_blocked_seconds", Kind::GAUGE, help);
     for ((meters, _), wait) in groups.iter().zip(node.longest_blocked()) {
         family.sample(&[("prefix", &meters.prefix)], wait.as_secs_f64());
     }
 
     let mut histogram = |name, help, value: fn(&LockMeters) -> &Histogram| {
-        let mut family = page.family(name, Kind::Histogram, help);
+        let mut family = page.family(name, Kind::HISTOGRAM, help);
         for (meters, _) in &groups {
             family.histogram(&[("prefix", &meters.prefix)], value(meters));
         }
@@ -35,7 +35,7 @@ pub(super) fn write(page: &mut Page, node: &Node) {
     histogram("holdfast_lock_hold_seconds", help, |it| &it.holds);
 
     let help = "Locks that their holders lost without releasing them. One member counts each.";
-    let mut family = page.family("holdfast_locks_lost_total", Kind::Counter, help);
+    let mut family = page.family("holdfast_locks_lost_total", Kind::COUNTER, help);
     for (meters, _) in &groups {
         for (cause, count) in meters.losses() {
             family.sample(&[("prefix", &meters.prefix), ("cause", cause)], count);
@@ -43,7 +43,7 @@ pub(super) fn write(page: &mut Page, node: &Node) {
     }
     let help = "Writes through this member that were refused because of a stale fencing token.";
     page.counter("holdfast_fences_refused_total", help, node.refused_fences());
-    let help = "Session and Hold streams that are open on this member.";
+    let help = "Session streams that are open on this member.";
     page.gauge("holdfast_sessions", help, node.replica.meters().sessions.get());
     let help =
         "Sessions for which this member has memory and file descriptors, with the open ones.";

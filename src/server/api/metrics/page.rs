@@ -3,8 +3,6 @@
 //! Dashboards and alerts for etcd work unchanged. Metrics that have no equivalent here are omitted, such as
 //! those of bbolt and the Go runtime.
 
-use std::fmt::Display;
-
 use tonic::Status;
 
 use holdfast_base::metrics::{Counter, Kind, Page, Process};
@@ -117,13 +115,13 @@ fn server(page: &mut Page, node: &Node, stats: &NodeStats) {
     page.counter(name, help, meters.promotions.get());
     let name = "etcd_server_learner_promote_failures";
     let help = "Promotions that this member has refused as the leader.";
-    let mut family = page.family(name, Kind::Counter, help);
+    let mut family = page.family(name, Kind::COUNTER, help);
     for (refusal, count) in node.members.refused_promotions() {
         let reason = Status::from(ChangeFailure::from(refusal));
         family.sample(&[("Reason", reason.message())], count);
     }
     let name = "etcd_server_apply_duration_seconds";
-    let mut family = page.family(name, Kind::Histogram, "Time to apply an entry, by operation.");
+    let mut family = page.family(name, Kind::HISTOGRAM, "Time to apply an entry, by operation.");
     for (operation, times) in meters.apply_times.all() {
         family.attempts(&[("version", "v3"), ("op", operation)], times);
     }
@@ -180,7 +178,7 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     let name = "holdfast_state_disk_bytes";
     page.gauge(name, "Compressed size of the state on disk.", stats.disk_bytes);
     let help = "1 for each alarm that is raised, with the member it was raised for.";
-    let mut family = page.family("holdfast_alarm", Kind::Gauge, help);
+    let mut family = page.family("holdfast_alarm", Kind::GAUGE, help);
     for alarm in &stats.alarms {
         let name = alarm.kind.name();
         family.sample(&[("alarm", name), ("member_id", &hex(alarm.member))], 1);
@@ -232,7 +230,7 @@ fn leases(page: &mut Page, node: &Node) {
 fn certificates(page: &mut Page, node: &Node) {
     let (certificates, now) = (node.certificates.certificates(), node.clock().wall_ms() / 1_000);
     let mut gauge = |name, help, value: &dyn Fn(&CertificateExpiry) -> u64| {
-        let mut family = page.family(name, Kind::Gauge, help);
+        let mut family = page.family(name, Kind::GAUGE, help);
         for it in &certificates {
             family.sample(&[("file", &it.file), ("subject", &it.subject)], value(it));
         }
@@ -248,7 +246,7 @@ fn certificates(page: &mut Page, node: &Node) {
 fn drift(page: &mut Page, node: &Node) {
     let found = node.drift.drift();
     let help = "Whether this member's settings do not fit its cluster.";
-    let mut family = page.family("holdfast_drift", Kind::Gauge, help);
+    let mut family = page.family("holdfast_drift", Kind::GAUGE, help);
     for kind in Drift::KINDS {
         family.sample(&[("kind", kind)], u8::from(found.iter().any(|it| it.kind() == kind)));
     }
@@ -258,9 +256,8 @@ fn backups(page: &mut Page, node: &Node) {
     let (last, now) = (node.last_backup(), node.clock().wall_ms() / 1_000);
     let help = "When this member last sent a whole snapshot as a backup; zero for never.";
     page.gauge("holdfast_last_snapshot_timestamp_seconds", help, last.unwrap_or(0));
-    let age = |last: Option<u64>| {
-        last.map_or("+Inf".to_owned(), |last| now.saturating_sub(last).to_string())
-    };
+    let age =
+        |last: Option<u64>| last.map_or(f64::INFINITY, |last| now.saturating_sub(last) as f64);
     let help = "Time since this member last sent a backup; infinite for never.";
     page.gauge("holdfast_backup_age_seconds", help, age(last));
     let help = "Time since the last backup through any member; infinite for never.";
@@ -289,12 +286,12 @@ fn disk(page: &mut Page, node: &Node) {
 fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
     let me = hex(node.identity().member_id);
     let mut family =
-        page.family("etcd_network_known_peers", Kind::Gauge, "1 for each other member.");
+        page.family("etcd_network_known_peers", Kind::GAUGE, "1 for each other member.");
     for (id, _) in &stats.peers {
         family.sample(&[("Local", &me), ("Remote", &hex(*id))], 1);
     }
     let help = "Whether the other member answers this one.";
-    let mut family = page.family("etcd_network_active_peers", Kind::Gauge, help);
+    let mut family = page.family("etcd_network_active_peers", Kind::GAUGE, help);
     for (id, is_active) in &stats.peers {
         family.sample(&[("Local", &me), ("Remote", &hex(*id))], u8::from(*is_active));
     }
@@ -305,7 +302,7 @@ fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
     page.counter(name, "Heartbeats that this member, as the leader, sent too late.", late);
     let mut family = page.family(
         "etcd_network_peer_sent_bytes_total",
-        Kind::Counter,
+        Kind::COUNTER,
         "Bytes of messages to another member.",
     );
     for (id, traffic) in &peers {
@@ -313,7 +310,7 @@ fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
     }
     let mut family = page.family(
         "etcd_network_peer_received_bytes_total",
-        Kind::Counter,
+        Kind::COUNTER,
         "Bytes of messages from another member.",
     );
     for (id, traffic) in &peers {
@@ -321,7 +318,7 @@ fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
     }
     let mut family = page.family(
         "etcd_network_peer_sent_failures_total",
-        Kind::Counter,
+        Kind::COUNTER,
         "Failed calls to another member.",
     );
     for (id, traffic) in &peers {
@@ -329,7 +326,7 @@ fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
     }
     let mut family = page.family(
         "etcd_network_peer_round_trip_time_seconds",
-        Kind::Histogram,
+        Kind::HISTOGRAM,
         "Round-trip time of heartbeats.",
     );
     for (id, traffic) in &peers {
@@ -341,25 +338,19 @@ fn process(page: &mut Page, process: &Process) {
     if let Some(seconds) = process.cpu_seconds {
         page.counter("process_cpu_seconds_total", "Processor time used.", seconds);
     }
-    let mut gauge = |name, help, value: Option<&dyn Display>| {
-        if let Some(value) = value {
-            page.gauge(name, help, value);
-        }
-    };
-    let Process { resident_bytes, virtual_bytes, open_files, max_files, start_seconds, .. } =
-        process;
-    let bytes = resident_bytes.as_ref().map(|bytes| bytes as &dyn Display);
-    gauge("process_resident_memory_bytes", "Memory in use.", bytes);
-    let bytes = virtual_bytes.as_ref().map(|bytes| bytes as &dyn Display);
-    gauge("process_virtual_memory_bytes", "Address space in use.", bytes);
-    let files = open_files.as_ref().map(|files| files as &dyn Display);
-    gauge("process_open_fds", "Open files and connections.", files);
-    gauge("os_fd_used", "Open files and connections.", files);
-    let files = max_files.as_ref().map(|files| files as &dyn Display);
-    gauge("process_max_fds", "Limit on open file descriptors.", files);
-    gauge("os_fd_limit", "Limit on open file descriptors.", files);
-    let seconds = start_seconds.as_ref().map(|seconds| seconds as &dyn Display);
-    gauge("process_start_time_seconds", "When the process started.", seconds);
+    if let Some(seconds) = process.start_seconds {
+        page.gauge("process_start_time_seconds", "When the process started.", seconds);
+    }
+    for (name, help, value) in [
+        ("process_resident_memory_bytes", "Memory in use.", process.resident_bytes),
+        ("process_virtual_memory_bytes", "Address space in use.", process.virtual_bytes),
+        ("process_open_fds", "Open files and connections.", process.open_files),
+        ("os_fd_used", "Open files and connections.", process.open_files),
+        ("process_max_fds", "Limit on open file descriptors.", process.max_files),
+        ("os_fd_limit", "Limit on open file descriptors.", process.max_files),
+    ] {
+        value.into_iter().for_each(|value| page.gauge(name, help, value));
+    }
 }
 
 fn write_counters(page: &mut Page, counters: &[(&'static str, &str, &Counter)]) {
@@ -370,7 +361,7 @@ fn write_counters(page: &mut Page, counters: &[(&'static str, &str, &Counter)]) 
 
 /// Adds an info metric: a gauge that is always 1 and carries its information in a label.
 fn info_gauge(page: &mut Page, name: &'static str, help: &str, label: (&str, &str)) {
-    page.family(name, Kind::Gauge, help).sample(&[label], 1);
+    page.family(name, Kind::GAUGE, help).sample(&[label], 1);
 }
 
 fn hex(id: MemberId) -> String {

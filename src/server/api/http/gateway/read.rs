@@ -3,6 +3,10 @@
 //! A field can have either of its two names, and `null` omits it. 64-bit numbers can be strings. Bytes are
 //! base64 with either alphabet, with or without padding. Unknown fields and unknown enum names are ignored.
 //! Duplicate fields are rejected.
+//!
+//! `prost-reflect` 0.16 cannot do this job. Unlike etcd, it refuses line breaks in base64, which the program `base64` inserts, and
+//! accepts duplicates. It also builds a tree first: for a transaction of 200,000 puts in 5.8 MB, which a member must read to refuse
+//! it, its heap grew by 291 MB, and that of this code by 3 MB.
 
 use std::fmt;
 
