@@ -1,4 +1,4 @@
-//! The bytes of a snapshot file of cluster version 0. Later ones are in etcd's format: `etcd/`.
+//! The bytes of a snapshot file that releases up to 0.8.0 saved at cluster version 0. All others are in etcd's format: `etcd/`.
 //!
 //! ```text
 //! 0    magic "HOLDSNAP"
@@ -22,14 +22,13 @@
 //! the zeros. The pairs are those of the engine, as [`holdfast_state_machine::Image`] yields them.
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use holdfast_base::encoding::MAX_VALUE_BYTES;
 use holdfast_raft::replica::Member;
 use holdfast_state_machine::Pair;
 
 pub const MAGIC: [u8; 8] = *b"HOLDSNAP";
-/// The version this code writes, and the only one so far.
+/// The only version.
 pub const FORMAT: u32 = 1;
 
 /// Magic, version, length and checksum.
@@ -71,89 +70,6 @@ impl From<Member> for SavedMember {
     fn from(member: Member) -> SavedMember {
         let Member { id, name, peer_urls, is_learner, .. } = member;
         SavedMember { id: id.to_string(), name, peer_urls, is_learner }
-    }
-}
-
-/// Encodes a file incrementally.
-pub struct Encoder {
-    hash: Sha256,
-    written_bytes: u64,
-    blocks: u64,
-    pairs: u64,
-}
-
-impl Encoder {
-    /// Returns the encoder and the first bytes of the file.
-    pub fn begin(header: &Header) -> (Encoder, Vec<u8>) {
-        let mut encoder = Encoder { hash: Sha256::new(), written_bytes: 0, blocks: 0, pairs: 0 };
-        let header = encode_header(header);
-        let mut bytes = Vec::with_capacity(HEAD_BYTES + header.len());
-        bytes.extend(MAGIC);
-        bytes.extend(FORMAT.to_le_bytes());
-        bytes.extend((header.len() as u32).to_le_bytes());
-        bytes.extend(head_checksum(&bytes, &header).to_le_bytes());
-        bytes.extend(header);
-        encoder.track(&bytes);
-        (encoder, bytes)
-    }
-
-    /// The next block, with a chunk of an image: neither empty nor larger than
-    /// [`MAX_BLOCK_BYTES`].
-    pub fn block(&mut self, chunk: &[Pair]) -> Vec<u8> {
-        let length = payload_bytes(chunk);
-        assert!((1..=MAX_BLOCK_BYTES).contains(&length), "a block of {length} bytes");
-        let mut bytes = Vec::with_capacity(BLOCK_HEADER_BYTES + length);
-        bytes.extend([0; BLOCK_HEADER_BYTES]);
-        encode_pairs(chunk, &mut bytes);
-        self.pairs += chunk.len() as u64;
-        self.seal(&mut bytes, length as u32);
-        bytes
-    }
-
-    /// The end of the file, hash included.
-    pub fn end(mut self) -> Vec<u8> {
-        let mut bytes = vec![0; BLOCK_HEADER_BYTES];
-        bytes.extend(self.pairs.to_le_bytes());
-        let end = self.written_bytes + bytes.len() as u64;
-        let zeros = end.next_multiple_of(ALIGNMENT) - end;
-        self.seal(&mut bytes, 0);
-        let padding = vec![0; zeros as usize];
-        self.track(&padding);
-        bytes.extend(padding);
-        bytes.extend(self.hash.finalize());
-        bytes
-    }
-
-    /// Writes the length and the checksum into a block's header.
-    fn seal(&mut self, bytes: &mut [u8], length: u32) {
-        let (head, payload) = bytes.split_at_mut(BLOCK_HEADER_BYTES);
-        head[..4].copy_from_slice(&length.to_le_bytes());
-        head[4..].copy_from_slice(&block_checksum(self.blocks, length, payload).to_le_bytes());
-        self.blocks += 1;
-        self.track(bytes);
-    }
-
-    fn track(&mut self, bytes: &[u8]) {
-        self.hash.update(bytes);
-        self.written_bytes += bytes.len() as u64;
-    }
-}
-
-/// Computes the size of a file without encoding it.
-pub struct SizeCounter(u64);
-
-impl SizeCounter {
-    pub fn new(header: &Header) -> SizeCounter {
-        SizeCounter((HEAD_BYTES + encode_header(header).len()) as u64)
-    }
-
-    pub fn add(&mut self, chunk: &[Pair]) {
-        self.0 += (BLOCK_HEADER_BYTES + payload_bytes(chunk)) as u64;
-    }
-
-    /// The bytes of the whole file.
-    pub fn total(self) -> u64 {
-        (self.0 + BLOCK_HEADER_BYTES as u64 + 8).next_multiple_of(ALIGNMENT) + HASH_BYTES as u64
     }
 }
 
@@ -234,6 +150,8 @@ fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 #[cfg(test)]
 pub mod tests {
+    use sha2::{Digest, Sha256};
+
     use super::*;
 
     /// A small file, always the same.
@@ -259,34 +177,33 @@ pub mod tests {
         (header, blocks)
     }
 
+    /// A file with one block for each of `blocks`.
     pub fn encode(header: &Header, blocks: &[Vec<Pair>]) -> Vec<u8> {
-        let (mut encoder, mut file) = Encoder::begin(header);
-        for block in blocks {
-            file.extend(encoder.block(block));
+        let header = encode_header(header);
+        let mut file =
+            [&MAGIC[..], &FORMAT.to_le_bytes(), &(header.len() as u32).to_le_bytes()].concat();
+        file.extend(head_checksum(&file, &header).to_le_bytes());
+        file.extend(header);
+        let mut add_block = |number: usize, length: usize, payload: &[u8]| {
+            file.extend((length as u32).to_le_bytes());
+            file.extend(block_checksum(number as u64, length as u32, payload).to_le_bytes());
+            file.extend(payload);
+        };
+        for (number, pairs) in blocks.iter().enumerate() {
+            let mut payload = Vec::new();
+            encode_pairs(pairs, &mut payload);
+            add_block(number, payload.len(), &payload);
         }
-        file.extend(encoder.end());
+        add_block(blocks.len(), 0, &(blocks.iter().flatten().count() as u64).to_le_bytes());
+        file.resize(file.len().next_multiple_of(ALIGNMENT as usize), 0);
+        file.extend(Sha256::digest(&file));
         file
     }
 
     #[test]
-    fn the_format_is_stable() {
+    fn these_files_equal_those_of_the_releases() {
         let (header, blocks) = example();
         let golden = include_bytes!("../../tests/formats/data/snapshot-v1.holdsnap");
-        assert!(encode(&header, &blocks) == golden, "a changed format needs a new version");
-    }
-
-    #[test]
-    fn the_size_is_predicted_and_aligned_for_etcds_tools() {
-        let (header, blocks) = example();
-        for count in 0..=blocks.len() {
-            let blocks = &blocks[..count];
-            let mut size = SizeCounter::new(&header);
-            blocks.iter().for_each(|block| size.add(block));
-            let file = encode(&header, blocks);
-            assert_eq!(size.total(), file.len() as u64);
-            assert!(may_have_hash(file.len() as u64));
-            let (content, hash) = file.split_at(file.len() - HASH_BYTES);
-            assert_eq!(Sha256::digest(content).as_slice(), hash);
-        }
+        assert!(encode(&header, &blocks) == golden);
     }
 }

@@ -5,8 +5,8 @@
 //! stopped member --offline-^
 //! ```
 //!
-//! Clusters write files in etcd's format ([`etcd`], [`bolt`]), so that etcd's tools work on them. Files of release 0.1,
-//! and of clusters that still have members of it, are in a format of their own ([`format`], [`reader`]). An
+//! Clusters write files in etcd's format ([`etcd`], [`bolt`]), so that etcd's tools work on them. Files from cluster
+//! version 0 may be in a format of their own, which is only read ([`format`], [`reader`]). An
 //! [`archive::Archive`] reads all of them as the pairs of a state, and [`verify`] checks a download in little memory.
 
 pub mod archive;

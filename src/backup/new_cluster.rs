@@ -63,8 +63,7 @@ pub(super) fn finish(
 ) -> Result<RestoredMember, BuildError> {
     let configured_id = member.identity.cluster_id;
     let mut content_hash = *archive.content_hash();
-    // Earlier releases restore another state from the same file, so their members must not join these: places are all
-    // exclusive in 0.2.0, and users have only a password and roles up to 0.4.0.
+    // As in 0.8.0, so that a member that is restored late, after an upgrade, gets the id of the others.
     for since in [SESSIONS_SINCE, ACCOUNTS_SINCE] {
         if summary.version.number >= since {
             content_hash = Sha256::digest(content_hash).into();

@@ -1,4 +1,4 @@
-//! Saves the data of a stopped member as a snapshot file. See [`crate::node::stopped_member`] for
+//! Saves the data of a stopped member as a snapshot file. See [`holdfast_node::stopped_member`] for
 //! what it includes.
 
 use std::fs::File;
@@ -7,8 +7,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use super::etcd;
-use super::format::{Encoder, Header, SavedMember};
-use super::save::{ETCD_FORMAT_SINCE, History};
+use super::format::{Header, SavedMember};
+use super::save::History;
 use super::scratch::ScratchDir;
 pub use super::scratch::remove_abandoned;
 use super::summary::StateSummary;
@@ -73,16 +73,7 @@ fn write(member: &StoppedMember, history: History, path: &Path) -> io::Result<()
     };
     let mut file =
         BufWriter::new(File::options().write(true).create_new(true).mode(0o600).open(path)?);
-    if member.machine.version().number >= ETCD_FORMAT_SINCE {
-        write_in_etcd_format(image, header, &mut file)?;
-        return file.into_inner()?.sync_all();
-    }
-    let (mut encoder, bytes) = Encoder::begin(&header);
-    file.write_all(&bytes)?;
-    for chunk in image {
-        file.write_all(&encoder.block(&chunk))?;
-    }
-    file.write_all(&encoder.end())?;
+    write_in_etcd_format(image, header, &mut file)?;
     file.into_inner()?.sync_all()
 }
 
@@ -97,7 +88,7 @@ pub fn write_in_etcd_format(
     file: &mut impl Write,
 ) -> io::Result<()> {
     let unreadable = |fault: Fault| io::Error::new(io::ErrorKind::InvalidData, fault.to_string());
-    image.convert_for_backup().map_err(unreadable)?;
+    image.convert_for_backup();
     let mut planner = etcd::Encoder::plan(image.clone(), header.clone()).map_err(unreadable)?;
     let plan = loop {
         if let Some(plan) = planner.advance().map_err(unreadable)? {

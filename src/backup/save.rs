@@ -14,14 +14,11 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::etcd;
-use super::format::{Encoder, Header, SavedMember, SizeCounter};
+use super::format::{Header, SavedMember};
 use holdfast_base::sync::until_true;
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{Fault, Image, without_history};
-
-/// The first cluster version in which all members can restore a file in etcd's format.
-pub const ETCD_FORMAT_SINCE: u32 = 1;
 
 /// The maximum number of concurrent snapshots on a member; further ones are refused.
 pub const MAX_CONCURRENT_SAVES: usize = 4;
@@ -101,21 +98,14 @@ impl SnapshotStreamer {
         let (image, applied_index) = node.image();
         let image = history.select(image);
         let header = build_header(node, image.revision(), applied_index);
-        let (send_timeout, in_etcd_format) =
-            (self.send_timeout, node.replica.supports(ETCD_FORMAT_SINCE));
+        let send_timeout = self.send_timeout;
         let (pieces, receiver) = mpsc::channel(MAX_BUFFERED_PIECES);
         let (end, ended) = oneshot::channel();
         let node = node.clone();
         node.clone().replica.spawn(async move {
             let pieces = PieceSender::new(pieces, send_timeout);
-            let sent = async {
-                match in_etcd_format {
-                    true => send_in_etcd_format(&node, image, header, pieces).await,
-                    false => send(&node, image, header, pieces).await,
-                }
-            };
             let outcome = tokio::select! {
-                result = sent => result,
+                result = send(&node, image, header, pieces) => result,
                 () = until_true(&mut stopping) => Err(Failure::Stopping),
             };
             drop(permit);
@@ -221,42 +211,8 @@ async fn send(
     header: Header,
     mut sender: PieceSender,
 ) -> Result<(), Failure> {
-    // Both images go through `step`, which frees them outside the runtime.
-    let (mut counting, mut has_more) = ((image.clone(), SizeCounter::new(&header), image), true);
-    while has_more {
-        let count = |(image, size, _): &mut (Image, SizeCounter, Image)| {
-            Ok(image.next().map(|chunk| size.add(&chunk)).is_some())
-        };
-        (counting, has_more) = step(node, &sender, counting, count).await?;
-    }
-    let (counted, size, image) = counting;
-    drop(counted);
-    sender.begin(size.total());
-    let (encoder, first) = Encoder::begin(&header);
-    let (mut encoding, mut next) = ((image, encoder), Some(first));
-    while let Some(bytes) = next {
-        if let Err(failure) = sender.put(bytes).await {
-            return node.replica.in_background(move || drop(encoding)).await.and(Err(failure));
-        }
-        let encode = |(image, encoder): &mut (Image, Encoder)| {
-            Ok(image.next().map(|chunk| encoder.block(&chunk)))
-        };
-        (encoding, next) = step(node, &sender, encoding, encode).await?;
-    }
-    let (image, encoder) = encoding;
-    node.replica.in_background(move || drop(image)).await?;
-    sender.put(encoder.end()).await
-}
-
-/// As [`send`], in the format that etcd's tools read.
-async fn send_in_etcd_format(
-    node: &Node,
-    image: Image,
-    header: Header,
-    mut sender: PieceSender,
-) -> Result<(), Failure> {
     let start = |(image, header): &mut (Image, Header)| {
-        image.convert_for_backup()?;
+        image.convert_for_backup();
         etcd::Encoder::plan(image.clone(), header.clone())
     };
     // Both have large tables, which only `step` frees outside the runtime.

@@ -17,7 +17,7 @@ use super::archive::{Archive, ArchiveError};
 use super::bolt::{Bolt, BoltError};
 use super::compare::{Comparison, compare};
 use super::etcd::{self, EtcdError, EtcdFile};
-use super::format::{Encoder, HASH_BYTES, Header};
+use super::format::{HASH_BYTES, Header};
 use super::new_cluster::{NewMember, RestoredMember};
 use super::restore::{RestoreError, Restored, check, inspect, restore};
 use super::summary::StateSummary;
@@ -114,12 +114,7 @@ fn header_of(machine: &Machine) -> Header {
 
 /// In the format of release 0.1.
 fn snapshot_of(machine: &Machine) -> Vec<u8> {
-    let (mut encoder, mut file) = Encoder::begin(&header_of(machine));
-    for chunk in machine.image() {
-        file.extend(encoder.block(&chunk));
-    }
-    file.extend(encoder.end());
-    file
+    super::format::tests::encode(&header_of(machine), &Vec::from_iter(machine.image()))
 }
 
 fn in_etcd_format(machine: &Machine) -> Vec<u8> {

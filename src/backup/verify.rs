@@ -4,6 +4,8 @@
 //! its hash over whatever its own disk returns. Nothing is kept once it is decoded, so relations between the parts, such
 //! as that of a key to its lease, are left to [`super::restore`].
 //!
+//! A backup job may keep its program after the members were upgraded. So only the hash protects the tables of a later cluster version.
+//!
 //! In memory are one page or block with its largest value, and the hashes of [`KeyCount`].
 
 use std::error::Error;
@@ -73,6 +75,8 @@ enum Writer {
 struct TableTotals {
     /// From Holdfast's metadata pair.
     revision: Option<i64>,
+    /// Whether that pair, which comes first, names a cluster version that this release lacks.
+    is_later: bool,
     leases: usize,
     /// The stored record of the reserved member.
     incarnation: Option<Vec<u8>>,
@@ -103,6 +107,7 @@ impl Tables {
     fn revision(&self, newest: i64) -> Result<i64, Failure> {
         let declared = match &self.writer {
             Writer::Etcd(metadata) => return Ok(metadata.revision(newest)?),
+            Writer::Holdfast(header) if self.totals.is_later => return Ok(header.revision),
             Writer::Holdfast(header) => header.revision,
         };
         match self.totals.revision {
@@ -120,20 +125,27 @@ impl Tables {
 
 impl TableTotals {
     fn add(&mut self, layer: Layer, key: &[u8], value: &[u8]) -> Result<(), Failure> {
-        if schema::subject(key).is_none() {
+        if schema::subject(key).is_none() && !self.is_later {
             let table = key[..key.len().min(1)].escape_ascii();
             return Err(invalid(format!("this release does not know the table \"{table}\"")));
         }
         // A lease is counted whatever its size, which depends on the name of its user.
-        self.leases += usize::from(layer == Layer::Base && key[0] == schema::LEASE_PREFIX);
+        self.leases +=
+            usize::from(layer == Layer::Base && key.first() == Some(&schema::LEASE_PREFIX));
         if key.len() + value.len() > MAX_DECODED_BYTES {
             return Ok(());
         }
-        let pair: Pair = (key.to_vec(), value.to_vec());
-        if let StatePart::Meta(meta) = StatePart::decode(&pair)? {
-            self.revision = Some(meta.revision);
-        } else if key == schema::member_key(MemberId(0)) {
-            self.incarnation = Some(pair.1);
+        if key == schema::member_key(MemberId(0)) {
+            self.incarnation = Some(value.to_vec());
+        }
+        if !self.is_later {
+            let pair: Pair = (key.to_vec(), value.to_vec());
+            match StatePart::decode(&pair) {
+                Ok(StatePart::Meta(meta)) => self.revision = Some(meta.revision),
+                Ok(_) => {}
+                Err(Fault::LaterVersion(_)) => self.is_later = true,
+                Err(fault) => return Err(fault.into()),
+            }
         }
         Ok(())
     }

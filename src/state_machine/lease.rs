@@ -48,11 +48,6 @@ impl LeaseTerms {
     pub fn user(&self) -> &str {
         self.user.as_deref().map_or("", String::as_str)
     }
-
-    /// The terms as earlier cluster versions have them.
-    pub fn without_user(&self) -> LeaseTerms {
-        LeaseTerms { user: None, ..*self }
-    }
 }
 
 #[derive(Debug, Default)]

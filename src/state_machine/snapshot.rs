@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::schema::Subject;
 use super::state::Meta;
-use super::tables::{BackupTables, CHUNK_BYTES, Pairs, Tables};
+use super::tables::{CHUNK_BYTES, Pairs, Tables};
 use super::{Fault, codec, incarnation, schema};
 use holdfast_base::types::Revision;
 use holdfast_mvcc::{History, HistoryPin, Record, stored};
@@ -30,8 +30,7 @@ pub struct Image {
     history: Arc<History>,
     tables: Arc<Tables>,
     stored: Arc<OnceLock<Pairs>>,
-    /// Replaces `stored`.
-    backup: Option<Arc<BackupTables>>,
+    is_backup: bool,
     /// Only for [`Image::tables`].
     encoded: Arc<OnceLock<Vec<Pair>>>,
     /// How many pairs of `tables` were yielded.
@@ -49,7 +48,7 @@ impl Image {
             _pin: history.pin(),
             tables: Arc::new(tables),
             stored: Arc::default(),
-            backup: None,
+            is_backup: false,
             encoded: Arc::default(),
             tables_done: 0,
             next: Some(Revision::default()),
@@ -59,23 +58,16 @@ impl Image {
         }
     }
 
-    /// Converts the image for a backup: to the earliest cluster version that has the same stored forms. Earlier releases
-    /// verify a file while they save it, and would refuse a later version. A restored cluster raises it again.
+    /// Converts the image for a backup. It keeps the places of sessions, but not the sessions, the history of locks, the notes
+    /// and the reserve. It names no version above the floor, so that the previous release restores it: a later one has no other
+    /// stored forms. A restored cluster raises the version again.
     ///
-    /// It then has no history of locks and no sessions, whose places are exclusive. A second call changes nothing. Call it
-    /// before cloning, or the tables are sorted twice.
-    pub fn convert_for_backup(&mut self) -> Result<(), Fault> {
-        if self.backup.is_none() {
-            self.backup = Some(Arc::new(self.tables.for_backup()?));
-            self.encoded = Arc::default();
+    /// A second call changes nothing. Call it before cloning, or the tables are sorted twice.
+    pub fn convert_for_backup(&mut self) {
+        if !std::mem::replace(&mut self.is_backup, true) {
+            self.tables = Arc::new(self.tables.for_backup());
+            (self.stored, self.encoded) = Default::default();
         }
-        Ok(())
-    }
-
-    /// The pairs that replace those with the same keys in a backup, for a release that can read them. The first layer has the
-    /// places of sessions that [`Image::convert_for_backup`] has found, and the second the users and leases of cluster version 4.
-    pub fn newer(&self) -> &[Pairs] {
-        self.backup.as_ref().map_or(&[], |backup| &backup.newer)
     }
 
     /// The revision of the state.
@@ -90,10 +82,7 @@ impl Image {
 
     /// All pairs except the records: the meta record, then the leases, then the others.
     pub fn table_pairs(&self) -> &Pairs {
-        match &self.backup {
-            Some(backup) => &backup.pairs,
-            None => self.stored.get_or_init(|| self.tables.stored()),
-        }
+        self.stored.get_or_init(|| self.tables.stored())
     }
 
     /// All pairs except the records, encoded at once. A running member may lack the memory for that.
@@ -132,7 +121,7 @@ impl Image {
 ///
 /// If `image` has been read or converted.
 pub fn without_history(mut image: Image) -> Image {
-    let is_unused = image.stored.get().is_none() && image.backup.is_none();
+    let is_unused = image.stored.get().is_none() && !image.is_backup;
     assert!(is_unused && image.next == Some(Revision::default()), "the image is new");
     Arc::make_mut(&mut image.tables).meta.compacted = image.last.main;
     // A clone must not fill these from the other tables.

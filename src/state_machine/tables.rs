@@ -7,12 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::auth::User;
 use super::lease::LeaseTerms;
 use super::locks::{PackedPlace, SessionRow};
 use super::state::Meta;
 use super::table::{Row, Table};
-use super::{Claim, ClusterVersion, Fault, Image, Machine, Pair, PlaceInfo, codec, schema};
+use super::{Claim, ClusterVersion, Image, Machine, Pair, codec, schema};
 use holdfast_base::mutant;
 use holdfast_base::types::LeaseId;
 
@@ -99,7 +98,7 @@ impl Tables {
     /// The pairs for an engine, beginning with the meta record. Sorting a million rows takes about a second.
     pub fn stored(&self) -> Pairs {
         let mut pairs = Pairs::default();
-        pairs.add([self.meta_pair(self.meta.version)], Pair::clone);
+        pairs.add([(schema::META_KEY.into(), codec::encode_meta(&self.meta))], Pair::clone);
         pairs.add(self.sorted_leases(), lease_pair);
         pairs.add(self.sessions.sorted_rows(), |row| {
             (schema::session_key(row.0).into(), codec::encode_session(&row.1))
@@ -119,54 +118,20 @@ impl Tables {
     }
 
     /// See [`super::Image::convert_for_backup`].
-    pub fn for_backup(&self) -> Result<BackupTables, Fault> {
-        let version = self.meta.version.of_stored_forms();
-        if version == self.meta.version {
-            return Ok(BackupTables { pairs: self.stored(), newer: Default::default() });
+    pub fn for_backup(&self) -> Tables {
+        let is_saved = |(key, _): &&Pair| {
+            *key != schema::NOTES_KEY
+                && !matches!(key.first(), Some(&(schema::PAST_PREFIX | schema::RESERVE_PREFIX)))
+        };
+        let saved = |pairs: &[Pair]| pairs.iter().filter(is_saved).cloned().collect();
+        Tables {
+            meta: Meta { version: self.meta.version.min(ClusterVersion::FLOOR), ..self.meta },
+            sessions: Table::default(),
+            about_members: saved(&self.about_members),
+            rest: saved(&self.rest),
+            layout: Layout::Portable,
+            ..self.clone()
         }
-        let (places, mut users) = (self.sorted_places(), Vec::new());
-        let shared_places = self.shared_places(&places);
-        let leases = self.sorted_leases();
-        let owned_leases: Vec<_> =
-            leases.iter().filter(|row| !row.1.user().is_empty()).cloned().collect();
-        let mut pairs = Pairs::default();
-        pairs.add([self.meta_pair(version)], Pair::clone);
-        pairs.add(leases, |row| {
-            (schema::lease_key(row.0).into(), codec::encode_lease(&row.1.without_user()))
-        });
-        pairs.add(in_earliest_forms(&self.about_members, &mut users)?, Pair::clone);
-        pairs.add(places, |row| {
-            let exclusive = PlaceInfo { share: None, ..row.1.info() };
-            (schema::place_key(&row.0), codec::encode_place(&exclusive))
-        });
-        pairs.add(self.claims.sorted_rows(), claims_pair);
-        pairs.add(in_earliest_forms(&self.rest, &mut users)?, Pair::clone);
-        let mut accounts = Pairs::default();
-        if !users.is_empty() || !owned_leases.is_empty() {
-            accounts.add(owned_leases, lease_pair);
-            // Release 0.5.0 reads these pairs, and would refuse the file for a later version.
-            users.push(self.meta_pair(ClusterVersion::WITH_ACCOUNTS));
-            accounts.add(users, Pair::clone);
-        }
-        Ok(BackupTables { pairs, newer: [shared_places, accounts] })
-    }
-
-    /// The places of sessions, if there are any, and then the meta record of a version that has them.
-    fn shared_places(&self, places: &[Row<Bytes, PackedPlace>]) -> Pairs {
-        let shared =
-            places.iter().filter(|row| codec::has_share(&codec::encode_place(&row.1.info())));
-        let shared: Vec<_> = shared.cloned().collect();
-        let mut pairs = Pairs::default();
-        if !shared.is_empty() {
-            pairs.add(shared, place_pair);
-            // Release 0.3.0 reads these pairs, and would refuse the file for a later version.
-            pairs.add([self.meta_pair(ClusterVersion::WITH_SESSIONS)], Pair::clone);
-        }
-        pairs
-    }
-
-    fn meta_pair(&self, version: ClusterVersion) -> Pair {
-        (schema::META_KEY.into(), codec::encode_meta(&Meta { version, ..self.meta }))
     }
 
     fn sorted_leases(&self) -> Vec<Row<LeaseId, LeaseTerms>> {
@@ -199,35 +164,13 @@ fn own_place_pair(row: &Row<Bytes, PackedPlace>) -> Pair {
     }
 }
 
+/// Whether `pair` is the place of a session, in an image.
+pub fn is_place_of_session((key, value): &Pair) -> bool {
+    key.first() == Some(&schema::PLACE_PREFIX) && codec::has_share(value)
+}
+
 fn claims_pair(row: &Row<Bytes, BTreeSet<Claim>>) -> Pair {
     (schema::claims_key(&row.0), codec::encode_claims(&row.1))
-}
-
-/// Converts the small tables for a backup. Adds the users that lose a field to `extended_users`.
-fn in_earliest_forms(pairs: &[Pair], extended_users: &mut Vec<Pair>) -> Result<Vec<Pair>, Fault> {
-    let mut converted = Vec::new();
-    for (key, value) in pairs {
-        let value = match key.first() {
-            _ if *key == schema::NOTES_KEY => continue,
-            Some(&(schema::PAST_PREFIX | schema::RESERVE_PREFIX)) => continue,
-            // No alarm is self-clearing in that version. A restore drops alarms in any case.
-            Some(&schema::ALARM_PREFIX) => Vec::new(),
-            Some(&schema::USER_PREFIX) if User::is_extended(value) => {
-                extended_users.push((key.clone(), value.clone()));
-                let User { password_hash, roles, .. } = User::decode(value)?;
-                User::new(password_hash, roles).encode()
-            }
-            _ => value.clone(),
-        };
-        converted.push((key.clone(), value));
-    }
-    Ok(converted)
-}
-
-pub(super) struct BackupTables {
-    pub pairs: Pairs,
-    /// See [`super::Image::newer`].
-    pub newer: [Pairs; 2],
 }
 
 /// A list of pairs, which are encoded each time they are read.

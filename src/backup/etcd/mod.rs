@@ -51,7 +51,7 @@ const AUTH_REVISION: &str = "authRevision";
 
 const HOLDFAST: &str = "holdfast";
 const HOLDFAST_PLACES: &str = "holdfast2";
-/// The layers of newer pairs. Each release reads those that it has names for, in this order.
+/// In files of releases up to 0.8.0, the pairs of these buckets replace those with the same keys, in this order.
 const HOLDFAST_NEWER: [&str; 2] = [HOLDFAST_PLACES, "holdfast4"];
 
 /// The transaction id of a new bbolt file. A higher id means that etcd has written to the file, so its bucket

@@ -6,8 +6,7 @@
 //! ```text
 //! bucket "holdfast"   0 -> Header, in JSON
 //!                     1 and up -> pairs of the state, all but the records, as in a block of `format.rs`
-//! bucket "holdfast2"  0 and up -> pairs that replace some of those, in forms that release 0.2.0 cannot read
-//! bucket "holdfast4"  the same, in forms that release 0.4.0 cannot read
+//! bucket "holdfast2"  empty; it exists if sessions have places, and outlasts the changes that etcd makes to the file
 //! ```
 //!
 //! The work is divided into steps, so that a running member can yield between them. It takes two
@@ -21,14 +20,15 @@ use super::super::bolt::{Plan, Writer};
 use super::super::format::{HASH_BYTES, Header, encode_header, encode_pairs, payload_bytes};
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONF_STATE, CONSISTENT_INDEX, EMPTY_BUCKETS,
-    FINISHED_COMPACTION, HOLDFAST, HOLDFAST_NEWER, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION,
-    StoredLease, StoredPermission, StoredRole, StoredUser, StoredUserOptions, TERM, USERS,
-    revision_key,
+    FINISHED_COMPACTION, HOLDFAST, HOLDFAST_PLACES, KEYS, LEASES, META, ROLES,
+    SCHEDULED_COMPACTION, StoredLease, StoredPermission, StoredRole, StoredUser, StoredUserOptions,
+    TERM, USERS, revision_key,
 };
 use holdfast_base::types::{KeyRange, Revision};
 use holdfast_mvcc::Record;
 use holdfast_state_machine::{
-    Fault, Image, Pair, Permission, PermissionKind, StateMeta, StatePart, schema,
+    Fault, Image, Pair, Permission, PermissionKind, StateMeta, StatePart, is_place_of_session,
+    schema,
 };
 
 /// Plans or writes the file of an image.
@@ -39,6 +39,8 @@ pub struct Encoder {
     numbers: StateMeta,
     /// The users and roles among the pairs written so far.
     auth: Vec<Pair>,
+    /// Whether those pairs have a place of a session.
+    has_sessions: bool,
     next: Step,
     /// The revision of the last record written.
     last: Revision,
@@ -56,11 +58,6 @@ enum Step {
     Internal {
         pair: usize,
         entries: u64,
-    },
-    /// A bucket of newer pairs, and the index of its next pair.
-    Newer {
-        layer: usize,
-        pair: usize,
     },
     /// The leases with ids of one sign, starting at the index `pair`.
     Leases {
@@ -94,7 +91,7 @@ impl Encoder {
     }
 
     fn new(writer: Writer, mut image: Image, header: Header) -> Result<Encoder, Fault> {
-        image.convert_for_backup()?;
+        image.convert_for_backup();
         let mut numbers = None;
         for pair in image.table_pairs().after(0).take(1) {
             if let StatePart::Meta(found) = StatePart::decode(&pair)? {
@@ -113,6 +110,7 @@ impl Encoder {
             header,
             numbers,
             auth: Vec::new(),
+            has_sessions: false,
             next,
             last: Revision::default(),
             hash: Sha256::new(),
@@ -127,7 +125,6 @@ impl Encoder {
     pub fn advance(&mut self) -> Result<Option<Plan>, Fault> {
         self.next = match self.next {
             Step::Internal { pair, entries } => self.put_internal(pair, entries),
-            Step::Newer { layer, pair } => self.put_newer(layer, pair),
             Step::Leases { pair, negative } => self.put_leases(pair, negative)?,
             Step::Auth => {
                 self.put_auth()?;
@@ -167,29 +164,17 @@ impl Encoder {
         let pairs = &self.image.table_pairs().chunk(pair);
         let is_auth = |(key, _): &&Pair| schema::subject(key) == Some(schema::Subject::Auth);
         self.auth.extend(pairs.iter().filter(is_auth).cloned());
+        self.has_sessions |= pairs.iter().any(is_place_of_session);
         if pairs.is_empty() {
             self.writer.end_bucket(HOLDFAST);
-            return Step::Newer { layer: 0, pair: 0 };
+            if self.has_sessions {
+                self.writer.end_bucket(HOLDFAST_PLACES);
+            }
+            return Step::Leases { pair: 0, negative: false };
         }
         let key = entries.to_be_bytes();
         self.writer.put(&key, payload_bytes(pairs), |out| encode_pairs(pairs, out));
         Step::Internal { pair: pair + pairs.len(), entries: entries + 1 }
-    }
-
-    fn put_newer(&mut self, layer: usize, pair: usize) -> Step {
-        let Some(newer) = self.image.newer().get(layer) else {
-            return Step::Leases { pair: 0, negative: false };
-        };
-        let pairs = &newer.chunk(pair);
-        if pairs.is_empty() {
-            if pair > 0 {
-                self.writer.end_bucket(HOLDFAST_NEWER[layer]);
-            }
-            return Step::Newer { layer: layer + 1, pair: 0 };
-        }
-        let key = (pair as u64).to_be_bytes();
-        self.writer.put(&key, payload_bytes(pairs), |out| encode_pairs(pairs, out));
-        Step::Newer { layer, pair: pair + pairs.len() }
     }
 
     /// Writes the next batch of leases. etcd sorts lease ids as unsigned numbers, so negative ids come last.

@@ -1,8 +1,8 @@
-//! What earlier releases cannot read in a backup: the places of sessions, and the newer parts of users.
+//! The places of sessions, and the newer parts of users, in a backup.
 
 use super::*;
 use holdfast_state_machine::testing::sessions::{READ, enter, open};
-use holdfast_state_machine::{AuthChange, PasswordHash, StatePart};
+use holdfast_state_machine::{AuthChange, PasswordHash};
 
 /// Two readers hold `n`.
 fn with_readers() -> Member {
@@ -30,17 +30,10 @@ fn a_restore_keeps_shared_holders_and_ends_their_sessions() {
 }
 
 #[test]
-fn an_earlier_release_finds_exclusive_places() {
-    let mut copy = Member::new();
-    copy.install_backup_of(&with_readers());
-    assert_eq!((copy.machine.version().number, holds(&copy.machine)), (1, vec![true, false]));
-}
-
-#[test]
 fn an_image_that_was_converted_in_place_gives_the_same_file() {
     let machine = with_readers().machine;
     let mut image = machine.image();
-    image.convert_for_backup().unwrap();
+    image.convert_for_backup();
     assert_eq!(image_in_etcd_format(image, header_of(&machine)), in_etcd_format(&machine));
 }
 
@@ -63,7 +56,7 @@ fn etcd_finds_every_lease_beside_places_in_its_own_order() {
 }
 
 #[test]
-fn a_restore_keeps_old_passwords_and_backup_rights_and_earlier_releases_see_neither() {
+fn a_restore_keeps_old_passwords_and_backup_rights() {
     let (mut scene, mut member) = (Fixture::new(), with_readers());
     let (name, hash) = (|| "u".to_owned(), |text: &str| PasswordHash(text.to_owned()));
     for change in [
@@ -79,18 +72,5 @@ fn a_restore_keeps_old_passwords_and_backup_rights_and_earlier_releases_see_neit
     }
     let file = scene.file(&in_etcd_format(&member.machine));
     let (_, machine) = scene.restored(&file, DEFAULT);
-    // A restored cluster begins at the first version that has the file's forms.
-    assert_eq!((machine.auth(), machine.version().number), (member.machine.auth(), 4));
-
-    let mut copy = Member::new();
-    copy.install_backup_of(&member);
-    let user = copy.machine.auth().user("u").unwrap();
-    assert_eq!(
-        (&user.password_hash, &user.old_password, user.may_back_up),
-        (&Some(hash("new")), &None, false)
-    );
-    let mut image = member.machine.image();
-    image.convert_for_backup().unwrap();
-    let with_places = StatePart::decode(&image.newer()[0].after(0).last().unwrap()).unwrap();
-    assert!(matches!(with_places, StatePart::Meta(meta) if meta.version.number == 2));
+    assert_eq!((machine.auth(), machine.version()), (member.machine.auth(), ClusterVersion::FLOOR));
 }

@@ -137,7 +137,7 @@ impl Member {
 
     pub fn install_backup_of(&mut self, other: &Member) {
         let mut image = other.machine.image();
-        image.convert_for_backup().unwrap();
+        image.convert_for_backup();
         self.install(image);
     }
 

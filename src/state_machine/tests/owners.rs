@@ -110,36 +110,20 @@ fn a_lease_keeps_the_user_that_was_granted_it_from_cluster_version_4_on() {
 }
 
 #[test]
-fn a_backup_has_no_reserve_and_hides_the_users_of_leases_from_earlier_releases() {
+fn a_backup_has_the_users_of_leases_but_no_reserve() {
     let (mut member, mut copy) = (full(4), Member::new());
     member.by("red", open(3)).unwrap();
     copy.install_backup_of(&member);
-    assert_eq!(copy.machine.lease_user(LeaseId(3)), Some(""));
-    assert_eq!([&member, &copy].map(|it| it.machine.reserve.pairs().count()), [1, 0]);
-
-    let (mut image, mut batch) = (member.machine.image(), Batch::default());
-    image.convert_for_backup().unwrap();
-    for (key, value) in image.newer()[1].after(0) {
-        batch.put(key, value);
-    }
-    copy.engine.apply(batch).unwrap();
-    copy.restart();
     assert_eq!(copy.machine.lease_user(LeaseId(3)), Some("red"));
-    assert_eq!(copy.machine.version().number, 4);
+    assert_eq!([&member, &copy].map(|it| it.machine.reserve.pairs().count()), [1, 0]);
 }
 
-/// A release verifies the file that it saves, with all layers that it knows.
+/// The previous release verifies the file that it saves.
 #[test]
-fn no_layer_of_a_backup_names_a_later_version_than_that_of_its_first_reader() {
-    let mut member = teams(ClusterVersion::SUPPORTED.number);
-    member.by("red", open(3)).unwrap();
-    member.by("red", enter(3, 1, &[("n", WRITE)])).unwrap();
-    let mut image = member.machine.image();
-    image.convert_for_backup().unwrap();
-    let layers = [image.table_pairs()].into_iter().chain(image.newer());
-    let metas = layers.flat_map(|layer| layer.after(0)).filter(|(key, _)| *key == schema::META_KEY);
-    let versions = metas.map(|(_, value)| codec::decode_meta(&value).unwrap().version.number);
-    assert_eq!(versions.collect::<Vec<_>>(), [1, 2, 4]);
+fn a_backup_names_no_version_above_the_floor() {
+    let mut copy = Member::new();
+    copy.install_backup_of(&teams(ClusterVersion::SUPPORTED.number));
+    assert_eq!(copy.machine.version(), ClusterVersion::FLOOR);
 }
 
 #[test]

@@ -107,7 +107,7 @@ impl Aging {
     fn cost(mut self) -> Cost {
         // A daily backup finds whatever history there is.
         let mut backup = without_history(self.machine.image());
-        backup.convert_for_backup().unwrap();
+        backup.convert_for_backup();
         let backup_bytes = size_bytes(backup.flatten());
         // The other costs swing with that history, within the quota.
         self.ok(Command::Put(put("newest", "")));
