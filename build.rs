@@ -15,7 +15,7 @@ use protox::prost_reflect::prost_types::FileDescriptorSet;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
 const PROTO: &str = "../../proto";
-const FILES: [&str; 23] = [
+const FILES: &[&str] = &[
     "etcd/mvccpb.proto",
     "etcd/authpb.proto",
     "etcd/header.proto",
@@ -38,7 +38,6 @@ const FILES: [&str; 23] = [
     "holdfast/v1/usage.proto",
     "holdfast/v1/jobs.proto",
     "holdfast/v1/losses.proto",
-    "holdfast/v1/waits.proto",
 ];
 
 /// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while

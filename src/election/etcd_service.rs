@@ -1,4 +1,4 @@
-//! The Election service.
+//! etcd's Election service: the handlers of Campaign, Proclaim, Leader, Observe and Resign.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use holdfast_messages::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use holdfast_node::{Caller, Node, endings};
+use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{EndingCall, Proclaim, Right, queue_range};
 
@@ -181,8 +181,7 @@ impl Election for ElectionService {
         let leader = leader_key(request.leader)?;
         let caller = self.caller(&metadata).await?;
         let leave = EndingCall::Leave { key: leader.key, create_revision: leader.rev };
-        let left =
-            self.node.logins.propose_for(caller, endings::command(&self.node, leave, client)).await;
+        let left = self.node.logins.propose_for(caller, leave.by(client)).await;
         let revision = left.map_err(as_unknown)?.revision;
         let header = Some(header::at(&self.node, revision));
         Ok(Response::new(ResignResponse { header }))

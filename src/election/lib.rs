@@ -1,4 +1,16 @@
-//! The Election services.
+//! The Election service: leader election for applications. Raft's own elections are in `raft/`.
+//!
+//! An election is a lock whose keys have values. The candidates stand in one queue, the first of them *leads*, and its value is what
+//! it proclaims, such as its address. So a campaign waits on the Raft leader just as a Lock does, with the code in `lock/`.
+//!
+//! | call | does |
+//! | --- | --- |
+//! | Campaign | joins the queue, and returns when its key is the first |
+//! | Proclaim | changes the value, if the key is still the first |
+//! | Resign | leaves the queue |
+//! | Leader, Observe | read the first key, and follow its changes: [`leader`] |
+//!
+//! [`etcd_service`] has etcd's form of these calls, and [`service`] that of `holdfast.v1`, which adds owners and limited waits.
 
 pub mod etcd_service;
 mod leader;

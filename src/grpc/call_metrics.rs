@@ -12,9 +12,7 @@ use tonic::{Code, Status};
 
 use super::client_versions::ClientVersions;
 use holdfast_base::clock::Clock;
-use holdfast_base::metrics::{
-    Attempts, CALL_BOUNDS_US, Counter, DISK_BOUNDS_US, Histogram, Kind, Page,
-};
+use holdfast_base::metrics::{Attempts, Buckets, Counter, Histogram, Kind, Page};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RpcKind {
@@ -122,7 +120,6 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
         &[
             ("Acquire", RpcKind::Unary),
             ("Release", RpcKind::Unary),
-            ("Hold", RpcKind::BidiStream),
             ("Session", RpcKind::BidiStream),
             ("Check", RpcKind::Unary),
             ("List", RpcKind::Unary),
@@ -169,7 +166,6 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
     ),
     ("holdfast.v1.Jobs", &[("ListJobs", RpcKind::Unary)]),
     ("holdfast.v1.Losses", &[("Report", RpcKind::Unary)]),
-    ("holdfast.v1.Waits", &[("FindWaits", RpcKind::Unary)]),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),
@@ -228,7 +224,7 @@ impl RequestMetrics {
             ("etcdserverpb.Auth", _) => format!("Auth{method}"),
             _ => return None,
         };
-        Some(RequestMetrics { name, duration: Attempts::new(DISK_BOUNDS_US) })
+        Some(RequestMetrics { name, duration: Attempts::new(Buckets::DISK) })
     }
 }
 
@@ -257,7 +253,7 @@ impl CallMetrics {
             sent: Counter::default(),
             handled: std::array::from_fn(|_| Counter::default()),
             request: RequestMetrics::for_method(service, name),
-            seconds: extensive.then(|| Histogram::new(CALL_BOUNDS_US)),
+            seconds: extensive.then(|| Histogram::new(Buckets::Default)),
         });
         let (received_bytes, sent_bytes, clients) = Default::default();
         CallMetrics { methods: methods.collect(), received_bytes, sent_bytes, clients, clock }
@@ -299,7 +295,7 @@ impl CallMetrics {
     /// Writes the request metrics of etcd itself, in addition to those of its gRPC library.
     pub fn write_requests(&self, page: &mut Page) {
         let name = "etcd_server_request_duration_seconds";
-        let mut family = page.family(name, Kind::Histogram, "How long requests took, by type.");
+        let mut family = page.family(name, Kind::HISTOGRAM, "How long requests took, by type.");
         for request in self.methods.iter().filter_map(|method| method.request.as_ref()) {
             family.attempts(&[("type", &request.name)], &request.duration);
         }
@@ -313,18 +309,18 @@ impl CallMetrics {
         page.counter(name, "Bytes of messages to gRPC clients.", self.sent_bytes.get());
         type Count = fn(&Method) -> &Counter;
         let counts: [(&'static str, &str, Count); 3] = [
-            ("grpc_server_started_total", "CallMetrics begun.", |method| &method.started),
+            ("grpc_server_started_total", "Calls begun.", |method| &method.started),
             ("grpc_server_msg_received_total", "Messages from clients.", |method| &method.received),
             ("grpc_server_msg_sent_total", "Messages to clients.", |method| &method.sent),
         ];
         for (name, help, count) in counts {
-            let mut family = page.family(name, Kind::Counter, help);
+            let mut family = page.family(name, Kind::COUNTER, help);
             for method in &self.methods {
                 family.sample(&method.labels(), count(method).get());
             }
         }
-        let help = "CallMetrics completed, by status code.";
-        let mut family = page.family("grpc_server_handled_total", Kind::Counter, help);
+        let help = "Calls completed, by status code.";
+        let mut family = page.family("grpc_server_handled_total", Kind::COUNTER, help);
         for method in &self.methods {
             let [name, service, rpc_kind] = method.labels();
             for (code, handled) in CODES.iter().zip(&method.handled) {
@@ -333,7 +329,7 @@ impl CallMetrics {
         }
         if self.methods.iter().any(|method| method.seconds.is_some()) {
             let help = "How long calls took.";
-            let mut family = page.family("grpc_server_handling_seconds", Kind::Histogram, help);
+            let mut family = page.family("grpc_server_handling_seconds", Kind::HISTOGRAM, help);
             for method in &self.methods {
                 if let Some(seconds) = &method.seconds {
                     family.histogram(&method.labels(), seconds);

@@ -24,11 +24,6 @@ pub fn cluster_name(node: &Node) -> String {
 pub fn refusal(node: &Node, headers: &HeaderMap) -> Option<Status> {
     let wanted = headers.get(&CLUSTER)?.to_str().unwrap_or_default();
     let (id, own) = (node.identity().cluster_id.to_string(), cluster_name(node));
-    // A member serves clients only after the entry with the incarnation, unless release 0.1.0 has always led.
-    let wanted = match wanted.split_once('-') {
-        Some((wanted_id, _)) if own == id => wanted_id,
-        _ => wanted,
-    };
     if wanted == own || wanted == id {
         return None;
     }

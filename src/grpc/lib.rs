@@ -1,10 +1,13 @@
-//! What all gRPC calls share.
+//! What all gRPC calls of clients share, whichever service answers them.
+//!
+//! A request passes the [`gate`] before its service sees it. That counts the call, reserves its memory, and refuses it if this member
+//! should not serve. The service then finds its user with [`callers`], and turns a failure into a [`status`].
 //!
 //! | module | |
 //! | --- | --- |
 //! | [`request_head`], [`dispatch`], [`gate`] | from a request to its service |
 //! | [`request_memory`] | memory for a request, before it is decoded |
-//! | [`connection`], [`callers`] | where a call comes from, and its user |
+//! | [`connection`], [`callers`], [`basic`] | where a call comes from, and its user |
 //! | [`revocation`] | a stream ends with its user's right |
 //! | [`dismissal`] | a member whose disk fails sends its clients away |
 //! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
@@ -12,6 +15,7 @@
 //! | [`identity`], [`heartbeat`] | a client notices another cluster, and a silent member |
 //! | [`status`] | codes and texts of all errors |
 //! | [`trailers`] | a status has the same bytes as in etcd |
+//! | [`call_metrics`], [`client_versions`] | what is counted |
 //! | [`health`], [`reflection`] | gRPC's standard services |
 
 pub mod basic;

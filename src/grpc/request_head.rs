@@ -61,7 +61,7 @@ fn is_timeout(value: &HeaderValue) -> bool {
 /// Whether a call of gRPC or plain HTTP may renew, attach or release, and so goes first.
 pub fn purpose(path: &str) -> Purpose {
     match path.rsplit_once('/').map_or(path, |(_, method)| method) {
-        "Session" | "Hold" | "LeaseKeepAlive" | "LeaseRevoke" | "Unlock" | "Resign" | "Release" => {
+        "Session" | "LeaseKeepAlive" | "LeaseRevoke" | "Unlock" | "Resign" | "Release" => {
             Purpose::Keeping
         }
         "keepalive" | "renew" | "revoke" | "unlock" | "resign" | "release" => Purpose::Keeping,

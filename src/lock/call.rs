@@ -21,20 +21,19 @@ use tokio::time::Instant;
 
 use super::QueueServices;
 use super::leader::{self, QueuedKey, WaitResult};
-use super::request::{ConnectionLifetime, IfTaken, JoinInfo, Request, SESSION_TTL_SECONDS};
+use super::request::{ConnectionLifetime, IfTaken, Request, SESSION_TTL_SECONDS};
 use super::rules::{ServerLeases, UnlockRule};
 use super::shared_claims::{ClaimRef, GrantedClaim, SharedClaims, StoredClaim};
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
-use holdfast_base::types::text::escaped;
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_mvcc::DeleteRange;
 use holdfast_node::{Caller, Node};
 use holdfast_raft::frame;
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
-    Command, EndingCall, Fenced, JoinWithClaim, KvWrite, OWNERS_SINCE, Principal, Proclaim,
-    Rejection, Reply, WriteFrom, names_lease,
+    Command, EndingCall, Fenced, JoinWithClaim, KvWrite, Principal, Proclaim, Rejection, Reply,
+    WriteFrom,
 };
 
 /// The interval between two renewals of such a lease.
@@ -60,8 +59,6 @@ pub struct Granted {
     pub joined_revision: i64,
     /// A revision at which the key is the first.
     pub revision: i64,
-    /// For a server-created lease: the lease is valid for at least its TTL from this instant.
-    pub renewed: Option<Instant>,
     /// The granted TTL of the lease.
     pub lease_ttl_seconds: i64,
 }
@@ -81,7 +78,7 @@ pub enum EnterFailure {
 /// Undoes a grant that the client did not receive. Dropping this leaves the grant unchanged.
 pub struct GrantUndo {
     node: Arc<Node>,
-    /// The lease, if the server created it and only the grant reveals its id to the client.
+    /// The lease, if the server created it.
     session: Option<LeaseId>,
     claim: oneshot::Receiver<GrantedClaim>,
 }
@@ -125,15 +122,8 @@ pub async fn enter(
     let (response, mut receiver) = oneshot::channel();
     let QueueServices { node, server_leases, claims, .. } = queues.clone();
     let (session, share, is_sent_away) = (None, None, Arc::<AtomicBool>::default());
-    let task = Task {
-        node,
-        server_leases,
-        claims,
-        session,
-        session_revealed: false,
-        share,
-        is_sent_away: is_sent_away.clone(),
-    };
+    let task =
+        Task { node, server_leases, claims, session, share, is_sent_away: is_sent_away.clone() };
     let node = &queues.node;
     let (needs_leader, mut leaderless) = (!request.kind.is_etcd(), node.replica.watch_leaderless());
     if needs_leader && *leaderless.borrow() {
@@ -168,8 +158,6 @@ struct Task {
     server_leases: Arc<ServerLeases>,
     /// The lease, if this call created it.
     session: Option<LeaseId>,
-    /// Whether the client may have received that lease before the grant.
-    session_revealed: bool,
     claims: Arc<SharedClaims>,
     /// The claim on the key of this call.
     share: Option<ClaimRef>,
@@ -186,8 +174,7 @@ impl Task {
                 let held = granted.clone();
                 let (ack, ack_receiver) = oneshot::channel();
                 let (claims, claim) = oneshot::channel();
-                let session = self.session.filter(|_| !self.session_revealed);
-                let undo = GrantUndo { node: self.node.clone(), session, claim };
+                let undo = GrantUndo { node: self.node.clone(), session: self.session, claim };
                 // The caller may be dropped before it has read the response.
                 if response.send(Ok((granted, undo, ack))).is_ok() && ack_receiver.await.is_ok() {
                     return self.hand_over(held, renew_while, claims).await;
@@ -257,24 +244,19 @@ impl Task {
         match request.kind.replace_if_taken(IfTaken::Wait) {
             IfTaken::GiveUp if !has_turn => return Some(Err(EnterFailure::Busy)),
             IfTaken::Report(joined) if !has_turn => {
-                self.session_revealed = true;
-                let create_revision = place.create_revision;
                 // The receiver may have been dropped.
-                let _ = joined.send(JoinInfo { create_revision, lease, lease_ttl_seconds });
+                let _ = joined.send(place.create_revision);
             }
             _ => {}
         }
-        let is_renewed = self.session.is_some() || request.kind.renews_while_waiting();
-        let renewed = is_renewed.then_some((lease, lease_ttl_seconds));
         let granting = async {
             let revision = match granted_on_join {
                 Some(revision) => revision,
-                None => self.wait(&place, renewed).await?,
+                None => self.wait(&place, lease_ttl_seconds).await?,
             };
             let ttl = Duration::from_secs(lease_ttl_seconds.unsigned_abs());
-            let confirmed_at =
-                self.confirm(&place, lease, ttl, started_at, granted_on_join.is_none()).await?;
-            Ok((revision, confirmed_at))
+            self.confirm(&place, lease, ttl, started_at, granted_on_join.is_none()).await?;
+            Ok(revision)
         };
         let granted = tokio::select! {
             biased;
@@ -288,13 +270,12 @@ impl Task {
                 return None;
             }
         };
-        Some(granted.map(|(revision, confirmed_at)| Granted {
+        Some(granted.map(|revision| Granted {
             key: place.key,
             lease,
             create_revision: place.create_revision,
             joined_revision,
             revision,
-            renewed: self.session.map(|_| confirmed_at),
             lease_ttl_seconds,
         }))
     }
@@ -310,8 +291,7 @@ impl Task {
     }
 
     /// Checks that a grant is still valid before it is sent. This member, the leader or the connection between them
-    /// may have stalled, and the next waiter may hold the lock by now. Returns the instant as of which the grant is
-    /// confirmed.
+    /// may have stalled, and the next waiter may hold the lock by now.
     ///
     /// - If the whole call took less than a third of the TTL, local state is enough. The grant happened during the
     ///   call, and a client that renews every third of the TTL, as it must, had two thirds left at that point.
@@ -328,16 +308,16 @@ impl Task {
         ttl: Duration,
         started_at: Instant,
         waited: bool,
-    ) -> Result<Instant, EnterFailure> {
+    ) -> Result<(), EnterFailure> {
         let has_new_lease = self.session.is_some();
         let is_fresh = |since: Instant| since.elapsed() < ttl / FRESH_DIVISOR;
         if mutant::is("grant-unconfirmed") {
-            return Ok(started_at);
+            return Ok(());
         }
         if is_fresh(started_at) && !(has_new_lease && waited) {
             // If the call did not wait, the entry that this member just applied already showed its key as first.
             let exists = !waited || self.is_attached_locally(place, lease);
-            return if exists { Ok(started_at) } else { Err(EnterFailure::Expired) };
+            return if exists { Ok(()) } else { Err(EnterFailure::Expired) };
         }
         loop {
             let since = Instant::now();
@@ -353,7 +333,7 @@ impl Task {
             match exists {
                 Ok(true) if self.is_attached_locally(place, lease) => {
                     if is_fresh(since) {
-                        return Ok(since);
+                        return Ok(());
                     }
                 }
                 Ok(_) => return Err(EnterFailure::Expired),
@@ -390,10 +370,7 @@ impl Task {
         loop {
             let id = self.node.new_lease_id();
             let ttl_seconds = ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
-            let grant = match self.node.replica.supports(OWNERS_SINCE) {
-                true => Command::LeaseGrantForLock { id, ttl_seconds },
-                false => Command::LeaseGrant { id, ttl_seconds },
-            };
+            let grant = Command::LeaseGrantForLock { id, ttl_seconds };
             match self.node.logins.propose_for(request.caller.clone(), grant).await {
                 Ok(_) => {
                     self.session = Some(id);
@@ -455,19 +432,12 @@ impl Task {
         }
     }
 
-    /// Waits on the leader until `place` is the first, and renews a lease meanwhile. Returns a revision at
-    /// which it is the first.
-    async fn wait(
-        &self,
-        place: &QueuedKey,
-        renewed: Option<(LeaseId, i64)>,
-    ) -> Result<i64, EnterFailure> {
+    /// Waits on the leader until `place` is the first, and meanwhile renews a lease that this call has created. Returns a
+    /// revision at which it is the first.
+    async fn wait(&self, place: &QueuedKey, ttl_seconds: i64) -> Result<i64, EnterFailure> {
         let renewing = async {
-            match renewed {
-                Some((lease, ttl_seconds)) => {
-                    let is_new = self.session.is_some();
-                    renew_while_waiting(&self.node, lease, ttl_seconds, is_new).await
-                }
+            match self.session {
+                Some(lease) => renew_while_waiting(&self.node, lease, ttl_seconds).await,
                 None => std::future::pending().await,
             }
         };
@@ -521,9 +491,8 @@ impl Task {
         response.await.unwrap_or(WaitResult::NotLeader)
     }
 
-    /// Undoes the call. If it created a lease whose id the client cannot have received, revokes that lease, which
-    /// deletes the key. Otherwise only withdraws its claim on the key, because another call with the same lease may
-    /// depend on the key. A server-created lease then ends with the key, unless other keys are attached to it.
+    /// Undoes the call. If it created a lease, revokes that, which deletes the key. Otherwise only withdraws its claim on the
+    /// key, because another call with the same lease may depend on the key.
     ///
     /// During shutdown and out of service, a key with the client's own lease stays, so that the client can retry on
     /// another member without losing its place.
@@ -537,9 +506,9 @@ impl Task {
         }
         let is_sent_away = is_stopping || self.node.replica.is_out_of_service();
         let left = self.share.take().map(ClaimRef::end).unwrap_or_default();
-        match self.session.filter(|_| !self.session_revealed) {
+        match self.session {
             Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,
-            None if is_sent_away && self.session.is_none() => {}
+            None if is_sent_away => {}
             None => withdraw(&self.node, left).await,
         }
     }
@@ -568,18 +537,17 @@ async fn propose_undo(node: &Node, command: Command) {
 }
 
 /// Waits until `deadline`; forever without one.
-pub(super) async fn wait_for_deadline(deadline: Option<Instant>) {
+async fn wait_for_deadline(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
-/// Renews the lease of a waiting call, so that it has its TTL at the time of the grant. A lease that is not
-/// new may have little time left, and is renewed at once.
-async fn renew_while_waiting<T>(node: &Node, lease: LeaseId, ttl_seconds: i64, is_new: bool) -> T {
+/// Renews the lease of a waiting call, so that it has its TTL at the time of the grant.
+async fn renew_while_waiting<T>(node: &Node, lease: LeaseId, ttl_seconds: i64) -> T {
     let interval = Duration::from_secs(ttl_seconds.unsigned_abs().max(1)) / 3;
-    let mut pause = if is_new { interval } else { Duration::ZERO };
+    let mut pause = interval;
     loop {
         tokio::time::sleep(std::mem::replace(&mut pause, interval)).await;
         if let Err(failure) = node.leases.lease_renew(lease).await {
@@ -629,40 +597,19 @@ pub async fn unlock(
 ) -> Result<bool, Failure> {
     let node = &queues.node;
     let command = match queues.rules.unlock {
-        UnlockRule::Strict => {
-            holdfast_node::endings::command(node, EndingCall::Unlock { key: key.clone() }, client)
-        }
+        UnlockRule::Strict => EndingCall::Unlock { key }.by(client),
         UnlockRule::Etcd => {
-            let range = KeyRange::One(key.clone());
+            let range = KeyRange::One(key);
             let delete = DeleteRange { range, prev_kv: false };
-            if node.replica.supports(WriteFrom::SINCE) {
-                let write = Fenced { fences: Vec::new(), write: KvWrite::DeleteRange(delete) };
-                Command::WriteFrom(WriteFrom { client, write })
-            } else {
-                Command::DeleteRange(delete)
-            }
+            let write = Fenced { fences: Vec::new(), write: KvWrite::DeleteRange(delete) };
+            Command::WriteFrom(WriteFrom { client, write })
         }
     };
-    let released = match node.logins.propose_for(caller, command).await?.reply {
-        Reply::Left(left) => left,
-        Reply::DeleteRange(reply) => reply.deleted > 0,
+    match node.logins.propose_for(caller, command).await?.reply {
+        Reply::Left(left) => Ok(left),
+        Reply::DeleteRange(reply) => Ok(reply.deleted > 0),
         other => unreachable!("an unlock was answered with {other:?}"),
-    };
-    if !released && is_detached(node, &key) {
-        // The client still receives OK, as it would for a missing key.
-        tracing::warn!(
-            key = escaped(&key),
-            "an Unlock freed nothing: an application has put the lock's key again without its lease, \
-             which blocks all waiters; delete the key to release the lock"
-        );
     }
-    Ok(released)
-}
-
-/// Whether `key` is in a queue but not attached to its lease.
-fn is_detached(node: &Node, key: &[u8]) -> bool {
-    let record = node.replica.view().get(key);
-    record.is_some_and(|record| node.is_place(&record) && !names_lease(key, record.lease()))
 }
 
 /// Changes the value of a leader's key. Returns whether the key is the leader, and the revision.

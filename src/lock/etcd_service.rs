@@ -1,4 +1,4 @@
-//! The Lock service.
+//! etcd's Lock service: the handlers of Lock and Unlock.
 
 use http::{HeaderName, HeaderValue};
 use prost::Message;

@@ -1,28 +1,40 @@
-//! Locks and elections: waiting calls, and how they continue when the leader changes.
+//! The Lock service, and Holdfast's own ways to take a lock.
 //!
-//! The queue itself is replicated state (`state_machine/locks/`): keys below its name, ordered by create
-//! revision. A Lock or Campaign call joins the queue with one command. It is granted by the entry that
-//! makes its key the first. When the leader applies that entry, its waiters (`node/waiters.rs`) are
-//! notified, and only this call wakes.
+//! A lock is a queue of keys below its name, in the order of their creation. The first key holds the lock, and its create revision is
+//! the *fencing token*. Each key is attached to its client's lease, so a client that dies leaves the queue when that expires. The
+//! queue is replicated state (`state_machine/locks/`), and this crate has the calls that wait in it:
 //!
-//! - [`request`]: the kinds of call;
-//! - [`call`]: the call on the member that received it. It joins the queue, waits on the leader, asks the
-//!   next leader when leadership changes, and cleans up when the client disconnects;
-//! - [`leader`]: the wait on the leader;
-//! - [`peer_service`]: the connection between the two;
-//! - [`shared_claims`]: which calls of this member depend on the same key;
-//! - [`locks`]: the operations of our own Locks API;
-//! - [`hold`]: a lease, a lock and its notifications in one stream;
-//! - [`session`]: all locks of a client in one stream, which the leader serves;
-//! - [`polled`]: a session with one request and no stream, for callers over plain HTTP;
-//! - [`endings`]: the addresses and causes for the history of locks;
-//! - [`returning`]: which calls are exempt from their user's share;
-//! - [`rules`]: the operator's settings for etcd's services, and the leases that the server creates for them;
-//! - [`election`]: reads and observes the leader of an election.
+//! ```text
+//! any member                               leader
+//! Lock --> call: proposes to join  ------> log: the key is appended to the queue
+//!          asks to be told its turn -----> leader: waits until the key is the first
+//!          checks the grant, answers <---- the entry that removes the key before it
+//! ```
+//!
+//! Only that one call wakes. If the leader changes, the call asks the next one, and keeps its place. A lock cannot stop a holder that
+//! is paused beyond its lease: only the token can.
+//!
+//! All ways to a lock share these queues:
+//!
+//! | a client calls | served by | and by |
+//! | --- | --- | --- |
+//! | etcd's Lock and Unlock | [`etcd_service`] | [`call`] |
+//! | Acquire, Release and the listings of `holdfast.v1` | [`services`] | [`locks`], [`call`] |
+//! | the stream Session, for all locks of a process | [`services::session`] | [`session`], on the leader |
+//! | `/v1/locks`, over plain HTTP | [`http`] | [`polled`] |
+//!
+//! | module | |
+//! | --- | --- |
+//! | [`request`] | the kinds of call |
+//! | [`leader`], [`peer_service`] | the wait on the leader, and how a follower asks for it |
+//! | [`shared_claims`] | which calls of this member depend on the same key |
+//! | [`endings`] | the losses that holders report |
+//! | [`returning`] | which calls are exempt from their user's share |
+//! | [`rules`] | the operator's settings for etcd's services |
 
 pub mod call;
+mod endings;
 pub mod etcd_service;
-pub mod hold;
 pub mod http;
 pub mod leader;
 pub mod locks;

@@ -1,15 +1,16 @@
 //! The operations of our own Locks API: acquire, release, list, watch and check locks.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::QueueServices;
 use super::call::{self, EnterFailure, GrantUndo, Granted};
-use super::request::{IfTaken, JoinInfo, Request};
+use super::request::{IfTaken, Request};
 use holdfast_base::types::{KeyRange, LeaseId, Timestamp};
 use holdfast_fairness::budget::Charge;
 use holdfast_mvcc::Record;
@@ -33,6 +34,8 @@ const MAX_QUEUES_SCANNED: usize = 10_000;
 const MAX_WATCHED_LOCKS: usize = 1_000;
 /// What a watch needs for a name in one of its collections, apart from its bytes.
 const WATCHED_NAME_BYTES: usize = 64;
+/// How often a watch checks what its holders still wait for. The end of such a wait changes no key of the watched lock.
+const MISSING_NAMES_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait until the holder has received a release request.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -56,6 +59,11 @@ impl LockState {
     /// The first holder.
     pub fn holder(&self) -> Option<&QueueKey> {
         self.queue.iter().take(self.turns.0).find(|key| key.holds)
+    }
+
+    /// How many names its holders still wait for.
+    fn missing_names(&self) -> usize {
+        self.queue.iter().map(|key| key.missing_names.len()).sum()
     }
 
     /// The state of the lock on this member.
@@ -113,8 +121,8 @@ pub enum Wait {
 }
 
 impl Wait {
-    /// A call that waits sends its place to `joined`.
-    pub(super) fn if_taken(self, joined: oneshot::Sender<JoinInfo>) -> IfTaken {
+    /// A call that waits sends its token to `joined`.
+    fn if_taken(self, joined: oneshot::Sender<i64>) -> IfTaken {
         if self == Wait::Never { IfTaken::GiveUp } else { IfTaken::Report(joined) }
     }
 }
@@ -140,7 +148,7 @@ impl NotGranted {
 
 /// Returns the state of the queue if a call with `lease` would have to wait. Uses a linearizable read instead of a
 /// write, because try-lock calls may be frequent.
-pub async fn busy(
+async fn busy(
     node: &Node,
     name: &Bytes,
     lease: LeaseId,
@@ -194,12 +202,12 @@ async fn result_after_timeout(
     node: &Node,
     name: &Bytes,
     entering: impl Future<Output = Result<(Granted, GrantUndo), EnterFailure>>,
-    join_receiver: oneshot::Receiver<JoinInfo>,
+    join_receiver: oneshot::Receiver<i64>,
 ) -> Result<AcquireResult, EnterFailure> {
     let result = async {
         // No place is sent for a call that does not wait. Then only its result matters.
-        if let Ok(joined) = join_receiver.await {
-            let place = NotGranted::read_local(node, name, Some(joined.create_revision));
+        if let Ok(token) = join_receiver.await {
+            let place = NotGranted::read_local(node, name, Some(token));
             if place.ahead > 0 {
                 return Ok(Err(place));
             }
@@ -262,10 +270,7 @@ pub async fn release(
     caller: Caller,
     release: ReleaseFrom,
 ) -> Result<ReleaseResult, Failure> {
-    let command = match node.replica.supports(ReleaseFrom::SINCE) {
-        true => Command::ReleaseFrom(release),
-        false => Command::Release(release.release),
-    };
+    let command = Command::ReleaseFrom(release);
     match node.logins.propose_for(caller, command).await?.reply {
         Reply::Left(true) => Ok(ReleaseResult::Done),
         Reply::ReleasedByOther => Ok(ReleaseResult::OwnedByOther),
@@ -292,7 +297,7 @@ pub async fn release_hold(
     release: ReleaseHold,
     client: String,
 ) -> Result<ReleaseHoldResult, Failure> {
-    let command = holdfast_node::endings::command(node, EndingCall::ReleaseHold(release), client);
+    let command = EndingCall::ReleaseHold(release).by(client);
     match node.logins.propose_for(caller, command).await?.reply {
         Reply::Left(true) => Ok(ReleaseHoldResult::Last),
         Reply::StillClaimed => Ok(ReleaseHoldResult::StillHeld),
@@ -324,7 +329,7 @@ pub async fn request_release(
     };
     let Some((key, token)) = reply else { return Ok(None) };
     let mut waiter = node.waiters().listen(key);
-    let deadline = tokio::time::Instant::now() + DELIVERY_TIMEOUT;
+    let deadline = Instant::now() + DELIVERY_TIMEOUT;
     loop {
         waiter.key_status.borrow_and_update();
         let Some(holder) = node.queue_position(&name, Some(token)).own else {
@@ -375,6 +380,10 @@ pub struct LockWatch {
     pending: VecDeque<Bytes>,
     /// Locks to report even if they are free: the initial set, and those last reported as held.
     reported: BTreeSet<Bytes>,
+    /// The locks with a holder that still waits for other names, and how many of those were last reported. They only decrease.
+    incomplete: BTreeMap<Bytes, usize>,
+    /// When those are checked next.
+    next_check: Instant,
     /// For these names.
     charge: Charge,
 }
@@ -415,6 +424,8 @@ impl LockWatch {
             started_at,
             pending: names.into(),
             reported,
+            incomplete: BTreeMap::new(),
+            next_check: Instant::now(),
             charge: Charge::default(),
         })
     }
@@ -431,7 +442,8 @@ impl LockWatch {
     /// An estimate, which takes the newest name for typical.
     fn memory_bytes(&self) -> usize {
         let name_bytes = self.pending.back().or(self.reported.last()).map_or(0, Bytes::len);
-        (self.pending.len() + self.reported.len()) * (WATCHED_NAME_BYTES + name_bytes)
+        (self.pending.len() + self.reported.len() + self.incomplete.len())
+            * (WATCHED_NAME_BYTES + name_bytes)
     }
 
     /// Whether all locks that existed at the start were returned.
@@ -444,6 +456,10 @@ impl LockWatch {
         loop {
             while let Some(name) = self.pending.pop_front() {
                 let state = LockState::read_local(node, &name, MAX_WAITERS_SHOWN);
+                match state.missing_names() {
+                    0 => self.incomplete.remove(&name),
+                    missing => self.incomplete.insert(name.clone(), missing),
+                };
                 if state.queue.iter().any(|key| key.attached) {
                     self.reported.insert(name);
                 } else if !self.reported.remove(&name) {
@@ -451,7 +467,15 @@ impl LockWatch {
                 }
                 return Ok(LockState { now: state.now.max(self.started_at), ..state });
             }
-            match self.watch.next().await {
+            let delivery = tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(self.next_check), if !self.incomplete.is_empty() => {
+                    self.check_incomplete(node).await;
+                    continue;
+                }
+                delivery = self.watch.next() => delivery,
+            };
+            match delivery {
                 Delivery::Events { events, .. } => {
                     let names: BTreeSet<Bytes> = events
                         .iter()
@@ -476,6 +500,17 @@ impl LockWatch {
                 Delivery::Progress { .. } => {}
             }
         }
+    }
+
+    /// Finds the locks whose holders have got further names.
+    async fn check_incomplete(&mut self, node: &Node) {
+        for (name, reported) in &self.incomplete {
+            if LockState::read_local(node, name, MAX_WAITERS_SHOWN).missing_names() != *reported {
+                self.pending.push_back(name.clone());
+            }
+            tokio::task::consume_budget().await;
+        }
+        self.next_check = Instant::now() + MISSING_NAMES_INTERVAL;
     }
 }
 

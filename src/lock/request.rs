@@ -1,4 +1,4 @@
-//! What a client asks for when it enters a queue: the five kinds of call, and how they differ.
+//! What a client asks for when it enters a queue: the four kinds of call, and how they differ.
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -55,10 +55,6 @@ pub enum Kind {
         value: Bytes,
         keep_place: bool,
     },
-    Hold {
-        terms: Terms,
-        keep_place: bool,
-    },
 }
 
 /// What all calls of `holdfast.v1` have, and etcd's do not.
@@ -75,16 +71,8 @@ pub struct Terms {
 pub enum IfTaken {
     GiveUp,
     Wait,
-    /// Waits, and sends its place first.
-    Report(oneshot::Sender<JoinInfo>),
-}
-
-/// The place of a waiting call.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JoinInfo {
-    pub create_revision: i64,
-    pub lease: LeaseId,
-    pub lease_ttl_seconds: i64,
+    /// Waits, and sends its token first.
+    Report(oneshot::Sender<i64>),
 }
 
 impl Kind {
@@ -92,9 +80,7 @@ impl Kind {
     pub(super) fn terms(&self) -> Option<&Terms> {
         match self {
             Kind::EtcdLock { .. } | Kind::EtcdCampaign { .. } => None,
-            Kind::Acquire { terms, .. }
-            | Kind::Campaign { terms, .. }
-            | Kind::Hold { terms, .. } => Some(terms),
+            Kind::Acquire { terms, .. } | Kind::Campaign { terms, .. } => Some(terms),
         }
     }
 
@@ -102,9 +88,9 @@ impl Kind {
     pub(super) fn replace_if_taken(&mut self, if_taken: IfTaken) -> IfTaken {
         match self {
             Kind::EtcdLock { .. } | Kind::EtcdCampaign { .. } => IfTaken::Wait,
-            Kind::Acquire { terms, .. }
-            | Kind::Campaign { terms, .. }
-            | Kind::Hold { terms, .. } => std::mem::replace(&mut terms.if_taken, if_taken),
+            Kind::Acquire { terms, .. } | Kind::Campaign { terms, .. } => {
+                std::mem::replace(&mut terms.if_taken, if_taken)
+            }
         }
     }
 
@@ -117,15 +103,7 @@ impl Kind {
     }
 
     pub(super) fn keeps_place(&self) -> bool {
-        matches!(
-            self,
-            Kind::Campaign { keep_place: true, .. } | Kind::Hold { keep_place: true, .. }
-        )
-    }
-
-    /// Whether the member renews the client's own lease while the call waits.
-    pub(super) fn renews_while_waiting(&self) -> bool {
-        matches!(self, Kind::Hold { keep_place: false, .. })
+        matches!(self, Kind::Campaign { keep_place: true, .. })
     }
 
     pub(super) fn renew_while(&self) -> Option<ConnectionLifetime> {
@@ -133,7 +111,7 @@ impl Kind {
             Kind::EtcdLock { renew_while } | Kind::EtcdCampaign { renew_while, .. } => {
                 renew_while.clone()
             }
-            Kind::Acquire { .. } | Kind::Campaign { .. } | Kind::Hold { .. } => None,
+            Kind::Acquire { .. } | Kind::Campaign { .. } => None,
         }
     }
 }
@@ -146,9 +124,7 @@ impl Request {
             Kind::EtcdCampaign { value, .. } | Kind::Campaign { value, .. } => {
                 (value.clone(), true)
             }
-            Kind::EtcdLock { .. } | Kind::Acquire { .. } | Kind::Hold { .. } => {
-                (Bytes::new(), false)
-            }
+            Kind::EtcdLock { .. } | Kind::Acquire { .. } => (Bytes::new(), false),
         };
         let enqueue = Enqueue { name: self.name.clone(), lease, value, rewrite };
         let client = self.client.clone();

@@ -24,8 +24,6 @@ pub struct BecameFirst {
 pub struct KeyStatus {
     /// When the key last became the first.
     pub became_first: Option<BecameFirst>,
-    /// The key's create revision, set when a call releases the key from its queue.
-    pub released: Option<i64>,
     /// Incremented with every change that may concern the key.
     pub count: u64,
 }
@@ -85,9 +83,6 @@ impl Waiters {
             if let Some((_, sender)) = by_key.get(key) {
                 sender.send_modify(|key_status| {
                     key_status.became_first = became_first.or(key_status.became_first);
-                    if let Effect::Released { create_revision, .. } = effect {
-                        key_status.released = Some(*create_revision);
-                    }
                     key_status.count += 1;
                 });
             }

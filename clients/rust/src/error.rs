@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use tonic::{Code, Status};
 
-use crate::pb::holdfast::hold_response::lost;
+use crate::pb::holdfast::session_response::lost;
 use crate::pb::holdfast::{self as pb, Reason};
 
 /// The metadata that names the cluster for which a call is meant, and that of a member which refuses it.
@@ -285,7 +285,6 @@ impl Loss {
         let known = Loss::new(match lost.cause() {
             lost::Cause::LeaseEnded => Cause::SessionEnded,
             lost::Cause::Forced => Cause::Forced,
-            lost::Cause::Unconfirmed | lost::Cause::Silent => Cause::Unconfirmed,
             _ => Cause::Removed,
         });
         let reason = if lost.reason.is_empty() { known.reason } else { lost.reason };

@@ -10,10 +10,8 @@ pub mod runs;
 mod table;
 pub mod transfer;
 pub mod waiting;
-mod waits;
 
 use std::io::{self, Write};
-use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -39,17 +37,11 @@ use holdfast_messages::pb::holdfastpb::{
     ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
 };
 pub use table::{SHARED_LIMIT, holders, owner_text};
-use waits::Waits;
 
 const EXIT_UNREACHABLE: u8 = 76;
 
 /// Concurrent requests for single keys.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
-
-/// How many states of a watched lock share one look-up of their waits, so that it keeps up with a busy lock.
-const MAX_BATCHED_STATES: usize = 256;
-/// How often a watch asks whether a holder still waits. The end of that wait changes no key of the watched lock.
-const WAIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A name or value may be as large as the cluster's `--max-request-bytes`, and etcd pages keys by count. So
 /// responses can exceed gRPC's default limit of 4 MiB. This is the limit of etcd's client.
@@ -216,8 +208,7 @@ async fn run_action(action: Action) -> Result<(), LocksError> {
         Action::Ls { prefix, common } => {
             let mut endpoints = common.cluster.open()?;
             let locks = list(&mut endpoints, &prefix).await?;
-            let waits = Waits::find(&endpoints, &locks).await;
-            print(&locks, &waits, common.output.is_json(), table::format_locks)
+            print(&locks, common.output.is_json(), table::format_locks)
         }
         Action::Show { name, common } => {
             let mut endpoints = common.cluster.open()?;
@@ -226,10 +217,9 @@ async fn run_action(action: Action) -> Result<(), LocksError> {
                 inferred::print_notice();
             }
             let locks = with_values(&endpoints, vec![lock]).await?;
-            print_with_value(&endpoints, &locks, common.output.is_json(), |locks, waits| {
-                locks.iter().map(|(lock, value)| table::format_places(lock, value, waits)).collect()
-            })
-            .await?;
+            print_with_value(&locks, common.output.is_json(), |locks| {
+                locks.iter().map(|(lock, value)| table::format_places(lock, value)).collect()
+            })?;
             if !is_inferred && !common.output.is_json() {
                 write(runs::summary(endpoints, &name).await?)?;
             }
@@ -331,7 +321,7 @@ async fn list_elections(prefix: &str, common: &CommonOptions) -> Result<(), Lock
     let mut elections = with_values(&endpoints, locks).await?;
     // Holders of locks do not proclaim a value. That of `once` only marks its waiters as standbys.
     elections.retain(|(_, value)| !value.is_empty() && value != LOCK_VALUE);
-    print_with_value(&endpoints, &elections, common.output.is_json(), table::format_elections).await
+    print_with_value(&elections, common.output.is_json(), table::format_elections)
 }
 
 /// A lock and the value that its holder proclaims. Empty if there is none or the caller may not read it.
@@ -441,9 +431,9 @@ async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>
 /// used and prints the current state again.
 async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), LocksError> {
     let mut was_plain = false;
-    let mut on_change = |lock: &Lock, waits: &Waits| {
-        print(std::slice::from_ref(lock), waits, json, |locks, waits| {
-            let text = table::format_locks(locks, waits);
+    let mut on_change = |lock: Lock| {
+        print(&[lock], json, |locks| {
+            let text = table::format_locks(locks);
             // A state with shared holders has more columns and several lines, so it gets a header of its own.
             let is_plain = !locks[0].holder.as_ref().is_some_and(table::is_shared);
             match std::mem::replace(&mut was_plain, is_plain) && is_plain {
@@ -460,7 +450,6 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
         let why = match opened.await {
             Err(error) if error.is_unimplemented() => {
                 inferred::print_notice();
-                let mut on_change = |lock: Lock| on_change(&lock, &Waits::default());
                 inferred::watch(&mut endpoints, name, &mut on_change).await?
             }
             Err(error @ ClientError::Unreachable(_)) if endpoints.has_met_stray() => {
@@ -478,38 +467,14 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
 /// Prints all received states until the stream ends. Returns why it ended.
 async fn follow(
     endpoints: &mut Endpoints,
-    responses: tonic::Streaming<WatchResponse>,
-    on_change: &mut impl FnMut(&Lock, &Waits) -> Result<(), LocksError>,
+    mut responses: tonic::Streaming<WatchResponse>,
+    on_change: &mut impl FnMut(Lock) -> Result<(), LocksError>,
 ) -> Result<String, LocksError> {
-    let mut batches = responses.try_ready_chunks(MAX_BATCHED_STATES).map_err(|error| error.1);
-    let for_waits = endpoints.clone();
-    let (mut latest, mut waits) = (Lock::default(), Waits::default());
     loop {
-        let mut next = pin!(next_message(endpoints, &mut batches));
-        let batch = loop {
-            let polled = async {
-                tokio::time::sleep(WAIT_POLL_INTERVAL).await;
-                Waits::find(&for_waits, [&latest]).await
-            };
-            let present = tokio::select! {
-                biased;
-                batch = &mut next => break batch?,
-                present = polled, if !waits.is_empty() => present,
-            };
-            if present != waits {
-                waits = present;
-                on_change(&latest, &waits)?;
-            }
-        };
-        let mut states: Vec<Lock> = match batch {
-            Ok(batch) => batch.into_iter().filter_map(|response| response.lock).collect(),
+        match next_message(endpoints, &mut responses).await? {
+            Ok(response) => response.lock.map_or(Ok(()), &mut *on_change)?,
             Err(why) => return Ok(why),
-        };
-        if !states.is_empty() {
-            waits = Waits::find(&for_waits, &states).await;
         }
-        states.iter().try_for_each(|lock| on_change(lock, &waits))?;
-        latest = states.pop().unwrap_or(latest);
     }
 }
 
@@ -531,32 +496,29 @@ async fn next_message<T>(
 
 fn print(
     locks: &[Lock],
-    waits: &Waits,
     is_json: bool,
-    table: impl FnOnce(&[Lock], &Waits) -> String,
+    table: impl FnOnce(&[Lock]) -> String,
 ) -> Result<(), LocksError> {
     write(match is_json {
-        true => locks.iter().map(|lock| json_line(&table::json(lock, waits))).collect(),
-        false => table(locks, waits),
+        true => locks.iter().map(|lock| json_line(&table::json(lock))).collect(),
+        false => table(locks),
     })
 }
 
-async fn print_with_value(
-    endpoints: &Endpoints,
+fn print_with_value(
     locks: &[LockWithValue],
     is_json: bool,
-    table: impl FnOnce(&[LockWithValue], &Waits) -> String,
+    table: impl FnOnce(&[LockWithValue]) -> String,
 ) -> Result<(), LocksError> {
-    let waits = Waits::find(endpoints, locks.iter().map(|(lock, _)| lock)).await;
     let json = |(lock, value): &LockWithValue| {
-        let mut json = table::json(lock, &waits);
+        let mut json = table::json(lock);
         if lock.holder.is_some() {
             json["holder"]["value"] = String::from_utf8_lossy(value).into();
             json["holders"][0] = json["holder"].clone();
         }
         json_line(&json)
     };
-    write(if is_json { locks.iter().map(json).collect() } else { table(locks, &waits) })
+    write(if is_json { locks.iter().map(json).collect() } else { table(locks) })
 }
 
 fn write(text: String) -> Result<(), LocksError> {

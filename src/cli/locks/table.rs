@@ -6,7 +6,6 @@ use bytes::Bytes;
 use holdfast_common::once::LOCK_VALUE;
 use serde_json::{Value, json};
 
-use super::waits::Waits;
 use crate::cli::table::aligned;
 use holdfast_base::types::text::{MAX_SHOWN_CHARS, escaped, printable, shortened};
 use holdfast_messages::pb::holdfastpb::{Forced, Lock, Place};
@@ -25,6 +24,13 @@ pub fn holders(lock: &Lock) -> &[Place] {
 /// Whether other places can hold the lock together with `place`.
 pub fn is_shared(place: &Place) -> bool {
     place.limit > 1
+}
+
+/// `waits for NAME`, if the request of this holder does. The name is empty if the member does not show it to this user.
+pub fn wait_text(place: &Place) -> Option<String> {
+    let name = place.waits_for.as_ref()?;
+    let shown = if name.is_empty() { "another lock".to_owned() } else { escaped(name) };
+    Some(format!("waits for {shown}"))
 }
 
 /// The owner of a place, for people. Shows the key if the name is unknown.
@@ -47,8 +53,8 @@ pub fn other_holders_text(lock: &Lock) -> String {
 }
 
 /// One line per holder of each lock.
-pub fn format_locks(locks: &[Lock], waits: &Waits) -> String {
-    let rows = locks.iter().flat_map(|lock| holder_rows(lock, waits, |_| lock.waiting.to_string()));
+pub fn format_locks(locks: &[Lock]) -> String {
+    let rows = locks.iter().flat_map(|lock| holder_rows(lock, |_| lock.waiting.to_string()));
     with_shares("WAITERS", rows.collect())
 }
 
@@ -56,16 +62,12 @@ pub fn format_locks(locks: &[Lock], waits: &Waits) -> String {
 type Row<'a> = (Vec<String>, Option<&'a Place>);
 
 /// The rows of the holders, or one row for a lock without any. `last` makes the last cell of each.
-fn holder_rows<'a>(
-    lock: &'a Lock,
-    waits: &Waits,
-    last: impl Fn(Option<&Place>) -> String,
-) -> Vec<Row<'a>> {
-    let listed = holders(lock).iter().map(Some).map(|it| (row(lock, it, waits, &last(it)), it));
+fn holder_rows<'a>(lock: &'a Lock, last: impl Fn(Option<&Place>) -> String) -> Vec<Row<'a>> {
+    let listed = holders(lock).iter().map(Some).map(|it| (row(lock, it, &last(it)), it));
     let mut rows: Vec<Row> = listed.collect();
     let unlisted = lock.holding - rows.len() as i64;
     if rows.is_empty() || unlisted > 0 {
-        let mut cells = row(lock, None, waits, &last(None));
+        let mut cells = row(lock, None, &last(None));
         if unlisted > 0 {
             cells[1] = format!("({unlisted} more)");
         }
@@ -101,11 +103,11 @@ fn weight_text(place: &Place) -> String {
 }
 
 /// One line per election, with its leader and the proclaimed value.
-pub fn format_elections(elections: &[(Lock, Bytes)], waits: &Waits) -> String {
+pub fn format_elections(elections: &[(Lock, Bytes)]) -> String {
     let header =
         ["NAME", "LEADER", "ADDRESS", "LEASE", "LEFT", "LEADS", "TERM", "WAITING", "VALUE"];
     let rows = elections.iter().map(|(lock, value)| {
-        let mut row = row(lock, lock.holder.as_ref(), waits, &lock.waiting.to_string());
+        let mut row = row(lock, lock.holder.as_ref(), &lock.waiting.to_string());
         row.push(value_text(value));
         row
     });
@@ -114,13 +116,13 @@ pub fn format_elections(elections: &[(Lock, Bytes)], waits: &Waits) -> String {
 
 /// One line per place in the queue of a lock. Below them are requests to release the lock, forced releases, and
 /// the proclaimed value.
-pub fn format_places(lock: &Lock, value: &Bytes, waits: &Waits) -> String {
-    let mut rows = holder_rows(lock, waits, |place| match place {
-        Some(place) if waits.name(lock, place).is_some() => position_text(place),
+pub fn format_places(lock: &Lock, value: &Bytes) -> String {
+    let mut rows = holder_rows(lock, |place| match place {
+        Some(place) if place.waits_for.is_some() => position_text(place),
         _ => lock.holder.as_ref().map_or(PLACEHOLDER, |_| "holder").to_owned(),
     });
     for place in &lock.waiters {
-        rows.push((row(lock, Some(place), waits, &position_text(place)), Some(place)));
+        rows.push((row(lock, Some(place), &position_text(place)), Some(place)));
     }
     let mut table = with_shares("POSITION", rows);
     if lock.holders.is_empty() && value == LOCK_VALUE {
@@ -176,7 +178,7 @@ pub fn releaser_text(by: &str, user: &str, client: &str) -> String {
 }
 
 /// A table row with the name of the lock, the details of one place, and `last`.
-fn row(lock: &Lock, place: Option<&Place>, waits: &Waits, last: &str) -> Vec<String> {
+fn row(lock: &Lock, place: Option<&Place>, last: &str) -> Vec<String> {
     let mut row = vec![escaped(&lock.name)];
     match place {
         None => row.extend([PLACEHOLDER; 6].map(str::to_owned)),
@@ -198,7 +200,7 @@ fn row(lock: &Lock, place: Option<&Place>, waits: &Waits, last: &str) -> Vec<Str
                 } else {
                     PLACEHOLDER.to_owned()
                 },
-                waits.text(lock, place).or(held).unwrap_or_else(|| PLACEHOLDER.to_owned()),
+                wait_text(place).or(held).unwrap_or_else(|| PLACEHOLDER.to_owned()),
                 place.token.to_string(),
             ]);
         }
@@ -208,10 +210,10 @@ fn row(lock: &Lock, place: Option<&Place>, waits: &Waits, last: &str) -> Vec<Str
 }
 
 /// A lock as one line of JSON.
-pub fn json(lock: &Lock, waits: &Waits) -> Value {
+pub fn json(lock: &Lock) -> Value {
     let holder_json = |place: &Place| {
         let mut json = place_json(place);
-        if let Some(name) = waits.name(lock, place) {
+        if let Some(name) = &place.waits_for {
             json["waits_for"] = String::from_utf8_lossy(name).into();
         }
         json
@@ -318,7 +320,7 @@ mod tests {
     fn a_lock_is_one_line_under_aligned_titles() {
         let free = Lock { name: "x".into(), ..Lock::default() };
         assert_eq!(
-            format_locks(&[held(), free], &Waits::default()),
+            format_locks(&[held(), free]),
             "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  WAITERS\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     1\n\
              x     -       -           -      -     -      -      0\n"
@@ -328,14 +330,14 @@ mod tests {
     #[test]
     fn the_places_of_a_lock_follow_its_holder() {
         assert_eq!(
-            format_places(&held(), &"host:1".into(), &Waits::default()),
+            format_places(&held(), &"host:1".into()),
             "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  POSITION\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     holder\n\
              jobs  a?b     10.0.0.1:5  1f     8.2s  -      50     1 (waits 1.5s)\n\
              value: host:1\n"
         );
         assert_eq!(
-            format_elections(&[(held(), "host:1".into())], &Waits::default()),
+            format_elections(&[(held(), "host:1".into())]),
             "NAME  LEADER  ADDRESS     LEASE  LEFT  LEADS  TERM  WAITING  VALUE\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42    1        host:1\n"
         );
@@ -350,7 +352,7 @@ mod tests {
         (lock.holders, lock.holding, lock.held_weight) = (vec![first, second], 2, 3);
         lock.waiters[0].position = 2;
         assert_eq!(
-            format_places(&lock, &Bytes::new(), &Waits::default()),
+            format_places(&lock, &Bytes::new()),
             "NAME  HOLDER  ADDRESS     LEASE  LEFT  HELD   TOKEN  POSITION        WEIGHT     SLOT\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  42     holder          2/5        0\n\
              jobs  me      10.0.0.1:5  1f     8.2s  1m23s  43     holder          shared     1\n\
@@ -359,20 +361,14 @@ mod tests {
         );
         lock.holding = 30;
         assert_eq!(other_holders_text(&lock), " and 29 others");
-        assert!(
-            format_locks(&[lock], &Waits::default())
-                .lines()
-                .nth(3)
-                .unwrap()
-                .starts_with("jobs  (28 more)")
-        );
+        assert!(format_locks(&[lock]).lines().nth(3).unwrap().starts_with("jobs  (28 more)"));
     }
 
     #[test]
     fn users_are_shown_beside_names_and_instead_of_them() {
         let mut lock = held();
         let holder = |lock: &Lock| {
-            let table = format_locks(std::slice::from_ref(lock), &Waits::default());
+            let table = format_locks(std::slice::from_ref(lock));
             table.lines().nth(1).unwrap().split("  ").nth(1).unwrap().trim().to_owned()
         };
         let place = lock.holder.as_mut().unwrap();
@@ -390,16 +386,16 @@ mod tests {
     fn inferred_locks_are_marked_and_have_no_times() {
         let holder = Place { token: 7, lease: 0x1f, inferred: true, ..Place::default() };
         let lock = Lock { name: "a".into(), holder: Some(holder), ..Lock::default() };
-        let table = format_locks(&[lock], &Waits::default());
+        let table = format_locks(&[lock]);
         let row: Vec<&str> = table.lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["a", "(inferred)", "-", "1f", "-", "-", "7", "0"]);
     }
 
     #[test]
     fn an_absent_holder_is_null_in_json() {
-        let lock = json(&Lock { name: "a".into(), ..Lock::default() }, &Waits::default());
+        let lock = json(&Lock { name: "a".into(), ..Lock::default() });
         assert_eq!(lock["holder"], Value::Null);
-        let lock = json(&held(), &Waits::default());
+        let lock = json(&held());
         assert_eq!(lock["holders"], json!([lock["holder"]]));
         assert_eq!(lock["waiters"][0]["token"], 50);
         assert!(!lock.to_string().contains('\n'));

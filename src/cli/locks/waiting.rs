@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::find;
 use super::table::{self, owner_text};
-use super::waits::Waits;
 use crate::cli::client::endpoints::Endpoints;
 use crate::cli::notice;
 use holdfast_base::types::text::escaped;
@@ -28,11 +27,10 @@ pub async fn show(mut endpoints: Endpoints, names: &[String], owner: &str) -> In
             let Some(holder) = lock.holder.as_ref().filter(|_| !is_own) else { continue };
             let waiters_ahead =
                 lock.waiters.iter().position(|waiter| waiter.owner == owner).unwrap_or(0);
-            let waits = Waits::find(&endpoints, [&lock]).await;
-            let state = Some((name, holder.token, waiters_ahead, waits.text(&lock, holder)));
+            let state = Some((name, holder.token, waiters_ahead, table::wait_text(holder)));
             if last_shown != state {
                 let name = escaped(name.as_bytes());
-                let text = text(&lock, &waits, waiters_ahead);
+                let text = text(&lock, waiters_ahead);
                 notice::print(format_args!("waiting for {name}: {text}"));
                 last_shown = state;
             }
@@ -43,13 +41,13 @@ pub async fn show(mut endpoints: Endpoints, names: &[String], owner: &str) -> In
 }
 
 /// `held by HOST:PID for 12.0s, 2 others before you`
-fn text(lock: &Lock, waits: &Waits, waiters_ahead: usize) -> String {
+fn text(lock: &Lock, waiters_ahead: usize) -> String {
     let Some(holder) = &lock.holder else { return String::new() };
     let mut text = format!("held by {}", owner_text(holder));
     if holder.owner.is_empty() && !holder.client.is_empty() {
         text += &format!(" at {}", holder.client);
     }
-    if let Some(wait) = waits.text(lock, holder) {
+    if let Some(wait) = table::wait_text(holder) {
         text += &format!(" (which still {wait})");
     } else if !holder.inferred {
         text += &format!(" for {}", table::format_duration(holder.held_ms));
@@ -81,10 +79,12 @@ mod tests {
             (&recipe, 0, "held by key a/1f at 10.0.0.1:5 for 2.0s"),
         ] {
             let lock = Lock { holder: Some(holder.clone()), ..Lock::default() };
-            assert_eq!(text(&lock, &Waits::default(), waiters_ahead), expected);
+            assert_eq!(text(&lock, waiters_ahead), expected);
         }
-        let lock = Lock { holder: Some(Place { slot: Some(0), ..place }), ..Lock::default() };
-        let waits = Waits::of_holder(&lock, "b");
-        assert_eq!(text(&lock, &waits, 0), "held by vm:7 (which still waits for b)");
+        let lock = Lock {
+            holder: Some(Place { waits_for: Some("b".into()), ..place }),
+            ..Lock::default()
+        };
+        assert_eq!(text(&lock, 0), "held by vm:7 (which still waits for b)");
     }
 }

@@ -25,7 +25,7 @@ pub enum Limit {
     HoldingBytes,
     /// Those with a lasting call. The others can be closed without a loss.
     Connections,
-    /// Session, Hold and Watch of the service Locks.
+    /// Session and Watch of the service Locks.
     LockStreams,
     /// Requests over HTTP that wait, and the places that are kept between them.
     Polls,

@@ -31,8 +31,6 @@ pub enum LockRefusal {
     },
     NoToken,
     NoReason,
-    /// The first message of a Hold stream is not Open.
-    NotOpened,
     /// The lock has no holder.
     NotHeld,
     /// The lock has another holder, or none.
@@ -67,10 +65,6 @@ pub enum LockRefusal {
         given: usize,
         max: usize,
     },
-    /// The cluster version is too low for sessions.
-    NoSessions,
-    /// The same for the history of locks.
-    NoHistory,
     /// `after` of a survey is not the `next` of another.
     NotACursor,
 }
@@ -100,7 +94,6 @@ impl From<LockRefusal> for Status {
             }
             LockRefusal::NoToken => bad("a token is a positive number"),
             LockRefusal::NoReason => bad("a reason is required"),
-            LockRefusal::NotOpened => bad("the first message must be open"),
             LockRefusal::Session(text) => bad(text),
             LockRefusal::Weight { weight, limit } => {
                 bad(&format!("the weight {weight} is not between 1 and the limit {limit}"))
@@ -154,18 +147,6 @@ impl From<LockRefusal> for Status {
                 own_status(Code::Internal, Reason::Unknown, "unexpected refusal")
             }
             LockRefusal::NotACursor => bad("`after` is not the `next` of a survey"),
-            LockRefusal::NoHistory => own_status(
-                Code::Unimplemented,
-                Reason::ClusterVersion,
-                "the history of locks needs cluster version 2: run release 0.3.0 or later on every member, \
-                 and check `holdfast version`",
-            ),
-            LockRefusal::NoSessions => own_status(
-                Code::Unimplemented,
-                Reason::ClusterVersion,
-                "sessions need cluster version 2: run release 0.3.0 or later on every member, and check \
-                 `holdfast version`",
-            ),
         }
     }
 }

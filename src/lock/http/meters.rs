@@ -53,7 +53,7 @@ impl Meters {
 
     pub(super) fn write(&self, page: &mut Page) {
         let help = "Requests to /v1/locks that have ended on this member.";
-        let mut family = page.family("holdfast_http_lock_requests_total", Kind::Counter, help);
+        let mut family = page.family("holdfast_http_lock_requests_total", Kind::COUNTER, help);
         for (verb, name) in VERBS {
             for (result, counters) in &self.by_result {
                 family.sample(&[("result", result), ("verb", name)], counters[verb as usize].get());

@@ -36,10 +36,9 @@ use holdfast_fairness::budget::CallKind;
 use holdfast_grpc::callers;
 use holdfast_grpc::connection::Connection;
 use holdfast_grpc::request_head::is_json;
-use holdfast_grpc::status::LockRefusal;
 use holdfast_node::Node;
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{Right, SESSIONS_SINCE};
+use holdfast_state_machine::Right;
 
 const DESCRIPTION: &str = include_str!("../../../proto/locks.openapi.json");
 
@@ -155,8 +154,6 @@ impl Locks {
                 Err(Problem::unavailable("this member is a learner"))
             } else if *self.node.replica.watch_leaderless().borrow() {
                 Err(Failure::NoLeader.into())
-            } else if !self.node.upgrade.supports_soon(SESSIONS_SINCE).await {
-                Err(tonic::Status::from(LockRefusal::NoSessions).into())
             } else {
                 Ok(())
             }

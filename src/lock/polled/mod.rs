@@ -30,7 +30,7 @@ use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
 use holdfast_common::once::Plan;
-use holdfast_node::{Caller, Credentials, Node, endings};
+use holdfast_node::{Caller, Credentials, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
     AuthRejection, Command, Enter, GiveUpCause, GivenUpHold, HeldPlace, Rejection, ReleaseRequest,
@@ -45,7 +45,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(300);
 const CLOSE_PAUSE: Duration = Duration::from_millis(200);
 /// How often an attempt tries to open or attach, if the session ends between these two steps.
 const MAX_OPENS: usize = 3;
-/// Members of release 0.4.0 open sessions with random epochs below this.
+/// The epochs of streams are below this.
 const FIRST_EPOCH: u64 = 1 << 63;
 /// The random part of an epoch, which leaves 45 bits for the log index.
 const EPOCH_RANDOM_BITS: u32 = 18;
@@ -246,8 +246,7 @@ impl Polled {
     /// after all, the earlier attempt can no longer remove the place, so this one has to.
     async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<u64, Failure> {
         self.node.logins.check_lease(&self.caller, Right::Write, self.lease)?;
-        // A member of release 0.4.0 takes the stored epoch plus one for its own, even if its Attach was lost.
-        let mut epoch = self.new_epoch().max(stored.saturating_add(2));
+        let mut epoch = self.new_epoch().max(stored.saturating_add(1));
         if mutant::is("lost-attach-owns-epoch") {
             epoch = stored + 1;
         }
@@ -500,7 +499,7 @@ impl Hold {
         let Some(name) = key.as_deref().and_then(queue_name).filter(|_| has_lasted) else { return };
         let hold = GivenUpHold { name: name.to_vec().into(), token: self.token, cause };
         let Polled { node, caller, .. } = self.session;
-        if let Err(failure) = endings::report(&node, caller, vec![hold]).await {
+        if let Err(failure) = crate::endings::report(&node, caller, vec![hold]).await {
             tracing::debug!(%failure, "a reported loss stays recorded as a release");
         }
     }

@@ -4,21 +4,22 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::hold::{Cause, Loss, ToClient};
-use crate::locks::{LockList, LockState, NotGranted, TokenStatus};
+use crate::locks::{LockList, LockState, TokenStatus};
+use crate::session::loss::Cause;
 use holdfast_base::types::Timestamp;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::check_response;
-use holdfast_messages::pb::holdfastpb::hold_response::{self, Response};
+use holdfast_node::Caller;
 use holdfast_node::Node;
+use holdfast_state_machine::Right;
 use holdfast_state_machine::{ForcedRelease, QueueKey, ReleaseRequest};
 
 /// Lists end at this size, so that a response stays below the 4 MiB that gRPC clients accept by default. The rest
 /// is for the header and the framing of a thousand items.
 pub const MAX_LISTED_BYTES: usize = (4 << 20) - (16 << 10);
 
-/// A longer value of a place is left out.
-const MAX_SHOWN_VALUE_BYTES: usize = 1_024;
+/// A longer value of a place is left out, and so is a longer name that it waits for.
+const MAX_SHOWN_BYTES: usize = 1_024;
 
 /// Creates the messages of one response.
 pub struct ResponseBuilder<'a> {
@@ -70,10 +71,10 @@ impl ResponseBuilder<'_> {
     }
 
     /// As many locks of `list` as fit into a response, and at least one.
-    pub fn list(&self, list: LockList) -> pb::ListResponse {
+    pub fn list(&self, list: LockList, reader: &Caller) -> pb::ListResponse {
         let (mut locks, mut used_bytes) = (Vec::<pb::Lock>::new(), 0);
         let mut next = list.next;
-        for lock in list.locks.iter().map(|state| self.lock(state)) {
+        for lock in list.locks.iter().map(|state| self.lock(state, reader)) {
             // The name may be repeated in `next`.
             if !locks.is_empty()
                 && used_bytes + lock.encoded_len() + lock.name.len() > MAX_LISTED_BYTES
@@ -96,13 +97,21 @@ impl ResponseBuilder<'_> {
     }
 
     /// A lock with its first holder, and as many other places as fit into a response. Each of their keys repeats the name.
-    pub fn lock(&self, state: &LockState) -> pb::Lock {
+    pub fn lock(&self, state: &LockState, reader: &Caller) -> pb::Lock {
         let (turns, turns_weight) = state.turns;
         let detached = state.queue.iter().take(turns).filter(|key| !key.holds);
         let holding = turns - detached.clone().count();
         let detached_weight: u64 =
             detached.map(|key| key.share().map_or(1, |it| u64::from(it.weight))).sum();
-        let place = |(ahead, key)| self.place(key, ahead, state.now);
+        let is_shown = |name: &&bytes::Bytes| {
+            name.len() <= MAX_SHOWN_BYTES
+                && reader.access().is_ok_and(|access| access.queue(Right::Read, name).is_ok())
+        };
+        let place = |(ahead, key): (usize, &QueueKey)| {
+            let place = self.place(key, ahead, state.now);
+            let waits_for = key.missing_names.iter().find(is_shown).cloned().or(place.waits_for);
+            pb::Place { waits_for, ..place }
+        };
         let places = state.queue.iter().enumerate();
         let mut lock = pb::Lock {
             name: state.name.clone(),
@@ -132,7 +141,7 @@ impl ResponseBuilder<'_> {
         let held = granted_at.map(|granted| now.since(granted));
         let wall_ms = i64::try_from(self.node.clock().wall_ms()).unwrap_or(i64::MAX);
         let share = key.share();
-        let value = Some(key.record.value()).filter(|it| it.len() <= MAX_SHOWN_VALUE_BYTES);
+        let value = Some(key.record.value()).filter(|it| it.len() <= MAX_SHOWN_BYTES);
         pb::Place {
             position: count(ahead),
             key: bytes::Bytes::copy_from_slice(key.record.key()),
@@ -155,60 +164,19 @@ impl ResponseBuilder<'_> {
             limit: share.map_or(1, |share| share.limit),
             slot: share.map_or(key.holds.then_some(0), |share| share.slot),
             value: bytes::Bytes::copy_from_slice(value.unwrap_or_default()),
+            waits_for: (!key.missing_names.is_empty()).then(bytes::Bytes::new),
         }
-    }
-
-    pub fn hold_response(&self, message: ToClient) -> pb::HoldResponse {
-        let holder = |not_granted: &NotGranted| {
-            not_granted.holder.as_ref().map(|key| self.place(key, 0, not_granted.now))
-        };
-        let response = match message {
-            ToClient::Queued { lease, place } => Response::Queued(hold_response::Queued {
-                position: count(place.ahead),
-                holder: holder(&place),
-                lease: lease.0,
-            }),
-            ToClient::Granted { granted, left } => Response::Granted(hold_response::Granted {
-                token: granted.create_revision,
-                key: granted.key,
-                lease: granted.lease.0,
-                ttl_seconds: granted.lease_ttl_seconds,
-                left_ms: whole_ms(left),
-            }),
-            ToClient::Renewed { ping, ttl_seconds } => {
-                Response::Renewed(hold_response::Renewed { ping_id: ping, ttl_seconds })
-            }
-            ToClient::RevokeRequested { by, reason } => {
-                Response::RevokeRequested(hold_response::RevokeRequested { by, reason })
-            }
-            ToClient::Uncertain { left } => {
-                Response::Uncertain(hold_response::Uncertain { left_ms: whole_ms(left) })
-            }
-            ToClient::Lost(Loss { cause, reason, user }) => {
-                Response::Lost(hold_response::Lost { reason, cause: wire_cause(cause), user })
-            }
-            ToClient::Released { released } => {
-                Response::Released(hold_response::Released { released })
-            }
-            ToClient::NotGranted(not_granted) => Response::NotGranted(hold_response::NotGranted {
-                holder: holder(&not_granted),
-                position: count(not_granted.ahead),
-            }),
-        };
-        pb::HoldResponse { header: self.header(), response: Some(response) }
     }
 }
 
 pub(crate) fn wire_cause(cause: Cause) -> i32 {
-    use hold_response::lost::Cause as Wire;
+    use pb::session_response::lost::Cause as Wire;
     i32::from(match cause {
         Cause::LeaseEnded => Wire::LeaseEnded,
         Cause::Released => Wire::Released,
         Cause::Forced => Wire::Forced,
         Cause::KeyDeleted => Wire::KeyDeleted,
         Cause::Detached => Wire::Detached,
-        Cause::Unconfirmed => Wire::Unconfirmed,
-        Cause::Silent => Wire::Silent,
     })
 }
 

@@ -16,8 +16,9 @@ use holdfast_grpc::status::{LockRefusal, holdfast_status};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::inspector_server::Inspector;
 use holdfast_messages::pb::holdfastpb::survey_request::Order;
+use holdfast_node::Caller;
 use holdfast_node::{Node, SurveyPosition, SurveyQuery};
-use holdfast_state_machine::{End, HISTORY_SINCE, PastPlace, Right};
+use holdfast_state_machine::{End, PastPlace, Right};
 
 /// The number of locks in one response of Survey.
 const SURVEY_DEFAULT: usize = 100;
@@ -42,10 +43,10 @@ impl InspectorService {
     }
 
     /// The lock `name` as a survey shows it. `None` if it has no places any more.
-    fn summary(&self, name: &Bytes, read_at: Timestamp) -> Option<pb::Lock> {
+    fn summary(&self, name: &Bytes, read_at: Timestamp, reader: &Caller) -> Option<pb::Lock> {
         let mut state = LockState::read_local(&self.node, name, SHOWN_HOLDERS - 1);
         state.now = state.now.max(read_at);
-        let mut lock = self.responses().lock(&state);
+        let mut lock = self.responses().lock(&state, reader);
         lock.waiters.truncate(1);
         if lock.waiters.is_empty() && lock.waiting > 0 {
             let place = |(key, ahead)| self.responses().place(&key, ahead, state.now);
@@ -84,7 +85,7 @@ impl Inspector for InspectorService {
 
         let (mut locks, mut used_bytes, mut taken) = (Vec::new(), 0, 0);
         for (_, name) in &survey.page {
-            let lock = self.summary(name, read_at);
+            let lock = self.summary(name, read_at, &caller);
             used_bytes += lock.as_ref().map_or(0, Message::encoded_len);
             // The name may be repeated in `next`.
             if taken > 0 && used_bytes + name.len() > convert::MAX_LISTED_BYTES {
@@ -113,9 +114,6 @@ impl Inspector for InspectorService {
         let name = checked_name(request.name)?;
         let caller = authorize_read(&self.node, &metadata, &name).await?;
         let read_at = self.node.reader.read_time().await.map_err(holdfast_status)?;
-        if !self.node.replica.supports(HISTORY_SINCE) {
-            return Err(LockRefusal::NoHistory.into());
-        }
         let mut places = self.node.past_jobs(&name);
         check_auth_unchanged(&self.node, &caller)?;
         if request.limit > 0 {

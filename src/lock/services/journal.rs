@@ -12,7 +12,7 @@ use holdfast_grpc::status::holdfast_status;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::journal_server::Journal;
 use holdfast_node::Node;
-use holdfast_state_machine::{Command, NOTES_SINCE, Note, Right};
+use holdfast_state_machine::{Command, Note, Right};
 
 const MAX_RECENT: usize = 50;
 
@@ -57,14 +57,8 @@ impl Journal for JournalService {
             checked_parts(&self.node, request)?;
         let name = checked_name(name)?;
         let caller = authorize_read(&self.node, &metadata, &name).await?;
-        if self.node.replica.supports(NOTES_SINCE) {
-            let note = Note::Exit { name, token, code: code.try_into().unwrap_or(u8::MAX) };
-            self.node
-                .logins
-                .propose_for(caller, Command::Note(note))
-                .await
-                .map_err(holdfast_status)?;
-        }
+        let note = Note::Exit { name, token, code: code.try_into().unwrap_or(u8::MAX) };
+        self.node.logins.propose_for(caller, Command::Note(note)).await.map_err(holdfast_status)?;
         Ok(Response::new(pb::NoteResponse {}))
     }
 

@@ -8,29 +8,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::hold::{self, FromClient, MAX_QUEUED_MESSAGES};
+use crate::QueueServices;
 use crate::locks::{
     self, LockState, LockWatch, NotGranted, ReleaseHoldResult, ReleaseResult, Scope, Wait,
 };
 use crate::request::{self, IfTaken, Kind, SESSION_TTL_SECONDS, Terms};
-use crate::{QueueServices, returning};
 use holdfast_base::sync::until_true;
 use holdfast_base::types::text::escaped;
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_messages::pb::holdfastpb as pb;
-use holdfast_messages::pb::holdfastpb::hold_request::Request as HoldMessage;
 use holdfast_messages::pb::holdfastpb::locks_server::Locks;
 use holdfast_node::{Caller, MAX_STREAMS, Node};
 use holdfast_state_machine::{
-    Force, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right, queue_key,
+    Force, Principal, Release, ReleaseFrom, ReleaseHold, RequestRelease, Right,
 };
 
 use holdfast_grpc::connection::{Connection, call_memory};
@@ -55,8 +50,6 @@ const LIST_MAX: usize = 1_000;
 const MAX_INLINE_PLACES: usize = 256;
 /// A place in a list takes about as much memory as this many ids.
 const ITEMS_PER_PLACE: usize = 16;
-/// How long a new Hold stream may take to send its first message.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct LocksService {
     queues: QueueServices,
@@ -300,51 +293,6 @@ impl Locks for LocksService {
         Ok(Response::new(pb::ReleaseResponse { header: self.responses().header(), released, held }))
     }
 
-    type HoldStream = BoxStream<'static, Result<pb::HoldResponse, Status>>;
-
-    async fn hold(
-        &self,
-        request: Request<Streaming<pb::HoldRequest>>,
-    ) -> Result<Response<Self::HoldStream>, Status> {
-        let permit = self.stream()?;
-        let connection = Connection::from_extensions(request.extensions());
-        let (metadata, _, mut requests) = request.into_parts();
-        let (to_client, messages) = mpsc::channel(MAX_QUEUED_MESSAGES);
-        let (failed, failure) = tokio::sync::oneshot::channel();
-        let queues = self.queues.clone();
-        self.queues.node.replica.spawn(async move {
-            let _permit = permit;
-            let read_open = read_open(&queues.node, &metadata, &mut requests, connection);
-            let open = tokio::select! {
-                open = tokio::time::timeout(OPEN_TIMEOUT, read_open) => {
-                    open.unwrap_or_else(|_| Err(status::late_first_message()))
-                }
-                () = to_client.closed() => return,
-            };
-            let done = match open {
-                Ok(open) => {
-                    let from_client = requests.filter_map(client_message).boxed();
-                    hold::run(queues, open, from_client, to_client)
-                        .await
-                        .map_err(from_enter_failure)
-                }
-                Err(refused) => Err(refused),
-            };
-            if let Err(status) = done {
-                // The send fails if the caller was cancelled, which does not matter.
-                let _ = failed.send(status);
-            }
-        });
-        let node = self.queues.node.clone();
-        let outgoing = ReceiverStream::new(messages)
-            .map(move |message| Ok(ResponseBuilder { node: &node }.hold_response(message)))
-            .chain(futures::stream::once(failure).filter_map(|failure| async move {
-                // Without an error the stream has ended normally.
-                failure.ok().map(Err)
-            }));
-        Ok(Response::new(outgoing.boxed()))
-    }
-
     async fn check(
         &self,
         request: Request<pb::CheckRequest>,
@@ -378,7 +326,7 @@ impl Locks for LocksService {
         check_auth_unchanged(&node, &caller)?;
         let places: usize = list.locks.iter().map(|lock| lock.queue.len()).sum();
         AnswerSize::of_items(places * ITEMS_PER_PLACE, 0).reserve(&memory).await?;
-        let response = move || ResponseBuilder { node: &node }.list(list);
+        let response = move || ResponseBuilder { node: &node }.list(list, &caller);
         self.pool.respond(places <= MAX_INLINE_PLACES, response).await
     }
 
@@ -392,7 +340,7 @@ impl Locks for LocksService {
         let state = locks::get(&self.queues.node, &name).await.map_err(status::holdfast_status)?;
         check_auth_unchanged(&self.queues.node, &caller)?;
         let responses = self.responses();
-        let lock = Some(responses.lock(&state));
+        let lock = Some(responses.lock(&state, &caller));
         Ok(Response::new(pb::GetResponse { header: responses.header(), lock }))
     }
 
@@ -417,7 +365,13 @@ impl Locks for LocksService {
         let watch = LockWatch::begin(&node, scope).await.and_then(|it| it.within(charge));
         let watch = watch.map_err(from_watch_failure)?;
         check_auth_unchanged(&node, &caller)?;
-        let watch_state = WatchState { watch, sent_synced: false, failed: false, _permit: permit };
+        let watch_state = WatchState {
+            watch,
+            user: caller.stream_user(),
+            sent_synced: false,
+            failed: false,
+            _permit: permit,
+        };
         let outgoing = futures::stream::unfold(watch_state, move |mut watch_state| {
             let node = node.clone();
             async move {
@@ -437,11 +391,13 @@ impl Locks for LocksService {
                     next = watch_state.watch.next(&node) => next.map_err(from_watch_failure),
                     () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
                 };
-                watch_state.failed = next.is_err();
-                let message = next.map(|state: LockState| {
-                    let lock = Some(responses.lock(&state));
-                    pb::WatchResponse { header: responses.header(), lock, synced: false }
+                let message = next.and_then(|state: LockState| {
+                    let reader = node.logins.present_rights(watch_state.user.as_ref());
+                    let lock =
+                        Some(responses.lock(&state, &reader.map_err(status::holdfast_status)?));
+                    Ok(pb::WatchResponse { header: responses.header(), lock, synced: false })
                 });
+                watch_state.failed = message.is_err();
                 Some((message, watch_state))
             }
         });
@@ -560,53 +516,8 @@ fn after_release(node: &Node, name: &[u8], token: i64) -> (Option<String>, usize
 /// The state of a Watch stream between two messages.
 struct WatchState {
     watch: LockWatch,
+    user: Option<Principal>,
     sent_synced: bool,
     failed: bool,
     _permit: StreamPermit,
-}
-
-/// Waits for the first message of a Hold stream.
-async fn read_open(
-    node: &Node,
-    metadata: &MetadataMap,
-    requests: &mut Streaming<pb::HoldRequest>,
-    connection: Connection,
-) -> Result<hold::Open, Status> {
-    let first = requests.message().await.map_err(status::from_stream_error)?;
-    let Some(HoldMessage::Open(open)) = first.and_then(|first| first.request) else {
-        return Err(LockRefusal::NotOpened.into());
-    };
-    check_size(node, &open)?;
-    let name = checked_name(open.name)?;
-    let caller = authorize_read(node, metadata, &name).await?;
-    let lease = LeaseId(open.lease);
-    if lease.is_none() {
-        connection.memory.check_share()?;
-    } else {
-        let has_place = || node.replica.view().get(&queue_key(&name, lease)).is_some();
-        returning::admit(node, has_place, || connection.memory.check_share()).await?;
-    }
-    Ok(hold::Open {
-        caller,
-        name,
-        lease,
-        ttl_seconds: checked_ttl(open.ttl_seconds)?,
-        owner: checked_text("owner", open.owner)?,
-        client: connection.peer_address(),
-        memory: connection.memory,
-        wait: parse_wait(open.wait_ms),
-        keep_place: open.keep_place && open.lease != 0,
-    })
-}
-
-/// Converts a later message into a request. Ignores unknown messages. Also ignores errors of the stream,
-/// because the response side reports them.
-async fn client_message(request: Result<pb::HoldRequest, Status>) -> Option<FromClient> {
-    // The transport returns thousands of buffered messages without a pause.
-    tokio::task::consume_budget().await;
-    match request.ok()?.request? {
-        HoldMessage::Ping(ping) => Some(FromClient::Ping(ping.id)),
-        HoldMessage::Release(_) => Some(FromClient::Release),
-        HoldMessage::Open(_) => None,
-    }
 }

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use super::locks::checked_parts;
+use crate::endings;
 use holdfast_grpc::callers;
 use holdfast_grpc::status::{holdfast_status, too_many_lost_holds};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::losses_server::Losses;
 use holdfast_messages::pb::holdfastpb::lost_hold::Cause;
-use holdfast_node::{Node, endings};
+use holdfast_node::Node;
 use holdfast_state_machine::{GiveUpCause, GivenUpHold};
 
 /// For each hold of a report, the applier searches the history of its lock.

@@ -8,4 +8,3 @@ pub mod locks;
 pub mod losses;
 pub mod session;
 pub(crate) mod status;
-pub mod waits;

@@ -1,6 +1,6 @@
 //! What the client of a session and the leader say to each other, after the checks of the API.
 
-use crate::hold::Loss;
+use super::loss::Loss;
 use crate::locks::NotGranted;
 use holdfast_base::types::LeaseId;
 use holdfast_raft::replica::Failure;

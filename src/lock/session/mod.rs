@@ -9,9 +9,11 @@
 //! - [`attachment`]: how a stream begins, and who may use it;
 //! - [`orders`]: when a command may be proposed;
 //! - [`reports`]: which message follows from the state of a request;
+//! - [`loss`]: why a request has lost its place;
 //! - [`unsent`]: the messages that wait for the client.
 
 mod attachment;
+pub mod loss;
 pub mod messages;
 mod orders;
 mod reports;

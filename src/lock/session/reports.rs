@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use foldhash::HashMap;
 
+use super::loss::{Cause, loss_from_release};
 use super::messages::ToClient;
-use crate::hold::{Cause, loss_from_release};
 use holdfast_node::Node;
 use holdfast_state_machine::{Command, RequestStanding, RequestState, RequestSummary};
 

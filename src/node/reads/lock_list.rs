@@ -178,7 +178,16 @@ impl Scan {
         page.revision = machine.store().revision();
         let is_complete =
             page.next.is_none() || page.locks.len() == query.max_locks || *queues_left == 0;
-        is_complete.then(|| std::mem::take(page))
+        if !is_complete {
+            return None;
+        }
+        // What a holder still waits for changes with other queues, which may not be on this page.
+        for (name, front) in &mut page.locks {
+            if front.keys.iter().any(|key| !key.missing_names.is_empty()) {
+                *front = QueueFront::read(machine, name, query.max_keys);
+            }
+        }
+        Some(std::mem::take(page))
     }
 }
 

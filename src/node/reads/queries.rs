@@ -160,11 +160,6 @@ impl Node {
         self.replica.machine().request_names(lease, id)
     }
 
-    /// See [`Machine::missing_names`].
-    pub fn missing_names(&self, name: &[u8], token: i64) -> Vec<bytes::Bytes> {
-        self.replica.machine().missing_names(name, token)
-    }
-
     pub fn is_busy_for(&self, want: &Want) -> bool {
         self.replica.machine().is_busy_for(want)
     }
@@ -188,7 +183,7 @@ impl Node {
         self.replica.machine().past_jobs(name)
     }
 
-    pub(crate) fn is_recorded_as_released(&self, hold: &GivenUpHold, user: &str) -> bool {
+    pub fn is_recorded_as_released(&self, hold: &GivenUpHold, user: &str) -> bool {
         self.replica.machine().is_recorded_as_released(hold, user)
     }
 

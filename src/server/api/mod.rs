@@ -1,15 +1,12 @@
-//! The API for clients: etcd's gRPC services, Holdfast's own services, and plain HTTP on the same port.
+//! The client port: the list of all gRPC services, and plain HTTP beside them.
+//!
+//! Most services are in `etcd_api/`, `lock/` and `election/`. The rest is here:
 //!
 //! | module | |
 //! | --- | --- |
-//! | [`etcd`] | etcd's services |
-//! | [`holdfast`] | the services of `holdfast.v1` |
-//! | [`grpc`] | what all gRPC calls share: dispatch, limits, callers, deadlines, and the texts of errors |
-//! | [`http`] | plain HTTP: probes, the services as JSON, and the page |
-//! | [`metrics`] | the page `/metrics`, and what the services count for it |
-//!
-//! Each service converts protobuf messages into checked commands, calls the [`Node`], and converts its reply. Other
-//! layers see neither the protobuf types of the public API, nor gRPC codes and etcd's error texts.
+//! | [`holdfast`] | the services of `holdfast.v1` for operators |
+//! | [`http`] | probes, the services as JSON, and the web UI |
+//! | [`metrics`] | the page `/metrics` |
 
 pub mod holdfast;
 pub mod http;
@@ -45,7 +42,6 @@ use holdfast_messages::pb::holdfastpb::losses_server::LossesServer;
 use holdfast_messages::pb::holdfastpb::monitor_server::MonitorServer;
 use holdfast_messages::pb::holdfastpb::upgrade_server::UpgradeServer;
 use holdfast_messages::pb::holdfastpb::usage_server::UsageServer;
-use holdfast_messages::pb::holdfastpb::waits_server::WaitsServer;
 use holdfast_messages::pb::v3electionpb::election_server::ElectionServer;
 use holdfast_messages::pb::v3lockpb::lock_server::LockServer;
 use holdfast_node::Node;
@@ -295,7 +291,6 @@ client_services! {
     jobs: JobsServer<holdfast_lock::services::jobs::JobsService> = |api| holdfast_lock::services::jobs::JobsService::new(api.node.clone());
     losses: LossesServer<holdfast_lock::services::losses::LossesService> =
         |api| holdfast_lock::services::losses::LossesService { node: api.node.clone() };
-    waits: WaitsServer<holdfast_lock::services::waits::WaitsService> = |api| holdfast_lock::services::waits::WaitsService { node: api.node.clone() };
     upgrade: UpgradeServer<holdfast::upgrade::UpgradeService> =
         |api| holdfast::upgrade::UpgradeService { node: api.node.clone() };
     lease: LeaseServer<holdfast_etcd_api::lease::LeaseService> = |api| holdfast_etcd_api::lease::LeaseService::new(api.node.clone());

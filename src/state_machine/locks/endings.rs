@@ -62,6 +62,11 @@ impl GiveUpCause {
 }
 
 impl EndingCall {
+    /// The command for this call from the address `client`.
+    pub fn by(self, client: String) -> Command {
+        Command::Ending(Ending::Call { client, call: self })
+    }
+
     /// The command with the same rights, effect and answer.
     pub fn without_client(&self) -> Command {
         match self.clone() {

@@ -23,6 +23,8 @@ pub struct QueueKey {
     /// The granted TTL in seconds and the deadline of the lease that it is attached to.
     pub lease: Option<(i64, Timestamp)>,
     pub info: Option<PlaceInfo>,
+    /// If it holds: the other names that its request still waits for, in order.
+    pub missing_names: Vec<Bytes>,
 }
 
 impl QueueKey {
@@ -85,22 +87,25 @@ impl Machine {
         self.queues.at(name, create_revision).map(|(_, key)| self.queue_key(name, key))
     }
 
-    /// The names that the request of the place with this token in the queue `name` still waits for, in any order.
-    /// Empty unless that is a place of a session.
-    pub fn missing_names(&self, name: &[u8], token: i64) -> Vec<Bytes> {
-        let share = self.queues.at(name, token).and_then(|(_, key)| self.places.share(key));
-        let Some((lease, share)) = share else { return Vec::new() };
+    /// The names that the request of the place `key` still waits for, in order. Empty unless that is a place of a session.
+    fn missing_names(&self, key: &[u8]) -> Vec<Bytes> {
+        let Some((lease, share)) = self.places.share(key) else { return Vec::new() };
         let places = self.places.shares.request(lease, share.id).map(|place| &*place.row);
         let waiting = places.filter(|(_, place)| place.share().is_some_and(|it| it.slot.is_none()));
-        waiting.filter_map(|(key, _)| Some(key.slice_ref(queue_name(key)?))).collect()
+        let names = waiting.filter_map(|(key, _)| Some(key.slice_ref(queue_name(key)?)));
+        let mut names: Vec<Bytes> = names.collect();
+        names.sort_unstable();
+        names
     }
 
     fn queue_key(&self, name: &[u8], key: &[u8]) -> QueueKey {
         let record = self.keys.get(key).expect("a queued key exists");
         let lease = self.leases.get(record.lease());
+        let holds = self.holders(name).holds(&record);
         QueueKey {
             attached: self.places.is_attached(&record),
-            holds: self.holders(name).holds(&record),
+            holds,
+            missing_names: if holds { self.missing_names(key) } else { Vec::new() },
             lease: lease.map(|lease| (lease.ttl_seconds, lease.deadline)),
             info: self.places.info(key),
             record,

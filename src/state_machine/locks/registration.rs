@@ -215,8 +215,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Reports the release of a place to the Hold streams and calls of our own services, which cannot
-    /// distinguish it from other deletes of the key. No other client waits for this.
+    /// Reports the release of a place of our own services. The effect is part of the digest, so its condition cannot change.
     pub fn report_release(&mut self, record: &Record) {
         let info = self.places.by_key.get(record.key());
         let has_stream = |place: &PackedPlace| place.owns_lease() || !place.names.owner.is_empty();

@@ -74,7 +74,7 @@ Examples:
 
 Exit codes: 0 done, 1 no recent success, no such run, or refused, 2 wrong usage, 76 cluster out of reach.";
 
-fn valid_name(name: &str) -> Result<String, holdfast_client::Error> {
+fn valid_name(name: &str) -> Result<String, String> {
     check_name(name).map(|()| name.to_owned())
 }
 

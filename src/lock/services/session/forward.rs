@@ -29,7 +29,6 @@ use holdfast_node::{Cadence, Node, Pace};
 use holdfast_raft::frame;
 use holdfast_raft::replica::Failure;
 use holdfast_raft::replica::role::Role;
-use holdfast_state_machine::LASTING_SESSIONS_SINCE;
 
 /// The most messages that go to the client's connection together.
 const LIST_LENGTH: usize = 64;
@@ -68,16 +67,9 @@ impl Uplink {
 
     /// Begins `leg` at the leader of `role`.
     fn link(&self, node: &Arc<Node>, role: Role, leg: &Leg, memory: Charge) -> Link {
-        if !node.replica.supports(LASTING_SESSIONS_SINCE) {
-            return Link::new(
-                connect(node, role, Forwarded::Client(Box::new(leg.client.clone()))),
-                0,
-                memory,
-            );
-        }
         let (shared, term, number) = &mut *locked(&self.trunk);
         let open = shared.upgrade().filter(|it| *term == role.term && it.is_open());
-        let trunk = open.unwrap_or_else(|| connect(node, role, Forwarded::Trunk));
+        let trunk = open.unwrap_or_else(|| connect(node, role));
         (*shared, *term, *number) = (Arc::downgrade(&trunk), role.term, *number + 1);
         let link = Link::new(trunk, *number, memory);
         link.send(Forwarded::Leg(Box::new(leg.clone())));
@@ -86,10 +78,11 @@ impl Uplink {
 }
 
 /// Opens a stream to the leader of `role`, which ends when another member leads.
-fn connect(node: &Arc<Node>, role: Role, first: Forwarded) -> Arc<Trunk> {
-    let (trunk, frames) = Trunk::new(matches!(first, Forwarded::Trunk));
-    let frames =
-        stream::iter([frame::encode(&first)]).chain(frames).scan((), |(), frame| ready(frame.ok()));
+fn connect(node: &Arc<Node>, role: Role) -> Arc<Trunk> {
+    let (trunk, frames) = Trunk::new();
+    let frames = stream::iter([frame::encode(&Forwarded::Trunk)])
+        .chain(frames)
+        .scan((), |(), frame| ready(frame.ok()));
     let (node, mailboxes) = (node.clone(), trunk.incoming.clone());
     let leader = role.leader.and_then(|it| node.replica.links_to(it));
     let frames = Frames(frames.boxed());
@@ -188,21 +181,10 @@ impl sessions_server::Sessions for ForwardedSessions {
     ) -> Result<Response<Self::ServeStream>, Status> {
         let mut received = request.into_inner();
         let first = received.message().await?.map(|first| frame::decode(&first)).transpose()?;
-        let (node, role) = (self.node.clone(), self.node.replica.role());
-        let (trunk, frames) = Trunk::new(matches!(first, Some(Forwarded::Trunk)));
-        match first {
-            Some(Forwarded::Trunk) => {}
-            Some(Forwarded::Client(client)) if role.leader == Some(node.identity().member_id) => {
-                begin(
-                    &node,
-                    &trunk,
-                    0,
-                    Leg { client: *client, term: role.term, is_resumed: false },
-                );
-            }
-            Some(Forwarded::Client(_)) => return Err(LockRefusal::NoLeader.into()),
-            _ => return Err(LockRefusal::OutcomeUnknown.into()),
+        if !matches!(first, Some(Forwarded::Trunk)) {
+            return Err(LockRefusal::OutcomeUnknown.into());
         }
+        let (node, (trunk, frames)) = (self.node.clone(), Trunk::new());
         tokio::spawn(async move {
             let mut stopping = node.replica.stopping();
             let ended = tokio::select! {
@@ -211,8 +193,6 @@ impl sessions_server::Sessions for ForwardedSessions {
                 () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
             };
             trunk.incoming.close(&ended);
-            // A follower of release 0.3.0 would take a plain end for that of the session. No link of a shared stream has this number.
-            trunk.send(0, Forwarded::end(&ended.and(Err(LockRefusal::OutcomeUnknown.into()))));
         });
         Ok(Response::new(frames))
     }

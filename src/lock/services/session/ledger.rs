@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use foldhash::HashMap;
 
 use holdfast_base::mutant;
-use holdfast_messages::pb::holdfastpb::hold_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::session_request::{Attach, Enter, Leave, Ping, Request};
+use holdfast_messages::pb::holdfastpb::session_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::session_response::refused::Command;
 use holdfast_messages::pb::holdfastpb::session_response::{Asked, Left, Lost, Response};
 

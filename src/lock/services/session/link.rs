@@ -14,8 +14,8 @@ use serde_bytes::ByteBuf;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use super::Leg;
 use super::trunk::{Trunk, error_from};
-use super::{Leg, SessionClient};
 use holdfast_base::sync::locked;
 use holdfast_fairness::budget::Charge;
 use holdfast_grpc::status::LockRefusal;
@@ -28,19 +28,19 @@ const MESSAGE_BYTES: usize = 512;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Forwarded {
-    /// Before cluster version 3, the follower's first frame on a stream that has only this session.
-    Client(Box<SessionClient>),
+    /// Keeps the numbers of the other variants.
+    Reserved,
     /// A request or a response, as protobuf.
     Message(ByteBuf),
     /// The client has closed its side of the stream, or its connection.
     Gone,
     /// The receiver of this may send that many more bytes.
     Room(u32),
-    /// The follower's first frame on a stream that all its sessions share.
+    /// The follower's first frame on a stream.
     Trunk,
-    /// There, the beginning of a session's link.
+    /// The beginning of a session's link.
     Leg(Box<Leg>),
-    /// There, its end. The leader adds code, text and reason of its error.
+    /// Its end. The leader adds code, text and reason of its error.
     End(Option<(i32, String, i32)>),
 }
 
@@ -88,7 +88,7 @@ impl Mailbox {
             }
             Forwarded::Gone => state.messages.push_back(None),
             Forwarded::End(error) => state.end = Some(error.map(error_from).map_or(Ok(()), Err)),
-            Forwarded::Client(_) | Forwarded::Trunk | Forwarded::Leg(_) => {}
+            Forwarded::Reserved | Forwarded::Trunk | Forwarded::Leg(_) => {}
         }
         self.task.wake();
     }
@@ -175,6 +175,7 @@ impl Drop for Link {
 mod tests {
     use futures::{FutureExt, StreamExt};
 
+    use super::super::SessionClient;
     use super::*;
     use holdfast_base::golden;
     use holdfast_raft::frame::{self, golden_line};
@@ -184,7 +185,6 @@ mod tests {
         let (token, address) = (Some("t.1".to_owned()), "10.0.0.1:5".to_owned());
         let client = SessionClient { token, certified: None, address };
         let messages = [
-            Forwarded::Client(Box::new(client.clone())),
             Forwarded::Message(ByteBuf::from([0x3a, 0])),
             Forwarded::Gone,
             Forwarded::Room(70_000),
@@ -192,8 +192,7 @@ mod tests {
             Forwarded::Leg(Box::new(Leg { client, term: 300, is_resumed: true })),
             Forwarded::End(Some((14, "no leader".to_owned(), 3))),
         ];
-        let lines =
-            ["client", "message", "gone", "room", "trunk", "leg", "end"].into_iter().zip(&messages);
+        let lines = ["message", "gone", "room", "trunk", "leg", "end"].into_iter().zip(&messages);
         let lines: Vec<_> = lines.map(|(name, it)| golden_line(name, it)).collect();
         golden::compare("peer_sessions.txt", &lines);
         frame::fuzz_decode(&messages);
@@ -202,10 +201,13 @@ mod tests {
     #[test]
     fn a_sender_waits_for_the_receiver_and_no_size_blocks_it_for_good() {
         let [(sender, mut sent), (receiver, mut returned)] = [(); 2].map(|()| {
-            let (trunk, frames) = Trunk::new(false);
+            let (trunk, frames) = Trunk::new();
             (
                 Link::new(trunk, 0, Charge::default()),
-                frames.map(|it| frame::decode(&it.unwrap()).unwrap()),
+                frames.flat_map(|it| {
+                    let list: Vec<(u64, Forwarded)> = frame::decode(&it.unwrap()).unwrap();
+                    futures::stream::iter(list).map(|(_, forwarded)| forwarded)
+                }),
             )
         });
         for bytes in [0, 100_000, 2_000_000, 10, 130_000] {

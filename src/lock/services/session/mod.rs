@@ -46,7 +46,6 @@ use holdfast_messages::pb::holdfastpb::{self as pb, Reason};
 use holdfast_messages::reason;
 use holdfast_node::{Credentials, Node};
 use holdfast_raft::replica::role::Role;
-use holdfast_state_machine::{LASTING_SESSIONS_SINCE, SESSIONS_SINCE};
 
 /// How long a new stream may take to send its first message.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,9 +97,6 @@ pub(crate) async fn start(
     request: Request<Streaming<pb::SessionRequest>>,
     permit: StreamPermit,
 ) -> Result<Responses, Status> {
-    if !node.upgrade.supports_soon(SESSIONS_SINCE).await {
-        return Err(LockRefusal::NoSessions.into());
-    }
     let connection = Connection::from_extensions(request.extensions());
     connection.memory.count_as_session();
     let address = connection.peer_address();
@@ -110,7 +106,6 @@ pub(crate) async fn start(
     let client = SessionClient { token, certified, address };
     let (failed, failure) = mpsc::channel(1);
     let is_marked = |key: &str| metadata.get(key).is_some_and(|value| value == "1");
-    // It is raised here, because a leader of an earlier release does not have the setting.
     let min_ttl_seconds = is_marked(DEFAULT_TTL).then(|| node.intake.default_session_ttl_seconds());
     let incoming = from_connection(requests, min_ttl_seconds, failed);
 
@@ -163,8 +158,6 @@ async fn follow_leaders(
     Box::pin(check_room(node, &client, memory, downstream)).await?;
     let (mut leg, first_term) = (Leg { client, term: role.term, is_resumed: false }, role.term);
     loop {
-        // A leader of an earlier release may pass commands on to its successor.
-        let may_resume = node.replica.supports(LASTING_SESSIONS_SINCE);
         // Boxed, so that a stream keeps room for only one of them.
         let served = match role.leader == Some(node.identity().member_id) {
             true => serve_here(node, &leg, downstream).boxed(),
@@ -182,7 +175,7 @@ async fn follow_leaders(
         let Some(next) = Box::pin(next_leader(node, uplink, downstream, role.term)).await else {
             return Err(status);
         };
-        let Some(is_resumed) = downstream.resume().filter(|_| may_resume) else {
+        let Some(is_resumed) = downstream.resume() else {
             status.metadata_mut().insert(ATTACH_HERE, MetadataValue::from_static("true"));
             return Err(status);
         };

@@ -1,7 +1,7 @@
 //! One end of a stream between a follower and the leader, which carries the links of sessions.
 //!
-//! From cluster version 3 on, all sessions of a follower *share* one stream, whose frames are lists of messages with the
-//! numbers of their links. That makes renewals and failovers cheap. Before, each session has a stream of its own.
+//! All sessions of a follower share one stream, whose frames are lists of messages with the numbers of their links. That makes
+//! renewals and failovers cheap.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -34,23 +34,17 @@ pub(super) struct Trunk {
 /// The open links by number. `None` when the stream has ended.
 pub(super) struct Mailboxes {
     by_number: Mutex<Option<BTreeMap<u64, Arc<Mailbox>>>>,
-    is_shared: bool,
 }
 
 impl Trunk {
     /// Also returns the frames that it sends.
-    pub fn new(is_shared: bool) -> (Arc<Trunk>, BoxStream<'static, Result<Frame, Status>>) {
+    pub fn new() -> (Arc<Trunk>, BoxStream<'static, Result<Frame, Status>>) {
         let (outgoing, mut queue) = mpsc::unbounded_channel();
         let frames = stream::poll_fn(move |context| {
-            Poll::Ready(match ready!(queue.poll_recv(context)) {
-                Some(first) if is_shared => Some(frame::encode(&with_ready(first, &mut queue))),
-                None | Some((_, Forwarded::End(None))) => None,
-                Some((_, Forwarded::End(Some(error)))) => Some(Err(error_from(error))),
-                Some((_, alone)) => Some(frame::encode(&alone)),
-            })
+            let first = ready!(queue.poll_recv(context));
+            Poll::Ready(first.map(|first| frame::encode(&with_ready(first, &mut queue))))
         });
-        let incoming =
-            Arc::new(Mailboxes { by_number: Mutex::new(Some(BTreeMap::new())), is_shared });
+        let incoming = Arc::new(Mailboxes { by_number: Mutex::new(Some(BTreeMap::new())) });
         (Arc::new(Trunk { outgoing, incoming }), frames.boxed())
     }
 
@@ -104,11 +98,7 @@ impl Mailboxes {
         mut begin: impl FnMut(u64, Leg),
     ) -> Result<(), Status> {
         while let Some(frame) = frames.message().await? {
-            let list = if self.is_shared {
-                frame::decode(&frame)?
-            } else {
-                vec![(0, frame::decode(&frame)?)]
-            };
+            let list: Vec<(u64, Forwarded)> = frame::decode(&frame)?;
             for (number, forwarded) in list {
                 if let Forwarded::Leg(leg) = forwarded {
                     begin(number, *leg);
@@ -124,7 +114,7 @@ impl Mailboxes {
             // The transport has no limit for the frames that it returns without a pause.
             tokio::task::consume_budget().await;
         }
-        if self.is_shared { Err(LockRefusal::OutcomeUnknown.into()) } else { Ok(()) }
+        Err(LockRefusal::OutcomeUnknown.into())
     }
 
     /// Ends all links.

@@ -11,8 +11,7 @@ use holdfast_grpc::status::{accounts_status, bad_rotation};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::accounts_server::Accounts;
 use holdfast_node::{Caller, Node};
-use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{ACCOUNTS_SINCE, AuthChange, AuthRejection, Rejection};
+use holdfast_state_machine::{AuthChange, AuthRejection, Rejection};
 
 /// A longer time is probably a mistake in the unit, and the old password would stay unnoticed.
 const MAX_KEEP_DAYS: u64 = 366;
@@ -37,9 +36,6 @@ impl AccountsService {
         extensions: &Extensions,
         change: AuthChange,
     ) -> Result<(), Status> {
-        if !self.node.upgrade.supports_soon(ACCOUNTS_SINCE).await {
-            return Err(accounts_status(Failure::NotYetSupported));
-        }
         let audit = Audit::begin(&caller, extensions, (&change).into());
         let applied = self.node.logins.change_auth(caller, change).await;
         audit.end(applied.as_ref().map(|_| true));

@@ -19,9 +19,9 @@ use holdfast_grpc::status::{LockRefusal, bad_revocation, holdfast_status};
 use holdfast_lock::services::locks::{check_auth_unchanged, check_size};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::usage_server::Usage;
-use holdfast_node::{Caller, Holdings, LeaseUse, Node, endings, report};
+use holdfast_node::{Caller, Holdings, LeaseUse, Node, report};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{EndingCall, OWNERS_SINCE, Rejection};
+use holdfast_state_machine::{EndingCall, Rejection};
 
 /// The leases of one call fit in one entry of the log.
 pub const MAX_REVOKED_LEASES: usize = 256;
@@ -60,9 +60,7 @@ impl UsageService {
         for (member, counts) in members.into_iter().zip(answers) {
             let Some(counts) = counts else {
                 let name = if member.name.is_empty() { member.id.to_string() } else { member.name };
-                notes.push(format!(
-                    "the connections of {name} are missing: it does not answer, or runs a release before 0.5.0"
-                ));
+                notes.push(format!("the connections of {name} are missing: it does not answer"));
                 continue;
             };
             for (user, count) in counts {
@@ -72,17 +70,9 @@ impl UsageService {
         notes
     }
 
-    fn version_note(&self) -> Option<String> {
-        (!self.node.replica.supports(OWNERS_SINCE)).then(|| {
-            format!(
-                "before cluster version {OWNERS_SINCE}, only the leases of sessions have a user; see `holdfast version`"
-            )
-        })
-    }
-
     /// Returns whether the lease still existed.
     async fn revoke(&self, caller: &Caller, client: String, id: LeaseId) -> Result<bool, Failure> {
-        let revoke = endings::command(&self.node, EndingCall::LeaseRevoke { id }, client);
+        let revoke = EndingCall::LeaseRevoke { id }.by(client);
         match self.node.logins.propose_for(caller.clone(), revoke).await {
             Ok(_) => Ok(true),
             Err(Failure::Rejected(Rejection::LeaseNotFound(_))) => Ok(false),
@@ -108,8 +98,7 @@ impl Usage for UsageService {
         let mut users = self.node.holdings().await.map_err(holdfast_status)?;
         let sizes = self.node.prefix_sizes(&prefix).await.map_err(holdfast_status)?;
         drop(turn);
-        let mut notes = self.add_connections(&mut users).await;
-        notes.extend(self.version_note());
+        let notes = self.add_connections(&mut users).await;
         check_auth_unchanged(&self.node, &caller)?;
 
         let mut users = Vec::from_iter(users.into_iter().map(wire_user));
@@ -158,7 +147,6 @@ impl Usage for UsageService {
             holders: found.holders,
             waiters: found.waiters,
             places: places.collect(),
-            notes: Vec::from_iter(self.version_note()),
         }))
     }
 

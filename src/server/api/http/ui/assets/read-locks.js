@@ -2,14 +2,11 @@
 //
 // In that JSON, 64-bit numbers are strings, bytes are base64, and default values are absent.
 
-import { CallError, Code, read } from "./api.js";
+import { read } from "./api.js";
 
 /** @import { Bytes } from "./bytes.js" */
 
 const PAGE_LOCKS = 50;
-/** The holders in one call of FindWaits, and the bytes of their names unless it has only one. */
-const MAX_ASKED_HOLDERS = 1000;
-const MAX_ASKED_BYTES = 256 * 1024;
 /** The limit of a read lock. */
 const UNLIMITED = 2 ** 32 - 1;
 /** The value of the callers of a job that runs once. Its waiters are standbys. */
@@ -18,7 +15,7 @@ export const ONCE = "holdfast:once";
 /**
  * @typedef {Partial<Record<"token" | "owner" | "user" | "client" | "waited_ms" | "held_ms", string>
  *   & Record<"weight" | "limit" | "slot", number>>} WireClient
- * @typedef {WireClient & Partial<Record<"lease" | "ttl_seconds" | "left_ms" | "value", string>
+ * @typedef {WireClient & Partial<Record<"lease" | "ttl_seconds" | "left_ms" | "value" | "waits_for", string>
  *   & Record<"live" | "inferred", boolean>
  *   & { asked: { by?: string, reason?: string, told?: boolean } }>} WirePlace
  * @typedef {WireClient & Partial<Record<"granted" | "asked", boolean> & Record<"ended_at_ms" | "end"
@@ -45,10 +42,8 @@ export async function readLocks(prefix, order, after) {
   const { locks, next, totals } =
     /** @type {{ locks?: WireLock[], next?: string, totals?: WireTotals }} */
     (await read("holdfast.v1.Inspector/Survey", request));
-  const listed = (locks ?? []).map(lock);
-  await addMissingNames(listed);
   return {
-    locks: listed,
+    locks: (locks ?? []).map(lock),
     next,
     total: Number(totals?.locks ?? 0),
     contended: Number(totals?.contended ?? 0),
@@ -58,19 +53,17 @@ export async function readLocks(prefix, order, after) {
 }
 
 /**
- * One lock, and the places that have left it, newest first. `past` is absent while the cluster's
- * version has no history.
+ * One lock, and the places that have left it, newest first.
  * @param {Bytes} name
  */
 export async function readLock(name) {
   const request = { name: btoa(name) };
   const answer = /** @type {{ lock: WireLock }} */ (await read("holdfast.v1.Locks/Get", request));
   const [present, history] = [lock(answer.lock), await readHistory(request)];
-  await addMissingNames([present]);
   // A place that ends between the calls is in both answers. It counts as present until the next read.
   const live = [...present.holders, ...present.waiters].filter((it) => !it.isDetached);
   const tokens = new Set(live.map((it) => it.token));
-  return { lock: present, past: history?.filter((it) => !tokens.has(it.token)) };
+  return { lock: present, past: history.filter((it) => !tokens.has(it.token)) };
 }
 
 /**
@@ -89,47 +82,10 @@ export async function readRecent(prefix) {
 
 /** @param {{ name: string }} request */
 async function readHistory(request) {
-  try {
-    const { places, now_ms, now_unix_ms } =
-      /** @type {{ places?: WirePast[], now_ms?: string, now_unix_ms?: string }} */
-      (await read("holdfast.v1.Inspector/History", request));
-    return (places ?? []).map((it) => pastPlace(it, Number(now_ms ?? 0), Number(now_unix_ms)));
-  } catch (error) {
-    if (error instanceof CallError && error.code === Code.unimplemented) return undefined;
-    throw error;
-  }
-}
-
-/**
- * Sets `missingName` in the holders of `locks`.
- * @param {Lock[]} locks
- */
-async function addMissingNames(locks) {
-  const listed = locks.flatMap(({ name, holders }) => holders.map((place) => ({ name, place })));
-  while (listed.length > 0) {
-    const longest = Math.max(...listed.map((it) => it.name.length));
-    const fitting = Math.max(1, Math.floor(MAX_ASKED_BYTES / longest));
-    const batch = listed.splice(0, Math.min(fitting, MAX_ASKED_HOLDERS));
-    const holders = batch.map(({ name, place }) => ({ name: btoa(name), token: place.token }));
-    for (const { index, name } of await readWaits({ holders })) {
-      const holder = batch[index ?? 0];
-      if (holder) holder.place.missingName = atob(name ?? "");
-    }
-  }
-}
-
-/** @param {{ holders: { name: string, token: string }[] }} request */
-async function readWaits(request) {
-  try {
-    const { waits } =
-      /** @type {{ waits?: { index?: number, name?: string }[] }} */
-      (await read("holdfast.v1.Waits/FindWaits", request));
-    return waits ?? [];
-  } catch (error) {
-    // During an upgrade, a proxy can pass the call to a member that lacks its route.
-    if (error instanceof CallError && error.code === Code.unimplemented) return [];
-    throw error;
-  }
+  const { places, now_ms, now_unix_ms } =
+    /** @type {{ places?: WirePast[], now_ms?: string, now_unix_ms?: string }} */
+    (await read("holdfast.v1.Inspector/History", request));
+  return (places ?? []).map((it) => pastPlace(it, Number(now_ms ?? 0), Number(now_unix_ms)));
 }
 
 /** @param {WireLock} wire */
@@ -184,7 +140,7 @@ function place(wire) {
     hasTimes: !wire.inferred,
     asked: wire.asked,
     /** Set if this holder still waits for another lock. Empty if the member hides that name. */
-    missingName: /** @type {Bytes | undefined} */ (undefined),
+    missingName: wire.waits_for === undefined ? undefined : atob(wire.waits_for),
   };
 }
 

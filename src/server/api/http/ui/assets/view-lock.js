@@ -65,7 +65,7 @@ export function lockView(route, { rights }) {
       whole,
       holders(lock, actions, rights.data !== undefined && !mayRelease, feed.elapsedMs),
       runs && runsCard(runs),
-      timeline(route, lock, past ?? [], feed.elapsedMs, scale),
+      timeline(route, lock, past, feed.elapsedMs, scale),
       lock.waiting > 0 && queue(lock, actions, feed.elapsedMs),
       history(lock, past),
     ];
@@ -190,13 +190,11 @@ function queue(lock, actions, elapsedMs) {
 
 /**
  * @param {Lock} lock
- * @param {PastPlace[] | undefined} past
+ * @param {PastPlace[]} past
  */
 function history(lock, past) {
-  if (!past?.length) {
-    const advice = past
-      ? "Holders and waiters appear here when they leave."
-      : "The cluster keeps it once every member runs release 0.3.0 or later.";
+  if (past.length === 0) {
+    const advice = "Holders and waiters appear here when they leave.";
     return card("History", undefined, empty("No history", advice));
   }
   const rows = table(
