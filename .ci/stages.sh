@@ -280,7 +280,6 @@ stage_more_faults() {
     local cells="lease:follower-survives election:kill@5 command:pause lease:clock-jump libraries:pause
         member:partition-minority once:kill proxied:pause"
     ! has "four cells" releases || cells+=" txn:upgrade holders:upgrade lock:io-error+mixed session:partition-one-way+mixed"
-    # Seed 0 chooses the oldest release that can serve each workload.
     faults more-faults matrix --seed "${SEED:-0}" --seconds 30 --at-once 2 --cells "$cells"
     # Beside another cell, this workload does not reach its load on two slow cores.
     faults faults-of-watches matrix --seed "${SEED:-1}" --seconds 30 --cells watch:snapshot
@@ -294,7 +293,7 @@ stage_more_faults() {
 stage full more-overload 4 rust "four further neighbours, and many holders whose members are killed, frozen or restarted"
 stage_more_overload() { overload scanning-txns logins bulk-deletes bulk-revokes failover frozen-leader rolling-restart; }
 
-stage full load 9 rust "large volumes, floods, failing disks, and upgrades from every release"
+stage full load 9 rust "large volumes, floods, failing disks, and upgrades"
 stage_load() {
     needs nextest protoc etcd optimized
     e2e "$e2e_under_load"

@@ -65,7 +65,7 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="0.128"}', values: 0+90x70}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="holdfast", instance="a", le="+Inf"}', values: 0+99x70}
       - {series: 'holdfast_tls_files_refused{job="holdfast", instance="b"}', values: 1x70}
-      - {series: 'holdfast_backup_age_seconds{job="holdfast", instance="a"}', values: 100000x70}
+      - {series: 'holdfast_cluster_backup_age_seconds{job="holdfast", instance="a"}', values: 100000x70}
       - {series: 'holdfast_certificate_expiry_timestamp_seconds{job="holdfast", instance="a"}', values: 86400x70}
       - {series: 'holdfast_certificate_expires_soon{job="holdfast", instance="a"}', values: 1x70}
     promql_expr_test:

@@ -81,7 +81,7 @@ groups:
           summary: Clients write more through {{ $labels.instance }} than the cluster can serve.
           runbook: docs/recovery.md#overload
 
-      # All sessions must fit without the largest member. Learners have no capacity, and members before 0.5.0 report none.
+      # All sessions must fit without the largest member. Learners have no capacity.
       - alert: HoldfastNoRoomForSessions
         expr: |
           sum by (job, namespace) (holdfast_sessions and holdfast_session_capacity)
@@ -128,7 +128,7 @@ groups:
           summary: A holder lost its lock ({{ $labels.cause }}). The log of {{ $labels.job }} names both.
           runbook: docs/recovery.md#lost-and-stuck-locks
 
-      # Standbys of an election do not count. Nor do members before 0.4.0, which lack this metric.
+      # Standbys of an election do not count.
       - alert: HoldfastLockStuck
         expr: |
           max by (job, namespace, prefix) (
@@ -209,9 +209,9 @@ groups:
           summary: One in a hundred syncs of member {{ $labels.instance }} takes {{ humanizeDuration $value }} or more.
           runbook: docs/recovery.md#stalled-disk
 
-      # The age is infinite if there has never been a backup. Members before 0.4.0 have only the second metric.
+      # The age is infinite if there has never been a backup.
       - alert: HoldfastNoRecentBackup
-        expr: min by (job, namespace) (holdfast_cluster_backup_age_seconds or holdfast_backup_age_seconds) > 25 * 3600
+        expr: min by (job, namespace) (holdfast_cluster_backup_age_seconds) > 25 * 3600
         for: 1h
         labels: {severity: warning}
         annotations:

@@ -1,6 +1,15 @@
-//! The replicated state machine and its storage, with the basic types and all that a simulation replaces.
+//! What every part of a member uses, and what a simulation replaces.
 //!
-//! This crate is internal. `docs/internals/architecture.md` shows its place among the others.
+//! No code above this crate reads a clock, draws a random number or opens a data file by itself. It is handed a [`clock`] and a
+//! [`vfs`]. So a test can run a whole cluster from one seed, and cut its power.
+//!
+//! | module | |
+//! | --- | --- |
+//! | [`types`], [`encoding`] | revisions, keys and ids, and how stored values are encoded |
+//! | [`clock`], [`vfs`] | time, randomness and files |
+//! | [`memory`], [`metrics`] | the rules for a member's memory; counters |
+//! | [`blocking`], [`sync`], [`thread_safe`] | helpers for tasks |
+//! | [`mutant`], [`fuzz`], [`golden`], [`random`] | for tests: deliberate defects, damaged input, recorded bytes, seeds |
 
 pub mod blocking;
 pub mod clock;

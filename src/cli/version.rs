@@ -189,6 +189,10 @@ async fn readiness_problem(
     index: u64,
     deadline: Instant,
 ) -> Option<String> {
+    let release = responses.support.as_ref().and_then(|it| Release::parse(&it.release));
+    if let Some(skipped) = release.and_then(Release::skipped_upgrade) {
+        return Some(skipped);
+    }
     let mut status = responses.status.clone();
     loop {
         if status.leader == 0 {

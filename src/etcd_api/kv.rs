@@ -258,7 +258,7 @@ impl KvService {
         request_bytes: usize,
     ) -> Result<Applied, Status> {
         convert::check_size(request_bytes, self.node.limits().max_request_bytes)?;
-        let command = writes::fenced_command(&self.node, fences, write, client(extensions));
+        let command = writes::fenced_command(fences, write, client(extensions));
         match self.node.logins.propose_for(caller, command).await? {
             // Writes in flight have made it too large. A retry is checked against their result.
             Applied { reply: Reply::Busy, .. } => Err(Failure::TooManyRequests.into()),

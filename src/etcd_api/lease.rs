@@ -12,7 +12,7 @@ use holdfast_messages::pb::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use holdfast_node::{Applied, Caller, Node, endings};
+use holdfast_node::{Applied, Caller, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{Command, EndingCall, Rejection, Reply, Right};
 
@@ -75,7 +75,7 @@ impl Lease for LeaseService {
         let caller = callers::caller(&self.node, request.metadata()).await?;
         let client = Connection::from_extensions(request.extensions()).peer_address();
         let id = LeaseId(request.into_inner().id);
-        let revoke = endings::command(&self.node, EndingCall::LeaseRevoke { id }, client);
+        let revoke = EndingCall::LeaseRevoke { id }.by(client);
         let applied = self.node.logins.propose_for(caller, revoke).await?;
         let header = header::at(&self.node, applied.revision);
         Ok(Response::new(LeaseRevokeResponse { header: Some(header) }))

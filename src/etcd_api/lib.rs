@@ -1,4 +1,8 @@
-//! etcd's services: [`kv`], [`watch`], [`lease`], [`lock`], [`election`], [`auth`], [`cluster`] and [`maintenance`].
+//! etcd's services: [`kv`], [`watch`], [`lease`], [`auth`], [`cluster`] and [`maintenance`].
+//!
+//! Each turns a request into a checked command or read, gives that to the node, and turns the reply into etcd's response. Unmodified
+//! clients must notice no difference, so the scripts in `tests/compat` compare the answers with etcd's. Its Lock and Election
+//! services are in `lock/` and `election/`.
 //!
 //! | shared by them | |
 //! | --- | --- |
@@ -13,6 +17,8 @@ pub mod cluster;
 mod contention;
 pub mod convert;
 pub mod fence;
+#[cfg(test)]
+mod fuzz_tests;
 pub mod header;
 mod keep_alive;
 pub mod kv;
@@ -20,11 +26,8 @@ pub mod lease;
 pub mod maintenance;
 mod packed_events;
 pub mod range_stream;
+pub mod send_times;
+pub mod timings;
 pub mod version;
 pub mod watch;
 mod writes;
-
-#[cfg(test)]
-mod fuzz_tests;
-pub mod send_times;
-pub mod timings;

@@ -6,27 +6,19 @@
 use std::net::SocketAddr;
 
 use holdfast_mvcc::{Txn, TxnOp};
-use holdfast_node::Node;
-use holdfast_state_machine::{
-    Command, Fence, Fenced, KvWrite, SESSIONS_SINCE, WriteFrom, queue_name,
-};
+use holdfast_state_machine::{Command, Fence, Fenced, KvWrite, WriteFrom, queue_name};
 
 use super::fence::{self, Fences};
 
 /// Like [`command`], with fences of both kinds.
 pub(super) fn fenced_command(
-    node: &Node,
     fences: Fences,
     write: KvWrite,
     client: Option<SocketAddr>,
 ) -> Command {
-    let Fences { mut exclusive, mut shared } = fences;
-    // Without sessions every holder is exclusive.
-    if !node.replica.supports(SESSIONS_SINCE) {
-        exclusive.append(&mut shared);
-    }
+    let Fences { exclusive, shared } = fences;
     if shared.is_empty() {
-        return command(node, exclusive, write, client);
+        return command(exclusive, write, client);
     }
     let client = client.map(|client| client.to_string()).unwrap_or_default();
     Command::FencedShared {
@@ -36,19 +28,14 @@ pub(super) fn fenced_command(
 }
 
 /// The command for `write` by `client`, with `fences`.
-pub fn command(
-    node: &Node,
-    fences: Vec<Fence>,
-    write: KvWrite,
-    client: Option<SocketAddr>,
-) -> Command {
+fn command(fences: Vec<Fence>, write: KvWrite, client: Option<SocketAddr>) -> Command {
     let is_named = match &write {
         KvWrite::Put(put) => may_name_place(&put.key),
         KvWrite::Txn(txn) => needs_address(txn),
         KvWrite::DeleteRange(_) => true,
     };
     match client {
-        Some(client) if is_named && node.replica.supports(WriteFrom::SINCE) => {
+        Some(client) if is_named => {
             let (client, write) = (client.to_string(), Fenced { fences, write });
             Command::WriteFrom(WriteFrom { client, write })
         }

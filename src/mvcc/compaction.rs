@@ -42,6 +42,12 @@ struct Pass {
     next: Revision,
 }
 
+impl Default for Scrubber {
+    fn default() -> Scrubber {
+        Scrubber::new()
+    }
+}
+
 impl Scrubber {
     /// Starts from the beginning of the history, because progress is not persisted.
     pub fn new() -> Scrubber {

@@ -41,6 +41,10 @@ impl CurrentKeys {
         self.history(key).cloned().map(SharedKey)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// The number of existing keys.
     pub fn len(&self) -> usize {
         self.histories.len()

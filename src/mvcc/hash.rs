@@ -37,6 +37,12 @@ pub(super) fn hash_kv(
 /// A 64-bit hash whose function never changes between builds. It detects accidents, not attacks.
 pub struct Hasher(u64);
 
+impl Default for Hasher {
+    fn default() -> Hasher {
+        Hasher::new()
+    }
+}
+
 impl Hasher {
     pub fn new() -> Hasher {
         Hasher(0xcbf2_9ce4_8422_2325)

@@ -1,4 +1,27 @@
-//! The history of all keys, by key and by revision.
+//! Multi-version concurrency control: the history of all keys, by key and by revision.
+//!
+//! As in etcd, no write overwrites anything. Each entry that changes keys gets the next *revision*, and adds one *record* for each
+//! key: its new value, or a *tombstone* for a delete.
+//!
+//! ```text
+//! revision   2       3       4       5
+//! key a      put 1           put 2   delete      a read at 3 finds a = 1, b = 7
+//! key b              put 7                       a watch from 4 receives the last two records
+//! ```
+//!
+//! So a reader at one revision sees a state that never changes, and a watcher can begin in the past. The revision at which a key was
+//! created also serves as the fencing token of a lock. The whole history is in memory, until a *compaction* forgets its older part.
+//!
+//! | modules | |
+//! | --- | --- |
+//! | [`ops`], [`replies`], [`txn`], [`txn_limit`] | puts, deletes, ranges and transactions, and what they return |
+//! | [`writer`], [`current_keys`], [`space`] | the one thread that changes the history |
+//! | [`view`], [`range`], [`pages`], [`steps`], [`hash`] | reads at a revision |
+//! | [`record`], [`index`], [`chain`], [`journal`] | a record, found by its key or by its revision |
+//! | [`counted_keys`], [`living`], [`ended`], [`prefixed_keys`], [`shared_key`], [`slots`] | what keeps counts, scans and memory small |
+//! | [`compaction`], [`stored`] | the removal of records, and their form on disk |
+//!
+//! ## Threads
 //!
 //! One thread writes: it inserts the records of an entry, then publishes the entry's revision. Any number of
 //! threads read at a published revision. They take no lock, and neither side waits for the other. Records are

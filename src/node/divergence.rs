@@ -327,7 +327,7 @@ impl Divergence {
         self.state.differs.store(true, Ordering::Relaxed);
         self.replica.stop();
         self.leadership.hand_over().await;
-        self.raise(Alarm { member, kind: self.kind_for_minority() }).await;
+        self.raise(Alarm { member, kind: AlarmKind::Diverged }).await;
         let reason = format!(
             "its state differs from the majority's, seen at entry {index}; remove this member, empty its \
              data directory, add it again, and disarm the alarm CORRUPT"
@@ -335,22 +335,10 @@ impl Divergence {
         self.state.fault.send_replace(Some(reason));
     }
 
-    /// The alarm for a member that differs from the majority. Earlier releases only support the alarm that
-    /// stops all writes.
-    fn kind_for_minority(&self) -> AlarmKind {
-        let needed = Alarm { member: self.replica.identity.member_id, kind: AlarmKind::Diverged };
-        let needed = Command::Alarm(AlarmAction::Raise(needed));
-        match self.replica.check_version(&needed) {
-            Ok(()) => AlarmKind::Diverged,
-            Err(_) => AlarmKind::Corrupt,
-        }
-    }
-
     /// If this member leads, raises the alarm for the members in `differ`. They may have exited before they
     /// could do it.
     async fn raise_diverged(&self, differ: &BTreeSet<MemberId>) {
-        let leads = self.replica.role().leading.is_some();
-        if !leads || self.kind_for_minority() != AlarmKind::Diverged {
+        if self.replica.role().leading.is_none() {
             return;
         }
         for member in differ {

@@ -1,4 +1,4 @@
-//! One member of the cluster.
+//! One member of the cluster, without its sockets: logins, leases, membership, leadership, memory and disk.
 //!
 //! [`Node`] provides everything that clients and operators can request from a member. It wires its parts together, and
 //! services call those directly. Each part owns its state and its background tasks. It is handed the
@@ -6,13 +6,13 @@
 //!
 //! | part | module | | is handed |
 //! | --- | --- | --- | --- |
-//! | [`Replica`] | [`replica`] | identity, role, Raft handle and applied state | |
-//! | [`Reader`] | [`reads`] | the barrier for linearizable reads | |
-//! | [`WriteLimit`] | [`proposals`] | limits the writes in flight | |
-//! | [`Router`] | [`proposals`] | puts commands into the log | `Reader`, `WriteLimit` |
+//! | [`Replica`] | `raft/replica/` | identity, role, Raft handle and applied state | |
+//! | [`Reader`] | `forwarding/` | the barrier for linearizable reads | |
+//! | [`WriteLimit`] | `forwarding/` | limits the writes in flight | |
+//! | [`Router`] | `forwarding/` | puts commands into the log | `Reader`, `WriteLimit` |
 //! | [`Compactor`] | [`compaction`] | removes old key history and log entries | `Router` |
 //! | [`MemoryGuard`] | [`memory`] | what fits, and alarm NOSPACE | `Reader`, `Router`, `Compactor` |
-//! | [`Proposer`] | [`proposals`] | admits and proposes commands | `WriteLimit`, `Router`, `MemoryGuard` |
+//! | [`Proposer`] | [`propose`] | admits and proposes commands | `WriteLimit`, `Router`, `MemoryGuard` |
 //! | [`AutoCompactor`] | [`compaction`] | compacts on a schedule | `Proposer` |
 //! | [`Logins`] | [`auth`] | tokens, and calls in the name of a user | `Reader`, `Proposer` |
 //! | [`Leases`] | [`leases`] | keep-alives and expiry | `Reader`, `Proposer` |
@@ -20,7 +20,7 @@
 //! | [`WallClock`] | [`leadership`] | the time of day | `Proposer` |
 //! | [`Leadership`] | [`leadership`] | elections, heartbeats, transfers | `Pinger` |
 //! | [`Members`] | [`membership`] | changes of the members | `Reader`, `Proposer`, `Pinger`, `Leadership` |
-//! | [`Upgrade`] | [`upgrade`] | raises the cluster version | `Proposer`, `WallClock` |
+//! | [`Upgrade`] | [`upgrade`] | raises the cluster version | `Proposer`, `Reader` |
 //! | [`Divergence`] | [`divergence`] | whether all members computed the same state | `Proposer`, `Leadership` |
 //! | [`DiskGuard`] | [`disk`] | a disk that is full or stalled | `Leadership` |
 //! | [`DriftCheck`] | [`drift`] | whether the settings still fit the cluster | |
@@ -33,6 +33,7 @@
 //! | [`lifecycle`] | start and stop, the wiring of the parts, and the data directory |
 //! | [`observer`] | passes applied entries to the parts, and to the calls that wait for them |
 //! | [`reads`] | reads of queues, jobs, usage and alarms |
+//! | [`forward_service`], [`report`] | answers followers and other members |
 //! | [`metrics`] | counters, and what operators are alerted about |
 //! | [`waiters`] | Lock and Campaign calls that wait for their turn |
 //! | [`session_changes`] | wakes the streams of sessions |
@@ -44,7 +45,6 @@ mod crash_tests;
 mod disk;
 mod divergence;
 mod drift;
-pub mod endings;
 mod forward_service;
 #[cfg(test)]
 mod golden_tests;
@@ -100,7 +100,6 @@ pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
 pub use reads::usage::{Holdings, LeaseUse};
 pub use session_changes::ChangedRequests;
 pub use session_intake::{DEFAULT_SESSION_TTL_SECONDS, MAX_STREAMS};
-pub use upgrade::Support;
 pub use waiters::{BecameFirst, Waiter, Waiters};
 
 use auth::Logins;

@@ -10,7 +10,7 @@ use holdfast_forwarding::proposals::Router;
 use holdfast_forwarding::proposals::calls::Answer;
 use holdfast_forwarding::proposals::write_limit::{Permit, WriteLimit};
 use holdfast_raft::replica::{Failure, Replica};
-use holdfast_state_machine::{Command, CommandEntry, Cost, Origin, Principal, SERIES_SINCE};
+use holdfast_state_machine::{Command, CommandEntry, Cost, Origin, Principal};
 
 /// The next proposal waits until this is dropped.
 pub(crate) type Turn = Option<futures::channel::oneshot::Sender<()>>;
@@ -97,7 +97,7 @@ impl Proposer {
                 && self.memory_guard.has_space(command, cost)
                 && self.fits_disks(command, cost)
         };
-        self.replica.supports(SERIES_SINCE) && commands.iter().all(passes)
+        commands.iter().all(passes)
     }
 
     /// As [`Proposer::propose_in_term`], for commands of one session that are accepted as a series. Returns the result of each.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prost::Message;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::{Drift, Node};
 use holdfast_base::types::MemberId;
@@ -32,6 +32,7 @@ impl reports_server::Reports for ReportService {
         if request.metadata().contains_key(CONNECTIONS) {
             let counts = self.node.connections_by_user().await?;
             let mut response = Response::new(frame::encode(&counts)?);
+            // Release 0.8.0 expects it.
             response.metadata_mut().insert(CONNECTIONS, MetadataValue::from_static("1"));
             return Ok(response);
         }
@@ -91,16 +92,16 @@ fn own_report(node: &Node) -> pb::MemberReport {
 
 /// The id of `member`, whether it answers, its release and its report. The other fields are not set.
 pub async fn ask(node: &Node, member: MemberId) -> pb::MemberOverview {
-    let answer = match member == node.identity().member_id {
-        true => Some(with_release(own_report(node))),
+    let report = match member == node.identity().member_id {
+        true => Some(own_report(node)),
         false => tokio::time::timeout(TIMEOUT, ask_peer(node, member)).await.ok().flatten(),
     };
-    let answers = answer.is_some();
-    let (release, report) = answer.unwrap_or_default();
+    let answers = report.is_some();
+    let release = report.as_ref().map(|it| it.release.clone()).unwrap_or_default();
     pb::MemberOverview { id: member.0, answers, release, report, ..Default::default() }
 }
 
-/// The connections of `member` by user. `None` if it does not answer, or runs a release that does not count them.
+/// The connections of `member` by user. `None` if it does not answer.
 pub async fn connections(node: &Node, member: MemberId) -> Option<BTreeMap<String, u64>> {
     if member == node.identity().member_id {
         return node.connections_by_user().await.ok();
@@ -109,24 +110,12 @@ pub async fn connections(node: &Node, member: MemberId) -> Option<BTreeMap<Strin
     request.metadata_mut().insert(CONNECTIONS, MetadataValue::from_static("1"));
     let mut peer = node.replica.links_to(member)?.reports();
     let response = tokio::time::timeout(TIMEOUT, peer.report(request)).await.ok()?.ok()?;
-    response.metadata().get(CONNECTIONS)?;
     frame::decode(response.get_ref()).ok()
 }
 
-fn with_release(report: pb::MemberReport) -> (String, Option<pb::MemberReport>) {
-    (report.release.clone(), Some(report))
-}
-
-async fn ask_peer(node: &Node, member: MemberId) -> Option<(String, Option<pb::MemberReport>)> {
-    let peer = node.replica.links_to(member)?;
-    match peer.reports().report(frame::encode(&()).ok()?).await {
-        Ok(response) => {
-            let encoded: Vec<u8> = frame::decode(response.get_ref()).ok()?;
-            pb::MemberReport::decode(&encoded[..]).ok().map(with_release)
-        }
-        Err(status) if status.code() == Code::Unimplemented => {
-            Some((crate::Support::fetch(&peer).await.ok()?.release.to_string(), None))
-        }
-        Err(_) => None,
-    }
+async fn ask_peer(node: &Node, member: MemberId) -> Option<pb::MemberReport> {
+    let mut peer = node.replica.links_to(member)?.reports();
+    let response = peer.report(frame::encode(&()).ok()?).await.ok()?;
+    let encoded: Vec<u8> = frame::decode(response.get_ref()).ok()?;
+    pb::MemberReport::decode(&encoded[..]).ok()
 }

@@ -30,7 +30,7 @@ use futures::stream::FuturesUnordered;
 use openraft::ServerState;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use tokio::sync::Notify;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::links::{Links, io_error, is_refusal};
 use super::peer_service::{LeaderContact, RaftHandle, read_raft_state};
@@ -387,12 +387,10 @@ impl FastFailover {
                 Ok(false) => return Probe::NotLeading,
                 Err(status) => {
                     tracing::debug!(leader = %MemberId(leader), %status, "no answer");
-                    match status.code() {
-                        _ if is_refusal(&status) => return Probe::NotLeading,
-                        // The leader is alive, but runs an older release without this RPC.
-                        Code::Unimplemented => return Probe::Leads,
-                        _ => tokio::time::sleep(PROBE_PAUSE).await,
+                    if is_refusal(&status) {
+                        return Probe::NotLeading;
                     }
+                    tokio::time::sleep(PROBE_PAUSE).await;
                 }
             }
         }

@@ -10,7 +10,6 @@
 //! | A | answers |
 //! | another one | refuses |
 //! | none yet | refuses votes and entries, because a leader or candidate of this cluster has the entry that names A in its log; answers all other calls, because the caller may be a member that is behind |
-//! | sent no incarnation, as releases before 0.2.0 | answers |
 //!
 //! A member without an incarnation answers every caller, because it has no data or is behind.
 
@@ -126,8 +125,8 @@ impl IncarnationCheck {
     /// # Errors
     ///
     /// If the caller, which has sent `theirs`, belongs to another cluster.
-    pub fn check(&self, theirs: Option<u64>, purpose: Purpose) -> Result<(), Status> {
-        let (Some(own), Some(theirs)) = (self.applied(), theirs) else { return Ok(()) };
+    pub fn check(&self, theirs: u64, purpose: Purpose) -> Result<(), Status> {
+        let Some(own) = self.applied() else { return Ok(()) };
         let is_behind = theirs == 0 && purpose == Purpose::Other;
         if mutant::is("incarnation-unchecked") {
             return Ok(());
@@ -149,21 +148,15 @@ mod tests {
     fn a_member_answers_its_own_cluster_and_follows_no_caller_without_an_incarnation() {
         let check = IncarnationCheck::new(Some(Incarnation(7)));
         let answers = |theirs, purpose| check.check(theirs, purpose).is_ok();
-        for (theirs, leadership, other) in [
-            (Some(7), true, true),
-            (Some(8), false, false),
-            (Some(0), false, true),
-            // A release before 0.2.0.
-            (None, true, true),
-        ] {
+        for (theirs, leadership, other) in [(7, true, true), (8, false, false), (0, false, true)] {
             assert_eq!(answers(theirs, Purpose::Leadership), leadership, "{theirs:?}");
             assert_eq!(answers(theirs, Purpose::Other), other, "{theirs:?}");
         }
-        let refusal = check.check(Some(8), Purpose::Other).expect_err("another cluster");
+        let refusal = check.check(8, Purpose::Other).expect_err("another cluster");
         assert_eq!(other_incarnation(&refusal), Some(Incarnation(7)));
 
         let empty = IncarnationCheck::default();
-        for theirs in [None, Some(0), Some(8)] {
+        for theirs in [0, 8] {
             empty.check(theirs, Purpose::Leadership).expect("it has no data");
         }
     }

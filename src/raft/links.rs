@@ -466,7 +466,7 @@ impl Interceptor for PeerCheck {
         if number(CLUSTER_KEY) != Some(self.cluster.0) {
             return Err(Status::failed_precondition(OTHER_CLUSTER));
         }
-        self.incarnation.check(number(INCARNATION_KEY), self.purpose)?;
+        self.incarnation.check(number(INCARNATION_KEY).unwrap_or(0), self.purpose)?;
         // A removed member must not take part in anything, votes included.
         if number(ORIGIN_KEY).is_some_and(|origin| self.retired.contains(MemberId(origin))) {
             return Err(Status::permission_denied(REMOVED));

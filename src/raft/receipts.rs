@@ -2,7 +2,7 @@
 //!
 //! The sender cannot see that, because buffers on the way take a megabyte at once. On a slow link it would receive
 //! nothing for many seconds, consider the stream or the connection dead, and send the same message again. A caller
-//! asks for receipts in its metadata, so members of earlier releases neither send nor receive any.
+//! asks for receipts in its metadata.
 //!
 //! A receipt also reports whether one message has been arriving for long. Then the link is what delays commits, and
 //! calls do not time out ([`SlowTransfers`]).

@@ -1,6 +1,11 @@
-//! A member as a process: its API, settings, certificates, log and listeners.
+//! A member as a process. It puts the crates below it together, and gives them real sockets, files and signals.
 //!
-//! This crate is internal. `docs/internals/architecture.md` shows its place among the others.
+//! | module | |
+//! | --- | --- |
+//! | [`config`] | flags, variables and the configuration file |
+//! | [`process`] | start and stop, listeners and connections |
+//! | [`api`] | the client port: all gRPC services, JSON, probes, metrics and the web UI |
+//! | [`tls`], [`telemetry`] | certificates; the log |
 
 pub mod api;
 pub mod config;

@@ -182,6 +182,11 @@ impl StateDir {
         StateDir::new(root, Arc::new(OsVfs), engines(cache_bytes))
     }
 
+    /// Whether [`StateDir::load`] would convert the state, after which its release cannot open it. That also reports any error.
+    pub fn needs_conversion(&self) -> bool {
+        matches!(self.current(), Ok(Some(current)) if current.format == FIRST_FORMAT)
+    }
+
     /// As [`StateDir::load`], for a caller that reads the engine later.
     pub fn open(&self) -> io::Result<Box<dyn Engine>> {
         let Ok((engine, ())) = self.load(|_| Ok::<_, Infallible>(()))?;

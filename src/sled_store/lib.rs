@@ -1,9 +1,18 @@
-//! Ordered key-value storage with atomic batches, which persists the machine's state.
+//! Keeps the state machine's state in sled, so that a restart need not replay the whole log.
 //!
 //! The machine answers from memory. The changes of each entry go into a [`Batch`]. Batches reach an [`Engine`]
 //! later and in order, and each contains the applied index together with the changes. So every prefix of the
 //! batches that an engine has made durable is a former state of the machine, and replaying the log restores the
 //! rest.
+//!
+//! ```text
+//! apply --Batch--> writer --> packed --> sealed --> pieces --> sled
+//!                  a thread   blocks of  a checksum  small      `Sled::apply` and `flush`,
+//!                  of its own records    of all      pairs      in sled.rs
+//! ```
+//!
+//! No answer waits for sled, and no read asks it: the Raft log makes a write durable, and sled is read only at a start.
+//! `README.md` describes its files.
 //!
 //! | modules | |
 //! | --- | --- |

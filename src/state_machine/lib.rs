@@ -1,6 +1,9 @@
 //! The replicated state machine: the same entries in the same order give the same state and the same
 //! answers on every member.
 //!
+//! The state is all that a cluster knows: keys with their history, leases, the queues of locks, users and alarms. Raft orders the
+//! *commands* that change it, and each member applies them to its own copy. Who holds a lock is decided here, in [`locks`].
+//!
 //! It is a pure function, without clock, randomness or I/O. An entry carries its time, and changes to store
 //! are returned in a batch. One thread calls [`Machine::apply`]; any number of threads read through a
 //! [`Store`] at the same time.
@@ -13,23 +16,20 @@
 //!
 //! | modules | |
 //! | --- | --- |
-//! | [`command`], [`group`], [`properties`], [`outcome`] | what is applied, and what it yields |
+//! | [`command`], [`group`], [`properties`], [`outcome`], [`status`] | what is applied, and what it yields |
 //! | [`cost`] | what a member must have to spare before it proposes a command |
-//! | [`state`], [`apply`], [`txn`], [`txn_limit`] | the machine, and the rules of each command |
-//! | [`mvcc`], [`record`], [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state |
+//! | [`state`], [`apply`], [`txn`], [`deletion`] | the machine, and the rules of each command |
+//! | [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state, beside the keys of [`holdfast_mvcc`] |
 //! | [`reserve`] | the locks that a full store still grants |
 //! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
 //! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
-
-mod command;
-mod cost;
-mod outcome;
-mod properties;
 
 mod alarm;
 mod apply;
 mod auth;
 mod codec;
+mod command;
+mod cost;
 mod deletion;
 mod digest;
 mod group;
@@ -38,20 +38,21 @@ mod lease;
 mod lease_keys;
 mod locks;
 mod notes;
+mod outcome;
+mod properties;
 mod reserve;
 pub mod schema;
 mod snapshot;
 mod state;
 mod state_part;
+mod status;
 mod table;
 mod tables;
 pub mod testing;
-mod txn;
-mod version;
-
-mod status;
 #[cfg(test)]
 mod tests;
+mod txn;
+mod version;
 
 pub use alarm::{Alarm, AlarmAction, AlarmKind, AlarmKinds, SELF_CLEARING_SINCE};
 pub use auth::{
@@ -80,6 +81,7 @@ pub use properties::Operation;
 pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase, without_history};
 pub use state::{Machine, Position, PublishedMember};
 pub use state_part::{StateMeta, StatePart};
+pub use tables::is_place_of_session;
 pub use version::ClusterVersion;
 
 use table::Table;

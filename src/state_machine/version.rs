@@ -3,8 +3,7 @@
 //!
 //! During an upgrade, members of two releases run side by side and must apply each entry with the same
 //! effect. So nothing new may be used before every member supports it. The version is replicated and only
-//! rises, by [`Command::RaiseVersion`](super::Command), which the leader proposes once all members support
-//! it (`node/upgrade.rs`).
+//! rises, by [`Command::RaiseVersion`](super::Command): see `node/upgrade/`.
 //!
 //! | version | since | allows |
 //! | --- | --- | --- |
@@ -33,17 +32,8 @@
 //! | | | it records a request that still waits for one of its names as a waiter for all |
 //! | 6 | 0.9.0 | `apply` limits the work of a transaction (`txn_limit.rs`), and the size of the list of forced releases |
 //!
-//! Changes of the replicated core depend on the version:
-//!
-//! - a new command: [`Command::since`](super::Command::since) names its version. A command whose form
-//!   changes is a new command;
-//! - a changed rule, limit or answer of apply, and a changed or new stored form: check the version of the
-//!   machine. The old branch stays as long as upgrades from its releases are supported;
-//! - a new message between members: a new method, called from its version on or with a fallback for
-//!   UNIMPLEMENTED. Existing messages keep their form.
-//!
-//! `cargo test machine::tests::applied` replays entries of earlier releases and fails if a change does not
-//! follow these rules.
+//! `apply` knows every version, because old logs are replayed. All other code knows two: [`ClusterVersion::FLOOR`], and the
+//! newest. `docs/internals/contributing.md` has the rules for a change, and `tests/applied/` fails if one breaks them.
 
 use std::fmt;
 
@@ -65,33 +55,17 @@ pub struct ClusterVersion {
 pub(super) type VersionBytes = [u8; 10];
 
 impl ClusterVersion {
-    /// The version of a new cluster, which members of every release support.
+    /// The version of an empty state. It cannot begin higher, because old logs are replayed from here.
     pub const FIRST: ClusterVersion =
         ClusterVersion { number: 0, release: Release { major: 0, minor: 1, patch: 0 } };
+
+    /// The version of the previous release. No member serves clients below it.
+    pub const FLOOR: ClusterVersion =
+        ClusterVersion { number: 5, release: Release { major: 0, minor: 7, patch: 0 } };
 
     /// The newest version that this release supports.
     pub const SUPPORTED: ClusterVersion =
         ClusterVersion { number: 6, release: Release { major: 0, minor: 9, patch: 0 } };
-
-    /// The first version that has places of sessions. Later ones store them in the same form.
-    pub(super) const WITH_SESSIONS: ClusterVersion =
-        ClusterVersion { number: 2, release: Release { major: 0, minor: 3, patch: 0 } };
-
-    /// The first version that has users of leases, old passwords and the right to make backups. Later ones store them in the
-    /// same form.
-    pub(super) const WITH_ACCOUNTS: ClusterVersion =
-        ClusterVersion { number: 4, release: Release { major: 0, minor: 5, patch: 0 } };
-
-    /// The earliest version that stores a state as this one does, apart from the values of alarms, sessions,
-    /// notes, users and those of leases, the reserve, the roles in tombstones and the history of locks.
-    pub(super) fn of_stored_forms(self) -> ClusterVersion {
-        match self.number {
-            2..=6 => {
-                ClusterVersion { number: 1, release: Release { major: 0, minor: 2, patch: 0 } }
-            }
-            _ => self,
-        }
-    }
 
     /// # Errors
     ///
@@ -143,7 +117,7 @@ mod tests {
 
     #[test]
     fn this_release_supports_what_it_may_write() {
-        const { assert!(ClusterVersion::FIRST.number < ClusterVersion::SUPPORTED.number) };
+        const { assert!(ClusterVersion::FLOOR.number <= ClusterVersion::SUPPORTED.number) };
         ClusterVersion::SUPPORTED.check().expect("its own");
         let later =
             ClusterVersion { number: 99, release: Release { major: 7, minor: 8, patch: 9 } };

@@ -195,7 +195,7 @@ pub enum Scenario {
     Faults,
     /// Clients that renew leases through each member, under one fault that is a risk to them.
     Leases,
-    /// Clients of Hold and Acquire beside those of etcd's locks, under several faults of any kind.
+    /// Clients of Acquire beside those of etcd's locks, under several faults of any kind.
     Holds,
     /// The client library in all modes beside all other clients of locks, under faults of members and of its own.
     Sessions,

@@ -7,7 +7,7 @@
 //! cargo test --test sim -- --seed N        runs this one and prints its trace
 //! cargo test --test sim -- --founders N    the same for founders that boot minutes apart (`founders.rs`)
 //! cargo test --test sim -- --leases N      the same for leases on a lagging member, or without a majority
-//! cargo test --test sim -- --holds N       the same for clients of Hold and Acquire
+//! cargo test --test sim -- --holds N       the same for clients of Acquire
 //! cargo test --test sim -- --sessions N    the same for the client library in all its modes
 //! cargo test --test sim -- --polls N       the same for callers over plain HTTP
 //! cargo test --test sim -- --thin N        the same for thin clients, with many holds and with `once`

@@ -19,6 +19,27 @@ impl Release {
         minor: number(env!("CARGO_PKG_VERSION_MINOR")),
         patch: number(env!("CARGO_PKG_VERSION_PATCH")),
     };
+
+    /// The only other release whose members may run beside this one's.
+    pub const PREVIOUS: Release = Release { major: 0, minor: 8, patch: 0 };
+
+    /// `None` for text that is no release, such as `etcd 3.7.0`.
+    pub fn parse(text: &str) -> Option<Release> {
+        let parts: Option<Vec<u16>> = text.split('.').map(|part| part.parse().ok()).collect();
+        let [major, minor, patch] = parts?[..] else { return None };
+        Some(Release { major, minor, patch })
+    }
+
+    /// If members of this release must not run beside the current one's: why, and what to do. It follows a member's name.
+    pub fn skipped_upgrade(self) -> Option<String> {
+        let (previous, current) = (Release::PREVIOUS, Release::CURRENT);
+        (self < previous).then(|| {
+            format!(
+                "runs release {self}, but a rolling upgrade to {current} begins at {previous}: upgrade every member to \
+                 {previous} first, or stop all members and start them all with {current}"
+            )
+        })
+    }
 }
 
 const fn number(text: &str) -> u16 {

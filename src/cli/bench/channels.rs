@@ -4,6 +4,7 @@ use http::HeaderValue;
 
 use super::connection::Connection;
 use super::{BenchError, Case, Options};
+use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::CALL_TIMEOUT;
 use holdfast_messages::pb::etcdserverpb::StatusRequest;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -47,7 +48,7 @@ impl Channels {
         connections: usize,
         token: Option<HeaderValue>,
     ) -> Result<Channels, BenchError> {
-        let (urls, dialer) = tls.open(endpoints)?;
+        let (urls, dialer) = tls.open(endpoints).map_err(ClientError::from)?;
         let mut channels = Vec::with_capacity(connections);
         for url in urls.iter().cycle().take(connections) {
             let failed = |source| BenchError::Connect { url: url.clone(), source };

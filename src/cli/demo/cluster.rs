@@ -19,7 +19,6 @@ use holdfast_messages::pb::holdfastpb::{
     GetRequest, OverviewRequest, OverviewResponse, SupportRequest,
 };
 use holdfast_server::tls::TlsOptions;
-use holdfast_state_machine::SESSIONS_SINCE;
 
 const MEMBERS: usize = 3;
 /// Below the ports that Linux gives to outgoing connections, so that a killed member finds its own free again.
@@ -77,7 +76,7 @@ impl Cluster {
                 }
                 let support = upgrade.support(SupportRequest {});
                 match tokio::time::timeout(START_CALL_TIMEOUT, support).await {
-                    Ok(Ok(it)) if it.get_ref().cluster_version >= SESSIONS_SINCE => break,
+                    Ok(Ok(_)) => break,
                     _ => tokio::time::sleep(START_POLL_INTERVAL).await,
                 }
             }

@@ -5,9 +5,9 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_client::internal::once::{Patience, Start, Started, Turn};
+use holdfast_client::internal::once::{self, Patience, Start, Started, Turn};
 use holdfast_client::{Client, Error, Grant, Held};
-use holdfast_common::once::{self, DEFAULT_ATTEMPTS, Plan, Record};
+use holdfast_common::once::{DEFAULT_ATTEMPTS, Plan, Record};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::options::Mode;

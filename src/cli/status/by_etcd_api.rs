@@ -1,4 +1,4 @@
-//! Collects an overview from etcd, or from releases before 0.3.0: the list of members, and the status of each.
+//! Collects an overview from etcd: the list of members, and the status of each.
 
 use std::time::Duration;
 
@@ -14,13 +14,11 @@ use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{
     Member, MemberListRequest, StatusRequest, StatusResponse,
 };
-use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
 use holdfast_messages::pb::holdfastpb::{
-    CheckRequest, MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportRequest,
+    MemberOverview, MemberReport, OverviewResponse, RaisedAlarm, SupportRequest,
 };
 use holdfast_server::api::holdfast::monitor::overview;
-use holdfast_state_machine::ClusterVersion;
 
 /// Asks `endpoints`, and then the other members at the URLs that they advertise.
 pub(super) async fn collect(
@@ -92,17 +90,12 @@ async fn ask(member: &Endpoints, limit: Duration) -> Result<(u64, MemberReport),
     Ok((header.member_id, report(&status, release(member, &status, limit).await)))
 }
 
-/// Empty if it cannot be determined, as for a learner of an earlier release.
+/// Empty if it cannot be determined.
 async fn release(member: &Endpoints, status: &StatusResponse, limit: Duration) -> String {
     match within(limit, UpgradeClient::new(member.channel()).support(SupportRequest {})).await {
-        Ok(support) => return support.into_inner().release,
-        Err(status) if status.code() == Code::Unimplemented => {}
-        Err(_) => return String::new(),
-    }
-    // Release 0.1.0 lacks that method too, but refuses this empty request as invalid.
-    match within(limit, LocksClient::new(member.channel()).check(CheckRequest::default())).await {
+        Ok(support) => support.into_inner().release,
         Err(refused) if refused.code() == Code::Unimplemented => format!("etcd {}", status.version),
-        _ => ClusterVersion::FIRST.release.to_string(),
+        Err(_) => String::new(),
     }
 }
 

@@ -21,6 +21,7 @@ use super::{duration, notice};
 use crate::cli::client::endpoints::within;
 use crate::cli::client::{Cause, ClientError};
 use holdfast_base::clock::{Clock, SystemClock};
+use holdfast_base::types::Release;
 use holdfast_messages::pb::holdfastpb::monitor_client::MonitorClient;
 use holdfast_messages::pb::holdfastpb::{OverviewRequest, OverviewResponse};
 use holdfast_server::api::holdfast::monitor::add_members_behind;
@@ -31,8 +32,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The command line of `status`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "One endpoint is enough. Neither a quorum nor a login is required, except that etcd and \
-        releases before 0.3.0 need a login if authentication is on.\n\nExit codes: 0 when all is well, 1 \
+    after_help = "One endpoint is enough. Neither a quorum nor a login is required, except that etcd \
+        needs a login if authentication is on.\n\nExit codes: 0 when all is well, 1 \
         otherwise, 2 wrong usage."
 )]
 pub struct Options {
@@ -102,8 +103,7 @@ async fn collect(
         }
     }
     let answering = |it: &OverviewResponse| it.members.iter().filter(|it| it.answers).count();
-    // An earlier release drops the parts of reports from which notes follow.
-    let best = overviews.into_iter().max_by_key(|(_, it)| (answering(it), it.notes.len()));
+    let best = overviews.into_iter().max_by_key(|(_, it)| answering(it));
     let (source, best) = best.unzip();
     let mut overview = match best {
         Some(overview) => overview,
@@ -133,6 +133,10 @@ async fn collect(
         };
         add_members_behind(&mut overview, 0, applied_index_of).await;
     }
+    for member in &overview.members {
+        let skipped = Release::parse(&member.release).and_then(Release::skipped_upgrade);
+        overview.problems.extend(skipped.map(|text| format!("{} {text}", member.name)));
+    }
     overview.problems.extend(holdfast_client::internal::conflict(&clusters.named));
     let source = source.or(others.pop());
     failures::add(&mut overview, failures, cluster, source).await;
@@ -154,7 +158,7 @@ async fn ask_again(
     answer.ok().map(tonic::Response::into_inner)
 }
 
-/// Whether the endpoint may be etcd or an earlier release. Their learners refuse unknown methods like most others.
+/// Whether the endpoint may be etcd, whose learners refuse unknown methods like most others.
 fn lacks_method(status: &tonic::Status) -> bool {
     status.code() == Code::Unimplemented || crate::cli::client::endpoints::is_learner_error(status)
 }

@@ -48,7 +48,7 @@ pub(super) fn text(overview: &OverviewResponse, now_unix_seconds: u64) -> String
 }
 
 fn notes(overview: &OverviewResponse, now: u64) -> Vec<String> {
-    // Releases before 0.5.0 send only the reports.
+    // etcd's overview is collected here, without notes.
     let all = if overview.notes.is_empty() { &notes::of(overview, now) } else { &overview.notes };
     all.iter().map(|note| printable(note)).collect()
 }
@@ -91,7 +91,7 @@ fn summary(
     alarms.dedup();
     let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
     let mut lines = vec![("quorum", tolerance), ("store", store), ("alarms", alarms)];
-    // etcd and earlier releases report neither locks nor backups.
+    // etcd reports neither locks nor backups.
     if let Some((held, waiters)) = newest.locks_held.zip(newest.lock_waiters) {
         let ago = |at| format!("{} ago", time_span(now.saturating_sub(at)));
         lines.push(("last backup", last_backup(overview).map_or("none known".to_owned(), ago)));

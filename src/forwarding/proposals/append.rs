@@ -14,7 +14,7 @@ use super::Router;
 use holdfast_base::sync::locked;
 use holdfast_raft::replica::Failure;
 use holdfast_raft::types::{OnRefused, Payload, ProposalResponder};
-use holdfast_state_machine::{CommandEntry, GROUPS_SINCE};
+use holdfast_state_machine::CommandEntry;
 
 /// The maximum number of commands, and of bytes, per entry. Only a single command may be larger. Beyond this,
 /// the added replication latency outweighs the gain from batching.
@@ -88,10 +88,9 @@ impl Router {
         on_refused: &OnRefused,
     ) -> Result<(), Failure> {
         self.name_incarnation(term).await?;
-        let max = if self.replica.supports(GROUPS_SINCE) { COMMANDS_PER_ENTRY } else { 1 };
         let mut rest = entries.as_slice();
         while !rest.is_empty() {
-            let (group, remaining) = rest.split_at(group_length(rest, max));
+            let (group, remaining) = rest.split_at(group_length(rest));
             rest = remaining;
             let calls: Vec<u64> = group.iter().map(|(call, _)| *call).collect();
             let payloads: Vec<Bytes> = group.iter().map(|(_, payload)| payload.clone()).collect();
@@ -112,12 +111,12 @@ impl Router {
 }
 
 /// How many of `entries` form the next entry of the log. At least one.
-fn group_length(entries: &[(u64, Bytes)], max: usize) -> usize {
+fn group_length(entries: &[(u64, Bytes)]) -> usize {
     let (mut bytes, mut commands) = (0, 0);
     let fits = |(_, payload): &&(u64, Bytes)| {
         bytes += payload.len();
         commands += CommandEntry::count(payload);
-        bytes <= ENTRY_BYTES && commands <= max
+        bytes <= ENTRY_BYTES && commands <= COMMANDS_PER_ENTRY
     };
     entries.iter().take_while(fits).count().max(1)
 }
@@ -144,9 +143,8 @@ mod tests {
         let entries = |sizes: &[usize]| -> Vec<(u64, Bytes)> {
             sizes.iter().map(|size| (0, vec![0; *size].into())).collect()
         };
-        assert_eq!(group_length(&entries(&[9; 300]), COMMANDS_PER_ENTRY), COMMANDS_PER_ENTRY);
-        assert_eq!(group_length(&entries(&[9; 300]), 1), 1);
-        assert_eq!(group_length(&entries(&[2 * ENTRY_BYTES, 9]), COMMANDS_PER_ENTRY), 1);
-        assert_eq!(group_length(&entries(&[9, 9, ENTRY_BYTES]), COMMANDS_PER_ENTRY), 2);
+        assert_eq!(group_length(&entries(&[9; 300])), COMMANDS_PER_ENTRY);
+        assert_eq!(group_length(&entries(&[2 * ENTRY_BYTES, 9])), 1);
+        assert_eq!(group_length(&entries(&[9, 9, ENTRY_BYTES])), 2);
     }
 }

@@ -133,7 +133,7 @@ impl Calls {
     }
 
     /// The number of open calls.
-    pub fn len(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.lock().calls.len()
     }
 
@@ -271,12 +271,12 @@ mod tests {
             drop(calls.open(id, Bytes::from_static(b"x"), how, permit).expect("open"));
             calls.abandon(id);
         }
-        assert_eq!((calls.len(), permits()), (2, 2), "one was never sent");
+        assert_eq!((calls.count(), permits()), (2, 2), "one was never sent");
         let reply = Ok(Reply::Compacted);
         calls.answer(1, Answer { revision: 1, reply, further: Vec::new() });
         assert_eq!(permits(), 1);
         calls.mark_unsent_if(|sent| sent.term == 3);
-        assert_eq!((calls.len(), permits()), (0, 0));
+        assert_eq!((calls.count(), permits()), (0, 0));
         assert_eq!(calls.unsent(), Vec::<u64>::new());
     }
 

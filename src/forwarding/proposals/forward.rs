@@ -82,6 +82,12 @@ pub struct Forwarder {
     stream: watch::Sender<Option<ProposalStream>>,
 }
 
+impl Default for Forwarder {
+    fn default() -> Forwarder {
+        Forwarder::new()
+    }
+}
+
 impl Forwarder {
     pub fn new() -> Forwarder {
         Forwarder { stream: watch::Sender::new(None) }

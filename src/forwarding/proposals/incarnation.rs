@@ -1,8 +1,7 @@
 //! The first leader of a cluster chooses its incarnation.
 //!
 //! If the state has no incarnation yet, the leader appends an entry that sets one before any other proposal.
-//! That entry precedes every acknowledged write, so a member with any such write also has the incarnation. A
-//! cluster created by an older release gets one from its first upgraded leader.
+//! That entry precedes every acknowledged write, so a member with any such write also has the incarnation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

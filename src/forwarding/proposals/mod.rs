@@ -1,13 +1,12 @@
 //! From a command to its outcome.
 //!
-//! 1. [`propose`] admits the command. The [`router`] numbers the call, encodes the entry and remembers the call
-//!    as open ([`calls`]).
+//! 1. The [`router`] numbers the call, encodes the entry and remembers the call as open ([`calls`]).
 //! 2. On the leader the entry goes to openraft, together with others that arrive at the same time ([`append`]).
 //!    A follower sends it to the leader over a stream ([`forward`]).
 //! 3. The entry is applied on every member. The member that received the call answers it.
 //!
-//! The [`MemoryGuard`](super::MemoryGuard) refuses commands for which the cluster has no space. While many writes are
-//! in flight, further ones wait in [`write_limit`]. On a slow network, [`window`] limits their bytes.
+//! `node/propose.rs` first refuses commands for which the cluster has no space. While many writes are in flight, further ones wait in
+//! [`write_limit`]. On a slow network, [`window`] limits their bytes.
 //!
 //! The first entry of a cluster names its [`incarnation`].
 

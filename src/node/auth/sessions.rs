@@ -9,7 +9,7 @@ use holdfast_base::mutant;
 use holdfast_base::sync::locked;
 use holdfast_base::types::LeaseId;
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{ACCOUNTS_SINCE, LASTING_SESSIONS_SINCE, Machine, SessionAction};
+use holdfast_state_machine::{Machine, SessionAction};
 
 /// The credentials of a session's client, with the hash of its token. A stream needs that for each command.
 #[derive(Clone, Copy)]
@@ -39,8 +39,7 @@ impl Logins {
 
     /// What makes the session on `lease` remember the token of `login`, if it should and does not yet.
     pub fn new_login(&self, login: SessionLogin<'_>, lease: LeaseId) -> Option<SessionAction> {
-        let token =
-            self.token_hash(login).filter(|_| self.replica.supports(LASTING_SESSIONS_SINCE));
+        let token = self.token_hash(login);
         let token_sha256 = token.filter(|token| self.remembered_user(lease, token).is_none())?;
         let auth_revision = match &self.state.settings.jwt {
             Some(jwt) => {
@@ -48,7 +47,7 @@ impl Logins {
             }
             None => locked(&self.state.tokens).auth_revision(&token_sha256),
         };
-        Some(match auth_revision.filter(|_| self.replica.supports(ACCOUNTS_SINCE)) {
+        Some(match auth_revision {
             Some(auth_revision) => SessionAction::RememberLoginAt { token_sha256, auth_revision },
             None => SessionAction::RememberLogin { token_sha256 },
         })

@@ -13,7 +13,7 @@ use holdfast_base::memory::policy::{Compaction, Decision};
 use holdfast_base::memory::store_size::{NEARLY_FULL_PERCENT, StoreSize};
 use holdfast_raft::replica::Failure;
 use holdfast_raft::replica::disk_space::{COMPACT_BELOW_BYTES, DiskSpace, DiskState};
-use holdfast_state_machine::{Command, DROP_TOMBSTONES_SINCE, Rejection};
+use holdfast_state_machine::{Command, Rejection};
 
 /// The time to remove compacted records and to return their space.
 const RELIEF_PAUSE: Duration = Duration::from_secs(15);
@@ -124,9 +124,7 @@ impl Compactor {
 
     /// Frees the tombstones that a compaction at the newest revision has kept.
     pub(crate) async fn drop_tombstones(&self) -> Result<(), Failure> {
-        if self.replica.supports(DROP_TOMBSTONES_SINCE)
-            && self.replica.machine().has_compacted_tombstones()
-        {
+        if self.replica.machine().has_compacted_tombstones() {
             self.router.call_as_server(Command::DropTombstones).await?;
         }
         Ok(())

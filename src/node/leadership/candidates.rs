@@ -1,7 +1,7 @@
 //! Finds the members that can serve if they take over.
 //!
 //! A member is *caught up* if it stores and applies, within an election timeout, what the leader has committed when it
-//! asks. The leader compares indexes, so this also works with members of earlier releases, and at any load.
+//! asks. The leader compares indexes, so this also works at any load.
 
 use std::time::Duration;
 
@@ -9,7 +9,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::Code;
 
 use super::Leadership;
 use super::rank::{Candidate, Rank};
@@ -81,11 +80,8 @@ impl Leadership {
             return Some(());
         }
         loop {
-            match Progress::fetch(&self.replica, member).await {
-                Ok(progress) if progress.applied_index >= index => return Some(()),
-                Ok(_) => {}
-                // A release before 0.3.0 does not report what it has applied.
-                Err(status) => return (status.code() == Code::Unimplemented).then_some(()),
+            if Progress::of(&self.replica, member).await?.applied_index >= index {
+                return Some(());
             }
             sleep(POLL_INTERVAL).await;
         }

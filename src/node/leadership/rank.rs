@@ -1,8 +1,7 @@
 //! Which member should lead.
 //!
 //! A leader hands over only to a member of strictly higher [`Rank`], so the leadership cannot go round. Each ping and each
-//! answer has the rank of its sender. A release before 0.7.0 sends none and gets no leadership this way, because its own
-//! rules might hand it back. Releases 0.7.0 and 0.8.0 treat [`Rank::Behind`], whose number is unknown to them, in the same way.
+//! answer has the rank of its sender. Release 0.8.0 does not know the number of [`Rank::Behind`], and hands nothing to such a member.
 
 use std::cmp::Reverse;
 

@@ -18,7 +18,7 @@ pub(super) const AVOIDS: u64 = u64::MAX;
 
 pub struct Reluctance {
     own: u64,
-    /// That of a member of an earlier release.
+    /// That of a member that has not answered yet.
     assumed: u64,
     others: Mutex<BTreeMap<MemberId, u64>>,
 }

@@ -8,7 +8,7 @@ use crate::propose::Proposer;
 use holdfast_base::clock::time_to_aligned_tick;
 use holdfast_base::types::Timestamp;
 use holdfast_raft::replica::Replica;
-use holdfast_state_machine::{Command, NOTES_SINCE, Note};
+use holdfast_state_machine::{Command, Note};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A smaller error is not worth an entry.
@@ -17,6 +17,7 @@ const TOLERANCE_MS: u64 = 1_000;
 impl Node {
     /// Runs as long as the member.
     pub(crate) async fn run_wall_clock_notes(self: Arc<Self>) {
+        self.upgrade.at_floor().await;
         let mut role = self.replica.watch_role();
         while role.wait_for(|role| role.leading.is_some()).await.is_ok() {
             self.wall_clock.note_wall_clock().await;
@@ -39,12 +40,8 @@ impl WallClock {
     }
 
     /// Corrects the noted time of day, if this member leads and it is wrong.
-    pub(crate) async fn note_wall_clock(&self) {
-        let Some(leading) =
-            self.replica.role().leading.filter(|_| self.replica.supports(NOTES_SINCE))
-        else {
-            return;
-        };
+    async fn note_wall_clock(&self) {
+        let Some(leading) = self.replica.role().leading else { return };
         let (now, wall_ms) =
             (leading.now(self.replica.clock.as_ref()), self.replica.clock.wall_ms().cast_signed());
         let is_right =

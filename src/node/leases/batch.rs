@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::Leases;
 use holdfast_base::mutant;
@@ -58,10 +58,6 @@ impl Leases {
                 loop {
                     match self.request_renewals(leader, role.term, batch).await {
                         Ok(renewed) => return Ok(renewed),
-                        // The leader runs a release before 0.3.0.
-                        Err(status) if status.code() == Code::Unimplemented => {
-                            return self.propose_renewals(batch).await;
-                        }
                         Err(status) => {
                             tracing::debug!(%status, "the leader did not renew leases; retrying")
                         }

@@ -29,6 +29,7 @@ use crate::memory::Memory;
 use crate::metrics::last_backup::LastBackup;
 use crate::metrics::locks::LockLedger;
 use crate::observer::{Recipients, observer};
+use crate::upgrade::older_members;
 use holdfast_base::types::MemberId;
 use holdfast_raft::applier::{Applier, ApplyTiming, MemoryLimit};
 use holdfast_raft::confirmations::Confirmations;
@@ -44,7 +45,7 @@ use holdfast_raft::replica::disk_stall::StallMonitor;
 use holdfast_raft::replica::meters::Meters;
 use holdfast_raft::replica::{Identity, Replica, Shared};
 use holdfast_raft::transfer::SnapshotReceiver;
-use holdfast_sled_store::StateWriter;
+use holdfast_sled_store::{StateDir, StateWriter};
 use holdfast_state_machine::Origin;
 use holdfast_watch::Hub;
 
@@ -105,6 +106,11 @@ pub async fn start(
     // its name: among several, another name more likely means another member's directory.
     let owner = stored.clone().filter(|_| settings.initial_members.len() == 1);
     let identity = joining::identity(settings, stored, &platform).await?;
+    let state = DataDir::state_in(&settings.data_dir);
+    let state = StateDir::new(state, platform.vfs.clone(), platform.engines.clone());
+    if (settings.joins && !was_started_before) || state.needs_conversion() {
+        older_members::check_before_start(settings, identity.member_id, &platform).await?;
+    }
     let owner = owner.unwrap_or_else(|| identity.clone());
     let mut data_dir = DataDir::open(platform.vfs.clone(), &settings.data_dir, &owner)?;
     let meters = Arc::new(Meters::default());
@@ -296,6 +302,7 @@ async fn assemble(
         data_dir,
         decided.clone(),
     ));
+    tasks.spawn(node.upgrade.clone().run(decided.clone()));
     match data_loss_check {
         Some(check) => tasks.spawn(check.run(decided)),
         None => tasks.spawn(earlier_copy_check(&node).run(decided)),
@@ -363,7 +370,6 @@ fn spawn_tasks(tasks: &mut Tasks, node: &Arc<Node>, settings: &Settings, inputs:
     tasks.spawn(node.pinger.clone().ping_retired_members());
     tasks.spawn(node.members.clone().promote_added_voters());
     tasks.spawn(node.divergence.clone().run_divergence_check());
-    tasks.spawn(node.upgrade.clone().raise_cluster_version());
     tasks.spawn(node.leadership.clone().yield_to_better_members());
     tasks.spawn(node.hub().clone().run_deferred_wake_ups());
     if let Some(mode) = settings.auto_compaction {

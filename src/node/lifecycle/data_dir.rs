@@ -296,7 +296,12 @@ impl DataDir {
     }
 
     pub fn state(&self) -> PathBuf {
-        self.path.join(STATE)
+        DataDir::state_in(&self.path)
+    }
+
+    /// As [`DataDir::state`], for the data directory `path`, which need not be open.
+    pub fn state_in(path: &Path) -> PathBuf {
+        path.join(STATE)
     }
 
     fn has_log(&self) -> io::Result<bool> {

@@ -71,9 +71,10 @@ impl Node {
         self.published().await
     }
 
-    /// Waits until this member has applied its own `PublishMember` entry. A joining member has then applied all
-    /// earlier entries.
+    /// Waits until this member has applied the floor of the cluster version, and its own `PublishMember` entry. A joining
+    /// member has then applied all earlier entries.
     async fn published(&self) -> Result<(), Failure> {
+        self.upgrade.at_floor().await;
         let me = self.replica.identity.member_id;
         let mut applied = self.replica.shared.applied.subscribe();
         while !self.replica.machine().published_members().contains_key(&me) {
@@ -94,6 +95,7 @@ impl Node {
         let attempts = async {
             // A recent clone passes the checks at the start, but the leader only contacts the original.
             until_true(&mut self.replica.has_leader()).await;
+            self.upgrade.at_floor().await;
             if let Some(hash) = &root {
                 self.logins.create_root(hash).await;
             }

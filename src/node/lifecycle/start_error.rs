@@ -44,6 +44,8 @@ pub enum StartError {
     NoMemberAnswers,
     #[error("{0}")]
     InvalidInitialCluster(String),
+    #[error("{0}. This member's data dir is unchanged")]
+    OlderMember(String),
     #[error("--initial-cluster lists members of several clusters: correct their URLs")]
     SeveralClusters,
     #[error(

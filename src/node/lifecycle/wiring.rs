@@ -116,7 +116,7 @@ impl Node {
         let upgrade = Arc::new(Upgrade::new(
             replica.clone(),
             proposer.clone(),
-            wall_clock.clone(),
+            reader.clone(),
             settings.holds_version,
         ));
         let divergence = Arc::new(Divergence::new(

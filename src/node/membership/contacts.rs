@@ -1,8 +1,8 @@
 //! Tracks which peers are reachable, and since when.
 //!
 //! Every member pings all others every one or two seconds, and immediately when a connection closes. Pings
-//! between the leader and a follower are skipped while other traffic shows that they are connected, and the
-//! store keeps its size. A removed member never receives the entry that removes it, so it finds out from the
+//! between the leader and a follower are skipped while other traffic shows that they are connected.
+//! A removed member never receives the entry that removes it, so it finds out from the
 //! response to a ping.
 //!
 //! Pings and their answers carry the sender's rank, which shows whether a majority has room on its disks. A member
@@ -157,8 +157,7 @@ impl Pinger {
         let mut stopping = self.replica.stopping();
         let (mut known_changes, mut space) = (None, self.replica.disk.subscribe());
         loop {
-            // A member of release 0.7.0 reports a low disk only when asked, so a store that changes counts too.
-            let changes = Some((self.contacts.changes(), self.replica.used_bytes()));
+            let changes = Some(self.contacts.changes());
             let is_stable = changes == known_changes;
             let is_known = |member| self.have_both_room(member) && self.is_known_reachable(member);
             self.ping_others(|member| !is_stable || !is_known(member)).await;
@@ -310,8 +309,9 @@ impl Pinger {
             Ok(result) => {
                 let (metadata, ..) = result?.into_parts();
                 self.reluctance.record(MemberId(id), &metadata);
-                // Releases before 0.7.0 send none, and are assumed to have room.
-                self.record_rank(MemberId(id), Rank::announced_in(&metadata).unwrap_or(Rank::Best));
+                if let Some(rank) = Rank::announced_in(&metadata) {
+                    self.record_rank(MemberId(id), rank);
+                }
                 Ok(metadata)
             }
             Err(_) => Err(Status::deadline_exceeded("no answer within the deadline")),

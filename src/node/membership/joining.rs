@@ -162,7 +162,7 @@ pub(crate) async fn fetch_identity(
     Ok(Identity { cluster_id: newest.cluster, member_id: found.id, name: me.name.clone() })
 }
 
-pub(super) async fn fetch_introduction(
+pub(crate) async fn fetch_introduction(
     peer_urls: &[String],
     dial: &Arc<dyn Dial>,
 ) -> Result<Introduction, Status> {

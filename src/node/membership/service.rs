@@ -26,7 +26,6 @@ impl membership_server::Membership for MembersService {
             // So no member hands the leadership to this one, or counts on it in a change of the members.
             return Err(Status::unavailable("the disk of that member is full"));
         }
-        // Release 0.7.0 has its rank only in its answers.
         if let Some(rank) = Rank::announced_in(request.metadata()) {
             self.node.pinger.record_rank(links::origin_of(&request), rank);
         }
@@ -94,14 +93,9 @@ pub(crate) struct Progress {
 impl Progress {
     /// `None` if `member` does not answer.
     pub async fn of(replica: &Replica, member: MemberId) -> Option<Progress> {
-        Progress::fetch(replica, member).await.ok()
-    }
-
-    /// As [`Progress::of`], with the reason of a failure.
-    pub async fn fetch(replica: &Replica, member: MemberId) -> Result<Progress, Status> {
-        let peer = replica.links_to(member).ok_or_else(|| Status::not_found("no such member"))?;
-        let answer = peer.reports().report(frame::encode(&())?).await?;
-        let encoded: Vec<u8> = frame::decode(answer.get_ref())?;
-        Progress::decode(&encoded[..]).map_err(|error| Status::internal(error.to_string()))
+        let answer =
+            replica.links_to(member)?.reports().report(frame::encode(&()).ok()?).await.ok()?;
+        let encoded: Vec<u8> = frame::decode(answer.get_ref()).ok()?;
+        Progress::decode(&encoded[..]).ok()
     }
 }

@@ -17,9 +17,7 @@ use holdfast_base::sync::locked;
 use holdfast_base::types::text::{byte_size, printable};
 use holdfast_base::types::{CHANGE, MemberId};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{
-    Alarm, AlarmAction, AlarmKind, Command, Rejection, Reply, SELF_CLEARING_SINCE,
-};
+use holdfast_state_machine::{Alarm, AlarmAction, AlarmKind, Command, Rejection, Reply};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The leader clears the alarm of a member that has not answered for this many election timeouts.
@@ -128,13 +126,9 @@ impl MemoryGuard {
             true => "delete keys",
             false => "compact the history, set --holdfast-compact-when-full",
         };
-        let end = match self.replica.supports(SELF_CLEARING_SINCE) {
-            true => "and the alarm clears itself",
-            false => "then disarm the alarm",
-        };
         let leases = self.leaked_leases().unwrap_or_default();
         format!(
-            "{free} or raise the limit, {end}; `holdfast usage` shows what fills the store{leases}"
+            "{free} or raise the limit, and the alarm clears itself; `holdfast usage` shows what fills the store{leases}"
         )
     }
 

@@ -10,7 +10,7 @@ use holdfast_base::sync::locked;
 use holdfast_base::vfs::{Vfs, replace_file};
 use holdfast_raft::replica::Failure;
 use holdfast_raft::snapshot::blocking;
-use holdfast_state_machine::{Command, NOTES_SINCE, Note};
+use holdfast_state_machine::{Command, Note};
 
 /// Contains seconds since the Unix epoch, in decimal.
 const FILE: &str = "last-backup";
@@ -54,7 +54,7 @@ impl Node {
         Some(self.last_backup.seconds.load(Ordering::Relaxed)).filter(|at| *at > 0)
     }
 
-    /// The same for any member, also one that is gone. Before cluster version 3, only this one counts.
+    /// The same for any member, also one that is gone.
     pub fn last_backup_of_cluster(&self) -> Option<u64> {
         self.replica.machine().last_backup().max(self.last_backup())
     }
@@ -63,12 +63,7 @@ impl Node {
     pub fn announce_backup(self: Arc<Self>) -> impl Future<Output = Result<(), Failure>> {
         self.record_backup();
         let note = Note::Backup { unix_seconds: self.replica.clock.wall_ms() / 1_000 };
-        async move {
-            if self.replica.supports(NOTES_SINCE) {
-                self.proposer.propose(None, Command::Note(note)).await?;
-            }
-            Ok(())
-        }
+        async move { self.proposer.propose(None, Command::Note(note)).await.map(drop) }
     }
 
     /// Records that a backup was sent now.

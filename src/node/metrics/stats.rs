@@ -63,7 +63,7 @@ impl Node {
             is_learner: status.is_learner,
             committed_index: committed,
             applied_index: status.applied_index,
-            proposals_pending: self.router.calls.len(),
+            proposals_pending: self.router.calls.count(),
             writes_waiting: self.write_limit.writes_waiting(),
             db_size_bytes: status.db_size_bytes,
             db_size_in_use_bytes: status.db_size_in_use_bytes,

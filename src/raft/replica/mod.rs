@@ -1,6 +1,6 @@
 //! This member's replica: its identity, its Raft handle, and the state that is applied here.
 //!
-//! Every part of the [`Node`](super::Node) is handed the [`Replica`]. It holds no part and has only local state: it
+//! Every part of the node is handed the [`Replica`]. It holds no part and has only local state: it
 //! proposes nothing, calls no other member, and runs no task of its own.
 
 pub mod clock;
@@ -221,8 +221,7 @@ impl Replica {
     /// Refuses a command that some member may not support.
     pub fn check_version(&self, command: &Command) -> Result<(), Failure> {
         let since = command.since();
-        let raises_version = matches!(command, Command::RaiseVersion(_));
-        if since == 0 || raises_version || since <= self.cluster_version().number {
+        if since == 0 || matches!(command, Command::RaiseVersion(_)) || self.supports(since) {
             return Ok(());
         }
         Err(Failure::NotYetSupported)

@@ -7,9 +7,9 @@ use holdfast_harness::Cluster;
 use holdfast_harness::program::{command, program};
 use holdfast_harness::wait::eventually;
 use holdfast_messages::pb::etcdserverpb as etcd;
-use holdfast_messages::pb::holdfastpb::hold_request::{Open, Request as HoldMessage};
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
-use holdfast_messages::pb::holdfastpb::{AcquireRequest, ForceReleaseRequest, HoldRequest};
+use holdfast_messages::pb::holdfastpb::session_request::{Enter, Open, Request, Want};
+use holdfast_messages::pb::holdfastpb::{AcquireRequest, ForceReleaseRequest, SessionRequest};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -64,9 +64,14 @@ async fn locks_are_counted_everywhere_and_each_loss_once() {
         ..Default::default()
     };
     let hung = locks.acquire(acquire("jobs/a", "hung", 600)).await.unwrap().into_inner();
-    let open = Open { name: "jobs/a".into(), ttl_seconds: 600, ..Default::default() };
-    let requests = futures::stream::iter([HoldRequest { request: Some(HoldMessage::Open(open)) }]);
-    let _waiter = locks.hold(futures::StreamExt::chain(requests, futures::stream::pending())).await;
+    let open = Request::Open(Open { owner: String::new(), ttl_seconds: 600 });
+    let (sender, requests) = futures::channel::mpsc::unbounded();
+    let send = |request| sender.unbounded_send(SessionRequest { request: Some(request) }).unwrap();
+    send(open);
+    let mut waiter = locks.session(requests).await.unwrap().into_inner();
+    waiter.message().await.unwrap();
+    let wants = vec![Want { name: "jobs/a".into(), weight: 1, limit: 1, ..Want::default() }];
+    send(Request::Enter(Enter { id: 1, wants, ..Enter::default() }));
     locks.acquire(acquire("other\n", "paused", 2)).await.unwrap();
 
     let find = || async { (0..3).find(|it| !lines(&cluster, *it, "a holder lost").is_empty()) };

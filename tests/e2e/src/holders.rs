@@ -7,7 +7,6 @@
 
 mod commands;
 mod etcdctl;
-mod hold_streams;
 mod renewing;
 mod sessions;
 
@@ -31,7 +30,6 @@ use tokio::task::JoinSet;
 use crate::addresses::{Address, Addresses, Link, connect};
 use crate::check::eventually;
 use crate::history::{self, witness};
-use crate::pb::holdfast::v1::SupportResponse;
 use crate::raw::{self, LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use crate::timestamp::{self, since_origin};
 
@@ -77,8 +75,6 @@ pub struct Run {
     /// The kinds of clients that were started, and have had no grant yet.
     idle: Mutex<BTreeSet<String>>,
     stop: AtomicBool,
-    /// Set once the cluster version has reached [`DECIMAL_SINCE`].
-    supports_decimal: AtomicBool,
     /// Makes values unique.
     next: AtomicU64,
     calls: Mutex<Vec<Call>>,
@@ -133,13 +129,6 @@ pub const METHODS: &[Method] = &[
     Method::Recipe,
     Method::DecimalRecipe,
 ];
-
-/// For clusters with members of release 0.1, which ignores decimal keys.
-pub const HEX_METHODS: &[Method] =
-    &[Method::Lock, Method::LockWithoutLease, Method::Campaign, Method::Recipe];
-
-/// The first cluster version in which decimal keys are part of a queue.
-const DECIMAL_SINCE: u32 = 1;
 
 /// What a client does while it waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -220,7 +209,6 @@ impl LockClients {
             granted: AtomicUsize::new(0),
             idle: Mutex::default(),
             stop: AtomicBool::new(false),
-            supports_decimal: AtomicBool::new(false),
             next: AtomicU64::new(0),
             calls: Mutex::default(),
             changes: Mutex::default(),
@@ -351,23 +339,6 @@ impl Run {
 
     async fn connect(&self, random: &mut StdRng) -> Connection {
         Connection::to(&self.endpoints[random.random_range(0..self.endpoints.len())]).await
-    }
-
-    /// Returns `method`, or the hexadecimal recipe while the cluster ignores decimal keys. Even a new cluster
-    /// starts at version 0.
-    async fn supported(&self, method: Method, link: &Connection) -> Method {
-        if method != Method::DecimalRecipe || self.supports_decimal.load(Ordering::Relaxed) {
-            return method;
-        }
-        let support =
-            raw::unary::<_, SupportResponse>(&link.channel, "/holdfast.v1.Upgrade/Support", ());
-        match tokio::time::timeout(TIMEOUT, support).await {
-            Ok(Ok(support)) if support.get_ref().cluster_version >= DECIMAL_SINCE => {
-                self.supports_decimal.store(true, Ordering::Relaxed);
-                method
-            }
-            _ => Method::Recipe,
-        }
     }
 
     /// Observes the leaders of random elections on random members.
@@ -522,7 +493,6 @@ impl Run {
         let mut again = None;
         let mut clean_ups = JoinSet::new();
         while !self.stopped() {
-            let method = self.supported(method, &link).await;
             let lease = match (method, own_lease) {
                 (Method::LockWithoutLease, _) => 0,
                 (_, Some(lease)) => lease,

@@ -9,7 +9,6 @@ pub mod disks;
 pub mod etcd_server;
 pub mod etcdctl;
 pub mod history;
-pub mod hold_stream;
 pub mod holders;
 pub mod library;
 pub mod load;

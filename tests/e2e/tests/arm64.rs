@@ -10,7 +10,9 @@ use std::time::Duration;
 use holdfast_e2e::Cluster;
 use holdfast_e2e::program::program;
 
-use crate::upgrade::{Data, Order, Pass, latest_release, open_in_the_other, replace_under_load};
+use holdfast_harness::Release;
+
+use crate::upgrade::{Data, Order, Pass, open_in_the_other, replace_under_load};
 
 /// Where the header of an ELF file names its processor, and the value for arm64.
 const MACHINE_OFFSET: usize = 18;
@@ -53,5 +55,5 @@ async fn writes_and_locks_continue_while_members_move_to_arm64_and_back() {
         Pass { program: &arm64, order: Order::LeaderLast, data: Data::Kept, holds: true },
         Pass { program: program(), order: Order::LeaderLast, data: Data::Kept, holds: true },
     ];
-    replace_under_load(&mut cluster, latest_release(), &passes).await;
+    replace_under_load(&mut cluster, Release::latest(), &passes).await;
 }

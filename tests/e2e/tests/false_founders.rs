@@ -12,7 +12,6 @@ use holdfast_e2e::process::{Finished, run_to_end};
 use holdfast_e2e::program::program;
 use holdfast_e2e::raw::{RawConnection, grpc_frame};
 use holdfast_e2e::{Cluster, Exit};
-use holdfast_harness::Release;
 
 /// Changes of membership do not wait until the members have been connected for five seconds.
 const QUICK_CHANGES: [&str; 1] = ["--strict-reconfig-check=false"];
@@ -156,12 +155,6 @@ async fn never_rejoins_beside(others: &Path) {
 #[tokio::test]
 async fn a_first_member_without_data_never_rejoins_under_its_old_id() {
     never_rejoins_beside(program()).await;
-}
-
-#[tokio::test]
-#[ignore = "needs releases"]
-async fn members_of_an_earlier_release_stop_a_false_founder_too() {
-    never_rejoins_beside(&Release::named("0.4.0").program()).await;
 }
 
 #[tokio::test]

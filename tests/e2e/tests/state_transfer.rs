@@ -11,7 +11,7 @@ use holdfast_e2e::program::program;
 use holdfast_e2e::wire::WireClient;
 use holdfast_harness::Proxy;
 
-use crate::upgrade::latest_release;
+use holdfast_harness::Release;
 
 const SENDERS: [usize; 2] = [0, 1];
 const RECEIVER: usize = 2;
@@ -188,12 +188,12 @@ async fn a_state_transfer_survives_faults_of_both_sides() {
 #[tokio::test]
 #[ignore = "needs releases"]
 async fn a_state_transfer_from_the_previous_release_survives_faults_of_both_sides() {
-    transfer_through_faults(&latest_release().program(), program()).await;
+    transfer_through_faults(&Release::latest().program(), program()).await;
 }
 
 /// A member that goes back to the release gets its state in this way.
 #[tokio::test]
 #[ignore = "needs releases"]
 async fn a_state_transfer_to_the_previous_release_survives_faults_of_both_sides() {
-    transfer_through_faults(program(), &latest_release().program()).await;
+    transfer_through_faults(program(), &Release::latest().program()).await;
 }

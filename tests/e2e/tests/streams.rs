@@ -10,9 +10,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_e2e::check::{AFTER_ELECTION, SOON, eventually, report, within};
 use holdfast_e2e::etcdctl::Running;
-use holdfast_e2e::pb::holdfast::v1::hold_request::{self, Open, Ping};
-use holdfast_e2e::pb::holdfast::v1::hold_response::Response::{Granted, Renewed};
-use holdfast_e2e::pb::holdfast::v1::{self, HoldRequest, HoldResponse};
+use holdfast_e2e::pb::holdfast::v1;
 use holdfast_e2e::pb::v3electionpb::{LeaderRequest, LeaderResponse};
 use holdfast_e2e::raw::{
     self, AnyResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LockRequest, LockResponse,
@@ -40,7 +38,7 @@ const ELECTION: &str = "election";
 
 /// Long enough for the clients that know one member to wait for its restart.
 const TTL: i64 = 60;
-/// The interval between keep-alives, and between pings.
+/// The interval between keep-alives.
 const RENEW_EVERY: Duration = Duration::from_millis(300);
 const WRITE_EVERY: Duration = Duration::from_millis(50);
 const PROCLAIM_EVERY: Duration = Duration::from_millis(200);
@@ -54,13 +52,11 @@ enum Kind {
     Lease,
     Lock,
     Observe,
-    /// This and the next are streams of `holdfast.v1`.
-    Hold,
+    /// A stream of `holdfast.v1`.
     WatchLock,
 }
 
-const KINDS: [Kind; 6] =
-    [Kind::Watch, Kind::Lease, Kind::Lock, Kind::Observe, Kind::Hold, Kind::WatchLock];
+const KINDS: [Kind; 5] = [Kind::Watch, Kind::Lease, Kind::Lock, Kind::Observe, Kind::WatchLock];
 
 /// A counter per member. It is odd from the moment the test stops the member until it serves again.
 #[derive(Default)]
@@ -204,7 +200,7 @@ impl Client {
     /// Holds a stream and resumes it, until the run is over. Returns what a watch received.
     async fn run_stream(self, run: Arc<Run>, from: i64) -> Option<Record> {
         let lease = match self.kind {
-            Kind::Lease | Kind::Lock | Kind::Hold => self.lease(&run).await,
+            Kind::Lease | Kind::Lock => self.lease(&run).await,
             Kind::Watch | Kind::Observe | Kind::WatchLock => 0,
         };
         let mut watched = Watched::new(from);
@@ -218,7 +214,6 @@ impl Client {
                 Kind::Lease => self.renew(&run, &channel, lease).await,
                 Kind::Lock => self.lock(&run, &channel, lease).await,
                 Kind::Observe => self.observe(&run, &channel).await,
-                Kind::Hold => self.hold(&run, &channel, lease).await,
                 Kind::WatchLock => self.watch_lock(&run, &channel).await,
             };
             let Err(status) = ended else { break };
@@ -317,29 +312,6 @@ impl Client {
             }
             before = leader.mod_revision;
             self.record_message(run);
-        }
-        Ok(())
-    }
-
-    async fn hold(self, run: &Run, channel: &Channel, lease: i64) -> Result<(), Status> {
-        let open =
-            Open { name: self.held().into_bytes(), ttl_seconds: TTL, lease, ..Open::default() };
-        let open = HoldRequest { request: Some(hold_request::Request::Open(open)) };
-        let (mut answers, requests): (Streaming<HoldResponse>, _) =
-            self.open(channel, "/holdfast.v1.Locks/Hold", open).await?;
-        for id in 1.. {
-            let answer = next(&mut answers).await?;
-            if !matches!(answer.response, Some(Granted(_) | Renewed(_))) {
-                run.record_violation(format!("{self:?} no longer holds its lock"));
-            }
-            self.record_message(run);
-            if run.stop.load(Ordering::SeqCst) {
-                break;
-            }
-            stays_open(&mut answers, RENEW_EVERY).await?;
-            let _ = requests
-                .send(HoldRequest { request: Some(hold_request::Request::Ping(Ping { id })) })
-                .await;
         }
         Ok(())
     }

@@ -219,21 +219,17 @@ async fn status_names_dead_members_without_a_quorum_and_without_a_login() {
 
 #[tokio::test]
 #[ignore = "needs releases"]
-async fn status_works_with_earlier_releases_and_etcd() {
-    let releases = Release::all();
-    let mut mixed = Cluster::prepare(1 + releases.len(), &[]);
-    for (member, release) in (1..).zip(&releases) {
-        mixed.set_program(member, &release.program());
-    }
+async fn status_works_with_the_latest_release_and_etcd() {
+    let latest = Release::latest();
+    let mut mixed = Cluster::prepare(2, &[]);
+    mixed.set_program(1, &latest.program());
     mixed.start_all().await;
     let shown = column(&status(&mixed, |status| status["healthy"] == true).await, "release");
-    for (member, release) in (1..).zip(&releases) {
-        assert_eq!(shown[member], release.name);
-    }
+    assert_eq!(shown[1], latest.name);
     drop(mixed);
 
-    let released = releases.iter().map(|it| (it.program(), it.name, it.has_sessions()));
-    for (program, release, counts_locks) in released.chain([(etcd().to_owned(), "etcd 3.", false)])
+    for (program, release, counts_locks) in
+        [(latest.program(), latest.name, true), (etcd().to_owned(), "etcd 3.", false)]
     {
         let mut cluster = Cluster::start_program(&program, 3, &[]).await;
         let well = status(&cluster, |status| status["healthy"] == true).await;

@@ -39,7 +39,7 @@ pub enum Workload {
     Member,
     /// Jobs under `holdfast lock` and `holdfast elect`, whose wrappers are also killed and stopped.
     Command,
-    /// The Rust client in all modes, beside `etcdctl lock`, Hold and the clients of `lock` on the same names.
+    /// The Rust client in all modes, beside `etcdctl lock` and the clients of `lock` on the same names.
     Session,
     /// Shards in Python, Go and Rust, and locks that these share with HTTP callers and `etcdctl lock`.
     Libraries,
@@ -220,23 +220,6 @@ impl Workload {
         matches!(self, Workload::Holders | Workload::Proxied)
     }
 
-    /// The release that `seed` chooses among those that can serve this workload.
-    pub fn release(self, seed: u64) -> Release {
-        let mut releases = Release::all();
-        if self == Workload::Company {
-            return releases.pop().expect("there are releases");
-        }
-        releases.retain(|release| match self {
-            Workload::Session | Workload::Libraries => release.has_sessions(),
-            // The manual promises `once` from release 0.4.0 on.
-            Workload::Once => release.cluster_version >= 3,
-            // Before this version, sessions do not remember their logins, so holders depend on how fast they can log in.
-            Workload::Holders | Workload::Proxied => release.cluster_version >= 3,
-            _ => true,
-        });
-        releases[seed as usize % releases.len()]
-    }
-
     /// The minimum of successful operations in a valid run. Lease
     /// clients mostly wait, most transfers fail their comparison, each job starts several processes, and sessions
     /// hold their locks for a while.
@@ -283,7 +266,7 @@ pub struct Setup {
 impl Setup {
     /// The release of a mixed-version cluster.
     pub fn release(&self) -> Option<Release> {
-        self.released.as_ref().map(|_| self.workload.release(self.seed))
+        self.released.as_ref().map(|_| Release::latest())
     }
 
     /// Whether members of a release run throughout. `company` upgrades them all before any other fault.

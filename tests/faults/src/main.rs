@@ -242,7 +242,7 @@ fn run_cell(
         version: run::version_of(&binary)?,
         binary: binary.to_string_lossy().into_owned(),
         released: (cell.needs_release() || is_upgraded)
-            .then(|| cell.workload.release(seed).program().to_string_lossy().into_owned()),
+            .then(|| holdfast_harness::Release::latest().program().to_string_lossy().into_owned()),
         plain: cell.plain,
     };
     setup.plain |= setup.is_etcd();

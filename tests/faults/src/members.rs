@@ -74,7 +74,6 @@ impl Members {
             // The shortest default leaves holders the least time, and a fault must last for a TTL to test them.
             (0..size).for_each(|m| init.remove_default_ttl(&name(m)));
         }
-        let reads_init = setup.release().is_none_or(|release| release.has_init());
         let scheme = if setup.plain { "http" } else { "https" };
         let url = |member, port: u16| format!("{scheme}://{}:{port}", address(member));
         let founders: Vec<_> = (0..size).map(|m| (name(m), url(m, PEER_PORT))).collect();
@@ -82,10 +81,8 @@ impl Members {
             let data = dir.join("data").join(name(m));
             let mut arguments =
                 founder_flags(&founders, m, &url(m, CLIENT_PORT), &data.join(DATA_DIR), "faults");
-            match &init {
-                Some(init) if reads_init => arguments = init.flags(&name(m), &data.join(DATA_DIR)),
-                Some(init) => arguments.extend(init.tls_flags(&name(m))),
-                None => {}
+            if let Some(init) = &init {
+                arguments = init.flags(&name(m), &data.join(DATA_DIR));
             }
             arguments.extend(flags.iter().map(|f| (*f).to_owned()));
             Member {

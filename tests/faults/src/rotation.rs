@@ -93,11 +93,7 @@ fn cell(faults: &[Fault], index: usize) -> Cell {
     let five = (row + column + cycle).is_multiple_of(FIVE_MEMBERS_EVERY);
     let mixed = (row + column + cycle) % MIXED_EVERY == 1 && has_released();
     let plain = (index + cycle) % PLAIN_EVERY == 2;
-    let mut cell =
-        Cell { workload: workloads[column], fault, members: five.then_some(5), mixed, plain };
-    // Each wrapper of `command` logs in, and members up to 0.4.0 check too few passwords a second for its load.
-    cell.plain |= cell.workload == Workload::Command && cell.needs_release();
-    cell
+    Cell { workload: workloads[column], fault, members: five.then_some(5), mixed, plain }
 }
 
 #[cfg(test)]
@@ -132,15 +128,6 @@ mod tests {
         let cells = (0..15).map(|turn| long_cell(&Fault::AGAINST_LEASES, turn));
         let pairs: HashSet<_> = cells.map(Cell::names).collect();
         assert_eq!(pairs.len(), 2 * Fault::AGAINST_LEASES.len());
-    }
-
-    #[test]
-    fn sessions_meet_each_release_that_has_them() {
-        let chosen =
-            HashSet::<_>::from_iter((0..99).map(|seed| Workload::Session.release(seed).name));
-        for release in holdfast_harness::Release::all() {
-            assert_eq!(chosen.contains(release.name), release.has_sessions(), "{release:?}");
-        }
     }
 
     #[test]

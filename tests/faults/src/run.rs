@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_e2e::addresses::Addresses;
-use holdfast_e2e::eventually;
 use holdfast_e2e::program::command;
 use holdfast_rules::membership::MAX_LEARNERS;
 use tokio::time::Instant;
@@ -100,12 +99,6 @@ async fn start_cluster(setup: &Setup, members: &mut Members) -> Result<(), Strin
     }
     if let Some(release) = setup.release() {
         let anonymous = members.anonymous();
-        if let Some((_, password)) = members.address(0).login().filter(|_| !release.has_init()) {
-            // Such a release does not create root by itself.
-            let serves = || async { anonymous.serves(0).await.then_some(()) };
-            eventually(START_TIMEOUT, "the release serves", serves).await;
-            anonymous.enable_auth(password).await;
-        }
         anonymous.wait_for_version(release.cluster_version).await;
         let upgraded = if setup.stays_mixed() {
             nemesis::mix_versions(members, setup.seed)

@@ -331,7 +331,7 @@ impl Judge<'_> {
                     cut += members;
                     lost += members_with_loss;
                 }
-                // A release proves nothing about our checks, and those before 0.7.0 accept a damaged state.
+                // A release proves nothing about our checks.
                 EventKind::Damaged { files, refused: was_refused, released: false } => {
                     let is_checked =
                         |file: &String| CHECKSUMMED_FILES.iter().any(|part| file.contains(part));

@@ -4,8 +4,7 @@
 //! fields that clients skip.
 
 use holdfast_messages::pb::holdfastpb::{
-    self as pb, hold_response, observe_response, session_request as request,
-    session_response as response,
+    self as pb, observe_response, session_request as request, session_response as response,
 };
 use holdfast_messages::pb::{etcdserverpb as etcd, mvccpb};
 use prost::Message;
@@ -87,7 +86,7 @@ fn session_responses() -> Lines {
     };
     let lost = response::Lost {
         id: ID,
-        cause: hold_response::lost::Cause::Forced.into(),
+        cause: response::lost::Cause::Forced.into(),
         reason: "stuck".into(),
         user: "root".into(),
     };

@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use crate::{LIMIT, Proxy, Running, WAITS, holdfast, member, member_with, queued, revoke};
+use crate::{LIMIT, Proxy, Running, WAITS, holdfast, member, queued, revoke};
 
 /// Both commands, on the names `a` and `b`.
 const COMMANDS: [&[&str]; 2] = [&["lock", "a"], &["elect", "b", "v"]];

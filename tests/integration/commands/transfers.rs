@@ -96,30 +96,26 @@ async fn the_leader_stays_if_a_waiter_does_not_yield_or_the_target_is_silent() {
     assert_eq!((leader.owner.as_str(), leader.asked), ("a", None));
 }
 
-/// At an earlier cluster version too, where only the leader can be asked.
 #[tokio::test]
 async fn a_leader_only_reports_other_release_requests() {
-    let reports = async |flag: &str| {
-        let (cluster, at) = member_with(&[flag]).await;
-        let mut election = Election::new(&at, cluster.channel(0));
-        let (mut leader, mut next) = (election.join("a").await, election.join("b").await);
-        let (name, by, reason) = ("e".into(), "ops".into(), "please".into());
-        let request = RequestReleaseRequest { name, token: 0, by, reason };
-        LocksClient::new(cluster.channel(0)).request_release(request).await.unwrap();
-        let mut messages = BufReader::new(leader.child.stderr.take().unwrap()).lines();
-        let message = tokio::time::timeout(LIMIT, messages.next_line()).await.unwrap().unwrap();
-        assert_eq!(message.unwrap(), "holdfast: ops asks for the lock e: please");
-        let wait = run(&at, &["lock", "e", "--wait=1s", "--", "true"]).await;
-        assert_eq!(code(&wait), Some(75));
-        assert_eq!(holder(&election.channel, "e").await.owner, "a");
+    let (cluster, at) = member_with(&[]).await;
+    let mut election = Election::new(&at, cluster.channel(0));
+    let (mut leader, mut next) = (election.join("a").await, election.join("b").await);
+    let (name, by, reason) = ("e".into(), "ops".into(), "please".into());
+    let request = RequestReleaseRequest { name, token: 0, by, reason };
+    LocksClient::new(cluster.channel(0)).request_release(request).await.unwrap();
+    let mut messages = BufReader::new(leader.child.stderr.take().unwrap()).lines();
+    let message = tokio::time::timeout(LIMIT, messages.next_line()).await.unwrap().unwrap();
+    assert_eq!(message.unwrap(), "holdfast: ops asks for the lock e: please");
+    let wait = run(&at, &["lock", "e", "--wait=1s", "--", "true"]).await;
+    assert_eq!(code(&wait), Some(75));
+    assert_eq!(holder(&election.channel, "e").await.owner, "a");
 
-        assert_eq!(election.transfer(&["--to=b:1"]).await.0, Some(0), "{flag}");
-        leader.expect_line("TERM").await;
-        next.line().await.expect("it leads");
-        let listed = run(&at, &["elections"]).await;
-        assert!(listed.stdout.ends_with(b" b:1\n"), "{listed:?}");
-    };
-    tokio::join!(reports("--holdfast-hold-version=false"), reports("--holdfast-hold-version=true"));
+    assert_eq!(election.transfer(&["--to=b:1"]).await.0, Some(0));
+    leader.expect_line("TERM").await;
+    next.line().await.expect("it leads");
+    let listed = run(&at, &["elections"]).await;
+    assert!(listed.stdout.ends_with(b" b:1\n"), "{listed:?}");
 }
 
 #[tokio::test]

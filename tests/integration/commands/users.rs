@@ -1,7 +1,7 @@
 //! `user add`, rotation, the right to make backups, and the listings for automation.
 
+use holdfast_harness::Cluster;
 use holdfast_harness::program::etcd;
-use holdfast_harness::{Cluster, Release};
 use serde_json::{Value, json};
 
 use crate::{Running, WAITS, holdfast, is_etcd, member, member_with, run};

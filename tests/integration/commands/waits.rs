@@ -1,12 +1,6 @@
 //! A request that occupies one name and waits for another is shown as waiting.
 
-use holdfast_messages::pb::etcdserverpb::AuthenticateRequest;
-use holdfast_messages::pb::etcdserverpb::auth_client::AuthClient;
-use holdfast_messages::pb::holdfastpb::FindWaitsRequest;
-use holdfast_messages::pb::holdfastpb::find_waits_request::Holder;
-use holdfast_messages::pb::holdfastpb::waits_client::WaitsClient;
 use serde_json::Value;
-use tonic::{Code, Request};
 
 use crate::Running;
 use crate::users::Shell;
@@ -54,22 +48,4 @@ async fn a_request_is_shown_with_a_missing_name_that_the_user_may_read() {
     all.line().await.expect("it has all three");
     let table = red.out("locks show red/free").await;
     assert!(table.contains("holder") && !table.contains("waits"), "{table}");
-}
-
-#[tokio::test]
-async fn the_call_refuses_unreadable_locks_and_too_many_holders() {
-    let (cluster, _) = Shell::with_teams().await;
-    let login = AuthenticateRequest { name: "red".into(), password: "pw".into() };
-    let login = AuthClient::new(cluster.channel(0)).authenticate(login).await.unwrap();
-    for (name, count, expected) in [
-        ("red/gone", 1_000, Ok(0)),
-        ("red/gone", 1_001, Err(Code::InvalidArgument)),
-        ("blue/gone", 1, Err(Code::PermissionDenied)),
-    ] {
-        let holders = vec![Holder { name: name.into(), token: 1 }; count];
-        let mut request = Request::new(FindWaitsRequest { holders });
-        request.metadata_mut().insert("token", login.get_ref().token.parse().unwrap());
-        let answer = WaitsClient::new(cluster.channel(0)).find_waits(request).await;
-        assert_eq!(answer.map(|it| it.get_ref().waits.len()).map_err(|it| it.code()), expected);
-    }
 }

@@ -17,7 +17,7 @@ use holdfast_grpc::dispatch::Dispatch;
 use holdfast_messages::pb::authpb::Permission;
 use holdfast_messages::pb::etcdserverpb::watch_request::RequestUnion;
 use holdfast_messages::pb::etcdserverpb::*;
-use holdfast_messages::pb::holdfastpb::{self as own, hold_request};
+use holdfast_messages::pb::holdfastpb::{self as own};
 use holdfast_messages::pb::{v3electionpb as election, v3lockpb as lock};
 
 /// The number of mutated requests per method, unless the environment sets another.
@@ -50,14 +50,6 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         start_revision: 1,
         filters: vec![1],
         ..WatchCreateRequest::default()
-    };
-    let open = hold_request::Open {
-        name: name(),
-        owner: text(),
-        ttl_seconds: 5,
-        wait_ms: Some(1),
-        lease: 0,
-        keep_place: true,
     };
     let permission = Permission { perm_type: 2, key: name(), range_end: value() };
     vec![
@@ -103,10 +95,6 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         to(
             "/holdfast.v1.Locks/Release",
             own::ReleaseRequest { name: name(), token: 2, hold: text(), lease: 1 },
-        ),
-        to(
-            "/holdfast.v1.Locks/Hold",
-            own::HoldRequest { request: Some(hold_request::Request::Open(open)) },
         ),
         to("/holdfast.v1.Locks/Check", own::CheckRequest { name: name(), token: 2 }),
         to(

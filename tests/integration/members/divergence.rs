@@ -53,10 +53,6 @@ async fn disarm(channel: Channel, alarm: Alarm) {
 async fn a_diverged_member_stops_and_the_others_continue() {
     for differing_leads in [false, true] {
         let mut cluster = cluster(3, &[]).await;
-        for member in &cluster {
-            let supports = || (member.node().replica.cluster_version().number > 0).then_some(());
-            eventually(member.node(), "a cluster version with the alarm", supports).await;
-        }
         let leads = leader(&cluster);
         let mut differing = cluster.remove(if differing_leads { leads } else { (leads + 1) % 3 });
         let node = differing.node().clone();
@@ -84,56 +80,6 @@ async fn a_diverged_member_stops_and_the_others_continue() {
         disarm(cluster[0].connect().await, alarm).await;
         assert_eq!(alarms(cluster[0].node()), []);
         differing.kill().await;
-    }
-}
-
-/// Members of earlier releases may still participate, and they have only one alarm for both cases.
-#[tokio::test]
-#[ignore = "real clock"]
-async fn in_cluster_version_0_a_diverged_member_stops_all_writes_until_it_is_replaced() {
-    for differing_leads in [false, true] {
-        let flags = ["--strict-reconfig-check=false", "--holdfast-hold-version=true"];
-        let mut cluster = cluster(3, &flags).await;
-        let leads = leader(&cluster);
-        let mut differing = cluster.remove(if differing_leads { leads } else { (leads + 1) % 3 });
-        let node = differing.node().clone();
-        let alarm = Alarm { member: node.identity().member_id, kind: AlarmKind::Corrupt };
-
-        let channel = cluster[0].connect().await;
-        let mut kv = KvClient::new(channel.clone());
-        let written = kv.put(put("k")).await.unwrap().into_inner().header.unwrap().revision;
-        eventually(&node, "the key", || (node.store().revision() >= written).then_some(())).await;
-        node.inspect().lose(b"k");
-        kv.put(put("k")).await.expect("not detected yet");
-
-        let reason = within("the end of the member", differing.server.faults.wait()).await;
-        assert!(reason.contains("differs from the majority's"), "{reason}");
-        assert!(*node.replica.stopping().borrow(), "it serves clients");
-        for member in &cluster {
-            let node = member.node();
-            let raised = || (alarms(node) == [alarm]).then_some(());
-            eventually(node, "only this alarm", raised).await;
-            let refused = refused(member.connect().await).await;
-            assert_eq!(refused, (Code::DataLoss, "etcdserver: corrupt cluster".to_owned()));
-            assert_ne!(node.replica.leader(), Some(alarm.member));
-        }
-
-        differing.kill().await;
-        let remove = Change::Remove { id: alarm.member };
-        within("its removal", cluster[0].node().members.change_members(remove)).await.unwrap();
-        let replacement = join(&cluster[0], "another").await;
-        let raised = || (alarms(replacement.node()) == [alarm]).then_some(());
-        eventually(replacement.node(), "the alarm, which is still active", raised).await;
-        cluster.push(replacement);
-        disarm(channel, alarm).await;
-        kv.put(put("k")).await.expect("all members agree");
-        for member in &cluster {
-            let node = member.node();
-            eventually(node, "the write", || node.replica.view().get(b"k")).await;
-            // Returns early only if a majority agrees. Otherwise the alarm is raised again before it returns.
-            within("a comparison", node.divergence.wait_until_compared()).await;
-            assert_eq!(alarms(node), []);
-        }
     }
 }
 

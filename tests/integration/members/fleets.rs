@@ -245,14 +245,9 @@ async fn a_client_whose_first_message_is_late_may_try_again() {
         let call = client.session(by(&fleet.token, futures::stream::pending())).await?;
         call.into_inner().message().await.map(drop)
     });
-    let holds = fleet.members.iter().map(async |member| {
-        let mut client = LocksClient::new(member.connect().await);
-        let call = client.hold(by(&fleet.token, futures::stream::pending())).await?;
-        call.into_inner().message().await.map(drop)
-    });
-    let all = futures::future::join(join_all(sessions), join_all(holds));
-    let (sessions, holds) = within("the refusals", all).await;
-    for refusal in sessions.into_iter().chain(holds).map(Result::unwrap_err) {
+    for refusal in
+        within("the refusals", join_all(sessions)).await.into_iter().map(Result::unwrap_err)
+    {
         assert_eq!(refusal.code(), tonic::Code::Unavailable, "{refusal}");
     }
 }

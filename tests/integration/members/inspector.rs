@@ -241,14 +241,6 @@ async fn every_member_has_the_same_history_also_after_the_loss_of_the_leader() {
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn there_is_no_history_before_cluster_version_2() {
-    let cluster = cluster(1, &["--holdfast-hold-version"]).await;
-    let refused = call(&cluster[0], "Inspector/History", json!({ "name": encoded("n") })).await;
-    assert_eq!([&refused["code"], &refused["reason"]], [&json!(12), &json!("CLUSTER_VERSION")]);
-}
-
-#[tokio::test]
-#[ignore = "real clock"]
 async fn both_versions_of_reflection_describe_the_services_of_clients() {
     let cluster = cluster(1, &[]).await;
     // The versions have equal messages in different packages.

@@ -2,14 +2,13 @@
 
 use super::auth::{by, guard};
 use super::failover::leader_of;
-use super::locks::Hold;
+use super::sessions::{Stream, WRITE};
 use super::*;
 use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_messages::pb::holdfastpb::hold_request::{Open, Ping, Request};
-use holdfast_messages::pb::holdfastpb::hold_response::Response;
-use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::session_request::{Ping, Request};
+use holdfast_messages::pb::holdfastpb::session_response::Response;
 use holdfast_mvcc::DeleteRange;
 use holdfast_state_machine::Command;
 use holdfast_state_machine::testing::{grant, put};
@@ -57,29 +56,21 @@ async fn a_lagging_follower_renews_a_lease_that_it_has_not_applied() {
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn no_renewal_of_a_hold_overtakes_the_loss_of_its_key() {
+async fn no_renewal_of_a_session_overtakes_the_loss_of_its_key() {
     let cluster = Proxied::start().await;
     let (leader, follower) =
         (cluster.members[cluster.leader].node(), &cluster.members[cluster.follower]);
-    let open = Open { name: "m".into(), ttl_seconds: 600, ..Open::default() };
-    let mut hold = Hold::open(&mut LocksClient::new(follower.connect().await), open).await;
-    let granted = hold.granted().await;
-    let lease = LeaseId(granted.lease);
+    let mut hold = Stream::open_as(follower, "").await;
+    hold.take(1, &[("m", WRITE)]).await;
     cluster.set_lagging(true);
     hold.send(Request::Ping(Ping { id: 1 }));
     assert!(matches!(hold.next().await, Response::Renewed(_)), "the key is unchanged");
 
-    let delete = DeleteRange { range: KeyRange::One(granted.key), prev_kv: false };
+    let delete = DeleteRange { range: KeyRange::prefix(b"m/"), prev_kv: false };
     within("the delete", leader.proposer.propose(None, Command::DeleteRange(delete)))
         .await
         .unwrap();
-    let deleted_at = leader.replica.applied_index();
     hold.send(Request::Ping(Ping { id: 2 }));
-    let is_renewed = || leader.inspect().leases().get(lease).unwrap().renewed_at_index > deleted_at;
-    eventually(leader, "the renewal", || is_renewed().then_some(())).await;
-    // Its answer follows that of the ping's renewal.
-    within("another renewal", follower.node().leases.lease_renew(lease)).await.unwrap();
-    cluster.set_lagging(false);
     let next = hold.next().await;
     assert!(matches!(next, Response::Lost(_)), "{next:?}");
 }

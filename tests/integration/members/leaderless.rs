@@ -2,12 +2,10 @@
 
 use tonic::{Code, Status};
 
-use super::locks::{Hold, open};
 use super::*;
 use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
-use holdfast_messages::pb::holdfastpb::hold_request::Open;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{
     AcquireRequest, CampaignRequest, ObserveRequest, WatchRequest,
@@ -28,7 +26,7 @@ pub(super) async fn end_of<T>(stream: &mut tonic::Streaming<T>) -> Status {
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn calls_that_wait_or_watch_end_and_the_stream_of_a_holder_stays_open() {
+async fn calls_that_wait_or_watch_end() {
     let mut cluster = cluster(2, &["--election-timeout=500", "--heartbeat-interval=50"]).await;
     let (node, channel) = (cluster[0].node().clone(), cluster[0].connect().await);
     for id in 1..=3 {
@@ -39,9 +37,10 @@ async fn calls_that_wait_or_watch_end_and_the_stream_of_a_holder_stays_open() {
     }
     let (mut locks, mut elections) =
         (LocksClient::new(channel.clone()), ElectionsClient::new(channel));
-    let mut holder = Hold::open(&mut locks, open("m", "holder")).await;
-    holder.granted().await;
-    let mut waiter = Hold::open(&mut locks, Open { lease: 1, ..open("m", "waiter") }).await;
+    locks
+        .acquire(AcquireRequest { name: "m".into(), lease: 1, ..Default::default() })
+        .await
+        .unwrap();
     let mut watch =
         locks.watch(WatchRequest { name: "m".into(), prefix: false }).await.unwrap().into_inner();
     let observe = ObserveRequest { name: "m".into(), ..Default::default() };
@@ -49,7 +48,7 @@ async fn calls_that_wait_or_watch_end_and_the_stream_of_a_holder_stays_open() {
     let acquire = AcquireRequest { name: "m".into(), lease: 2, ..Default::default() };
     let campaign = CampaignRequest { name: "m".into(), lease: 3, ..Default::default() };
     let cut_off = async {
-        eventually(&node, "all wait", || (node.queue_front(b"m", 0).length == 4).then_some(()))
+        eventually(&node, "all wait", || (node.queue_front(b"m", 0).length == 3).then_some(()))
             .await;
         cluster.pop().unwrap().kill().await;
     };
@@ -60,9 +59,7 @@ async fn calls_that_wait_or_watch_end_and_the_stream_of_a_holder_stays_open() {
 
     assert_no_leader(acquired.unwrap_err());
     assert_no_leader(elected.unwrap_err());
-    assert_no_leader(end_of(&mut waiter.responses).await);
     assert_no_leader(end_of(&mut watch).await);
     assert_no_leader(end_of(&mut observer).await);
     assert_no_leader(within("a new call ends", locks.acquire(acquire)).await.unwrap_err());
-    assert!(futures::poll!(Box::pin(holder.responses.message())).is_pending());
 }

@@ -1,20 +1,17 @@
 //! The Locks service.
 
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::failover::leader_of;
+use super::sessions::{Stream, WRITE};
 use super::*;
-use holdfast_base::types::LeaseId;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use holdfast_messages::pb::holdfastpb::check_response::Standing;
-use holdfast_messages::pb::holdfastpb::hold_request::{GiveUp, Open, Ping, Request as HoldMessage};
-use holdfast_messages::pb::holdfastpb::hold_response::Response as HoldEvent;
-use holdfast_messages::pb::holdfastpb::hold_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
+use holdfast_messages::pb::holdfastpb::session_response::Response;
+use holdfast_messages::pb::holdfastpb::session_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::*;
 use holdfast_messages::pb::v3electionpb;
 use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
@@ -43,48 +40,6 @@ async fn get(client: &mut Client, name: &'static str) -> Lock {
 async fn standing(client: &mut Client, name: &'static str, token: i64) -> Standing {
     let answer = client.check(CheckRequest { name: name.into(), token }).await.unwrap();
     answer.into_inner().standing()
-}
-
-/// A Hold stream.
-pub(super) struct Hold {
-    request_sender: mpsc::UnboundedSender<HoldRequest>,
-    pub responses: Streaming<HoldResponse>,
-}
-
-impl Hold {
-    pub async fn open(client: &mut Client, open: Open) -> Hold {
-        let (request_sender, requests) = mpsc::unbounded_channel();
-        request_sender.send(HoldRequest { request: Some(HoldMessage::Open(open)) }).unwrap();
-        let responses = client.hold(UnboundedReceiverStream::new(requests)).await.unwrap();
-        Hold { request_sender, responses: responses.into_inner() }
-    }
-
-    pub fn send(&self, ask: HoldMessage) {
-        self.request_sender.send(HoldRequest { request: Some(ask) }).unwrap();
-    }
-
-    pub async fn next(&mut self) -> HoldEvent {
-        let told = within("a message", self.responses.message()).await.unwrap();
-        told.expect("the stream is open").response.unwrap()
-    }
-
-    pub async fn granted(&mut self) -> hold_response::Granted {
-        loop {
-            match self.next().await {
-                HoldEvent::Granted(granted) => return granted,
-                HoldEvent::Queued(_) => {}
-                other => panic!("{other:?}"),
-            }
-        }
-    }
-
-    async fn ended(&mut self) {
-        assert_eq!(within("the end", self.responses.message()).await.unwrap(), None);
-    }
-}
-
-pub(super) fn open(name: &'static str, owner: &str) -> Open {
-    Open { name: name.into(), owner: owner.into(), ttl_seconds: 60, ..Default::default() }
 }
 
 #[tokio::test]
@@ -245,9 +200,6 @@ async fn refusals_have_suitable_codes() {
     let force = ForceReleaseRequest { reason: "stuck".into(), ..force };
     let refused = locks.force_release(force).await.unwrap_err();
     assert_eq!(code_and_message(&refused), (Code::FailedPrecondition, "holdfast: stale token"));
-    let mut hold = Hold::open(&mut locks, open("", "")).await;
-    let refused = within("a refusal", hold.responses.message()).await.unwrap_err();
-    assert_eq!(code_and_message(&refused), (Code::InvalidArgument, "holdfast: the name is empty"));
 }
 
 #[tokio::test]
@@ -333,192 +285,46 @@ async fn callers_of_etcds_services_are_listed_with_address_and_times() {
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn a_hold_is_queued_granted_renewed_and_released() {
-    let cluster = cluster(1, &[]).await;
-    let mut locks = client(&cluster[0]).await;
-    let mut alice = Hold::open(&mut locks, open("jobs", "alice")).await;
-    let held = alice.granted().await;
-    assert!(held.left_ms > 50_000 && held.ttl_seconds == 60, "{held:?}");
-    alice.send(HoldMessage::Ping(Ping { id: 7 }));
-    let renewed = hold_response::Renewed { ping_id: 7, ttl_seconds: 60 };
-    assert_eq!(alice.next().await, HoldEvent::Renewed(renewed));
-
-    let mut bob = Hold::open(&mut locks, open("jobs", "bob")).await;
-    let HoldEvent::Queued(queued) = bob.next().await else { panic!("bob waits") };
-    assert_eq!((queued.position, queued.holder.unwrap().owner.as_str()), (1, "alice"));
-    bob.send(HoldMessage::Ping(Ping { id: 1 }));
-    assert!(
-        matches!(bob.next().await, HoldEvent::Queued(_)),
-        "a waiting client gets an answer to its ping"
-    );
-    let mut try_only =
-        Hold::open(&mut locks, Open { wait_ms: Some(0), ..open("jobs", "carol") }).await;
-    let HoldEvent::NotGranted(not) = try_only.next().await else { panic!("carol does not wait") };
-    assert_eq!((not.position, not.holder.unwrap().token), (2, held.token));
-    try_only.ended().await;
-
-    let lock = get(&mut locks, "jobs").await;
-    assert_eq!(
-        (lock.waiting, lock.waiters[0].owner.as_str(), lock.waiters[0].position),
-        (1, "bob", 1)
-    );
-    alice.send(HoldMessage::Release(GiveUp {}));
-    assert_eq!(alice.next().await, HoldEvent::Released(hold_response::Released { released: true }));
-    alice.ended().await;
-    let next = bob.granted().await;
-    assert!(next.token > held.token);
-    assert_eq!(standing(&mut locks, "jobs", held.token).await, Standing::Stale);
-
-    // When the stream breaks, the lease remains. With the lease the client can resume the same hold.
-    drop(bob);
-    let node = cluster[0].node();
-    within("the stream's task ends", async {
-        while !node.background().is_empty() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
-    let back = Open { lease: next.lease, ..open("jobs", "bob again") };
-    let mut bob = Hold::open(&mut locks, back).await;
-    assert_eq!(bob.granted().await.token, next.token);
-    assert_eq!(get(&mut locks, "jobs").await.holder.unwrap().owner, "bob again");
-    bob.send(HoldMessage::Release(GiveUp {}));
-    assert_eq!(bob.next().await, HoldEvent::Released(hold_response::Released { released: true }));
-    assert!(node.inspect().leases().is_empty());
-}
-
-/// A client may have renewed its lease some time ago, and expects the stream to renew it from now on.
-#[tokio::test]
-#[ignore = "real clock"]
-async fn the_lease_of_a_waiting_hold_is_renewed_at_once() {
-    // A third of the TTL is longer than a test waits.
-    const TTL: i64 = 600;
-    let cluster = cluster(1, &[]).await;
-    let mut locks = client(&cluster[0]).await;
-    locks.acquire(acquire("jobs", "alice", None)).await.unwrap();
-    let mut leases = LeaseClient::new(cluster[0].connect().await);
-    let grant = LeaseGrantRequest { ttl: TTL, id: 7 };
-    leases.lease_grant(grant).await.unwrap();
-    let node = cluster[0].node();
-    let renewed_at = || node.inspect().leases().get(LeaseId(7)).expect("a lease").renewed_at_index;
-    let granted_at = renewed_at();
-    let mut bob = Hold::open(&mut locks, Open { lease: 7, ..open("jobs", "bob") }).await;
-    assert!(matches!(bob.next().await, HoldEvent::Queued(_)));
-    eventually(node, "a renewal", || (renewed_at() > granted_at).then_some(())).await;
-}
-
-#[tokio::test]
-#[ignore = "real clock"]
 async fn a_holder_is_notified_when_it_loses_the_lock() {
     let cluster = cluster(1, &[]).await;
-    latest(&cluster[0]).await;
     let mut locks = client(&cluster[0]).await;
-    let lost = |cause: Cause, reason: &str| {
-        let (cause, user) = (cause.into(), String::new());
-        HoldEvent::Lost(hold_response::Lost { reason: reason.into(), cause, user })
-    };
-
-    let mut alice = Hold::open(&mut locks, open("jobs", "alice")).await;
-    let held = alice.granted().await;
-    let mut leases = LeaseClient::new(cluster[0].connect().await);
-    leases.lease_revoke(LeaseRevokeRequest { id: held.lease }).await.unwrap();
-    assert_eq!(alice.next().await, lost(Cause::LeaseEnded, "the lease ended"));
-    alice.ended().await;
-
-    // The holder's own program releases the lock over another connection. The lock's own lease is revoked,
-    // too.
-    let mut alice = Hold::open(&mut locks, open("jobs", "alice")).await;
-    let held = alice.granted().await;
-    let release = |held: &hold_response::Granted, lease| ReleaseRequest {
-        name: "jobs".into(),
-        token: held.token,
-        lease,
-        hold: String::new(),
-    };
-    let mut elsewhere = client(&cluster[0]).await;
-    assert!(elsewhere.release(release(&held, held.lease)).await.unwrap().into_inner().released);
-    assert_eq!(alice.next().await, lost(Cause::Released, "it was released by a call"));
-    assert!(get(&mut locks, "jobs").await.forced.is_empty());
+    let mut session = Stream::open_as(&cluster[0], "").await;
 
     // Another client that has seen the token releases the lock.
-    let mut alice = Hold::open(&mut locks, open("jobs", "alice")).await;
-    let held = alice.granted().await;
-    assert!(elsewhere.release(release(&held, 0)).await.unwrap().into_inner().released);
-    let HoldEvent::Lost(told) = alice.next().await else { panic!("the lock is not lost") };
+    let token = session.take(1, &[("jobs", WRITE)]).await.token;
+    let release = ReleaseRequest { name: "jobs".into(), token, ..Default::default() };
+    assert!(locks.release(release).await.unwrap().into_inner().released);
+    let Response::Lost(told) = session.next().await else { panic!("the lock is not lost") };
     assert_eq!(told.cause(), Cause::Released);
     assert!(told.reason.starts_with("released by another client, at 127.0.0.1:"), "{told:?}");
     let forced = get(&mut locks, "jobs").await.forced.remove(0);
     assert!(forced.released && forced.by_client.starts_with("127.0.0.1:"), "{forced:?}");
-    assert_eq!((forced.token, forced.owner.as_str()), (held.token, "alice"));
+    assert_eq!((forced.token, forced.owner.as_str()), (token, "me"));
 
-    let mut bob = Hold::open(&mut locks, open("jobs", "bob")).await;
-    let held = bob.granted().await;
-    let force = ForceReleaseRequest {
-        name: "jobs".into(),
-        token: held.token,
-        by: "an operator".into(),
-        reason: "stuck".into(),
-    };
-    locks.force_release(force).await.unwrap();
-    assert_eq!(bob.next().await, lost(Cause::Forced, "taken by an operator: stuck"));
+    let token = session.take(2, &[("jobs", WRITE)]).await.token;
+    let (by, reason) = ("an operator".into(), "stuck".into());
+    locks
+        .force_release(ForceReleaseRequest { name: "jobs".into(), token, by, reason })
+        .await
+        .unwrap();
+    let Response::Lost(told) = session.next().await else { panic!("the lock is not lost") };
+    assert_eq!(
+        (told.cause(), told.reason.as_str()),
+        (Cause::Forced, "taken by an operator: stuck")
+    );
     let forced = get(&mut locks, "jobs").await.forced.remove(0);
-    assert_eq!((forced.token, forced.owner.as_str()), (held.token, "bob"));
-    assert_eq!((forced.by.as_str(), forced.reason.as_str()), ("an operator", "stuck"));
+    assert_eq!(
+        (forced.token, forced.by.as_str(), forced.reason.as_str()),
+        (token, "an operator", "stuck")
+    );
 
     // An application overwrites the key without its lease, while the holder is idle.
-    let mut carol = Hold::open(&mut locks, open("jobs", "carol")).await;
-    let key = carol.granted().await.key;
+    session.take(3, &[("jobs", WRITE)]).await;
+    let key = get(&mut locks, "jobs").await.holder.unwrap().key;
     let mut kv = KvClient::new(cluster[0].connect().await);
     kv.put(PutRequest { key, ..Default::default() }).await.unwrap();
-    assert_eq!(carol.next().await, lost(Cause::Detached, "the key was taken from its lease"));
-    carol.ended().await;
-}
-
-#[tokio::test]
-#[ignore = "real clock"]
-async fn a_holder_that_does_not_ping_is_warned_before_its_lease_ends() {
-    let cluster = cluster(1, &[]).await;
-    let mut locks = client(&cluster[0]).await;
-    let mut alice = Hold::open(&mut locks, Open { ttl_seconds: 5, ..open("jobs", "alice") }).await;
-    let ttl = alice.granted().await.ttl_seconds;
-    assert_eq!(ttl, 5);
-    let HoldEvent::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
-    assert!(uncertain.left_ms > 0 && uncertain.left_ms <= 1_700, "{uncertain:?}");
-    // This ping is still in time.
-    alice.send(HoldMessage::Ping(Ping { id: 1 }));
-    assert!(matches!(alice.next().await, HoldEvent::Renewed(_)));
-    assert!(matches!(alice.next().await, HoldEvent::Uncertain(_)));
-    assert!(matches!(alice.next().await, HoldEvent::Lost(_)));
-    alice.ended().await;
-}
-
-/// A client that was paused finds two facts in its socket: the warning, and in it the end of its time. Both
-/// must be before the next grant.
-#[tokio::test]
-#[ignore = "real clock"]
-async fn a_paused_holder_is_warned_before_the_next_client_gets_the_lock() {
-    let cluster = cluster(3, &[]).await;
-    let (mut here, mut there) = (client(&cluster[1]).await, client(&cluster[2]).await);
-    let mut alice = Hold::open(&mut here, Open { ttl_seconds: 5, ..open("jobs", "alice") }).await;
-    let token = alice.granted().await.token;
-    let mut bob = Hold::open(&mut there, open("jobs", "bob")).await;
-    let told = async {
-        let HoldEvent::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
-        let warned = tokio::time::Instant::now();
-        (warned, warned + Duration::from_millis(uncertain.left_ms.cast_unsigned()))
-    };
-    let granted = async {
-        let next = bob.granted().await;
-        (tokio::time::Instant::now(), next.token)
-    };
-    let ((warned, lease_end), (granted, next)) = tokio::join!(told, granted);
-    assert!(next > token);
-    assert!(warned < lease_end && lease_end <= granted, "{:?}", granted.duration_since(warned));
-    assert!(matches!(alice.next().await, HoldEvent::Lost(_)));
-    alice.ended().await;
-    for member in cluster {
-        member.kill().await;
-    }
+    let Response::Lost(told) = session.next().await else { panic!("the lock is not lost") };
+    assert_eq!(told.cause(), Cause::Detached);
 }
 
 #[tokio::test]
@@ -529,14 +335,14 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
     for member in &cluster {
         clients.push(client(member).await);
     }
-    let [first, second, third] = &mut clients[..] else { panic!("three members") };
+    let [_, second, third] = &mut clients[..] else { panic!("three members") };
     let watch = WatchRequest { name: "jo".into(), prefix: true };
     let mut seen = third.watch(watch).await.unwrap().into_inner();
     let mut next = async || within("a change", seen.message()).await.unwrap().unwrap();
     assert!(next().await.synced);
 
-    let mut alice = Hold::open(first, open("jobs", "alice")).await;
-    let held = alice.granted().await;
+    let mut alice = Stream::open_as(&cluster[0], "").await;
+    let held = alice.take(1, &[("jobs", WRITE)]).await;
     let told = next().await.lock.unwrap();
     assert_eq!((&told.name[..], told.holder.unwrap().token), (&b"jobs"[..], held.token));
     let ask = RequestReleaseRequest {
@@ -547,65 +353,30 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
     };
     let asking = second.request_release(ask.clone());
     let (asked, notification) = tokio::join!(asking, alice.next());
-    let wanted = hold_response::RevokeRequested { by: "bob".into(), reason: "maintenance".into() };
-    assert_eq!(notification, HoldEvent::RevokeRequested(wanted));
+    let Response::Asked(wish) = notification else { panic!("{notification:?}") };
+    assert_eq!((wish.by.as_str(), wish.reason.as_str()), ("bob", "maintenance"));
     let asked = asked.unwrap().into_inner();
     assert_eq!(
         (asked.told, asked.token, asked.holder.unwrap().owner.as_str()),
-        (true, held.token, "alice")
+        (true, held.token, "me")
     );
     let stale = RequestReleaseRequest { token: held.token + 1, ..ask };
     let refused = second.request_release(stale).await.unwrap_err();
     assert_eq!(code_and_message(&refused), (Code::FailedPrecondition, "holdfast: stale token"));
 
     // The next client waits on another member, and gets the lock there.
-    let mut bob = Hold::open(second, open("jobs", "bob")).await;
-    assert!(matches!(bob.next().await, HoldEvent::Queued(_)));
+    let mut bob = Stream::open_as(&cluster[1], "").await;
+    let token = bob.queue(1, &[("jobs", WRITE)]).await;
     assert_eq!(next().await.lock.unwrap().waiting, 1);
-    alice.send(HoldMessage::Release(GiveUp {}));
-    assert_eq!(alice.next().await, HoldEvent::Released(hold_response::Released { released: true }));
-    let token = bob.granted().await.token;
+    alice.leave(1).await;
+    assert_eq!(bob.granted().await.token, token);
     let told = next().await.lock.unwrap();
     assert_eq!((told.holder.unwrap().token, told.waiting), (token, 0));
     drop(bob);
     let release = ReleaseRequest { name: "jobs".into(), token, ..Default::default() };
     third.release(release).await.unwrap();
     assert_eq!(next().await.lock.unwrap(), Lock { name: "jobs".into(), ..Default::default() });
-
-    // The holder's member dies. With its lease the holder resumes on another member.
-    let lease = LeaseGrantRequest { ttl: 60, id: 0 };
-    let mut leases = LeaseClient::new(cluster[0].connect().await);
-    let lease = leases.lease_grant(lease).await.unwrap().into_inner().id;
-    let mut carol = Hold::open(first, Open { lease, ..open("other", "carol") }).await;
-    let held = carol.granted().await;
-    let mut cluster = cluster.into_iter();
-    cluster.next().unwrap().kill().await;
-    assert!(carol.responses.message().await.is_err(), "the stream breaks");
-    let mut carol = Hold::open(second, Open { lease, ..open("other", "carol") }).await;
-    assert_eq!(carol.granted().await.token, held.token);
     for member in cluster {
         member.kill().await;
     }
-}
-
-#[tokio::test]
-#[ignore = "real clock"]
-async fn a_holder_is_warned_in_time_when_no_leader_can_confirm_its_lease() {
-    let mut cluster = cluster(3, &[]).await;
-    let mut locks = client(&cluster[0]).await;
-    let mut alice = Hold::open(&mut locks, Open { ttl_seconds: 5, ..open("jobs", "alice") }).await;
-    let held = alice.granted().await;
-    for member in cluster.drain(1..) {
-        member.kill().await;
-    }
-    // The client is alive, but its ping cannot be confirmed.
-    alice.send(HoldMessage::Ping(Ping { id: 1 }));
-    let HoldEvent::Uncertain(uncertain) = alice.next().await else { panic!("no warning") };
-    assert!(uncertain.left_ms > 0 && uncertain.left_ms <= 1_700, "{uncertain:?}");
-    let reason = "the lease was not confirmed before its time ran out".to_owned();
-    let (cause, user) = (Cause::Unconfirmed.into(), String::new());
-    assert_eq!(alice.next().await, HoldEvent::Lost(hold_response::Lost { reason, cause, user }));
-    alice.ended().await;
-    let view = cluster[0].node().replica.view();
-    assert!(view.get(&held.key).is_some(), "no other client can have the lock yet");
 }

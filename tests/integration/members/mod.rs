@@ -30,7 +30,7 @@ mod limits;
 mod lock_lists;
 mod locks;
 mod maintenance;
-mod members;
+mod membership;
 mod overload;
 mod probes;
 mod queues;
@@ -184,24 +184,6 @@ async fn proxied(flags: &[&str]) -> (Vec<Running>, Vec<Proxy>) {
 /// A listener without TLS.
 fn plain(tcp: TcpListener) -> Listener {
     Listener { socket: Socket::Tcp(tcp), protocols: Protocols::Plain }
-}
-
-/// Adds a member to the cluster of `member`, with an empty data directory.
-async fn join(member: &Running, name: &str) -> Running {
-    let bind = || TcpListener::bind("127.0.0.1:0");
-    let (clients, peers) = (bind().await.unwrap(), bind().await.unwrap());
-    let setup = MemberSetup::new(peers.local_addr().unwrap());
-    let add = Change::Add { peer_urls: vec![setup.peer_url.clone()], learner: false };
-    let added =
-        within("the member is added", member.node().members.change_members(add)).await.unwrap();
-    let initial = added.members.iter().map(|member| {
-        let name = if member.id == added.id { name } else { &member.name };
-        format!("{name}={}", member.peer_urls[0])
-    });
-    let initial = initial.collect::<Vec<_>>().join(",");
-    let flags = ["--initial-cluster-state=existing"];
-    let started = launch(name.to_owned(), (clients, peers), setup, &initial, &flags);
-    within("the new member starts", started).await
 }
 
 /// Starts a member that serves clients and peers on the given listeners.

@@ -153,49 +153,6 @@ async fn unlock_deletes_any_key_only_if_configured_like_etcd() {
     }
 }
 
-/// Collects the log of this thread, on which a test's members run.
-#[derive(Clone, Default)]
-struct Log(Arc<std::sync::Mutex<Vec<u8>>>);
-
-impl io::Write for Log {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-#[tokio::test]
-#[ignore = "real clock"]
-async fn an_unlock_without_effect_logs_the_key() {
-    let log = Log::default();
-    let writer = log.clone();
-    let lines = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
-    let _logging = tracing::subscriber::set_default(lines);
-    // In later cluster versions this Unlock would release the lock.
-    let cluster = cluster(1, &["--holdfast-hold-version"]).await;
-    let channel = cluster[0].connect().await;
-    let mut locks = LockClient::new(channel.clone());
-    let lock = LockRequest { name: "jobs".into(), lease: lease(&channel, 60).await };
-    let key = locks.lock(lock).await.unwrap().into_inner().key;
-    let warned = || {
-        let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-        text.lines().any(|line| {
-            line.contains("an Unlock freed nothing")
-                && line.contains(&*key.escape_ascii().to_string())
-        })
-    };
-    KvClient::new(channel).put(plain_put("jobs")).await.unwrap();
-    locks.unlock(UnlockRequest { key: "jobs".into() }).await.unwrap();
-    assert!(!warned());
-    KvClient::new(cluster[0].connect().await).put(plain_put(key.clone())).await.unwrap();
-    let answer = locks.unlock(UnlockRequest { key: key.clone() }).await.unwrap();
-    assert_eq!(answer.metadata().get("holdfast-released").unwrap(), "false");
-    assert!(warned());
-}
-
 #[tokio::test]
 #[ignore = "real clock"]
 async fn a_lease_made_for_a_connection_is_renewed_until_the_connection_closes() {

@@ -608,8 +608,7 @@ async fn two_power_cuts_leave_no_gap_between_state_and_log() {
 #[tokio::test]
 #[ignore = "real clock"]
 async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_and_stops() {
-    let flags = &["--holdfast-hold-version=true"];
-    let founders = Founders { flags, ..Founders::new().await };
+    let founders = Founders::new().await;
     let [zero, one, two] = founders.start_all().await;
     zero.put("k").await;
     assert!(two.has("k").await);
@@ -627,7 +626,7 @@ async fn a_member_that_finds_its_state_diverged_at_the_start_raises_the_alarm_an
         panic!("it serves clients")
     };
     assert!(reason.contains("differs from the majority's"), "{reason}");
-    let alarm = Alarm { member, kind: AlarmKind::Corrupt };
+    let alarm = Alarm { member, kind: AlarmKind::Diverged };
     for other in [&zero, &one] {
         let raised = || other.node().inspect().alarms().any(|it| it == alarm).then_some(());
         eventually(other.node(), "its alarm", raised).await;

@@ -8,7 +8,6 @@ use tonic::{Code, Status};
 
 use super::failover::{Stalling, StallingVfs, UnblockOnDrop};
 use super::leases::Woken;
-use super::locks::{Hold, open};
 use super::*;
 use holdfast_base::types::LeaseId;
 use holdfast_lock::request::{Kind, Request};
@@ -16,8 +15,6 @@ use holdfast_lock::rules::Rules;
 use holdfast_lock::{QueueServices, call, polled};
 use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_messages::pb::holdfastpb::hold_request::{GiveUp, Open, Request as Ask};
-use holdfast_messages::pb::holdfastpb::hold_response::{Released, Response as Told};
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{AcquireRequest, AcquireResponse};
 use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
@@ -166,28 +163,6 @@ async fn a_holder_that_repeats_its_call_without_a_majority_gets_an_unknown_outco
     let refused = within("an answer", acquire(&channel, 7)).await.unwrap_err();
     let text = "holdfast: the outcome is not known";
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, text));
-}
-
-/// After its stream broke, a holder opens another one with the same lease, only to release the lock.
-#[tokio::test]
-#[ignore = "real clock"]
-async fn a_release_before_the_grant_is_known_frees_the_lock() {
-    let scene = Fixture::without_commits().await;
-    let mut locks = LocksClient::new(scene.channel.clone());
-    let open = || Open { lease: scene.lease, ..open("m", "alice") };
-    let mut broken = Hold::open(&mut locks, open()).await;
-    broken.granted().await;
-    drop(broken);
-    scene.calls(0).await;
-    scene.stall(true);
-    let mut back = Hold::open(&mut locks, open()).await;
-    back.send(Ask::Release(GiveUp {}));
-    let early = tokio::time::timeout(EARLY_RESPONSE_WINDOW, back.next()).await;
-    assert!(early.is_err(), "{early:?}");
-    scene.stall(false);
-    assert_eq!(back.next().await, Told::Released(Released { released: true }));
-    scene.calls(0).await;
-    assert_eq!(scene.queue(), 0);
 }
 
 #[tokio::test]

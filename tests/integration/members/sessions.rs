@@ -15,9 +15,9 @@ use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{LeaseRevokeRequest, MoveLeaderRequest, PutRequest};
 use holdfast_messages::pb::holdfastpb::check_response::Standing;
 use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
-use holdfast_messages::pb::holdfastpb::hold_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::session_request::*;
+use holdfast_messages::pb::holdfastpb::session_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::session_response::{Granted, Response};
 use holdfast_messages::pb::holdfastpb::*;
 use holdfast_messages::pb::v3lockpb::LockRequest;
@@ -104,7 +104,7 @@ impl Stream {
         }
     }
 
-    fn send(&self, request: Request) {
+    pub(super) fn send(&self, request: Request) {
         self.requests.send(SessionRequest { request: Some(request) }).unwrap();
     }
 
@@ -734,14 +734,6 @@ async fn a_client_at_the_peer_port_is_sent_to_the_client_port() {
     let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy();
     let refused = LocksClient::new(channel).list(ListRequest::default()).await.unwrap_err();
     assert!(refused.message().contains("use its client port"), "{refused:?}");
-}
-
-#[tokio::test]
-#[ignore = "real clock"]
-async fn an_earlier_cluster_version_has_no_sessions() {
-    let members = cluster(1, &["--holdfast-hold-version"]).await;
-    let refused = Stream::begin(&members[0], "", Request::Open(Open::default()), 0).await;
-    assert_eq!(code_and_reason(refused), (Code::Unimplemented, Reason::ClusterVersion));
 }
 
 #[tokio::test]

@@ -70,9 +70,8 @@ impl Run {
     pub(super) fn run_holds(&mut self, sim: &mut Sim<'_>) -> Result<(), String> {
         self.spawn_client(sim, "kv", workloads::kv);
         self.spawn_client(sim, "lock", workloads::locks);
-        self.spawn_client(sim, "acquirer", workloads::acquirers);
-        for n in 0..3 {
-            self.spawn_client(sim, &format!("holder{n}"), workloads::holders);
+        for n in 0..4 {
+            self.spawn_client(sim, &format!("acquirer{n}"), workloads::acquirers);
         }
         self.inject_faults(sim)
     }
@@ -81,7 +80,7 @@ impl Run {
         self.spawn_client(sim, "reader", workloads::reads);
         self.spawn_client(sim, "lock", workloads::locks);
         self.spawn_client(sim, "recipe", workloads::recipes);
-        self.spawn_client(sim, "holder", workloads::holders);
+        self.spawn_client(sim, "acquirer", workloads::acquirers);
         self.spawn_client(sim, "remover", workloads::remove_by_force);
         let (record, members) = (self.cluster.record.clone(), self.cluster.members());
         let processes = workloads::sessions(sim, record, members, self.rng.random());

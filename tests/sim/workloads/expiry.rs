@@ -8,10 +8,10 @@ use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_messages::pb::etcdserverpb::LeaseKeepAliveRequest;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_messages::pb::holdfastpb::hold_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::session_request::{Enter, Open, Request, Want};
 use holdfast_messages::pb::holdfastpb::session_response::Response;
+use holdfast_messages::pb::holdfastpb::session_response::lost::Cause;
 use holdfast_messages::pb::holdfastpb::{SessionRequest, SessionResponse};
 use tonic::{Status, Streaming};
 

@@ -1,11 +1,11 @@
 //! The workloads. Each repeats until the run stops it.
 
+mod acquire;
 mod compact;
 pub mod disks;
 mod election;
 mod expiry;
 mod fleet;
-mod hold;
 mod kv;
 mod lease;
 mod liveness;
@@ -19,11 +19,11 @@ mod thin;
 mod watch;
 mod witness;
 
+pub use acquire::acquirers;
 pub use compact::compact;
 pub use election::{candidates, observers, win_free_election};
 pub use expiry::{Expiry, expire_together};
 pub use fleet::Fleet;
-pub use hold::{acquirers, holders};
 pub use kv::{bulk, fill, kv, put, put_request, reads};
 pub use lease::{leases, renew_late, renew_on_time, renew_once};
 pub use liveness::{STEADY_TIME, watch_with_leader, write_until_steady};

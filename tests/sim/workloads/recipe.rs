@@ -7,8 +7,6 @@ use bytes::Bytes;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast_messages::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest};
-use holdfast_messages::pb::holdfastpb::SupportRequest;
-use holdfast_messages::pb::holdfastpb::upgrade_client::UpgradeClient;
 use holdfast_rules::{Request, Response, Wait};
 use rand::Rng;
 
@@ -17,19 +15,15 @@ use super::lease::grant;
 use super::lock::{NAME, fenced_put, token};
 use crate::client::{Client, done, reply};
 
-/// The first cluster version in which decimal keys are part of a queue.
-const DECIMAL_SINCE: u32 = 1;
 /// The interval between reads of the queue.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLLS: usize = 20;
 
 pub async fn recipes(mut client: Client) {
-    let mut supports_decimal = false;
     while !client.is_stopping() {
-        supports_decimal = supports_decimal || version(&mut client).await >= DECIMAL_SINCE;
         let ttl_seconds = client.rng.random_range(2..6);
         let Some(lease) = grant(&mut client, ttl_seconds).await else { continue };
-        let key = match supports_decimal && client.rng.random_ratio(2, 3) {
+        let key = match client.rng.random_ratio(2, 3) {
             true => format!("{NAME}/{lease}"),
             false => format!("{NAME}/{lease:x}"),
         };
@@ -50,17 +44,6 @@ pub async fn recipes(mut client: Client) {
         }
         client.pause(Duration::from_millis(400)).await;
     }
-}
-
-/// The cluster version according to the member; 0 if it does not respond.
-async fn version(client: &mut Client) -> u32 {
-    let mut upgrade = UpgradeClient::new(client.channel());
-    let support = tokio::time::timeout(Duration::from_secs(1), upgrade.support(SupportRequest {}));
-    support
-        .await
-        .ok()
-        .and_then(Result::ok)
-        .map_or(0, |response| response.into_inner().cluster_version)
 }
 
 /// Whether `key` is the oldest below the lock's name.

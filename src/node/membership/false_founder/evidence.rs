@@ -27,7 +27,7 @@ const SENDER_KEY: &str = "holdfast-sender-bin";
 /// lock, so it must not end a cluster on which clients have come to rely.
 pub(super) const PROBATION: Duration = Duration::from_secs(3600);
 
-/// What a member reports about itself in each ping. Releases before 0.5.0 neither send nor read it.
+/// What a member reports about itself in each ping.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Sender {

@@ -195,7 +195,7 @@ impl Members {
         let known = [self.replica.shared.incarnation.logged(), of_founders];
         let is_same_cluster = match theirs {
             Some(theirs) => known.contains(&Some(Incarnation(theirs))),
-            // Release 0.1.0 has no incarnations. Only a founder with peers can have missed the caller's addition.
+            // Data of release 0.1.0 has no incarnation. Only a founder with peers can have missed the caller's addition.
             None => founders.len() > 1,
         };
         if is_founder || is_same_cluster {

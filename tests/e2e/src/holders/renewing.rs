@@ -67,7 +67,6 @@ impl Run {
             };
             let renewals = self.clone().renew(lease, random.random());
             let method = *methods.choose(&mut random).expect("some methods have leases");
-            let method = self.supported(method, &link).await;
             match self.wait_for(&link, method, &name, lease).await {
                 Some(hold) => self.work(&mut link, method, &hold, renewals, &mut random).await,
                 // Any key that is left expires with the lease.

@@ -18,7 +18,7 @@ use super::{attempt, items, read, repository, run};
 const CHART: &str = "deploy/helm/holdfast";
 const MANIFESTS: [&str; 2] = ["holdfast.yaml", "backup.yaml"];
 /// A release from before the chart and the latest one, each with its commit and a namespace.
-const RELEASES: [[&str; 3]; 2] = [["0.2.0", "6d7d8d7", "early"], ["0.5.0", "8c7e582", "latest"]];
+const RELEASES: [[&str; 3]; 1] = [["0.8.0", "998d824", "latest"]];
 const ALL: [usize; 3] = [0, 1, 2];
 
 #[test]

@@ -1,4 +1,4 @@
-//! The commands of each release work with members of this build.
+//! The commands of the latest release work with members of this build.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -13,20 +13,14 @@ use holdfast_e2e::{Cluster, eventually};
 use holdfast_harness::Release;
 use tokio::task::block_in_place;
 
-use super::{run, wait_for_version_above};
+use super::run;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn released_commands_work_with_members_of_this_build() {
-    for release in Release::all() {
-        use_commands_of(release).await;
-    }
-}
-
-async fn use_commands_of(release: Release) {
-    let released = &release.program();
+    let released = &Release::latest().program();
     let cluster = Cluster::start(1).await;
-    wait_for_version_above(&cluster, 1.0).await;
+    cluster.wait_for_supported_version().await;
     let endpoint = cluster.endpoint(0);
     let at = ["--endpoints", &endpoint];
     for what in [&["lock", "jobs"][..], &["elect", "jobs", "me"]] {
@@ -51,51 +45,41 @@ async fn use_commands_of(release: Release) {
     assert_eq!(block_in_place(|| holder.release()), Some(74), "it lost the lock");
     let health = run(released, &cluster, &[&["health"][..], &at].concat()).await;
     assert_eq!(health.exit, Exit::Code(0), "{health:?}");
-    // The first release has neither of these.
-    if release.name != "0.1.0" {
-        for what in [&["snapshot", "save", "saved"][..], &["version"]] {
-            let finished = run(released, &cluster, &[what, &at].concat()).await;
-            assert_eq!(finished.exit, Exit::Code(0), "{finished:?}");
-        }
+    for what in [&["snapshot", "save", "saved"][..], &["version"]] {
+        let finished = run(released, &cluster, &[what, &at].concat()).await;
+        assert_eq!(finished.exit, Exit::Code(0), "{finished:?}");
     }
 }
 
-/// The member ends the calls of waiters, which then report that, and leaves the streams of holders open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn released_holders_keep_their_locks_while_the_majority_is_away() {
     let mut cluster = Cluster::start(2).await;
     cluster.extend_deadline(Duration::from_secs(120));
-    let (at, mut holders, mut waiters) = (cluster.only(&[0]), Vec::new(), Vec::new());
-    for release in Release::all() {
-        let (released, name) = (&release.program(), release.name);
-        let mut holder = LockCommand::start(released, &at, &["lock", name, "--ttl", "60s"]);
-        block_in_place(|| holder.granted()).expect("the lock");
-        holders.push(holder);
-        waiters.push(LockCommand::start(released, &at, &["lock", name]));
-        eventually(SOON, "the waiter is in the queue", || async {
-            let options = GetOptions::new().with_prefix().with_count_only();
-            let queue = at.client(0).await.get(name, Some(options)).await.expect("a range");
-            (queue.count() == 2).then_some(())
-        })
-        .await;
-    }
+    let (at, released, name) = (cluster.only(&[0]), &Release::latest().program(), "jobs");
+    let mut holder = LockCommand::start(released, &at, &["lock", name, "--ttl", "60s"]);
+    block_in_place(|| holder.granted()).expect("the lock");
+    let mut waiter = LockCommand::start(released, &at, &["lock", name]);
+    eventually(SOON, "the waiter is in the queue", || async {
+        let options = GetOptions::new().with_prefix().with_count_only();
+        let queue = at.client(0).await.get(name, Some(options)).await.expect("a range");
+        (queue.count() == 2).then_some(())
+    })
+    .await;
     cluster.kill(1);
-    // Longer than the member waits for a leader, plus the quick refusals that a holder of 0.2.0 survives.
+    // Longer than the member waits for a leader.
     tokio::time::sleep(Duration::from_secs(15)).await;
     assert!(!cluster.serves(0).await, "the member still has a majority");
     cluster.restart(1).await;
-    for (holder, mut waiter) in holders.into_iter().zip(waiters) {
-        assert_eq!(block_in_place(|| holder.release()), Some(0), "the lock was lost");
-        let expected = if block_in_place(|| waiter.granted()).is_some() { 0 } else { 76 };
-        assert_eq!(block_in_place(|| waiter.release()), Some(expected));
-    }
+    assert_eq!(block_in_place(|| holder.release()), Some(0), "the lock was lost");
+    let expected = if block_in_place(|| waiter.granted()).is_some() { 0 } else { 76 };
+    assert_eq!(block_in_place(|| waiter.release()), Some(expected));
 }
 
 /// A backup job may keep its program long after the members were upgraded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn releases_save_and_restore_a_backup_of_the_newest_cluster_version() {
+#[ignore = "needs latest_release"]
+async fn the_latest_release_saves_and_restores_a_backup_of_the_newest_cluster_version() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.start_all().await;
     cluster.wait_for_supported_version().await;
@@ -104,22 +88,17 @@ async fn releases_save_and_restore_a_backup_of_the_newest_cluster_version() {
     assert_eq!(added.exit, Exit::Code(0), "{added:?}");
     let client = Config::default().endpoints(cluster.endpoints()).build().expect("a client");
     let _held = client.lock("held").acquire().await.expect("the lock");
-    // The first release does not read etcd's format.
-    for release in Release::all().into_iter().skip(1) {
-        let file = cluster.dir().join(format!("backup-{}", release.name));
-        let (file, released) = (file.display().to_string(), release.program());
-        let saved = run(&released, &cluster, &["snapshot", "save", &file, &at]).await;
-        assert_eq!(saved.exit, Exit::Code(0), "{release:?}: {saved:?}");
-        let mut ids = HashSet::new();
-        for (number, restorer) in [&released, program()].into_iter().enumerate() {
-            let data = format!("--data-dir={file}.{number}");
-            let restored = run(restorer, &cluster, &["restore", &file, &data]).await;
-            assert_eq!(restored.exit, Exit::Code(0), "{release:?}: {restored:?}");
-            let (_, rest) = restored.stdout.split_once("in the new cluster ").expect("its id");
-            ids.insert(rest.lines().next().map(str::to_owned));
-        }
-        // Earlier releases drop the right to make backups.
-        let states = if release.cluster_version < 4 { 2 } else { 1 };
-        assert_eq!(ids.len(), states, "{release:?}: only members with equal users form a cluster");
+    let released = Release::latest().program();
+    let file = cluster.dir().join("backup").display().to_string();
+    let saved = run(&released, &cluster, &["snapshot", "save", &file, &at]).await;
+    assert_eq!(saved.exit, Exit::Code(0), "{saved:?}");
+    let mut ids = HashSet::new();
+    for (number, restorer) in [&released, program()].into_iter().enumerate() {
+        let data = format!("--data-dir={file}.{number}");
+        let restored = run(restorer, &cluster, &["restore", &file, &data]).await;
+        assert_eq!(restored.exit, Exit::Code(0), "{restored:?}");
+        let (_, rest) = restored.stdout.split_once("in the new cluster ").expect("its id");
+        ids.insert(rest.lines().next().map(str::to_owned));
     }
+    assert_eq!(ids.len(), 1, "members that either program has restored form one cluster");
 }

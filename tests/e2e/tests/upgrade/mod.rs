@@ -1,36 +1,32 @@
-//! Rolling upgrades under load from each release, and the way back to the latest one.
+//! Rolling upgrades under load from the latest release, and the way back to it.
 //!
 //! The clients and the checks of what they saw are those of the other tests: `src/load.rs`,
 //! `src/holders.rs` and `src/watchers.rs`. The longest pause of writes during each replacement is printed.
 
 mod commands;
 mod files;
+mod older;
 
 use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use etcd_client::PutOptions;
-use holdfast_client::{Client, Config};
 use holdfast_e2e::check::{AFTER_ELECTION, SOON, report};
-use holdfast_e2e::hold_stream::HoldStream;
-use holdfast_e2e::holders::{HEX_METHODS, LockClients};
+use holdfast_e2e::holders::{LockClients, METHODS};
 use holdfast_e2e::load::Load;
 use holdfast_e2e::lock_command::LockCommand;
-use holdfast_e2e::pb::holdfast::v1::{SessionRequest, SessionResponse, session_request};
 use holdfast_e2e::process::{Exit, Finished, run_program_to_end};
 use holdfast_e2e::program::program;
 use holdfast_e2e::variables::seed;
 use holdfast_e2e::watchers::Watchers;
-use holdfast_e2e::{Cluster, Etcdctl, eventually, raw, within};
+use holdfast_e2e::{Cluster, Etcdctl, eventually};
 use holdfast_harness::Release;
 use tokio::task::block_in_place;
-use tonic::Code;
 
 pub use files::open_in_the_other;
 
-/// If true, members keep the cluster version, which allows the way back. Release 0.1.0 ignores it.
+/// If true, members keep the cluster version, which allows the way back.
 const HOLD_VERSION: &str = "HOLDFAST_HOLD_VERSION";
 const CLUSTER_VERSION: &str = "holdfast_cluster_version";
 
@@ -44,9 +40,6 @@ const CLIENTS: usize = 16;
 const NAMES: usize = 4;
 /// Clients that are programs of the released version.
 const COMMANDS: usize = 2;
-
-/// Outlasts a test without any renewal.
-const LONG_TTL_SECONDS: i64 = 600;
 
 /// The timeout of a command that does not wait for a lock.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -197,11 +190,9 @@ pub async fn replace_under_load(cluster: &mut Cluster, release: Release, passes:
     let mut waits = LockCommand::start(program(), cluster, &["lock", "upgrade"]);
     let mut load = Load::start(cluster);
     load.probe(cluster, &[0, 1, 2]).await;
-    let mut lock_clients = LockClients::start(cluster, CLIENTS, NAMES, HEX_METHODS, seed);
+    let mut lock_clients = LockClients::start(cluster, CLIENTS, NAMES, METHODS, seed);
     lock_clients.add_commands(cluster, holder, COMMANDS);
-    if release.has_sessions() {
-        lock_clients.add_sessions(2);
-    }
+    lock_clients.add_sessions(2);
 
     let mut replaced = Vec::new();
     for (number, pass) in passes.iter().enumerate() {
@@ -227,9 +218,7 @@ pub async fn replace_under_load(cluster: &mut Cluster, release: Release, passes:
         }
     }
 
-    if release.has_sessions() {
-        lock_clients.wait_for_session_grants(1).await;
-    }
+    lock_clients.wait_for_session_grants(1).await;
     assert!(waits.is_running(), "the waiter gave up");
     assert_eq!(block_in_place(|| holds.release()), Some(0), "the lock was lost");
     let (_, second) = block_in_place(|| waits.granted()).expect("the lock, in its turn");
@@ -251,7 +240,7 @@ pub async fn replace_under_load(cluster: &mut Cluster, release: Release, passes:
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs latest_release"]
 async fn writes_and_locks_continue_from_the_latest_release_and_back() {
-    let release = latest_release();
+    let release = Release::latest();
     let released = &release.program();
     let mut cluster = released_cluster(release, 3).await;
     let passes = [
@@ -272,28 +261,8 @@ async fn writes_and_locks_continue_from_the_latest_release_and_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
-async fn writes_and_locks_continue_from_each_older_release() {
-    for release in Release::all().into_iter().rev().skip(1) {
-        let mut cluster = released_cluster(release, 3).await;
-        let pass =
-            Pass { program: program(), order: Order::LeaderFirst, data: Data::Kept, holds: false };
-        replace_under_load(&mut cluster, release, &[pass]).await;
-    }
-}
-
-pub fn latest_release() -> Release {
-    Release::all().pop().expect("there are releases")
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
 async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
-    for release in Release::all() {
-        upgrade_watched_members(release).await;
-    }
-}
-
-async fn upgrade_watched_members(release: Release) {
+    let release = Release::latest();
     let seed = seed();
     report(&format!("upgrade of watched members: SEED={seed}"));
     let mut cluster = released_cluster(release, 5).await;
@@ -316,106 +285,6 @@ async fn upgrade_watched_members(release: Release) {
     check_agreement(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn sessions_begin_after_an_upgrade_from_the_first_release() {
-    upgrade_to_sessions("0.1.0").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn sessions_begin_after_an_upgrade_from_the_second_release() {
-    upgrade_to_sessions("0.2.0").await;
-}
-
-/// Upgrades the members of a release under load, while Hold and `etcdctl lock` each keep a lock.
-async fn upgrade_to_sessions(release: &str) {
-    let seed = seed();
-    report(&format!("upgrade to sessions: SEED={seed}"));
-    let mut cluster = released_cluster(Release::named(release), 3).await;
-    let channel = raw::channel(&cluster.endpoint(0)).await;
-    let hold = HoldStream::granted(&channel, "by-hold", LONG_TTL_SECONDS).await.expect("a grant");
-    let ttl = format!("--ttl={LONG_TTL_SECONDS}");
-    let recipe = Etcdctl::all(&cluster).spawn(&["lock", "by-etcdctl", &ttl]);
-    block_in_place(|| recipe.line());
-    let mut etcd = cluster.client(0).await;
-    let lease = etcd.lease_grant(LONG_TTL_SECONDS, None).await.expect("a lease").id();
-    let data = format!("data/{lease:x}.1");
-    etcd.put(&*data, "kept", Some(PutOptions::new().with_lease(lease))).await.expect("a put");
-    let mut clients = LockClients::start(&cluster, CLIENTS / 4, NAMES, HEX_METHODS, seed);
-    clients.add_hold_streams(1);
-    clients.add_etcdctl(1);
-
-    let (mut left, mut replaced) = ((0..cluster.size()).collect::<HashSet<_>>(), Vec::new());
-    while !left.is_empty() {
-        clients.wait_for_more_grants(GRANTS).await;
-        for member in 0..cluster.size() {
-            assert_eq!(
-                open_session(&cluster, member).await,
-                Code::Unimplemented,
-                "{left:?} are left"
-            );
-        }
-        let (.., began) =
-            replace_next(&mut cluster, &mut left, Order::LeaderLast, program(), Data::Kept).await;
-        replaced.push((began, Instant::now()));
-    }
-    wait_for_version_above(&cluster, 1.0).await;
-    clients.add_sessions(2);
-    for member in 0..cluster.size() {
-        assert_eq!(open_session(&cluster, member).await, Code::Ok);
-    }
-
-    let client = Config::default().endpoints(cluster.endpoints()).build().expect("a client");
-    let mut etcd = cluster.client(0).await;
-    let revoke = async { _ = etcd.lease_revoke(hold.lease).await.expect("its lease has lasted") };
-    assert_excludes_shared_holders(&client, "by-hold", revoke).await;
-    let interrupt = async { assert_eq!(block_in_place(|| recipe.interrupt()), Some(0)) };
-    assert_excludes_shared_holders(&client, "by-etcdctl", interrupt).await;
-    let held =
-        client.lock("data").try_acquire().await.expect("an answer").expect("data is no place");
-    assert_eq!(held.get(&data).await.expect("a read"), Some(b"kept".to_vec()));
-    drop(held);
-    client.close().await.expect("the session closes");
-
-    clients.wait_for_session_grants(GRANTS).await;
-    let (summary, broken) = clients.finish(&cluster, replaced).await.check();
-    assert!(broken.is_empty(), "SEED={seed}: {broken:#?}");
-    report(&format!("{:?}", summary.sessions));
-    check_agreement(&mut cluster).await;
-}
-
-/// The code with which a member answers Open. A session that it opens expires by itself.
-async fn open_session(cluster: &Cluster, member: usize) -> Code {
-    let open = session_request::Request::Open(session_request::Open::default());
-    let channel = raw::channel(&cluster.endpoint(member)).await;
-    eventually(AFTER_ELECTION, "an answer to Open", || async {
-        let requests = tokio_stream::iter([SessionRequest { request: Some(open.clone()) }]);
-        let requests = tokio_stream::StreamExt::chain(requests, tokio_stream::pending());
-        let answer = async {
-            let path = "/holdfast.v1.Locks/Session";
-            raw::streaming::<_, SessionResponse>(&channel, path, requests).await?.message().await
-        };
-        let code = answer.await.map_or_else(|status| status.code(), |_| Code::Ok);
-        (code != Code::Unavailable).then_some(code)
-    })
-    .await
-}
-
-/// A reader and a holder of a semaphore get `name` only after `release`, and then together.
-async fn assert_excludes_shared_holders(client: &Client, name: &str, release: impl Future) {
-    let requests = [client.read(name), client.semaphore(name, 2)];
-    for request in requests.clone() {
-        let held = request.try_acquire().await.expect("an answer");
-        assert!(held.is_none(), "{held:?} beside the holder from before the upgrade");
-    }
-    let waiters = requests.map(|request| request.enter().expect("a waiter"));
-    release.await;
-    for waiter in &waiters {
-        drop(within(AFTER_ELECTION, "the grant", waiter.granted()).await.expect("granted"));
-    }
-}
-
 pub async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finished {
     let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
     run_program_to_end(program, cluster.dir(), &arguments, COMMAND_TIMEOUT)
@@ -425,12 +294,10 @@ pub async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finis
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs releases"]
-async fn leadership_passes_between_each_release_and_this_one_before_any_timeout() {
-    for release in Release::all() {
-        // Of two survivors with equal logs, the one with the lower id stands. So each runs both programs.
-        pass_leadership(release, &[0]).await;
-        pass_leadership(release, &[1, 2]).await;
-    }
+async fn leadership_passes_between_the_latest_release_and_this_one_before_any_timeout() {
+    // Of two survivors with equal logs, the one with the lower id stands. So each runs both programs.
+    pass_leadership(Release::latest(), &[0]).await;
+    pass_leadership(Release::latest(), &[1, 2]).await;
 }
 
 async fn pass_leadership(release: Release, upgraded: &[usize]) {

@@ -35,7 +35,6 @@ mod process;
 mod storage;
 mod upgrade;
 
-use std::path::Path;
 use std::time::Duration;
 
 use holdfast_rules::agreement::{KvHash, hashes_diverge};
@@ -463,18 +462,8 @@ impl<'a> Nemesis<'a> {
             return None;
         }
         let mut client = self.members.client(member).await.maintenance_client();
-        let is_this_build = self.members.program(member) == Path::new(&self.setup.binary);
-        let mut previous = None;
-        loop {
-            let response = client.hash_kv(revision).await.ok()?;
-            let hash = Some((response.hash(), response.compact_version()));
-            // Releases before 0.4.0 may hash a deleted key that a compaction removes during the call. The
-            // next call no longer finds that key, whereas a diverged member repeats its answer.
-            if is_this_build || hash == previous {
-                return hash;
-            }
-            previous = hash;
-        }
+        let response = client.hash_kv(revision).await.ok()?;
+        Some((response.hash(), response.compact_version()))
     }
 
     fn others(&self, targets: &[usize]) -> Vec<usize> {

@@ -39,8 +39,6 @@ const LOCKS: &[Method] = &[
     Method::LockWithoutLease,
     Method::DecimalRecipe,
 ];
-/// For clusters with members of release 0.1, which ignores decimal keys.
-const HEX_LOCKS: &[Method] = &[Method::Lock, Method::LockWithoutLease, Method::Recipe];
 const CANDIDATES: &[Method] = &[Method::Campaign];
 
 /// The clients of a running workload.
@@ -91,16 +89,12 @@ impl RunningWorkload {
             Workload::Txn => RunningWorkload::Txn(txn::Accounts::start(cluster, seed).await?),
             Workload::Watch => RunningWorkload::Watch(Watchers::start(cluster, seed)),
             Workload::Lease => RunningWorkload::Lease(lease::Clients::start(cluster, seed).await),
-            Workload::Lock => {
-                let methods = if setup.released.is_some() { HEX_LOCKS } else { LOCKS };
-                RunningWorkload::Lock(LockClients::without_witness(
-                    cluster, holders, names, methods, seed,
-                ))
-            }
+            Workload::Lock => RunningWorkload::Lock(LockClients::without_witness(
+                cluster, holders, names, LOCKS, seed,
+            )),
             Workload::Session => {
                 let mut clients =
                     LockClients::without_witness(cluster, LOCKS.len(), SESSION_NAMES, LOCKS, seed);
-                clients.add_hold_streams(BESIDE_SESSIONS);
                 clients.add_etcdctl(BESIDE_SESSIONS);
                 clients.add_sessions(SESSIONS);
                 RunningWorkload::Lock(clients)

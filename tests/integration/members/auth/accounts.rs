@@ -114,13 +114,3 @@ async fn the_right_to_make_backups_allows_nothing_else() {
         }
     }
 }
-
-#[tokio::test]
-#[ignore = "real clock"]
-async fn a_rotation_waits_for_the_cluster_version() {
-    let members = cluster(1, &[FLAGS[0], "--holdfast-hold-version"]).await;
-    let channel = members[0].connect().await;
-    guard(&channel).await;
-    assert_eq!(rotate(&channel, "new", 60).await, Err(Code::FailedPrecondition));
-    token(&channel, "u", "new").await.unwrap_err();
-}

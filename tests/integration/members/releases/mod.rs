@@ -70,8 +70,7 @@ impl Dial for Rerouted {
 async fn open(members: usize, fill: impl Fn(usize, &Path)) -> Vec<Running> {
     let rerouted = Rerouted::default();
     let mut number = 0;
-    // The result of HashKV depends on the cluster version, so prevent it from rising.
-    cluster_of(members, &["--holdfast-hold-version"], async |place| {
+    cluster_of(members, &[], async |place| {
         place.peer_url = peer_url(number);
         rerouted.0.lock().unwrap().insert(place.peer_url.clone(), place.peer);
         place.dial = Arc::new(rerouted.clone());
@@ -94,7 +93,15 @@ async fn compare(members: &[Running], release: Release, cluster: &str) {
             "{}",
             recorded.display()
         );
-        let found = answers::read(&member.connect().await, release).await;
+        latest(member).await;
+        let mut found = answers::read(&member.connect().await, release).await;
+        // These were recorded at cluster version 0, whose HashKV has another rule. Imports stayed there up to release 0.8.0.
+        if release.cluster_version == 0 || (cluster == "imported" && release.cluster_version <= 5) {
+            let view = member.node().replica.view();
+            let [then, now] =
+                [0, 1].map(|it| format!("hash {:08x}", view.hash_kv(0, it).unwrap().hash));
+            found = found.replace(&now, &then);
+        }
         let differs =
             expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
         assert_eq!(differs, None, "{}: expected, found", recorded.display());
@@ -125,14 +132,8 @@ async fn members_start_with_the_data_of_each_release() {
             let running = open(members, |member, data| files::unpack(&packed(member), data)).await;
             compare(&running, release, name).await;
             writes(&running[0]).await;
-            if name == "cluster" {
-                assert_eq!(
-                    running[0].node().replica.cluster_version().number,
-                    release.cluster_version
-                );
-                if release.has_sessions() {
-                    sessions::continues(&running[0]).await;
-                }
+            if name == "cluster" && release.has_sessions() {
+                sessions::continues(&running[0]).await;
             }
             futures::future::join_all(running.into_iter().map(Running::kill)).await;
         }

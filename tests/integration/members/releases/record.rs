@@ -83,8 +83,6 @@ impl Released {
                 // Allows a change of membership right after the start.
                 "--strict-reconfig-check=false".to_owned(),
             ]);
-            // The test restores the snapshot at a held version too.
-            command.env("HOLDFAST_HOLD_VERSION", (cluster != "cluster").to_string());
             let mut child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
             let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
             let mut log = String::new();

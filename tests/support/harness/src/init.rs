@@ -48,19 +48,6 @@ impl Init {
         vec!["--config-file".into(), settings, "--data-dir".into(), data_dir.display().to_string()]
     }
 
-    /// The member's settings for TLS as etcd's flags, for releases that cannot read its file.
-    pub fn tls_flags(&self, name: &str) -> Vec<String> {
-        let files = [
-            ("cert", "server.pem"),
-            ("key", "server.pem"),
-            ("peer-cert", "peer.pem"),
-            ("peer-key", "peer.pem"),
-            ("peer-trusted-ca", "peer-ca.crt"),
-        ];
-        let flags = files.map(|(flag, file)| format!("--{flag}-file={}", self.file(name, file)));
-        flags.into_iter().chain(["--peer-client-cert-auth=true".to_owned()]).collect()
-    }
-
     fn file(&self, name: &str, file: &str) -> String {
         self.folder.join(name).join(file).display().to_string()
     }

@@ -7,7 +7,7 @@ use crate::program::existing;
 /// The variable that names the folder of the released programs.
 pub const RELEASES: &str = "HOLDFAST_RELEASES";
 
-/// A release whose members, commands and files this build works with.
+/// A release whose files this build opens.
 #[derive(Debug, Clone, Copy)]
 pub struct Release {
     /// Such as `0.2.0`.
@@ -27,6 +27,11 @@ impl Release {
         lines.filter(|line| !line.starts_with('#')).map(|line| parse(line).expect(line)).collect()
     }
 
+    /// The only one whose members may run beside this build's.
+    pub fn latest() -> Release {
+        Release::all().pop().expect("there are releases")
+    }
+
     /// # Panics
     ///
     /// If it is not listed.
@@ -37,11 +42,6 @@ impl Release {
 
     pub fn has_sessions(self) -> bool {
         self.cluster_version >= 2
-    }
-
-    /// Whether it reads the settings that `holdfast init` writes.
-    pub fn has_init(self) -> bool {
-        self.cluster_version >= 3
     }
 
     /// Its program, in the folder `HOLDFAST_RELEASES`.

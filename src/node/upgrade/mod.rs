@@ -1,19 +1,26 @@
-//! Raises the cluster version once every member supports a later one.
+//! Raises the cluster version. [`ClusterVersion`] lists what each version allows.
 //!
-//! The leader asks all members, including learners, for their release. The version is not raised while a member
-//! is unreachable, runs an earlier release, or has pinned the version. Until it is raised, any member can be
-//! replaced by one of the earlier release. [`ClusterVersion`] lists what each version allows.
+//! It rises in two steps:
+//!
+//! 1. To [`ClusterVersion::FLOOR`], before a member serves its first client. That waits for no missing member, because the
+//!    previous release supports the floor too. So every cluster that serves has all features of that release.
+//! 2. To the newest version, once all members support it, including learners. The leader asks them. Until then, and while one
+//!    holds the version, any member can be replaced by one of the previous release.
+//!
+//! Members of still older releases never share a cluster with this one: see [`older_members`].
+
+pub(crate) mod older_members;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tonic::{Code, Status};
 
-use crate::leadership::wall_clock::WallClock;
+use crate::Reader;
+use crate::membership::data_loss_check::Participation;
 use crate::propose::Proposer;
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
@@ -26,6 +33,8 @@ use holdfast_state_machine::{ClusterVersion, Command};
 
 /// The time between two rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The same on the way to the floor, for which clients wait.
+const FLOOR_INTERVAL: Duration = Duration::from_millis(100);
 /// A member that takes longer to answer counts as absent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same obstacle is logged once, after this many rounds. Members that start at the same time do not all
@@ -43,8 +52,8 @@ pub struct Support {
 }
 
 impl Support {
-    /// Assumed for a member whose release predates the `Support` RPC.
-    const BEFORE_VERSIONS: Support = Support {
+    /// That of the only release that lacks the method.
+    const OF_FIRST_RELEASE: Support = Support {
         release: ClusterVersion::FIRST.release,
         version: ClusterVersion::FIRST,
         holds: false,
@@ -54,7 +63,7 @@ impl Support {
     pub async fn fetch(peer: &Peer) -> Result<Support, Status> {
         match peer.membership().support(frame::encode(&())?).await {
             Ok(response) => frame::decode(response.get_ref()),
-            Err(status) if status.code() == Code::Unimplemented => Ok(Support::BEFORE_VERSIONS),
+            Err(status) if status.code() == Code::Unimplemented => Ok(Support::OF_FIRST_RELEASE),
             Err(status) => Err(status),
         }
     }
@@ -79,10 +88,19 @@ fn common_version(
         if mutant::is("version-raised-early") {
             continue;
         }
+        // An older member must not keep running, and the new version stops it with a message that names the release to start.
+        if support.release < Release::PREVIOUS {
+            continue;
+        }
         if support.version.number <= current.number {
             return Err(Obstacle::OlderRelease(*member, support.release));
         }
         common = common.min(support.version);
+    }
+    if let Some((member, release)) =
+        older_members::first(responses).filter(|_| !is_majority_fit(responses))
+    {
+        return Err(Obstacle::OlderRelease(member, release));
     }
     let holds = |(_, support): &&(MemberId, Option<Support>)| support.is_some_and(|it| it.holds);
     match responses.iter().find(holds) {
@@ -91,11 +109,17 @@ fn common_version(
     }
 }
 
+/// Whether more than half of these members have answered, with this release or the previous one.
+fn is_majority_fit(responses: &[(MemberId, Option<Support>)]) -> bool {
+    let supports = responses.iter().filter_map(|(_, support)| *support);
+    supports.filter(|it| it.release >= Release::PREVIOUS).count() > responses.len() / 2
+}
+
 /// Asks the members for their releases, and raises the cluster version.
 pub struct Upgrade {
     replica: Arc<Replica>,
     proposer: Arc<Proposer>,
-    wall_clock: Arc<WallClock>,
+    reader: Arc<Reader>,
     /// Whether the cluster version must not rise.
     holds_version: bool,
 }
@@ -104,32 +128,17 @@ impl Upgrade {
     pub fn new(
         replica: Arc<Replica>,
         proposer: Arc<Proposer>,
-        wall_clock: Arc<WallClock>,
+        reader: Arc<Reader>,
         holds_version: bool,
     ) -> Upgrade {
-        Upgrade { replica, proposer, wall_clock, holds_version }
+        Upgrade { replica, proposer, reader, holds_version }
     }
 
-    /// Like [`Replica::supports`], but waits a little if all members allow the version to rise, as in a new cluster.
-    pub async fn supports_soon(&self, since: u32) -> bool {
-        if self.replica.supports(since) {
-            return true;
-        }
+    /// Returns when this member has applied the floor.
+    pub(crate) async fn at_floor(&self) {
         let mut version = self.replica.shared.version.subscribe();
-        let impossible = async {
-            let mut responses: FuturesUnordered<_> = self.support_requests().collect();
-            while let Some((_, support)) = responses.next().await {
-                if support.is_some_and(|it| it.holds || it.version.number < since) {
-                    return;
-                }
-            }
-            tokio::time::sleep(2 * INTERVAL).await;
-        };
-        tokio::select! {
-            biased;
-            risen = version.wait_for(|version| since <= version.number) => risen.is_ok(),
-            () = impossible => false,
-        }
+        // The sender lives as long as the replica.
+        _ = version.wait_for(|version| version.number >= ClusterVersion::FLOOR.number).await;
     }
 
     pub fn support(&self) -> Support {
@@ -137,17 +146,54 @@ impl Upgrade {
         Support { release, version, holds: self.holds_version }
     }
 
-    /// Raises the cluster version to the latest that all members support, while this member leads. Returns
-    /// when the version is the latest that this release supports.
-    pub(super) async fn raise_cluster_version(self: Arc<Self>) {
+    /// Takes both steps, or stops this member through `participation` if it is beside an older one.
+    pub(super) async fn run(self: Arc<Self>, participation: watch::Sender<Participation>) {
         let mut stopping = self.replica.stopping();
+        let both = async {
+            match self.raise_to_floor().await {
+                Ok(()) => self.raise_to_newest().await,
+                Err(refusal) => _ = participation.send_replace(Participation::Refused(refusal)),
+            }
+        };
+        tokio::select! {
+            () = both => {}
+            () = until_true(&mut stopping) => {}
+        }
+    }
+
+    /// Any member may propose the floor, so a leader of the previous release does not keep it from serving.
+    async fn raise_to_floor(&self) -> Result<(), String> {
+        until_true(&mut self.replica.has_leader()).await;
+        while self.replica.cluster_version().number < ClusterVersion::SUPPORTED.number {
+            // A new member has the present list of members only after this.
+            if self.reader.read_barrier().await.is_ok() {
+                let mut responses = self.collect_support().await;
+                if let Some((member, release)) = older_members::first(&responses) {
+                    return Err(older_members::refusal(&self.replica.member_name(member), release));
+                }
+                if self.replica.supports(ClusterVersion::FLOOR.number) {
+                    break;
+                }
+                // The entry stops any older member that has not answered, so a quorum must remain without those.
+                let voters = self.replica.voters_in_log();
+                responses.retain(|(member, _)| voters.contains(member));
+                if is_majority_fit(&responses) && self.propose(ClusterVersion::FLOOR).await {
+                    break;
+                }
+            }
+            tokio::time::sleep(FLOOR_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Raises the version while this member leads. Returns when it is the newest that this release supports.
+    async fn raise_to_newest(&self) {
         let mut role = self.replica.watch_role();
         let mut last = None;
         let mut rounds = 0;
         while self.replica.cluster_version().number < ClusterVersion::SUPPORTED.number {
             let leads = role.borrow_and_update().leading.is_some();
             let obstacle = if leads { self.raise_version().await } else { None };
-            self.wall_clock.note_wall_clock().await;
             rounds = if obstacle == last { rounds + 1 } else { 0 };
             last = obstacle;
             if rounds == ROUNDS_BEFORE_REPORT
@@ -155,16 +201,10 @@ impl Upgrade {
             {
                 self.report_obstacle(obstacle);
             }
-            let next_round = async {
-                match leads {
-                    true => tokio::time::sleep(INTERVAL).await,
-                    // Fails only if the member stops.
-                    false => drop(role.changed().await),
-                }
-            };
-            tokio::select! {
-                () = next_round => {}
-                () = until_true(&mut stopping) => return,
+            match leads {
+                true => tokio::time::sleep(INTERVAL).await,
+                // Fails only if the member stops.
+                false => drop(role.changed().await),
             }
         }
     }
@@ -172,30 +212,31 @@ impl Upgrade {
     /// Returns the obstacle that prevents the version from rising, if there is one.
     async fn raise_version(&self) -> Option<Obstacle> {
         let responses = self.collect_support().await;
-        let version = match common_version(self.replica.cluster_version(), &responses) {
-            Ok(version) => version,
-            Err(obstacle) => return Some(obstacle),
-        };
-        if let Err(failure) = self.proposer.propose(None, Command::RaiseVersion(version)).await {
-            tracing::debug!(%failure, "the cluster version was not raised; trying again");
+        match common_version(self.replica.cluster_version(), &responses) {
+            Ok(version) => {
+                self.propose(version).await;
+                None
+            }
+            Err(obstacle) => Some(obstacle),
         }
-        None
     }
 
+    /// Returns whether this member has applied the new version.
+    async fn propose(&self, version: ClusterVersion) -> bool {
+        let raised = self.proposer.propose(None, Command::RaiseVersion(version)).await;
+        raised
+            .inspect_err(|failure| tracing::debug!(%failure, "the cluster version was not raised; trying again"))
+            .is_ok()
+    }
+
+    /// Each member, with its answer if it gives one.
     async fn collect_support(&self) -> Vec<(MemberId, Option<Support>)> {
-        futures::future::join_all(self.support_requests()).await
-    }
-
-    /// One future for each member, with its answer if it gives one.
-    fn support_requests(
-        &self,
-    ) -> impl Iterator<Item = impl Future<Output = (MemberId, Option<Support>)>> {
         let members: Vec<(u64, PeerNode)> = {
             let metrics = self.replica.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.nodes().map(|(id, node)| (*id, node.clone())).collect()
         };
-        members.into_iter().map(move |(id, node)| async move {
+        let requests = members.into_iter().map(|(id, node)| async move {
             let member = MemberId(id);
             if member == self.replica.identity.member_id {
                 return (member, Some(self.support()));
@@ -203,7 +244,8 @@ impl Upgrade {
             let result =
                 tokio::time::timeout(RESPONSE_TIMEOUT, self.fetch_support(id, &node)).await;
             (member, result.ok().and_then(Result::ok))
-        })
+        });
+        futures::future::join_all(requests).await
     }
 
     async fn fetch_support(&self, id: u64, node: &PeerNode) -> Result<Support, Status> {
@@ -234,16 +276,17 @@ mod tests {
 
     #[test]
     fn the_version_rises_to_what_all_members_support() {
-        let (first, latest) = (ClusterVersion::FIRST, ClusterVersion::SUPPORTED);
+        let (floor, latest) = (ClusterVersion::FLOOR, ClusterVersion::SUPPORTED);
         let support = |number, holds| {
             let version = ClusterVersion { number, release: Release::CURRENT };
             Some(Support { release: Release::CURRENT, version, holds })
         };
-        let old = Some(Support::BEFORE_VERSIONS);
+        let old = Some(Support { release: Release::PREVIOUS, version: floor, holds: false });
+        let older = Some(Support::OF_FIRST_RELEASE);
         let [a, b, c] = [1, 2, 3].map(MemberId);
         let current = support(latest.number, false);
         let common =
-            |responses: &[_]| common_version(first, responses).map(|version| version.number);
+            |responses: &[_]| common_version(floor, responses).map(|version| version.number);
         assert_eq!(common(&[(a, current), (b, current), (c, current)]), Ok(latest.number));
         assert_eq!(
             common(&[(a, current), (b, support(latest.number + 1, false))]),
@@ -252,19 +295,22 @@ mod tests {
         assert_eq!(common(&[(a, current), (b, None)]), Err(Obstacle::Unreachable(b)));
         assert_eq!(
             common(&[(a, current), (b, old)]),
-            Err(Obstacle::OlderRelease(b, first.release))
+            Err(Obstacle::OlderRelease(b, Release::PREVIOUS))
         );
+        assert_eq!(common(&[(a, current), (b, current), (c, older)]), Ok(latest.number));
+        let first = ClusterVersion::FIRST.release;
+        assert_eq!(common(&[(a, current), (b, older)]), Err(Obstacle::OlderRelease(b, first)));
         let holding = support(latest.number, true);
         assert_eq!(common(&[(a, holding), (b, current)]), Err(Obstacle::Held(a)));
         // The obstacle that will last longer is reported.
         assert_eq!(
             common(&[(a, holding), (b, old)]),
-            Err(Obstacle::OlderRelease(b, first.release))
+            Err(Obstacle::OlderRelease(b, Release::PREVIOUS))
         );
     }
 
     #[test]
     fn malformed_reports_do_not_panic() {
-        frame::fuzz_decode(&[Support::BEFORE_VERSIONS]);
+        frame::fuzz_decode(&[Support::OF_FIRST_RELEASE]);
     }
 }
