@@ -1,7 +1,7 @@
 //! What every part of a member uses, and what a simulation replaces.
 //!
-//! No code above this crate reads a clock, draws a random number or opens a data file by itself. It is handed a [`clock`] and a
-//! [`vfs`]. So a test can run a whole cluster from one seed, and cut its power.
+//! The replicated parts of a member are handed a [`clock`] for time and randomness, and a [`vfs`] for their files.
+//! So a test can run a whole cluster from one seed, and cut its power.
 //!
 //! | module | |
 //! | --- | --- |

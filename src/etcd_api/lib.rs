@@ -10,6 +10,7 @@
 //! | [`audit`] | log lines about changes of members, users and alarms |
 //! | [`writes`], [`fence`], [`contention`], [`range_stream`] | parts of KV |
 //! | [`keep_alive`], [`packed_events`] | parts of Lease and of Watch |
+//! | [`timings`], [`send_times`], [`version`] | their metrics, and the release of etcd that they report |
 
 pub mod audit;
 pub mod auth;

@@ -20,9 +20,9 @@
 //! | [`proposals`] | writes: from a command to its outcome |
 //! | [`read_index`] | linearizable reads |
 //!
-//! The leader's end of these calls is `node/forward_service.rs`. Three other things go to the leader, each from the code that needs it:
-//! the wait of a Lock or Campaign (`lock/peer_service.rs`), a session's stream (`lock/services/session/forward.rs`), and the renewal
-//! of leases (`node/leases/batch.rs`).
+//! The leader's end of these calls is `node/forward_service.rs`. Four other things go to the leader, each from the code that needs it:
+//! the wait of a Lock or Campaign (`lock/peer_service.rs`), a session's stream (`lock/services/session/forward.rs`), the renewal
+//! of leases (`node/leases/batch.rs`), and a change of the members (`node/membership/mod.rs`).
 
 pub mod proposals;
 pub mod read_index;

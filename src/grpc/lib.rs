@@ -13,7 +13,7 @@
 //! | [`deadline`], [`grant_tracker`] | a lock is granted only to a caller that receives the answer |
 //! | [`large`], [`poll_on_wake`], [`stopping`] | large answers, and streams |
 //! | [`identity`], [`heartbeat`] | a client notices another cluster, and a silent member |
-//! | [`status`] | codes and texts of all errors |
+//! | [`status`] | codes and texts of the errors of services |
 //! | [`trailers`] | a status has the same bytes as in etcd |
 //! | [`call_metrics`], [`client_versions`] | what is counted |
 //! | [`health`], [`reflection`] | gRPC's standard services |

@@ -1,6 +1,6 @@
 //! The errors of the API as gRPC codes and texts. Those of lower layers are in a `status.rs` beside their types.
 //!
-//! Clients of etcd compare these texts literally, so each is part of the API. No other file of `api` contains them: it
+//! Clients of etcd compare these texts literally, so each is part of the API. No service contains them: it
 //! uses a [`Refusal`], a [`Failure`], or one of the functions below. [`own`] has those of `holdfast.v1`.
 
 mod own;

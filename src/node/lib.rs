@@ -34,6 +34,7 @@
 //! | [`observer`] | passes applied entries to the parts, and to the calls that wait for them |
 //! | [`reads`] | reads of queues, jobs, usage and alarms |
 //! | [`forward_service`], [`report`] | answers followers and other members |
+//! | [`status`] | the codes and texts of its failures |
 //! | [`metrics`] | counters, and what operators are alerted about |
 //! | [`waiters`] | Lock and Campaign calls that wait for their turn |
 //! | [`session_changes`] | wakes the streams of sessions |

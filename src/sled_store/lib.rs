@@ -7,11 +7,11 @@
 //!
 //! ```text
 //! apply --Batch--> writer --> packed --> sealed --> pieces --> sled
-//!                  a thread   blocks of  a checksum  small      `Sled::apply` and `flush`,
-//!                  of its own records    of all      pairs      in sled.rs
+//!                  a thread   blocks of  a checksum  small      the one file that
+//!                  of its own records    of all      pairs      writes to sled
 //! ```
 //!
-//! No answer waits for sled, and no read asks it: the Raft log makes a write durable, and sled is read only at a start.
+//! No answer waits for sled: the Raft log makes a write durable, and clients read from memory.
 //! `README.md` describes its files.
 //!
 //! | modules | |

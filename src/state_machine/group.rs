@@ -26,11 +26,6 @@ use super::{Command, CommandEntry, Fault, Origin, Principal, SessionAction, Sess
 use holdfast_base::encoding;
 use holdfast_base::types::{LeaseId, Timestamp};
 
-/// The first cluster version in which all members can read a group.
-pub const GROUPS_SINCE: u32 = 1;
-/// The same for a series.
-pub const SERIES_SINCE: u32 = 3;
-
 const FORMAT: u8 = 4;
 const FORMAT_OF_SERIES: u8 = 5;
 const LENGTH_BYTES: usize = 4;

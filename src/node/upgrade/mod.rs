@@ -35,7 +35,7 @@ use holdfast_state_machine::{ClusterVersion, Command};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The same on the way to the floor, for which clients wait.
 const FLOOR_INTERVAL: Duration = Duration::from_millis(100);
-/// A member that takes longer to answer counts as absent.
+/// A member that takes longer to answer, and longer than an election timeout, counts as absent.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same obstacle is logged once, after this many rounds. Members that start at the same time do not all
 /// answer in the first rounds.
@@ -81,6 +81,7 @@ enum Obstacle {
 fn common_version(
     current: ClusterVersion,
     responses: &[(MemberId, Option<Support>)],
+    voters: &[MemberId],
 ) -> Result<ClusterVersion, Obstacle> {
     let mut common = ClusterVersion::SUPPORTED;
     for (member, response) in responses {
@@ -97,22 +98,22 @@ fn common_version(
         }
         common = common.min(support.version);
     }
-    if let Some((member, release)) =
-        older_members::first(responses).filter(|_| !is_majority_fit(responses))
-    {
-        return Err(Obstacle::OlderRelease(member, release));
-    }
-    let holds = |(_, support): &&(MemberId, Option<Support>)| support.is_some_and(|it| it.holds);
-    match responses.iter().find(holds) {
-        Some((member, _)) => Err(Obstacle::Held(*member)),
-        None => Ok(common),
+    let holding = responses.iter().find(|(_, support)| support.is_some_and(|it| it.holds));
+    match (older_members::first(responses), holding) {
+        (Some((member, release)), _) if holding.is_some() || !is_quorum_fit(responses, voters) => {
+            Err(Obstacle::OlderRelease(member, release))
+        }
+        (_, Some((member, _))) => Err(Obstacle::Held(*member)),
+        _ => Ok(common),
     }
 }
 
-/// Whether more than half of these members have answered, with this release or the previous one.
-fn is_majority_fit(responses: &[(MemberId, Option<Support>)]) -> bool {
-    let supports = responses.iter().filter_map(|(_, support)| *support);
-    supports.filter(|it| it.release >= Release::PREVIOUS).count() > responses.len() / 2
+/// Whether a majority of `voters` has answered, with this release or the previous one. A new version stops any older member,
+/// so a quorum must remain without those.
+fn is_quorum_fit(responses: &[(MemberId, Option<Support>)], voters: &[MemberId]) -> bool {
+    let of_voters = responses.iter().filter(|(member, _)| voters.contains(member));
+    let supports = of_voters.filter_map(|(_, support)| *support);
+    supports.filter(|it| it.release >= Release::PREVIOUS).count() > voters.len() / 2
 }
 
 /// Asks the members for their releases, and raises the cluster version.
@@ -164,21 +165,30 @@ impl Upgrade {
     /// Any member may propose the floor, so a leader of the previous release does not keep it from serving.
     async fn raise_to_floor(&self) -> Result<(), String> {
         until_true(&mut self.replica.has_leader()).await;
-        while self.replica.cluster_version().number < ClusterVersion::SUPPORTED.number {
+        for round in 1.. {
+            if self.replica.supports(ClusterVersion::SUPPORTED.number) {
+                break;
+            }
             // A new member has the present list of members only after this.
             if self.reader.read_barrier().await.is_ok() {
-                let mut responses = self.collect_support().await;
-                if let Some((member, release)) = older_members::first(&responses) {
+                let responses = self.collect_support().await;
+                let is_fit = is_quorum_fit(&responses, &self.replica.voters_in_log());
+                if let Some((member, release)) =
+                    older_members::first(&responses).filter(|_| !is_fit)
+                {
                     return Err(older_members::refusal(&self.replica.member_name(member), release));
                 }
-                if self.replica.supports(ClusterVersion::FLOOR.number) {
+                let floor = ClusterVersion::FLOOR;
+                if self.replica.supports(floor.number) || (is_fit && self.propose(floor).await) {
                     break;
                 }
-                // The entry stops any older member that has not answered, so a quorum must remain without those.
-                let voters = self.replica.voters_in_log();
-                responses.retain(|(member, _)| voters.contains(member));
-                if is_majority_fit(&responses) && self.propose(ClusterVersion::FLOOR).await {
-                    break;
+                let silent = responses.iter().find(|(_, support)| support.is_none());
+                if let Some((member, _)) = silent.filter(|_| round == ROUNDS_BEFORE_REPORT) {
+                    let member = self.replica.member_name(*member);
+                    tracing::warn!(
+                        member,
+                        "no clients are served until a majority reports its release: a member does not answer"
+                    );
                 }
             }
             tokio::time::sleep(FLOOR_INTERVAL).await;
@@ -212,7 +222,11 @@ impl Upgrade {
     /// Returns the obstacle that prevents the version from rising, if there is one.
     async fn raise_version(&self) -> Option<Obstacle> {
         let responses = self.collect_support().await;
-        match common_version(self.replica.cluster_version(), &responses) {
+        match common_version(
+            self.replica.cluster_version(),
+            &responses,
+            &self.replica.voters_in_log(),
+        ) {
             Ok(version) => {
                 self.propose(version).await;
                 None
@@ -241,8 +255,11 @@ impl Upgrade {
             if member == self.replica.identity.member_id {
                 return (member, Some(self.support()));
             }
-            let result =
-                tokio::time::timeout(RESPONSE_TIMEOUT, self.fetch_support(id, &node)).await;
+            let result = tokio::time::timeout(
+                RESPONSE_TIMEOUT.max(self.replica.limits.election_timeout),
+                self.fetch_support(id, &node),
+            )
+            .await;
             (member, result.ok().and_then(Result::ok))
         });
         futures::future::join_all(requests).await
@@ -258,6 +275,12 @@ impl Upgrade {
             Obstacle::Unreachable(member) => tracing::info!(
                 %version, member = self.replica.member_name(*member), "the cluster version does not rise: a member does not answer"
             ),
+            Obstacle::OlderRelease(member, release) if *release < Release::PREVIOUS => {
+                tracing::error!(
+                    "{}",
+                    older_members::refusal(&self.replica.member_name(*member), *release)
+                );
+            }
             Obstacle::OlderRelease(member, release) => tracing::info!(
                 %version, member = self.replica.member_name(*member), %release, "the cluster version does not rise: a member runs an \
                  earlier release"
@@ -285,8 +308,9 @@ mod tests {
         let older = Some(Support::OF_FIRST_RELEASE);
         let [a, b, c] = [1, 2, 3].map(MemberId);
         let current = support(latest.number, false);
-        let common =
-            |responses: &[_]| common_version(floor, responses).map(|version| version.number);
+        let common = |responses: &[_]| {
+            common_version(floor, responses, &[a, b, c]).map(|version| version.number)
+        };
         assert_eq!(common(&[(a, current), (b, current), (c, current)]), Ok(latest.number));
         assert_eq!(
             common(&[(a, current), (b, support(latest.number + 1, false))]),
@@ -300,7 +324,16 @@ mod tests {
         assert_eq!(common(&[(a, current), (b, current), (c, older)]), Ok(latest.number));
         let first = ClusterVersion::FIRST.release;
         assert_eq!(common(&[(a, current), (b, older)]), Err(Obstacle::OlderRelease(b, first)));
+        let learner = (MemberId(4), current);
+        assert_eq!(
+            common(&[(a, current), (b, older), learner]),
+            Err(Obstacle::OlderRelease(b, first))
+        );
         let holding = support(latest.number, true);
+        assert_eq!(
+            common(&[(a, holding), (b, older), (c, current)]),
+            Err(Obstacle::OlderRelease(b, first))
+        );
         assert_eq!(common(&[(a, holding), (b, current)]), Err(Obstacle::Held(a)));
         // The obstacle that will last longer is reported.
         assert_eq!(

@@ -1,10 +1,11 @@
 //! Keeps this release apart from members that are older than the previous one, because no test runs them together.
 //!
-//! Whichever starts later gives way:
-//!
-//! - A member of this release asks the others before it converts its state, or joins. So its own earlier release can still be
-//!   started. The flags may lack their addresses, so it asks again once it has a leader.
-//! - An older member does not hold the cluster version back, and stops when it receives the new one.
+//! - A member of this release asks the others before it converts its state, or joins, and does not start beside an older one. So
+//!   its own earlier release can still be started.
+//! - The flags may lack their addresses, so it asks again once it has a leader. It then stops unless the others have a quorum
+//!   without the older ones.
+//! - If they have, an older member does not hold the cluster version back, and stops when it receives the new one. While something
+//!   else holds the version, the leader's log and `holdfast status` report that member.
 
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -52,7 +53,10 @@ pub(crate) async fn check_before_start(
         let node = PeerNode { name: member.name.clone(), peer_urls: member.peer_urls.clone() };
         let peer = links.peer(member.id.0, &node).ok()?;
         let Support { release, .. } =
-            timeout(RESPONSE_TIMEOUT, Support::fetch(&peer)).await.ok()?.ok()?;
+            timeout(RESPONSE_TIMEOUT.max(settings.limits.election_timeout), Support::fetch(&peer))
+                .await
+                .ok()?
+                .ok()?;
         (release < Release::PREVIOUS).then(|| refusal(&member.name, release))
     });
     let refusal = join_all(refusals).await.into_iter().flatten().next();

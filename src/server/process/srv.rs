@@ -18,7 +18,7 @@ pub enum SrvError {
     #[error("--discovery-srv: no name server resolves {name}: {source}")]
     Lookup { name: String, source: NetError },
     #[error(
-        "--discovery-srv: there are no records {ssl} or {plain}; add them, or use --initial-cluster"
+        "--discovery-srv: no name server has returned records {ssl} or {plain}; add them, check the servers, or use --initial-cluster"
     )]
     NoRecords { ssl: String, plain: String },
     #[error(

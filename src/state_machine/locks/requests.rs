@@ -131,10 +131,6 @@ impl Machine {
         self.places.shares.contended.range((lease, 0)..=(lease, u64::MAX)).map(|(_, id)| *id)
     }
 
-    pub fn request_has_name(&self, lease: LeaseId, id: u64, name: &[u8]) -> bool {
-        self.places.shares.key(lease, id, name).is_some()
-    }
-
     /// `None` if the request has no place.
     pub fn request(&self, lease: LeaseId, id: u64) -> Option<RequestState> {
         let placed = self.places.shares.sorted_request(lease, id);
