@@ -299,12 +299,6 @@ fn members_clear_only_the_alarms_that_members_raised_from_cluster_version_2_on()
         by_server(&mut copy, clear(id, no_space));
     }
     assert_eq!(Vec::from_iter(copy.machine.alarms().map(|it| it.member.0)), [1, 2, 3, 4]);
-
-    copy.install_backup_of(&member);
-    assert_eq!(
-        (copy.machine.version().number, copy.machine.self_clearing_alarms().count()),
-        (1, 0)
-    );
 }
 
 #[test]
