@@ -2,7 +2,11 @@
 //!
 //! tonic's own codec reserves 8 KiB for each message, hundreds of times the size of an acknowledgement, and
 //! grows the buffer of a large message step by step, copying it each time. `build.rs` selects [`LeanCodec`] for
-//! the generated code.
+//! the generated code, and patches that code to use [`calls`].
+//!
+//! This module is kept because it saves the members 11 % of their CPU for a Range, and 13 % for a serializable one. For writes and
+//! renewals, the difference is within the noise. These are medians of seven alternating runs of `holdfast bench` with 64 clients,
+//! against three members of the profile `quick`, with this module and with tonic's own types. Delete it if the gain falls below 5 %.
 
 pub mod calls;
 mod stream;
