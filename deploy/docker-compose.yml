@@ -44,7 +44,7 @@ x-cluster: &cluster
   # Members without data wait for all founders, because a missing one may have the only copy of the data.
   HOLDFAST_WAIT_FOR_FOUNDERS: ${HOLDFAST_WAIT_FOR_FOUNDERS:-87600h}
   HOLDFAST_HOLD_VERSION: ${HOLDFAST_HOLD_VERSION:-}
-  # For snapshots that pass through a pipe. In images before 0.8.0, a tmpfs at /tmp is writable only for root.
+  # For snapshots that pass through a pipe.
   TMPDIR: /var/tmp
 
 services:

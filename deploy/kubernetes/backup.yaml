@@ -59,7 +59,7 @@ spec:
               command: [/usr/local/bin/holdfast, snapshot, save, --keep, "14", /backup]
               env:
                 - {name: ETCDCTL_ENDPOINTS, value: "http://holdfast:2379"}
-                # A restore discards the history. This is a variable, because images before 0.8.0 lack the flag --no-history.
+                # A restore discards the history.
                 - {name: HOLDFAST_SNAPSHOT_NO_HISTORY, value: "true"}
               resources:
                 requests: {cpu: 100m, memory: 128Mi}

@@ -79,7 +79,7 @@ struct SaveOptions {
     keep: Option<u16>,
 
     /// Leave out the earlier revisions of the keys, which a restore discards by default. The file then has the size of
-    /// the live data. etcd and members before 0.8.0 send their history anyway
+    /// the live data. etcd sends its history anyway
     #[arg(long, env = "HOLDFAST_SNAPSHOT_NO_HISTORY", value_parser = BoolishValueParser::new())]
     no_history: bool,
 
@@ -275,7 +275,7 @@ async fn download_beside(
     Ok(downloaded)
 }
 
-/// Reports that the backup is stored. Earlier releases and learners have counted it when they sent it.
+/// Reports that the backup is stored. A learner has counted it when it sent it, and etcd counts none.
 async fn confirm(mut endpoints: Endpoints) {
     let note = async |channel| match JournalClient::new(channel)
         .note_backup(NoteBackupRequest {})

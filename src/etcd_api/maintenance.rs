@@ -31,9 +31,9 @@ use holdfast_grpc::{callers, identity};
 pub const NO_BACKUP: &str = "holdfast-no-backup";
 /// The metadata with which a client says that it calls NoteBackup once it has stored the snapshot.
 pub const NOTED_LATER: &str = "holdfast-backup-noted-later";
-/// The metadata with which a client asks for a snapshot without history. etcd and releases before 0.8.0 ignore it.
+/// The metadata with which a client asks for a snapshot without history. etcd ignores it.
 pub const NO_HISTORY: &str = "holdfast-no-history";
-/// The metadata of a snapshot's response that names its cluster, as `ID-INCARNATION`. From release 0.8.0 on.
+/// The metadata of a snapshot's response that names its cluster, as `ID-INCARNATION`.
 pub const SAVED_CLUSTER: &str = "holdfast-saved-cluster";
 
 pub struct MaintenanceService {

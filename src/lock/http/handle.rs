@@ -1,7 +1,7 @@
 //! What a holder presents to renew and release: `SECRET-TOKEN`, and with `once` also `.ATTEMPT.RETENTION.KEY`.
 //!
 //! Only the secret proves anything. A holder that changes the rest can write only the records of its own lock, with its
-//! own rights. Releases before 0.6.0 refuse the longer form, so they never renew a hold without its record.
+//! own rights.
 
 use std::fmt;
 use std::time::Duration;

@@ -223,7 +223,7 @@ template:
         command: [/usr/local/bin/holdfast, snapshot, save, --keep, "{{ int .Values.backup.keep }}", /backup]
         env:
           - {name: ETCDCTL_ENDPOINTS, value: "{{ include "holdfast.clientScheme" . }}://{{ $name }}:2379"}
-          # A restore discards the history. This is a variable, because images before 0.8.0 lack the flag --no-history.
+          # A restore discards the history.
           - {name: HOLDFAST_SNAPSHOT_NO_HISTORY, value: "true"}
           {{- if .Values.tls.clients.secretName }}
           {{- include "holdfast.commandTlsEnv" . | nindent 10 }}
