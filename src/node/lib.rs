@@ -101,6 +101,7 @@ pub use reads::survey::{Survey, SurveyPosition, SurveyQuery};
 pub use reads::usage::{Holdings, LeaseUse};
 pub use session_changes::ChangedRequests;
 pub use session_intake::{DEFAULT_SESSION_TTL_SECONDS, MAX_STREAMS};
+pub use upgrade::Support;
 pub use waiters::{BecameFirst, Waiter, Waiters};
 
 use auth::Logins;

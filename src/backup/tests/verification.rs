@@ -113,6 +113,28 @@ fn damage_under_a_matching_hash_is_refused() {
     }
 }
 
+#[test]
+fn a_file_of_a_later_cluster_version_is_saved_by_its_hash_but_not_restored() {
+    let (mut scene, machine) = (Fixture::new(), with_lock().machine);
+    let expected = verify(&scene.file(&snapshot_of(&machine))).expect("sound");
+
+    let mut pairs: Vec<Pair> = machine.image().flatten().collect();
+    let Ok(StatePart::Meta(mut meta)) = StatePart::decode(&pairs[0]) else { panic!("{pairs:?}") };
+    meta.version = ClusterVersion::SUPPORTED;
+    meta.version.number += 1;
+    pairs[0] = StatePart::Meta(meta).encode().expect("stored");
+    pairs.push((b"z".into(), b"a table of that version".into()));
+    let mut file = crate::format::tests::encode(&header_of(&machine), &[pairs]);
+    let whole = scene.file(&file);
+    assert_eq!(verify(&whole).expect("its hash is right"), expected);
+    let refused = attempt(&whole, DEFAULT, &scene.member()).expect_err("of a later version");
+    assert!(refused.to_string().contains("start release"), "{refused}");
+
+    let at = file.windows(7).position(|it| it == b"a table").expect("the value");
+    file[at] ^= 1;
+    assert!(verify(&scene.file(&file)).is_err());
+}
+
 /// A state with `count` sessions, held locks, leased keys and overwritten values, and a tenth as many users and roles.
 fn crowded(count: i64) -> Machine {
     let mut member = Member::new();

@@ -63,7 +63,7 @@ use super::*;
 use crate::config::ServerArgs;
 use crate::process::listeners::{Protocols, Socket, listen};
 use holdfast_base::vfs::Vfs;
-use holdfast_node::{Change, Node, RunningMember, Settings};
+use holdfast_node::{Node, RunningMember, Settings};
 use holdfast_raft::dial::Dial;
 use holdfast_sled_store::Engines;
 use holdfast_state_machine::ClusterVersion;

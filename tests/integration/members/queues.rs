@@ -1,6 +1,5 @@
 //! The cases in which Lock and Election calls differ from etcd's.
 
-use std::io;
 use std::pin::pin;
 
 use tonic::{Code, Response};

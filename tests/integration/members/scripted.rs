@@ -11,10 +11,13 @@ use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::*;
+use holdfast_base::types::Release;
 use holdfast_messages::pb::peer::raft_server::RaftServer;
 use holdfast_messages::pb::peer::{Frame, membership_server, raft_server};
+use holdfast_node::Support;
 use holdfast_raft::types::{Raft, Vote};
 use holdfast_raft::{frame, wire};
+use holdfast_state_machine::ClusterVersion;
 
 /// What a follower answers.
 #[derive(Clone, Copy)]
@@ -162,9 +165,10 @@ impl membership_server::Membership for Follower {
         Err(Status::unavailable("not the leader"))
     }
 
-    /// Answers like a member of an earlier release.
+    /// Holds the version, so that the leader appends no entry of its own during a test.
     async fn support(&self, _: Request<Frame>) -> Result<Response<Frame>, Status> {
-        Err(Status::unimplemented(""))
+        let (release, version) = (Release::CURRENT, ClusterVersion::SUPPORTED);
+        frame::encode(&Support { release, version, holds: true }).map(Response::new)
     }
 
     async fn confirmed(&self, _: Request<Frame>) -> Result<Response<Frame>, Status> {

@@ -190,18 +190,10 @@ async fn locks(channel: &Channel, login: &Login, release: Release, text: &mut St
 
 async fn past_places(channel: &Channel, login: &Login, name: Bytes, text: &mut String) {
     let mut client = InspectorClient::with_interceptor(channel.clone(), login.clone());
-    match client.history(HistoryRequest { name, limit: 0 }).await {
-        Ok(history) => {
-            for PastPlace { token, owner, held_ms, end, by, .. } in history.into_inner().places {
-                writeln!(
-                    text,
-                    "    past {token} \"{owner}\" held {held_ms} ms, end {end} by \"{by}\""
-                )
-                .unwrap();
-            }
-        }
-        // The imported cluster is held at an earlier version.
-        Err(status) => writeln!(text, "    no history: {:?}", status.code()).unwrap(),
+    let history = client.history(HistoryRequest { name, limit: 0 }).await.unwrap().into_inner();
+    for PastPlace { token, owner, held_ms, end, by, .. } in history.places {
+        writeln!(text, "    past {token} \"{owner}\" held {held_ms} ms, end {end} by \"{by}\"")
+            .unwrap();
     }
 }
 

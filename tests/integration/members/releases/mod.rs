@@ -84,6 +84,8 @@ async fn open(members: usize, fill: impl Fn(usize, &Path)) -> Vec<Running> {
 async fn compare(members: &[Running], release: Release, cluster: &str) {
     let recorded = directory(release).join(format!("{cluster}.txt"));
     let expected = std::fs::read_to_string(&recorded).unwrap();
+    // An import at cluster version 0 refused to list the history of locks. It now lists an empty one.
+    let expected = expected.replace("    no history: Unimplemented\n", "");
     for member in members {
         // Only a cluster that was founded by 0.3.0 or later compacts by itself.
         let compacts = release.cluster_version >= 2 && cluster != "imported";
