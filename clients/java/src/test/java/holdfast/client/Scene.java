@@ -17,6 +17,7 @@ import java.util.concurrent.FutureTask;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.BooleanSupplier;
+import java.util.function.Consumer;
 import java.util.function.Predicate;
 import java.util.logging.LogRecord;
 import java.util.logging.Logger;
@@ -71,15 +72,10 @@ abstract class Scene {
   private volatile double jumped;
 
   Holdfast connect() throws InterruptedException {
-    LOG.setUseParentHandlers(false);
-    List.of(LOG.getHandlers()).forEach(LOG::removeHandler);
-    LOG.addHandler(
-        new StreamHandler() {
-          @Override
-          public void publish(LogRecord event) {
-            texts.add(event.getMessage());
-            logged(event.getLoggerName().substring(LOG.getName().length() + 1));
-          }
+    onEvent(
+        event -> {
+          texts.add(event.getMessage());
+          logged(event.getLoggerName().substring(LOG.getName().length() + 1));
         });
     var settings = new Settings(options, Map.of());
     var clock = new Clock(() -> System.nanoTime() / 1e9 + jumped);
@@ -89,12 +85,36 @@ abstract class Scene {
     return new Holdfast(core);
   }
 
+  private static void onEvent(Consumer<LogRecord> handler) {
+    LOG.setUseParentHandlers(false);
+    List.of(LOG.getHandlers()).forEach(LOG::removeHandler);
+    LOG.addHandler(
+        new StreamHandler() {
+          @Override
+          public void publish(LogRecord event) {
+            handler.accept(event);
+          }
+        });
+  }
+
+  /** Blocks the client's thread of events for good, because the next test has the same logger. */
+  private void silence() throws InterruptedException {
+    var isBlocked = new CountDownLatch(1);
+    onEvent(
+        event -> {
+          isBlocked.countDown();
+          Threads.uninterruptibly(Scene::hang);
+        });
+    core.threads.warn("ended", "the test has ended");
+    isBlocked.await();
+  }
+
   void logged(String event) {
     events.add(event);
   }
 
   @AfterEach
-  void onlyTheClientsThreadsHaveSent() {
+  void onlyTheClientsThreadsHaveSent() throws InterruptedException {
     script = request -> null;
     if (core != null) {
       core.holds.close();
@@ -105,6 +125,7 @@ abstract class Scene {
                 it.endWork();
                 it.release();
               });
+      silence();
     }
     assertEquals(Set.of("holdfast"), senders);
   }

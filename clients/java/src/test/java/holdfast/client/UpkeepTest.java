@@ -352,6 +352,6 @@ class UpkeepTest extends Scene {
         });
     client.lead("a", "address", Held::check);
     eventually(() -> events.contains("connected"));
-    assertEquals(1, events.stream().filter("disconnected"::equals).count());
+    assertEquals(1, events.stream().filter("disconnected"::equals).count(), texts::toString);
   }
 }
