@@ -154,7 +154,7 @@ def test_files_as_people_save_them(site: Site) -> None:
     own = file.read_text()
     for content, verdict in {
         (own + other).encode("utf-8-sig"): "no fault",
-        own.encode("utf-16"): "no fault",
+        own.encode("utf-16"): "save the file in UTF-8",
         (other.strip() + own).encode(): "no fault",
         json.dumps(own).encode(): "no fault",
         own.replace("\n", "\r    ").encode(): "no fault",

@@ -130,7 +130,7 @@ impl Tls {
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
             Some((cert, key)) => {
-                let secret = PrivateKeyDer::from_pem_file(key);
+                let secret = PrivateKeyDer::from_pem_slice(read("key", key)?.as_bytes());
                 let secret = secret.map_err(|error| unusable("key", key, error))?;
                 let config = builder.with_client_auth_cert(certificates("cert", cert)?, secret);
                 config.map_err(|error| unusable("cert", cert, error))?
@@ -155,12 +155,20 @@ pub(crate) fn is_secure(url: &Uri) -> bool {
 }
 
 fn certificates(option: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+    match CertificateDer::pem_slice_iter(read(option, path)?.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
+    {
         Ok(found) if found.is_empty() => {
             Err(unusable(option, path, "it has no certificate in PEM form"))
         }
         found => found.map_err(|error| unusable(option, path, error)),
     }
+}
+
+fn read(option: &str, path: &Path) -> Result<String, String> {
+    let bytes = std::fs::read(path).map_err(|error| unusable(option, path, error))?;
+    let text = holdfast_common::text::decode(&bytes);
+    text.map(str::to_owned).map_err(|cause| unusable(option, path, cause))
 }
 
 fn unusable(option: &str, path: &Path, error: impl Display) -> String {
