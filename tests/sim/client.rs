@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use holdfast_harness::data;
 use holdfast_messages::pb::etcdserverpb::ResponseHeader;
 use holdfast_rules::{Call, Request, Response};
 use hyper_util::rt::TokioIo;
@@ -67,6 +68,15 @@ impl Client {
 
     /// A value that no other call writes.
     pub fn unique_value(&mut self) -> String {
+        data::text(self.unique_id())
+    }
+
+    /// An owner that no other call has.
+    pub fn unique_owner(&mut self) -> String {
+        data::owner(self.unique_id())
+    }
+
+    pub fn unique_id(&mut self) -> String {
         self.calls += 1;
         format!("{}-{}", self.name, self.calls)
     }

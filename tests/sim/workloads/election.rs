@@ -17,7 +17,7 @@ use super::lease::{grant, keep_alive};
 use super::lock::{LONG_WAIT, wait_limit};
 use crate::client::{Client, Reply, done, now, reply, text};
 
-const NAME: &str = "elections/one";
+const NAME: &str = "elections/prod.eu-west-1/scheduler";
 const BRIEF_TTL_SECONDS: i64 = 2;
 /// The maximum time before the client switches to another member.
 const STREAM_LIFETIME: Duration = Duration::from_secs(4);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
+use holdfast_harness::data;
 use holdfast_messages::pb::etcdserverpb::LeaseKeepAliveRequest;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
@@ -84,7 +85,7 @@ async fn run(
 }
 
 fn name(session: u64, id: u64, number: u64) -> String {
-    format!("mass-{session}-{id}-{number}")
+    format!("mass-{}", data::name((session, id, number)))
 }
 
 /// Opens a session that holds its locks and then sends nothing. Also returns its lease.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use holdfast_client::internal::patient;
 use holdfast_client::{Client, Error, Held as Guard};
+use holdfast_harness::data;
 use holdfast_rules::{Call, Held, Request, Response, Share};
 use holdfast_workloads::Recorder;
 use tokio::time::sleep;
@@ -93,7 +94,7 @@ struct Program {
 impl Program {
     async fn run(self) -> Result<(), Error> {
         for request in 0.. {
-            let value = format!("fleet{}-{request}", self.number);
+            let value = data::text((self.number, request));
             let guard = self.acquire(&value).await?;
             let has_returned = self.hold(&guard).await;
             self.note(Request::Leave { value }, Response::Unknown, now());
@@ -107,7 +108,7 @@ impl Program {
     }
 
     async fn acquire(&self, value: &str) -> Result<Guard, Error> {
-        let name = format!("fleet{}", self.number / 2);
+        let name = format!("fleet-{}", data::name(self.number / 2));
         let request = Request::Enter {
             wants: vec![(name.clone(), Share::EXCLUSIVE)],
             value: value.to_owned(),

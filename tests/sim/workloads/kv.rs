@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_harness::data;
 use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::{
@@ -16,9 +17,17 @@ use crate::client::{Client, Reply, done, now, reply, text};
 const KEYS: usize = 4;
 const BULK_BYTES: usize = 2_000;
 
+/// The ranges of the watchers select keys by their number.
+fn key(number: usize) -> String {
+    match number {
+        1 => "kv/1".to_owned(),
+        _ => format!("kv/{number}/{}", data::name(number)),
+    }
+}
+
 pub async fn kv(mut client: Client) {
     while !client.is_stopping() {
-        let key = format!("kv/{}", client.rng.random_range(0..KEYS));
+        let key = key(client.rng.random_range(0..KEYS));
         match client.rng.random_range(0..10) {
             0..4 => drop(put(&mut client, key, 0).await),
             4 | 5 => swap(&mut client, key).await,
@@ -36,7 +45,7 @@ pub async fn kv(mut client: Client) {
 /// Only reads, on random members, so that it never blocks on a write.
 pub async fn reads(mut client: Client) {
     while !client.is_stopping() {
-        let key = format!("kv/{}", client.rng.random_range(0..KEYS));
+        let key = key(client.rng.random_range(0..KEYS));
         let serializable = client.rng.random_ratio(1, 6);
         read(&mut client, key, serializable).await;
         if client.rng.random_ratio(1, 3) {
@@ -50,7 +59,7 @@ pub async fn reads(mut client: Client) {
 pub async fn bulk(mut client: Client, until: Duration) {
     while now() < until && !client.is_stopping() {
         let key = format!("bulk/{}", client.rng.random_range(0..KEYS));
-        let value = client.unique_value() + &"-".repeat(BULK_BYTES);
+        let value = data::document(client.unique_id(), BULK_BYTES);
         put_value(&mut client, key, value, 0).await;
         client.pause(Duration::from_millis(10)).await;
     }
@@ -60,8 +69,8 @@ pub async fn bulk(mut client: Client, until: Duration) {
 pub async fn fill(mut client: Client, member: usize, bytes: u64) {
     client.switch_to(member);
     for number in 0..bytes.div_ceil(BULK_BYTES as u64) {
-        let value = client.unique_value() + &"-".repeat(BULK_BYTES);
-        put_value(&mut client, format!("fill/{number}"), value, 0).await;
+        let value = data::document(client.unique_id(), BULK_BYTES);
+        put_value(&mut client, format!("fill/{}", data::name(number)), value, 0).await;
     }
 }
 
@@ -79,7 +88,7 @@ async fn put_value(client: &mut Client, key: String, value: String, lease: i64) 
 }
 
 async fn put_both(client: &mut Client) {
-    let keys = [0, 1].map(|n| format!("kv/{n}"));
+    let keys = [0, 1].map(key);
     let value = client.unique_value();
     let puts = keys.iter().map(|key| put_op(put_request(key, &value, 0))).collect();
     let request = TxnRequest { success: puts, ..TxnRequest::default() };

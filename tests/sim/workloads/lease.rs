@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::stream;
+use holdfast_harness::data;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use holdfast_rules::{Request, Response};
@@ -92,7 +93,7 @@ pub async fn grant(client: &mut Client, ttl_seconds: i64) -> Option<i64> {
 }
 
 async fn attach(client: &mut Client, lease: i64) {
-    put(client, format!("lease/{lease:x}"), lease).await;
+    put(client, format!("lease/{}", data::name(lease)), lease).await;
 }
 
 /// Renews once on a new stream, and returns whether the lease exists.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_harness::data;
 use holdfast_messages::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::{Compare, RangeRequest, TxnRequest};
@@ -15,7 +16,7 @@ use super::kv::{put_op, put_request};
 use super::lease::{grant, keep_alive};
 use crate::client::{Client, done, reply};
 
-pub const NAME: &str = "locks/one";
+pub const NAME: &str = "locks/tenants/0b9f6c1e-52d7-4a83-9e14-7c3a5d08f2b6/ledger";
 const BRIEF_TTL_SECONDS: i64 = 2;
 /// Long enough to wait for all earlier holders.
 pub const LONG_WAIT: Duration = Duration::from_secs(12);
@@ -52,7 +53,7 @@ pub async fn locks(mut client: Client) {
 
 /// Acquires and releases an uncontested lock. Returns whether both succeeded.
 pub async fn take_free_lock(client: &mut Client) -> bool {
-    let name = format!("locks/free{}", client.member());
+    let name = format!("locks/free{}", data::name(client.member()));
     let Some(lease) = grant(client, BRIEF_TTL_SECONDS).await else { return false };
     let Some(owner) = lock(client, &name, lease, LONG_WAIT).await else { return false };
     unlock(client, owner).await

@@ -16,7 +16,7 @@ use crate::client::Client;
 pub const USER: &str = "program";
 pub const PASSWORD: &str = "simulated";
 /// All that [`USER`] may read and write.
-const PREFIXES: [&str; 6] = ["a/", "b/", "long/", "locks/one/", "fenced/", poll::PREFIX];
+const PREFIXES: [&str; 6] = ["a/", "b/", "long/", "locks/", "fenced/", poll::PREFIX];
 
 pub async fn require_logins(mut client: Client) {
     match enable(&mut client).await {

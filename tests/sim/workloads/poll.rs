@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use holdfast_harness::data;
 use holdfast_rules::polls::Hold;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -62,7 +63,7 @@ impl Answer {
 
 /// Takes the lock with this number again and again.
 pub async fn pollers(mut client: Client, lock: usize) {
-    let name = format!("{PREFIX}{lock}");
+    let name = format!("{PREFIX}{}", data::name(lock));
     while let Some(grant) = acquire(&mut client, &name).await {
         hold(&mut client, &name, grant).await;
     }
@@ -76,7 +77,7 @@ async fn acquire(client: &mut Client, name: &str) -> Option<Answer> {
     let mut request = json!({
         "name": name,
         "ttl_seconds": TTL_SECONDS,
-        "request_id": format!("{:_<16}", client.unique_value()),
+        "request_id": format!("{:_<16}", client.unique_id()),
         "keep_place_seconds": keep_seconds,
     });
     let mut waits_long = !keeps_place;

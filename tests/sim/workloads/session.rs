@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use holdfast_client::Config;
+use holdfast_harness::data;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest};
@@ -24,7 +25,8 @@ use crate::{determinism, retransmission};
 
 const PROCESSES: usize = 3;
 /// The other clients hold their lock for seconds, so most requests go to other names.
-const NAMES: [&str; 9] = [NAME, "a", "a", "a", "a", "a", "b", "b", "b"];
+const NAMES: [&str; 9] = [NAME, "a", "a", "a", "a", "a", EXPORT, EXPORT, EXPORT];
+const EXPORT: &str = "b/exports/2027-01-06/9f2c4e71d05b38a6c1e7f4902b6d83a5.parquet";
 const TTL_SECONDS: u32 = 3;
 
 /// Starts the processes, each on a host of its own, and returns their addresses. Only the first may be killed.
@@ -63,7 +65,7 @@ pub(super) fn config(process: usize, members: usize) -> Config {
         .endpoints(addresses.map(|address| format!("http://{address}:{PASSWORD_PORT}")))
         // Each process begins at another member.
         .listed_order(true)
-        .owner(format!("program{process}"))
+        .owner(data::owner(process))
         .connector(retransmission::connect)
         .clock(now)
         .runtime(tokio::runtime::Handle::current())
@@ -109,7 +111,13 @@ pub async fn remove_by_force(mut client: Client) {
         }
         let newest = {
             let changes = &client.record.witnessed.borrow().changes;
-            changes.iter().rfind(|change| change.key.contains('.') && !change.deleted).cloned()
+            changes
+                .iter()
+                .rfind(|change| {
+                    change.key.rsplit('/').next().is_some_and(|id| id.contains('.'))
+                        && !change.deleted
+                })
+                .cloned()
         };
         let Some(place) = newest else { continue };
         if client.rng.random_ratio(3, 4) {

@@ -1,6 +1,9 @@
 //! The lives of keys, leases, locks, sessions and accounts. Together they have every kind of command.
 //!
 //! Each life has its own number, from which its names and ids follow. Numbers ascend, as those of orders do.
+//! Every round has names and values of the same mixed lengths, and of other contents.
+
+use holdfast_harness::data::Source;
 
 use super::super::endings;
 use super::*;
@@ -18,6 +21,15 @@ enum Phase {
     Begin,
     Use,
     End,
+}
+
+fn data(number: i64) -> Source {
+    Source::new(number % LIVES, number)
+}
+
+/// Each name sorts after all earlier ones of its kind, and so leaves their pages behind.
+fn ascending(kind: &str, number: i64) -> String {
+    format!("{kind}-{number}/{}", data(number).name())
 }
 
 pub fn found(member: &mut Aging) {
@@ -51,9 +63,10 @@ pub fn round(member: &mut Aging, round: i64) {
 }
 
 fn plain_key(member: &mut Aging, phase: Phase, number: i64) {
-    let name = format!("key-{number}");
+    let name = ascending("key", number);
+    let value = Some(data(number).bytes().into());
     member.ok(match phase {
-        Phase::Begin => Command::Put(put(&name, "new")),
+        Phase::Begin => Command::Put(Put { value, ..put(&name, "") }),
         Phase::Use => Command::Txn(txn(vec![], vec![TxnOp::Put(put(&name, "used"))], vec![])),
         Phase::End => Command::DeleteRange(delete(one(&name))),
     });
@@ -64,7 +77,11 @@ fn lease(member: &mut Aging, phase: Phase, number: i64) {
     match phase {
         Phase::Begin => {
             member.ok(grant(id.0, TTL_SECONDS));
-            member.ok(Command::Put(put_on(&format!("leased-{number}"), "", id.0)))
+            member.ok(Command::Put(put_on(
+                &ascending("leased", number),
+                &data(number).text(),
+                id.0,
+            )))
         }
         Phase::Use => member.ok(Command::LeaseRenew { ids: vec![id] }),
         Phase::End => member.ok(match number % 3 {
@@ -94,7 +111,8 @@ struct Lock {
 }
 
 fn lock(member: &mut Aging, phase: Phase, number: i64) {
-    let (name, lease) = (key(&format!("lock-{number}")), LeaseId(2 * FIRST_NUMBER.pow(2) + number));
+    let (name, lease) =
+        (key(&ascending("lock", number)), LeaseId(2 * FIRST_NUMBER.pow(2) + number));
     let (key, client) = (queue_key(&name, lease), format!("client-{number}:1"));
     let claim = Claim::new(format!("hold-{number}"), number as u64);
     let lock = Lock { number, name, lease, key, claim, client };
@@ -107,11 +125,12 @@ fn lock(member: &mut Aging, phase: Phase, number: i64) {
 
 impl Lock {
     fn enqueue(&self) -> Enqueue {
-        Enqueue { name: self.name.clone(), lease: self.lease, value: key("v"), rewrite: true }
+        let value = data(self.number).text().into();
+        Enqueue { name: self.name.clone(), lease: self.lease, value, rewrite: true }
     }
 
     fn join(&self) -> Join {
-        let (owner, client) = (format!("owner-{}", self.number), self.client.clone());
+        let (owner, client) = (data(self.number).owner(), self.client.clone());
         Join { enqueue: self.enqueue(), owner, client, session: false, only_if_free: false }
     }
 
@@ -145,7 +164,7 @@ impl Lock {
             value,
             lease,
         }));
-        let data = format!("fenced-{}", self.number);
+        let data = ascending("fenced", self.number);
         for write in [
             KvWrite::Put(put(&data, "")),
             KvWrite::Txn(txn(vec![], vec![TxnOp::Put(put(&data, "again"))], vec![])),
@@ -189,7 +208,7 @@ impl Lock {
 
 fn session(member: &mut Aging, phase: Phase, number: i64) {
     let (lease, id) = (3 * FIRST_NUMBER.pow(2) + number, number as u64);
-    let name = format!("session-{number}");
+    let name = ascending("session", number);
     let of_epoch = |epoch, action| sessions::command(lease, epoch, action);
     let token_sha256 = token_sha256(number);
     let commands = match phase {

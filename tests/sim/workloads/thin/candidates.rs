@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use holdfast_harness::data;
 use http::StatusCode;
 use rand::Rng;
 use serde_json::{Value, json};
@@ -24,7 +25,8 @@ const JSON_PATIENCE: Duration = Duration::from_secs(1);
 pub async fn thin_candidates(mut client: Client) {
     let (mut holds, mut ended) = (Vec::<Held>::new(), Vec::new());
     while !client.is_stopping() {
-        let name = format!("{THIN_PREFIX}election{}", client.rng.random_range(0..ELECTIONS));
+        let name =
+            format!("{THIN_PREFIX}election-{}", data::name(client.rng.random_range(0..ELECTIONS)));
         if holds.len() < MAX_HOLDS && holds.iter().all(|held| held.name != name) {
             holds.extend(campaign(&mut client, &name).await);
         }

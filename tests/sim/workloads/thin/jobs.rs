@@ -3,6 +3,7 @@
 use std::slice;
 use std::time::Duration;
 
+use holdfast_harness::data;
 use holdfast_rules::runs::{Job, State, Work};
 use http::StatusCode;
 use rand::Rng;
@@ -28,14 +29,15 @@ const MAX_POLLS: usize = 12;
 
 /// Calls the ids of the job with this number in turn, each until it is done or exhausted.
 pub async fn job_callers(mut client: Client, number: usize) {
-    let (name, (attempts, retention_seconds)) = (format!("{THIN_PREFIX}job{number}"), JOBS[number]);
+    let (name, (attempts, retention_seconds)) =
+        (format!("{THIN_PREFIX}job-{}", data::name(number)), JOBS[number]);
     let retention = retention_seconds.map(Duration::from_secs);
     let record = client.record.clone();
     record.thin.borrow_mut().runs.jobs.push(Job { name: name.clone(), attempts, retention });
     let mut id = 0;
     while !client.is_stopping() {
         let key = format!("{name}.once/{id}");
-        let owner = client.unique_value();
+        let owner = client.unique_owner();
         let request = json!({
             "name": name,
             "owner": owner,

@@ -25,7 +25,7 @@ pub async fn library_caller(mut client: Client, members: usize) {
     record.thin.borrow_mut().runs.jobs.push(job);
     let mut id = 0;
     while !client.is_stopping() {
-        let owner = client.unique_value();
+        let owner = client.unique_owner();
         let mut config = config(client.rng.random_range(0..members), members).owner(&owner);
         if record.has_logins.get() {
             config = config.login(USER, PASSWORD);

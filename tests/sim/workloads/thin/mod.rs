@@ -109,7 +109,7 @@ async fn call_until_answered(client: &mut Client, verb: &'static str, body: &Val
 
 /// Polls with the terms in `request` until an answer is not `busy`. Cancels the request after so many `polls`.
 async fn acquire(client: &mut Client, mut request: Value, polls: usize) -> Option<Answer> {
-    request["request_id"] = json!(format!("{:_<16}", client.unique_value()));
+    request["request_id"] = json!(format!("{:_<16}", client.unique_id()));
     request["wait_seconds"] = json!(WAIT_SECONDS);
     request["keep_place_seconds"] = json!(KEEP_SECONDS);
     let ttl = Duration::from_secs(request["ttl_seconds"].as_u64().expect("it has a TTL"));

@@ -201,18 +201,21 @@ impl Addresses {
 
     /// The member that leads, once all of `among` agree on one of them.
     pub async fn leader_among(&self, among: &[usize]) -> usize {
-        eventually(AFTER_ELECTION, "a leader all these members agree on", || async move {
-            let (mut ids, mut leaders) = (Vec::new(), Vec::new());
-            for member in among {
-                let status = tokio::time::timeout(PROBE_TIMEOUT, self.status(*member));
-                let status = status.await.ok()?.ok()?;
-                ids.push((status.header?.member_id, *member));
-                leaders.push(status.leader);
-            }
-            let leads = |id| leaders.iter().all(|leader| *leader == id);
-            ids.into_iter().find(|(id, _)| leads(*id)).map(|(_, member)| member)
-        })
-        .await
+        let agreed = || self.agreed_leader(among);
+        eventually(AFTER_ELECTION, "a leader all these members agree on", agreed).await
+    }
+
+    /// The one of `among` that all of them report as the leader now.
+    pub async fn agreed_leader(&self, among: &[usize]) -> Option<usize> {
+        let (mut ids, mut leaders) = (Vec::new(), Vec::new());
+        for member in among {
+            let status = tokio::time::timeout(PROBE_TIMEOUT, self.status(*member));
+            let status = status.await.ok()?.ok()?;
+            ids.push((status.header?.member_id, *member));
+            leaders.push(status.leader);
+        }
+        let leads = |id| leaders.iter().all(|leader| *leader == id);
+        ids.into_iter().find(|(id, _)| leads(*id)).map(|(_, member)| member)
     }
 }
 

@@ -22,7 +22,7 @@ use crate::limits::{MemberPermit, Watchdog};
 use crate::ports::Port;
 use crate::process::{Exit, Process, read_log};
 use crate::program::{command, program};
-use crate::wait::{AFTER_ELECTION, SOON, eventually};
+use crate::wait::{AFTER_ELECTION, SOON, patiently};
 
 /// How much of each member's output a failing test prints.
 const LOG_LINES: usize = 30;
@@ -237,7 +237,8 @@ impl Cluster {
     /// Waits until a member's process exits by itself, and returns its status.
     pub async fn wait_for_exit(&mut self, member: usize, limit: Duration) -> Exit {
         let what = format!("{} ends", self.members[member].name);
-        let exit = eventually(limit, &what, || async { self.process(member).exit() }).await;
+        let exit = || async { self.process(member).exit() };
+        let exit = patiently(&[self.pid(member)], limit, &what, exit).await;
         self.members[member].process = None;
         exit
     }
@@ -250,7 +251,8 @@ impl Cluster {
     /// Waits until a member has printed `text`. A thread of its own writes its log, so an answer can overtake its line.
     pub async fn wait_for_log(&self, member: usize, text: &str) {
         let printed = || async { self.log(member).contains(text).then_some(()) };
-        eventually(AFTER_ELECTION, &format!("member {member} logs {text:?}"), printed).await;
+        let what = format!("member {member} logs {text:?}");
+        patiently(&self.pids(), AFTER_ELECTION, &what, printed).await;
     }
 
     /// The file that a member prints to.
@@ -321,6 +323,10 @@ impl Cluster {
         self.process(member).pid()
     }
 
+    fn pids(&self) -> Vec<u32> {
+        self.members.iter().filter_map(|it| it.process.as_ref()).map(Process::pid).collect()
+    }
+
     fn process(&self, member: usize) -> &Process {
         let Member { name, process, .. } = &self.members[member];
         process.as_ref().unwrap_or_else(|| panic!("{name} does not run"))
@@ -367,7 +373,7 @@ impl Cluster {
     /// As [`Cluster::wait_until_serving`], but returns false if the process exits instead.
     pub async fn serves_or_exits(&mut self, member: usize) -> bool {
         let what = format!("{} serves linearizable reads", self.members[member].name);
-        eventually(AFTER_ELECTION + SOON, &what, || async {
+        patiently(&self.pids(), AFTER_ELECTION + SOON, &what, || async {
             if self.is_running(member) {
                 self.serves(member).await.then_some(true)
             } else {
@@ -428,7 +434,8 @@ impl Cluster {
     /// The member that leads, once all running members agree on one that runs.
     pub async fn leader(&mut self) -> usize {
         let running: Vec<usize> = (0..self.size()).filter(|m| self.is_running(*m)).collect();
-        self.addresses.leader_among(&running).await
+        let agreed = || self.addresses.agreed_leader(&running);
+        patiently(&self.pids(), AFTER_ELECTION, "a leader all members agree on", agreed).await
     }
 
     fn print_logs(&self) {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use crate::Process;
+use crate::{Patience, Process};
 
 /// How many members may run at once in one test process, for each core. More would make elections late, which is not
 /// what tests look for. Under nextest each test is a process, and `.config/nextest.toml` limits them.
@@ -16,7 +16,9 @@ const MEMBERS_PER_CORE: usize = 2;
 /// its own fails instead of hanging.
 const MAX_LIFETIME: Duration = Duration::from_secs(120);
 
-/// Kills the registered processes at a deadline.
+const WATCH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Kills the registered processes at a deadline, which stands still while they make progress.
 #[derive(Debug)]
 pub struct Watchdog {
     guarded: Arc<Mutex<Vec<Weak<Mutex<Child>>>>>,
@@ -29,16 +31,21 @@ impl Watchdog {
         let watchdog = Watchdog { guarded: Arc::default(), postpone };
         let guarded = watchdog.guarded.clone();
         std::thread::spawn(move || {
-            let mut left = MAX_LIFETIME;
-            loop {
-                match times.recv_timeout(left) {
-                    Ok(time) => left = time,
+            let children = || {
+                let guarded = guarded.lock().expect("not poisoned");
+                Vec::from_iter(guarded.iter().filter_map(Weak::upgrade))
+            };
+            let pid = |child: Arc<Mutex<Child>>| child.lock().expect("not poisoned").id();
+            let mut patience = Patience::new(MAX_LIFETIME);
+            while patience.lasts(children().into_iter().map(pid)) {
+                match times.recv_timeout(WATCH_INTERVAL) {
+                    Ok(time) => patience = Patience::new(time),
                     Err(RecvTimeoutError::Disconnected) => return,
-                    Err(RecvTimeoutError::Timeout) => break,
+                    Err(RecvTimeoutError::Timeout) => {}
                 }
             }
             eprintln!("the test takes too long: killing its members");
-            for child in guarded.lock().expect("not poisoned").iter().filter_map(Weak::upgrade) {
+            for child in children() {
                 child.lock().expect("not poisoned").kill().expect("a child can be killed");
             }
         });

@@ -44,7 +44,7 @@ impl Release {
         self.cluster_version >= 2
     }
 
-    /// Its program, in the folder `HOLDFAST_RELEASES`.
+    /// Its program, in the folder `HOLDFAST_RELEASES`, which has only the latest.
     ///
     /// # Panics
     ///

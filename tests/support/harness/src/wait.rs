@@ -5,11 +5,16 @@
 
 use std::time::{Duration, Instant};
 
+use crate::Patience;
+
 /// The timeout for anything that should happen at once, allowing for a busy machine.
 pub const SOON: Duration = Duration::from_secs(10);
 
 /// The timeout for anything that needs an election first.
 pub const AFTER_ELECTION: Duration = Duration::from_secs(20);
+
+/// Begins the message of each panic here.
+pub const TIMED_OUT: &str = "timed out after";
 
 /// The polling interval of [`eventually`].
 const POLL: Duration = Duration::from_millis(20);
@@ -22,7 +27,7 @@ const POLL: Duration = Duration::from_millis(20);
 pub async fn within<F: Future>(limit: Duration, what: &str, future: F) -> F::Output {
     match tokio::time::timeout(limit, future).await {
         Ok(output) => output,
-        Err(_) => panic!("timed out after {limit:?}: {what}"),
+        Err(_) => panic!("{TIMED_OUT} {limit:?}: {what}"),
     }
 }
 
@@ -48,6 +53,36 @@ where
     .await
 }
 
+/// As [`eventually`], but the time does not count while one of these members makes progress: see [`Patience`].
+pub async fn patiently<T, F>(
+    pids: &[u32],
+    limit: Duration,
+    what: &str,
+    mut attempt: impl FnMut() -> F,
+) -> T
+where
+    F: Future<Output = Option<T>>,
+{
+    let mut patience = Patience::new(limit);
+    let impatience = async {
+        while patience.lasts(pids.iter().copied()) {
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    let attempts = async {
+        loop {
+            if let Some(value) = attempt().await {
+                return value;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    tokio::select! {
+        value = attempts => value,
+        () = impatience => panic!("{TIMED_OUT} {limit:?} without progress: {what}"),
+    }
+}
+
 /// As [`eventually`], for a test that is not asynchronous.
 pub fn eventually_blocking<T>(
     limit: Duration,
@@ -59,7 +94,7 @@ pub fn eventually_blocking<T>(
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out after {limit:?}: {what}");
+        assert!(Instant::now() < deadline, "{TIMED_OUT} {limit:?}: {what}");
         std::thread::sleep(POLL);
     }
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_client::{Client, Config, Error, Held as Guard, Reason};
+use holdfast_harness::data;
 use holdfast_rules::{Call, Database, Held, Request, Response, Share};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -268,7 +269,7 @@ impl<R: Recorder> Programs<R> {
         sleep(WORK.mul_f64(random.random())).await;
         if random.random_ratio(1, 2) {
             let value = self.unique_value();
-            let key = format!("{}{value}", self.settings.fenced_prefix);
+            let key = format!("{}{}", self.settings.fenced_prefix, data::name(&value));
             let (holder, token) = (grant.places[0].key.clone(), grant.token);
             let request =
                 Request::FencedPut { key: key.clone(), value: value.clone(), holder, token };
@@ -309,7 +310,7 @@ impl<R: Recorder> Programs<R> {
     }
 
     fn unique_value(&self) -> String {
-        format!("program-{}", self.values.fetch_add(1, Ordering::Relaxed))
+        data::text(("program", self.values.fetch_add(1, Ordering::Relaxed)))
     }
 }
 
