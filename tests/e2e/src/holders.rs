@@ -29,6 +29,7 @@ use tokio::task::JoinSet;
 
 use crate::addresses::{Address, Addresses, Link, connect};
 use crate::check::eventually;
+use crate::data;
 use crate::history::{self, witness};
 use crate::raw::{self, LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use crate::timestamp::{self, since_origin};
@@ -64,6 +65,11 @@ const ORPHAN_AFTER: Duration = Duration::from_secs(5);
 
 /// The number of clients that call Observe.
 const OBSERVERS: u64 = 4;
+
+/// The name of the lock with this number, without [`QUEUES`].
+pub fn lock_name(number: usize) -> String {
+    format!("{number}/{}", data::name(number))
+}
 
 /// Everything that the clients share.
 pub struct Run {
@@ -254,6 +260,11 @@ impl LockClients {
         self.wait_for_grants(self.run.granted.load(Ordering::Relaxed) + more).await;
     }
 
+    /// How many calls have been acknowledged so far.
+    pub fn acknowledged(&self) -> usize {
+        holdfast_rules::acknowledged(&self.run.calls.lock().expect("not poisoned"))
+    }
+
     /// The kinds of clients that have had no grant, and so have tested nothing.
     pub fn idle_kinds(&self) -> BTreeSet<String> {
         self.run.idle.lock().expect("not poisoned").clone()
@@ -328,6 +339,10 @@ impl Run {
         self.stop.load(Ordering::Relaxed)
     }
 
+    fn unique_value(&self) -> String {
+        data::text(self.next.fetch_add(1, Ordering::Relaxed))
+    }
+
     fn expect_grant(&self, kind: &str) {
         self.idle.lock().expect("not poisoned").insert(kind.to_owned());
     }
@@ -346,7 +361,7 @@ impl Run {
         let mut random = StdRng::seed_from_u64(self.seed.wrapping_sub(1 + observer));
         while !self.stopped() {
             let mut link = self.connect(&mut random).await;
-            let name = random.random_range(0..self.names).to_string();
+            let name = lock_name(random.random_range(0..self.names));
             let stream = random.random();
             let until = Instant::now() + Duration::from_millis(random.random_range(200..4_000));
             let began = Instant::now();
@@ -506,7 +521,7 @@ impl Run {
                     *own_lease.insert(granted.id())
                 }
             };
-            let any = random.random_range(0..self.names).to_string();
+            let any = lock_name(random.random_range(0..self.names));
             let name = again.take().unwrap_or(any);
             // If a grant on a server-made lease crosses the cancellation, the orphaned key blocks the queue until
             // the janitor removes it. These clients therefore rarely cancel.
@@ -588,7 +603,7 @@ impl Run {
         (interruption, delay): (Interruption, Duration),
         random: &mut StdRng,
     ) -> (Response, Instant) {
-        let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
+        let value = self.unique_value();
         let (queue, connection) = (format!("{QUEUES}{name}"), link.clone());
         let began = Instant::now();
         let mut call = tokio::spawn(async move {
@@ -723,7 +738,7 @@ impl Run {
     }
 
     async fn write(&self, link: &mut Connection, hold: &Hold) {
-        let text = format!("{} {}", hold.token, self.next.fetch_add(1, Ordering::Relaxed));
+        let text = self.unique_value();
         let key = format!("{FENCED}{}", hold.name);
         let put = TxnOp::put(key.as_str(), text.as_str(), None);
         let guard = Compare::create_revision(hold.key.as_str(), CompareOp::Equal, hold.token);
@@ -737,7 +752,7 @@ impl Run {
     }
 
     async fn proclaim(&self, link: &mut Connection, hold: &Hold) {
-        let value = format!("leader {}", self.next.fetch_add(1, Ordering::Relaxed));
+        let value = self.unique_value();
         let options = ProclaimOptions::new().with_leader(hold.leader_key());
         let (key, token) = (hold.key.clone(), hold.token);
         self.record(Request::Proclaim { key, token, value: value.clone() }, async {

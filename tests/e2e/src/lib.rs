@@ -1,6 +1,6 @@
 //! What the black-box tests share: `etcdctl`, other clients, and workloads. `tests/support/harness` starts the members.
 //!
-//! Nothing here depends on the server's code. `.ci/run e2e load` runs the tests.
+//! Nothing here depends on the server's code. `.ci/run full members` runs the tests.
 
 pub mod calls;
 pub mod check;
@@ -31,4 +31,4 @@ pub mod pb {
 
 pub use check::{eventually, status_of, within};
 pub use etcdctl::Etcdctl;
-pub use holdfast_harness::{Cluster, Exit, addresses, certificates, ports, program};
+pub use holdfast_harness::{Cluster, Exit, addresses, certificates, data, ports, program};

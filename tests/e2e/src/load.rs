@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
+use etcd_client::{Client, Compare, CompareOp, Txn, TxnOp};
 use holdfast_rules::agreement::check_history;
 use holdfast_rules::transactions::{Summary, amount, check_counter};
 use holdfast_rules::{Call, Change, History, Request, Response, Violation};
@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use crate::addresses::{Address, Addresses, connect};
 use crate::check::eventually;
+use crate::data;
 use crate::history::{pair, witness};
 use crate::timestamp::{self, since_origin};
 
@@ -46,7 +47,6 @@ struct Recorder {
     /// Makes every written value unique.
     next: AtomicU64,
     stop: AtomicBool,
-    reads: Reads,
     pace: Option<RateLimiter>,
 }
 
@@ -70,35 +70,21 @@ impl RateLimiter {
     }
 }
 
-/// How the load reads. Both kinds are recorded as linearizable.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub enum Reads {
-    #[default]
-    Linearizable,
-    /// Only to show that the check finds stale reads.
-    Serializable,
-}
-
 impl Load {
     /// Starts three workers per member: two put their own keys, and one increments one of two shared counters.
     pub fn start(cluster: &Addresses) -> Load {
-        Load::start_reading(cluster, Reads::Linearizable)
+        Load::start_paced(cluster, None)
     }
 
-    /// As [`Load::start`], with reads of this kind.
-    pub fn start_reading(cluster: &Addresses, reads: Reads) -> Load {
-        Load::start_paced(cluster, reads, None)
-    }
-
-    /// Like [`Load::start_reading`], with a limit on the total calls per second.
-    pub fn start_paced(cluster: &Addresses, reads: Reads, per_second: Option<u32>) -> Load {
+    /// Like [`Load::start`], with a limit on the total calls per second.
+    pub fn start_paced(cluster: &Addresses, per_second: Option<u32>) -> Load {
         // Fixes the origin before the caller takes any time that it passes back.
         timestamp::origin();
         let pace = per_second.map(|calls| RateLimiter {
             interval: Duration::from_secs(1) / calls.max(1),
             next: Mutex::new(Instant::now()),
         });
-        let recorder = Arc::new(Recorder { reads, pace, ..Recorder::default() });
+        let recorder = Arc::new(Recorder { pace, ..Recorder::default() });
         let mut load = Load { recorder, workers: Vec::new() };
         for member in 0..cluster.size() {
             load.add(cluster, member);
@@ -127,13 +113,22 @@ impl Load {
         calls.iter().filter(|call| matches!(call.response, Response::Done { .. })).count()
     }
 
-    /// Waits until `more` further writes have been acknowledged.
+    /// How many writes and reads have been acknowledged so far.
+    pub fn acknowledged_calls(&self) -> usize {
+        holdfast_rules::acknowledged(&self.recorder.calls.lock().expect("not poisoned"))
+    }
+
+    /// Waits until `more` further writes have been acknowledged, for as long as they continue.
     pub async fn wait_for_writes(&self, more: usize) {
         let wanted = self.acknowledged() + more;
-        eventually(Duration::from_secs(30), &format!("{more} more writes"), || async {
-            (self.acknowledged() >= wanted).then_some(())
-        })
-        .await;
+        while let before = self.acknowledged()
+            && before < wanted
+        {
+            eventually(Duration::from_secs(30), "another write", || async {
+                (self.acknowledged() > before).then_some(())
+            })
+            .await;
+        }
     }
 
     /// Starts a put to each of `members` every 25 ms without waiting for earlier ones, so that
@@ -284,7 +279,7 @@ impl Recorder {
         let mut client = connect(endpoint).await;
         let mut turn = 0;
         while !self.stop.load(Ordering::Relaxed) {
-            let key = format!("{PREFIX}{worker}k{}", turn % 4);
+            let key = format!("{PREFIX}{}", data::name((worker, turn % 4)));
             turn += 1;
             let done = self.put(member, &mut client, &key).await;
             pause(done, &mut client, endpoint).await;
@@ -306,7 +301,7 @@ impl Recorder {
 
     /// Whether the put was acknowledged.
     async fn put(&self, member: usize, client: &mut Client, key: &str) -> bool {
-        let value = format!("v{}", self.next.fetch_add(1, Ordering::Relaxed));
+        let value = data::text(self.next.fetch_add(1, Ordering::Relaxed));
         let request = Request::Put { key: key.to_owned(), value: value.clone(), lease: 0 };
         self.record(member, request, async {
             let answer = client.put(key, value, None).await.ok()?;
@@ -318,7 +313,7 @@ impl Recorder {
 
     /// Whether the swap received a response, including a refusal.
     async fn swap(&self, member: usize, client: &mut Client, key: &str, at: i64, n: i64) -> bool {
-        let value = format!("{n} v{}", self.next.fetch_add(1, Ordering::Relaxed));
+        let value = format!("{n} {}", data::text(self.next.fetch_add(1, Ordering::Relaxed)));
         let request = Request::swap(key, &value, at);
         let txn = Txn::new()
             .when([Compare::mod_revision(key, CompareOp::Equal, at)])
@@ -336,9 +331,7 @@ impl Recorder {
     async fn read(&self, member: usize, client: &mut Client, key: &str) -> Option<(i64, String)> {
         let request = Request::Get { key: key.to_owned(), serializable: false };
         let response = self.record(member, request, async {
-            let options =
-                (self.reads == Reads::Serializable).then(|| GetOptions::new().with_serializable());
-            let answer = client.get(key, options).await.ok()?;
+            let answer = client.get(key, None).await.ok()?;
             let revision = answer.header()?.revision();
             Some(Response::Found { revision, pairs: answer.kvs().iter().map(pair).collect() })
         });

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use tonic::Status;
 
 use crate::addresses::{Address, Addresses};
 use crate::check::{AFTER_ELECTION, SOON, eventually, within};
+use crate::data;
 use crate::history::{self, text};
 use crate::timestamp;
 use crate::wire::{
@@ -138,13 +139,22 @@ impl Watchers {
         self.run.newest.load(Ordering::Relaxed)
     }
 
-    /// Waits until the history is longer by `more` revisions.
+    /// How many iterations of the writers have been acknowledged so far.
+    pub fn acknowledged(&self) -> usize {
+        self.run.writes.lock().expect("not poisoned").calls.iter().filter(|it| it.done).count()
+    }
+
+    /// Waits until the history is longer by `more` revisions, for as long as it grows.
     pub async fn wait_for_revisions(&self, more: i64) {
         let wanted = self.newest() + more;
-        eventually(Duration::from_secs(60), &format!("{more} more revisions"), || async {
-            (self.newest() >= wanted).then_some(())
-        })
-        .await;
+        while let before = self.newest()
+            && before < wanted
+        {
+            eventually(Duration::from_secs(60), "another revision", || async {
+                (self.newest() > before).then_some(())
+            })
+            .await;
+        }
     }
 
     /// Stops the writers, waits until every watch has reached the final revision, and returns the record.
@@ -386,16 +396,14 @@ fn name(number: u64) -> Bytes {
     format!("v{number}").into()
 }
 
-/// The value for this number: its name, sometimes with long padding.
+/// The value for this number: its name, and then data that are sometimes long.
 fn value(number: u64) -> Bytes {
-    let name = name(number);
-    if !number.is_multiple_of(LARGE_EVERY) {
-        return name;
+    // Made once, because every reader calls this for every event.
+    static LARGE: LazyLock<String> = LazyLock::new(|| data::document(0, LARGE_BYTES));
+    match number.is_multiple_of(LARGE_EVERY) {
+        true => [&name(number)[..], b" ", LARGE.as_bytes()].concat().into(),
+        false => [&name(number)[..], b" ", &data::bytes(number)].concat().into(),
     }
-    // Not `resize`: without optimization it fills byte by byte, and every reader calls this for every event.
-    let mut value = vec![b'.'; LARGE_BYTES];
-    value[..name.len()].copy_from_slice(&name);
-    value.into()
 }
 
 /// The name of a value, which is recorded instead of the value.
@@ -417,7 +425,7 @@ fn key(n: usize) -> Bytes {
 fn any_key(random: &mut StdRng) -> Bytes {
     match random.random_range(0..KEYS + UNWATCHED_KEYS) {
         n if n < KEYS => key(n),
-        n => format!("other/{n}").into(),
+        n => format!("other/{}", data::name(n)).into(),
     }
 }
 

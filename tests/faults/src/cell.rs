@@ -249,8 +249,8 @@ pub struct Setup {
     pub members: usize,
     pub seed: u64,
     pub least_acknowledged: usize,
-    /// The reads of `register` are serializable, but are checked as if they were linearizable.
-    pub treat_serializable_as_linearizable: bool,
+    /// The members' deliberate defect.
+    pub mutant: Option<String>,
     /// The maximum number of client calls per second.
     #[serde(default)]
     pub rate: Option<u32>,
@@ -317,7 +317,7 @@ impl Setup {
             members: DEFAULT_MEMBERS,
             seed: 7,
             least_acknowledged: 250,
-            treat_serializable_as_linearizable: false,
+            mutant: None,
             rate: None,
             binary: String::new(),
             version: String::new(),

@@ -1,7 +1,10 @@
 //! A run in plain words: the faults that were injected, and the rules that `verdict.rs` checks.
 
+use holdfast_e2e::timestamp::since_origin;
+use holdfast_rules::Outcome;
+
 use crate::cell::Workload;
-use crate::record::{Event, EventKind};
+use crate::record::{Event, EventKind, Line, faults};
 use crate::verdict::seconds;
 
 const OF_CLUSTER: &[&str] = &[
@@ -28,9 +31,9 @@ pub struct Injection {
 }
 
 /// Lists the faults in `events` with their evidence, and the rules for `workload`.
-pub fn text(workload: Workload, events: &[Event]) -> String {
+pub fn text(workload: Workload, history: &[Line], events: &[Event]) -> String {
     let mut lines = vec!["Faults, with the members counted from 0:".to_owned()];
-    for Injection { at, what, evidence } in injections(events) {
+    for Injection { at, what, evidence } in injections(history, events) {
         lines.push(format!("{at:>10}  {what}"));
         lines.extend(evidence.iter().map(|evidence| format!("{:10}  {evidence}", "")));
     }
@@ -40,7 +43,7 @@ pub fn text(workload: Workload, events: &[Event]) -> String {
 }
 
 /// The faults and incidents in `events`, in the order of their start.
-pub fn injections(events: &[Event]) -> Vec<Injection> {
+pub fn injections(history: &[Line], events: &[Event]) -> Vec<Injection> {
     let mut injections: Vec<Injection> = Vec::new();
     let mut name = String::new();
     // An incident may lie between a fault and its evidence.
@@ -58,11 +61,32 @@ pub fn injections(events: &[Event]) -> Vec<Injection> {
                     injections[at].evidence.push(format!("confirmed: {by}"));
                 }
             }
+            EventKind::Healed { .. } => {
+                if let Some(at) = last_fault {
+                    injections[at].evidence.extend(free_locks(history, events, event));
+                }
+            }
             EventKind::Incident { description } => injections.push(new(description.clone())),
             _ => {}
         }
     }
     injections
+}
+
+/// How many uncontended locks each member has granted from the start of a fault until it was `healed`.
+fn free_locks(history: &[Line], events: &[Event], healed: &Event) -> Option<String> {
+    let (_, began, _) = faults(events).into_iter().rfind(|(_, began, _)| *began <= healed.at)?;
+    let during = since_origin(began)..since_origin(healed.at);
+    let mut granted = std::collections::BTreeMap::<_, usize>::new();
+    for line in history {
+        if let Line::Uncontended(span) = line {
+            let is_within = during.contains(&span.began) && during.contains(&span.ended);
+            *granted.entry(span.member).or_default() +=
+                usize::from(is_within && span.outcome == Outcome::Done);
+        }
+    }
+    let granted = Vec::from_iter(granted.values().map(ToString::to_string));
+    (!granted.is_empty()).then(|| format!("free locks by member: {}", granted.join(", ")))
 }
 
 /// The rules that a run of `workload` must keep.

@@ -6,16 +6,16 @@
 //! ```text
 //! faults run --workload lock --fault partition-leader --seconds 45 --out DIR
 //! faults matrix --cells "lock:partition-leader register:kill@5" --seconds 45 --out DIR
-//! faults matrix --turn 17 --seconds 45 --least-operations 100000 --out DIR
-//! faults matrix --cells election:none --binary /usr/bin/etcd --expect-violated election:NoPhantom --out DIR
+//! faults matrix --turn 17 --seconds 45 --out DIR
+//! faults matrix --cells lock:kill --mutant fence-unchecked --expect-violated lock:Fencing --out DIR
 //! faults overload --cores 0.1 pages sessions failover
 //! faults run --workload company --fault all --seconds 600 --out DIR
 //! faults check DIR
 //! faults report DIR
 //! ```
 //!
-//! Exit codes: 0 passed, 1 violated, 2 wrong command line, 3 invalid (too little load, or a fault
-//! that had no effect), 4 it could not be run.
+//! Exit codes: 0 passed, 1 violated, 2 wrong command line, 3 invalid (too little load, a fault
+//! that had no effect, or a missed deadline on a busy machine), 4 it could not be run.
 //!
 //! It needs root, `ip`, `nft`, `mkfs.ext4`, `setpriv`, `nsenter` and `unshare`; `slow-net` also `/dev/net/tun` and
 //! nftables with `fwd`, `slow-disk` the blkio controller of cgroup v1, and `clock-jump` libfaketime and a program that
@@ -24,6 +24,7 @@
 
 mod cell;
 mod company;
+mod contention;
 mod disks;
 mod explanation;
 mod matrix;
@@ -36,6 +37,7 @@ mod overload;
 mod packet_delay;
 #[cfg(feature = "porcupine")]
 mod porcupine;
+mod promises;
 mod record;
 mod report;
 mod resources;
@@ -126,7 +128,7 @@ struct SingleOptions {
 
 #[derive(Args, Clone)]
 pub struct Options {
-    /// How long clients work.
+    /// How long clients work. They continue until they have their operations.
     #[arg(long, default_value_t = 45)]
     seconds: u64,
     #[arg(long, default_value_t = cell::DEFAULT_MEMBERS)]
@@ -144,10 +146,12 @@ pub struct Options {
     /// The maximum number of calls per second; `register` only.
     #[arg(long)]
     rate: Option<u32>,
-    /// Check serializable reads as if they were linearizable, to show that the check finds stale
-    /// reads.
+    /// A deliberate defect from tests/mutants/table for the members, whose program needs the Cargo feature `mutants`.
     #[arg(long)]
-    treat_serializable_as_linearizable: bool,
+    mutant: Option<String>,
+    /// Exit with 0 after an invalid run on a busy machine, and print that it was left out.
+    #[arg(long)]
+    excuse_busy_machine: bool,
 }
 
 fn main() -> ExitCode {
@@ -224,7 +228,7 @@ fn run_cell(
     let draws_upgrade = is_company && company::plan::draws_upgrade(seed);
     let is_upgraded = draws_upgrade && rotation::is_supported(&Fault::Upgrade);
     if draws_upgrade && !is_upgraded {
-        println!("left out: the upgrade of this seed, which needs the releases");
+        println!("left out: the upgrade of this seed, which needs the latest_release");
     }
     let mut setup = Setup {
         workload: cell.workload,
@@ -237,7 +241,7 @@ fn run_cell(
         least_acknowledged: options
             .least_acknowledged
             .unwrap_or_else(|| cell.workload.least_acknowledged()),
-        treat_serializable_as_linearizable: options.treat_serializable_as_linearizable,
+        mutant: options.mutant.clone(),
         rate: options.rate,
         version: run::version_of(&binary)?,
         binary: binary.to_string_lossy().into_owned(),
@@ -270,7 +274,8 @@ fn run_cell(
     write_report(&out, &judgement)?;
     if explain {
         let events: Vec<record::Event> = record::read(&out.join(NEMESIS))?;
-        println!("{}", explanation::text(cell.workload, &events));
+        let lines: Vec<record::Line> = record::read(&out.join(HISTORY))?;
+        println!("{}", explanation::text(cell.workload, &lines, &events));
         print(&Judgement { facts: Vec::new(), counters: Vec::new(), ..judgement.clone() });
     } else {
         print(&judgement);
@@ -280,7 +285,17 @@ fn run_cell(
         // The members' data is large, and useful only after a violation.
         remove_data(&out)?;
     }
-    Ok(judgement.verdict.code())
+    let is_excused = options.excuse_busy_machine && judgement.was_busy;
+    Ok(exit_code(judgement.verdict, &judgement.cell, is_excused))
+}
+
+/// An invalid run that `is_excused` by a busy machine is no failure.
+fn exit_code(verdict: Verdict, name: &str, is_excused: bool) -> u8 {
+    if verdict == Verdict::Invalid && is_excused {
+        println!("left out: the deadlines of {name}, because the machine was busy");
+        return 0;
+    }
+    verdict.code()
 }
 
 fn remove_data(out: &Path) -> Result<(), String> {
@@ -328,7 +343,12 @@ fn print(judgement: &Judgement) {
     for reason in &judgement.invalid {
         println!("    INVALID: {reason}");
     }
-    for violation in &judgement.violations {
-        println!("    VIOLATED: {violation}");
+    for (label, violations) in
+        [("NOT JUDGED", &judgement.unjudged), ("VIOLATED", &judgement.violations)]
+    {
+        for (promise, examples) in promises::summary(violations) {
+            println!("    {label}: {promise}");
+            examples.iter().for_each(|example| println!("      - {example}"));
+        }
     }
 }

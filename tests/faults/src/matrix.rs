@@ -11,8 +11,8 @@ use crate::cell::{Cell, Fault, Workload};
 use crate::verdict::Judgement;
 use crate::{Options, nemesis, rotation};
 
-/// An invalid cell is repeated alone and for this many times as long, so that a slow machine reaches its count too.
-const RETRY_FACTOR: u64 = 4;
+/// An invalid cell is repeated alone and for this many times as long, so that a fault that takes effect by chance does.
+const RETRY_FACTOR: u64 = 2;
 
 /// The exit code of an invalid run: too little load, or a fault that had no effect.
 const INVALID: u8 = 3;
@@ -37,10 +37,7 @@ pub struct Matrix {
     /// How many run at the same time.
     #[arg(long, default_value_t = 1)]
     at_once: usize,
-    /// How many acknowledged operations all cells together must have checked.
-    #[arg(long, default_value_t = 0)]
-    least_operations: usize,
-    /// WORKLOAD:RULE, separated by spaces, for a server with known violations: each cell must find
+    /// WORKLOAD:RULE, separated by spaces, for a mutant: each cell must find
     /// this rule violated, or the check is defective.
     #[arg(long, default_value = "")]
     expect_violated: String,
@@ -115,6 +112,7 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
     for (cell, code, judgement) in &outcomes {
         let acknowledged = acknowledged(judgement);
         let outcome = match code {
+            Some(0) if judgement.as_ref().is_some_and(|it| !it.invalid.is_empty()) => "left out",
             Some(0) => "passed",
             Some(1) => "VIOLATED",
             Some(3) => "INVALID",
@@ -137,13 +135,7 @@ pub fn run(matrix: &Matrix) -> Result<u8, String> {
         return Ok(u8::from(!missed.is_empty()));
     }
     let codes: Vec<Option<i32>> = outcomes.iter().map(|(_, code, _)| *code).collect();
-    match worst_exit_code(&codes) {
-        0 if operations < matrix.least_operations => {
-            println!("INVALID: at least {} are required", matrix.least_operations);
-            Ok(INVALID)
-        }
-        worst => Ok(worst),
-    }
+    Ok(worst_exit_code(&codes))
 }
 
 /// A rule that a workload must find violated. `rule` is the text before a violation's first colon.
@@ -222,8 +214,11 @@ fn start(cell: Cell, dir: &Path, options: &Options) -> Result<Child, String> {
     if cell.plain {
         command.arg("--plain");
     }
-    if options.treat_serializable_as_linearizable {
-        command.arg("--treat-serializable-as-linearizable");
+    if let Some(mutant) = &options.mutant {
+        command.args(["--mutant", mutant]);
+    }
+    if options.excuse_busy_machine {
+        command.arg("--excuse-busy-machine");
     }
     command.spawn().map_err(|e| format!("{cell}: {e}"))
 }

@@ -91,7 +91,9 @@ impl Members {
                 data,
                 log: dir.join(format!("{}.log", name(m))),
                 arguments,
-                environment: Vec::new(),
+                environment: Vec::from_iter(
+                    setup.mutant.clone().map(|it| ("HOLDFAST_MUTANT".to_owned(), it)),
+                ),
                 process: None,
                 memory_limit: None,
             }
@@ -218,8 +220,8 @@ impl Members {
     pub async fn stop(&mut self, member: usize) -> Result<(), String> {
         let process = self.members[member].process.as_ref().ok_or("it does not run")?;
         process.signal(Signal::TERM);
-        let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
-        while process.exit().is_none() && tokio::time::Instant::now() < deadline {
+        let mut patience = holdfast_harness::Patience::new(STOP_TIMEOUT);
+        while process.exit().is_none() && patience.lasts([process.pid()]) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let exit = process.exit();

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup};
 use crate::company::entries::{self, Entry};
+use crate::contention::Contention;
 use crate::witness::Witnessed;
 use crate::workloads::command::{Disturbance, Job};
 use crate::workloads::once::{Attempt, Caller};
@@ -58,8 +59,12 @@ pub enum Line {
     Company(Entry),
     /// No lock client of this kind has had a grant.
     NeverGranted { kind: String },
-    /// A client received an unusable response, or timed out on a required one.
+    /// One lock and unlock of a name that no other client wants. It does not count as load.
+    Uncontended(Span),
+    /// A client received an unusable response.
     Failed { what: String },
+    /// A client timed out on a required response.
+    Late { what: String },
 }
 
 /// When a call was made, and how it ended.
@@ -185,7 +190,7 @@ pub enum EventKind {
     Incident {
         description: String,
     },
-    /// A promise that the fault itself checks was not kept.
+    /// A promise that the fault itself checks was not kept in time.
     Broken {
         what: String,
     },
@@ -210,6 +215,8 @@ pub enum EventKind {
         revision: i64,
         hashes: Vec<Option<KvHash>>,
     },
+    /// What other programs have taken of the machine.
+    Contention(Contention),
     /// The faults are over and the clients stop.
     Finished,
 }

@@ -1,5 +1,6 @@
 //! The report of a run: one self-contained HTML file with the verdict, the rules, the faults and charts.
 
+mod rates;
 mod resources;
 mod text;
 
@@ -21,13 +22,10 @@ const MARGIN: f64 = 70.0;
 /// The logarithmic latency axis spans this many powers of ten, from 0.1 ms to 100 s.
 const DECADES: f64 = 6.0;
 const LATENCY_HEIGHT: f64 = 260.0;
-const RATE_HEIGHT: f64 = 140.0;
 /// More fault names or axis labels than this would overlap.
 const MAX_FAULT_LABELS: usize = 60;
 const MAX_AXIS_LABELS: f64 = 24.0;
 const ROW_HEIGHT: f64 = 18.0;
-/// Operations are counted over this time.
-const BUCKET_MICROS: u64 = 500_000;
 
 const COLOURS: [&str; 8] =
     ["#2f6fb0", "#d9822b", "#3b8f5a", "#a04a9c", "#8a6d3b", "#c0392b", "#3aa6a6", "#6b6bbd"];
@@ -53,7 +51,8 @@ pub fn page(
     let mut page = Page::new(events);
     page.verdict(judgement, setup);
     page.rules(setup);
-    page.injections(events);
+    page.injections(lines, events);
+    page.free_locks(lines);
     page.rates(lines);
     page.leaders(events);
     page.holds(lines);
@@ -100,11 +99,13 @@ impl Page {
 
     /// Starts a chart with shaded faults and a time axis.
     fn begin_chart(&mut self, title: &str, height: f64) {
-        let _ = write!(
-            self.html,
-            "<h2>{title}</h2><svg width=\"{WIDTH}\" height=\"{}\" role=\"img\">",
-            height + 30.0
-        );
+        let _ = write!(self.html, "<h2>{title}</h2>");
+        self.begin_axes(height);
+    }
+
+    fn begin_axes(&mut self, height: f64) {
+        let _ =
+            write!(self.html, "<svg width=\"{WIDTH}\" height=\"{}\" role=\"img\">", height + 30.0);
         for (name, from, to) in self.faults.clone() {
             let (from, to) = (self.x(from), self.x(to));
             let name = if self.faults.len() > MAX_FAULT_LABELS { "" } else { &name };
@@ -186,36 +187,6 @@ impl Page {
         self.end_chart();
     }
 
-    fn rates(&mut self, lines: &[Line]) {
-        let mut done: BTreeMap<u64, usize> = BTreeMap::new();
-        let mut unknown: BTreeMap<u64, usize> = BTreeMap::new();
-        for span in lines.iter().filter_map(Line::span) {
-            let bucket = span.ended.as_micros() as u64 / BUCKET_MICROS;
-            let counts = if span.outcome == Outcome::Unknown { &mut unknown } else { &mut done };
-            *counts.entry(bucket).or_default() += 1;
-        }
-        let per_second = 1e6 / BUCKET_MICROS as f64;
-        let peak = done.values().chain(unknown.values()).max().copied().unwrap_or(1) as f64;
-        self.begin_chart("Operations a second: answered blue, unknown red", RATE_HEIGHT);
-        self.label(12.0, &format!("{:.0}/s", peak * per_second));
-        self.label(12.0 + RATE_HEIGHT, "0");
-        for (counts, colour) in [(&done, COLOURS[0]), (&unknown, COLOURS[5])] {
-            let last = (self.seconds * per_second) as u64;
-            let mut points = String::new();
-            for bucket in 0..=last {
-                let count = counts.get(&bucket).copied().unwrap_or(0) as f64;
-                let x = self.x((bucket as f64 + 0.5) / per_second);
-                let y = 12.0 + RATE_HEIGHT * (1.0 - count / peak);
-                let _ = write!(points, "{x:.1},{y:.1} ");
-            }
-            let _ = write!(
-                self.html,
-                "<polyline fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\" points=\"{points}\"/>"
-            );
-        }
-        self.end_chart();
-    }
-
     /// Draws one row per member with the leaders that it reported.
     fn leaders(&mut self, events: &[Event]) {
         let mut rows: BTreeMap<usize, Vec<(f64, Option<usize>, u64)>> = BTreeMap::new();
@@ -274,7 +245,9 @@ impl Page {
         self.begin_chart("Lock holders and election leaders", ROW_HEIGHT * names.len() as f64);
         for (row, name) in names.iter().enumerate() {
             let y = 12.0 + ROW_HEIGHT * row as f64;
-            self.label(y + ROW_HEIGHT / 2.0, name.trim_start_matches(QUEUES));
+            // The number with which each name begins.
+            let number = name.trim_start_matches(QUEUES).split('/').next().unwrap_or_default();
+            self.label(y + ROW_HEIGHT / 2.0, number);
             let queue = history.queued().filter(|(queue, _)| queue == name);
             let holds = queue.filter_map(|(_, hold)| Some((hold.turn?, hold)));
             for (at, (turn, hold)) in holds.enumerate() {

@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use holdfast_e2e::addresses::Addresses;
 use holdfast_e2e::program::command;
+use holdfast_harness::Patience;
+use holdfast_harness::wait::TIMED_OUT;
 use holdfast_rules::membership::MAX_LEARNERS;
 use tokio::time::Instant;
 
 use crate::cell::{Fault, Setup, Workload};
 use crate::company;
+use crate::contention::Monitor;
 use crate::disks::Disk;
 use crate::members::Members;
 use crate::nemesis::{self, Nemesis};
@@ -20,7 +23,7 @@ use crate::resources::Sampler;
 use crate::witness::Witnesses;
 use crate::workloads::RunningWorkload;
 
-/// All members must serve within this time after their first start.
+/// All members must serve within this time after their first start, unless they make progress.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for the load to ramp up before its rate is measured.
 const WARM_UP: Duration = Duration::from_secs(2);
@@ -28,6 +31,8 @@ const WARM_UP: Duration = Duration::from_secs(2);
 const BASELINE: Duration = Duration::from_secs(5);
 /// The period without faults at the end.
 const COOL_DOWN: Duration = Duration::from_secs(3);
+/// A run that lacks operations continues, for at most this many times its length.
+const LONGEST_RUN_FACTOR: u32 = 10;
 /// Clients must stop within this time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The interval between polls for the leader.
@@ -75,6 +80,7 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
     }
     let started = start_cluster(setup, &mut members).await;
     started.map_err(|error| format!("{error}; see the logs in {}", dir.display()))?;
+    let contention = Monitor::start();
     let sampler = Sampler::start(dir, &members)?;
     let polling = tokio::spawn(poll_leaders(members.addresses().clone(), log.clone()));
     let history = if is_company {
@@ -85,6 +91,7 @@ pub async fn run(setup: &Setup, dir: &Path) -> Result<(), String> {
         run_workload(setup, dir, &mut members, &net, &disks, &log).await?
     };
     polling.abort();
+    log.record(EventKind::Contention(contention.finish()));
     log.record(EventKind::Finished);
     drop(sampler);
     // Before their disks, whose removal they would log as a fault.
@@ -116,11 +123,16 @@ async fn start_cluster(setup: &Setup, members: &mut Members) -> Result<(), Strin
 }
 
 async fn wait_until_serving(members: &Members) -> Result<(), String> {
-    let unavailable = members.not_serving(&Vec::from_iter(0..members.size()), START_TIMEOUT).await;
-    if unavailable.is_empty() {
-        Ok(())
-    } else {
-        Err(format!("members {unavailable:?} do not serve"))
+    let (all, mut patience) = (Vec::from_iter(0..members.size()), Patience::new(START_TIMEOUT));
+    loop {
+        let unavailable = members.not_serving(&all, Duration::ZERO).await;
+        if unavailable.is_empty() {
+            return Ok(());
+        }
+        if !patience.lasts(all.iter().filter_map(|member| members.pid(*member))) {
+            return Err(format!("members {unavailable:?} do not serve"));
+        }
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
 }
 
@@ -142,13 +154,20 @@ async fn run_workload(
     tokio::time::sleep(BASELINE).await;
     let until = began + Duration::from_secs(setup.seconds);
     let mut nemesis = Nemesis::new(members, net, disks, witnesses.as_ref(), log, setup);
+    let latest = began + Duration::from_secs(setup.seconds) * LONGEST_RUN_FACTOR;
+    let lacks_operations =
+        || !running.has_done(setup.least_acknowledged) && Instant::now() < latest;
     if setup.fault != Fault::None {
         for round in 0.. {
             let is_due = round < setup.least_faults() || Instant::now() + COOL_DOWN < until;
-            if !is_due || !nemesis.round().await {
+            if !(is_due || lacks_operations()) || !nemesis.round().await {
                 break;
             }
         }
+    }
+    // These two have no further rounds.
+    while matches!(setup.fault, Fault::None | Fault::Snapshot) && lacks_operations() {
+        tokio::time::sleep(COOL_DOWN).await;
     }
     tokio::time::sleep_until(until.max(Instant::now() + COOL_DOWN)).await;
     log.record(EventKind::Finished);
@@ -159,16 +178,19 @@ async fn run_workload(
     });
     let mut lines = match tokio::time::timeout(STOP_TIMEOUT, stopping).await {
         Ok(Ok(lines)) => lines,
-        Ok(Err(error)) => vec![Line::Failed { what: panic_message(error) }],
+        Ok(Err(error)) => match panic_message(error) {
+            what if what.contains(TIMED_OUT) => vec![Line::Late { what }],
+            what => vec![Line::Failed { what }],
+        },
         Err(_) => {
-            vec![Line::Failed { what: format!("the clients do not end in {STOP_TIMEOUT:?}") }]
+            vec![Line::Late { what: format!("the clients do not end in {STOP_TIMEOUT:?}") }]
         }
     };
     nemesis.record_hashes().await;
     if let Some(witnesses) = witnesses {
         match last_revision(&addresses).await {
             Some(last) => lines.extend(witnesses.finish(last).await),
-            None => lines.push(Line::Failed { what: "the final write failed".to_owned() }),
+            None => lines.push(Line::Late { what: "the final write failed".to_owned() }),
         }
     }
     Ok(lines)

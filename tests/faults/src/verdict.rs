@@ -1,4 +1,6 @@
 //! The verdict on a run: a function of its record.
+//!
+//! Safety is always judged. Deadlines are judged only in a valid run on a machine that was not busy.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::cell::{Setup, Workload};
 use crate::company::entries::{Entry, Period};
 use crate::company::rules;
+use crate::promises;
 use crate::record::{
     Event, EventKind, Line, calls, changes, comparable, faults, millis, seen, setup,
 };
@@ -45,9 +48,6 @@ const MIN_EXPIRIES: usize = 10;
 /// The minimum number of grants to waiters, and of observed leaders, in a valid run of `check_locks`.
 const MIN_HAND_OVERS: usize = 20;
 
-/// A kind of violation is listed with this many examples.
-const EXAMPLES: usize = 20;
-
 /// The reported percentile of wake-up latencies. A busy machine causes outliers.
 const WAKE_UP_PERCENTILE: usize = 95;
 
@@ -61,7 +61,7 @@ pub enum Verdict {
     Passed,
     /// A promise was broken.
     Violated,
-    /// The run proved nothing: the load was too low, or a fault did not take effect.
+    /// The run proves too little: the load was too low, a fault did not take effect, or a busy machine missed a deadline.
     Invalid,
 }
 
@@ -105,6 +105,10 @@ pub struct Judgement {
     pub violations: Vec<String>,
     /// The reasons why the run is invalid.
     pub invalid: Vec<String>,
+    /// The deadlines that an invalid run has missed.
+    pub unjudged: Vec<String>,
+    /// Whether other programs have taken too much of the machine.
+    pub was_busy: bool,
     /// What else was measured, as sentences.
     pub facts: Vec<String>,
     /// The raw counters of the checkers. They are for debugging, so the report omits them.
@@ -147,8 +151,8 @@ pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Jud
     let resources = judge.check_resources(samples);
     judge.check_clients();
     judge.check_workload();
+    let (unjudged, was_busy) = judge.excuse_deadlines();
     let Judge { setup, violations, invalid, facts, counters, .. } = judge;
-    let violations = examples(violations);
     let verdict = Verdict::of(&violations, &invalid);
     let (cell, seed) = (setup.cell().to_string(), setup.seed);
     Ok(Judgement {
@@ -157,6 +161,8 @@ pub fn judge(lines: &[Line], events: &[Event], samples: &[Sample]) -> Result<Jud
         seed,
         violations,
         invalid,
+        unjudged,
+        was_busy,
         facts,
         counters,
         rate,
@@ -176,24 +182,27 @@ struct Judge<'a> {
     counters: Vec<String>,
 }
 
-/// Keeps some violations of each kind and counts the rest. The kind is the first word.
-fn examples(violations: Vec<String>) -> Vec<String> {
-    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-    let mut listed = Vec::new();
-    for violation in violations {
-        let kind = violation.split([' ', ':']).next().unwrap_or_default();
-        let count = counts.entry(kind.to_owned()).or_default();
-        *count += 1;
-        if *count <= EXAMPLES {
-            listed.push(violation);
-        }
-    }
-    let more = counts.into_iter().filter(|(_, count)| *count > EXAMPLES);
-    listed.extend(more.map(|(kind, count)| format!("{kind}: {} more", count - EXAMPLES)));
-    listed
-}
-
 impl Judge<'_> {
+    /// Takes the missed deadlines out of the violations, unless the run can judge them. Returns those, and whether the
+    /// machine was busy.
+    fn excuse_deadlines(&mut self) -> (Vec<String>, bool) {
+        let busy = self.events.iter().find_map(|event| match event.kind {
+            EventKind::Contention(contention) => contention.excuse(),
+            _ => None,
+        });
+        // This ends a run early. So it is the cause of what the run lacks, and would always excuse itself.
+        let has_stopped_serving =
+            self.events.iter().any(|event| matches!(event.kind, EventKind::NotServing { .. }));
+        let is_excused = busy.is_some() || !self.invalid.is_empty() && !has_stopped_serving;
+        let missed = self.violations.extract_if(.., |it| is_excused && promises::is_deadline(it));
+        let (unjudged, was_busy) = (Vec::from_iter(missed), busy.is_some());
+        match unjudged.is_empty() && self.invalid.is_empty() {
+            true => self.facts.extend(busy),
+            false => self.invalid.extend(busy),
+        }
+        (unjudged, was_busy)
+    }
+
     fn is_company(&self) -> bool {
         self.setup.workload == Workload::Company
     }
@@ -237,10 +246,7 @@ impl Judge<'_> {
     /// Makes the run invalid if the clients have done too little for a checker to find a defect.
     fn require(&mut self, minimum: usize, count: usize, what: &str) {
         if count < minimum {
-            self.invalid.push(format!(
-                "the machine was probably too busy: only {count} {what}, and the test needs \
-                 {minimum}; stop other load and run it again"
-            ));
+            self.invalid.push(format!("only {count} {what}, and the test needs {minimum}"));
         }
     }
 
@@ -268,21 +274,22 @@ impl Judge<'_> {
                 }
                 EventKind::Availability { serving, required, limit_ms } if serving < required => {
                     self.violations.push(format!(
-                        "{serving} members served {limit_ms} ms into a fault at {}, not {required}",
+                        "Serves: {serving} members served {limit_ms} ms into a fault at {}, not {required}",
                         seconds(event.at)
                     ));
                 }
                 EventKind::NotServing { members, limit_ms } => self.violations.push(format!(
-                    "members {members:?} do not serve {limit_ms} ms after a fault at {}",
+                    "Serves: members {members:?} do not serve {limit_ms} ms after a fault at {}",
                     seconds(event.at)
                 )),
                 EventKind::Broken { what } => {
-                    self.violations.push(format!("{what}, at {}", seconds(event.at)));
+                    self.violations.push(format!("Late: {what}, at {}", seconds(event.at)));
                 }
                 EventKind::Hashes { revision, hashes } => {
                     if hashes_diverge(hashes.iter().flatten().copied()) {
-                        self.violations
-                            .push(format!("members differ at revision {revision}: {hashes:?}"));
+                        self.violations.push(format!(
+                            "Agreement: members differ at revision {revision}: {hashes:?}"
+                        ));
                     } else if !comparable(hashes) {
                         missed.push(format!("hashes that cannot be compared: {hashes:?}"));
                     }
@@ -396,12 +403,13 @@ impl Judge<'_> {
     fn check_clients(&mut self) {
         for line in self.lines {
             match line {
-                Line::Failed { what } => self.violations.push(what.clone()),
+                Line::Failed { what } => self.violations.push(format!("Answer: {what}")),
+                Line::Late { what } => self.violations.push(format!("Late: {what}")),
                 Line::NeverGranted { kind } => {
                     self.invalid.push(format!("the clients of {kind} had no grant"))
                 }
                 Line::Differs { member, witnessed } => self.violations.push(format!(
-                    "members report different histories: member {member} at {}: {:?}",
+                    "Agreement: members report different histories: member {member} at {}: {:?}",
                     witnessed.revision, witnessed.changes
                 )),
                 _ => {}
@@ -561,7 +569,8 @@ impl Judge<'_> {
                     ended = true;
                     (recorded.last, recorded.compacted) = (*revision, *compacted);
                     if *caught_up_ms > CATCH_UP_LIMIT_MS {
-                        let violation = format!("the last watch caught up after {caught_up_ms} ms");
+                        let violation =
+                            format!("Late: the last watch caught up after {caught_up_ms} ms");
                         self.violations.push(violation);
                     }
                 }
@@ -573,8 +582,13 @@ impl Judge<'_> {
             return;
         }
         match recorded.check() {
-            Ok(summary) => self.counters.push(format!("{summary:?}, up to {}", recorded.last)),
-            Err(violation) => self.violations.push(violation),
+            Ok(summary) => {
+                self.require(1, summary.compacted, "watches were overtaken by a compaction");
+                self.require(2 * watchers::READERS, summary.begun, "watches began");
+                self.require(watchers::READERS, summary.progress, "reports of progress arrived");
+                self.counters.push(format!("{summary:?}, up to {}", recorded.last));
+            }
+            Err(violation) => self.violations.push(format!("Watch: {violation}")),
         }
     }
 
@@ -607,7 +621,7 @@ impl Judge<'_> {
                 self.require(MIN_CHANGES, rarest, "members were added, updated or removed");
                 self.counters.push(format!("{summary:?}"));
             }
-            Err(found) => self.violations.extend(found),
+            Err(found) => self.violations.extend(found.iter().map(|it| format!("Members: {it}"))),
         }
     }
 
@@ -616,6 +630,14 @@ impl Judge<'_> {
         let summary =
             self.report(holders::Recorded { calls, changes, clock: self.clock() }.check());
         self.require(MIN_HAND_OVERS, summary.waiters.waited, "grants followed a wait");
+        if self.setup.workload == Workload::Lock {
+            self.require(MIN_HAND_OVERS, summary.fencing.accepted, "fenced writes were accepted");
+            self.require(1, summary.fencing.refused, "fenced writes were refused");
+            self.require(1, summary.waiters.cancelled, "calls were cancelled");
+            self.require(1, summary.elections.proclaimed, "leaders proclaimed");
+            self.require(1, summary.elections.leader_reads, "leaders were read");
+            self.require(1, summary.elections.observations, "leaders were observed");
+        }
         if self.setup.workload == Workload::Election {
             let observed =
                 self.lines.iter().filter(|line| matches!(line, Line::Uncounted(_))).count();

@@ -7,6 +7,7 @@ use holdfast_rules::{Change, Pair, Request, Response};
 
 use super::*;
 use crate::cell::Fault;
+use crate::contention::Contention;
 use crate::witness::Witnessed;
 
 const KEY: &str = "load/k";
@@ -141,7 +142,7 @@ fn a_run_that_proved_nothing_is_invalid_and_never_passed() {
         .map(|(_, line)| line.clone())
         .collect();
     let judgement = judge(&few, &good, &[]).expect("a record");
-    let reason = "too busy: only 125 operations were acknowledged, and the test needs 250";
+    let reason = "only 125 operations were acknowledged, and the test needs 250";
     assert!(judgement.invalid.iter().any(|it| it.contains(reason)), "{judgement:?}");
 }
 
@@ -249,12 +250,29 @@ fn faults_without_effect_make_a_run_invalid() {
 }
 
 #[test]
-fn each_kind_of_violation_has_its_examples() {
-    let violations =
-        |kind: &str, count| (0..count).map(|n| format!("{kind}: {n}")).collect::<Vec<_>>();
-    let listed = examples([violations("NoGhost", 30), violations("Lasting", 2)].concat());
-    assert_eq!(listed.len(), EXAMPLES + 3);
-    assert_eq!(listed[EXAMPLES..], ["Lasting: 0", "Lasting: 1", "NoGhost: 10 more"]);
+fn safety_is_always_judged_and_a_deadline_only_in_a_valid_run_on_a_calm_machine() {
+    let (lines, good) = good();
+    let judged = |line: Option<Line>, kinds: &[&EventKind]| {
+        let more = Vec::from_iter(kinds.iter().map(|kind| event(9000, (*kind).clone())));
+        let lines = [&lines[..], line.as_slice()].concat();
+        let judgement =
+            judge(&lines, &[&good[..9], &more, &good[9..]].concat(), &[]).expect("a record");
+        (judgement.verdict, judgement.unjudged.len())
+    };
+    let [calm, busy] =
+        [0.1, 1.2].map(|taken| EventKind::Contention(Contention { cores: 2.0, taken }));
+    let late = EventKind::Availability { serving: 1, required: 2, limit_ms: 10_000 };
+    let invalid = EventKind::Unconfirmed { reason: String::new() };
+    assert_eq!(judged(None, &[&busy]), (Verdict::Passed, 0));
+    assert_eq!(judged(None, &[&late, &calm]), (Verdict::Violated, 0));
+    assert_eq!(judged(None, &[&late, &busy]), (Verdict::Invalid, 1));
+    assert_eq!(judged(None, &[&late, &invalid]), (Verdict::Invalid, 1));
+    let stale = read(5000, 400, 400, "v398");
+    assert_eq!(judged(Some(stale), &[&late, &busy, &invalid]), (Verdict::Violated, 1));
+    // A cluster that stays down makes its own run invalid.
+    let down = EventKind::NotServing { members: vec![1], limit_ms: 20_000 };
+    assert_eq!(judged(None, &[&down, &invalid, &calm]), (Verdict::Violated, 0));
+    assert_eq!(judged(None, &[&down, &invalid, &busy]), (Verdict::Invalid, 1));
 }
 
 #[test]

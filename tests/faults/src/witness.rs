@@ -79,7 +79,7 @@ impl Witnesses {
                 if Instant::now() > deadline {
                     let got = witness.last.load(Ordering::SeqCst);
                     let what = format!("the witness of member {member} is at {got} of {last}");
-                    lines.push(Line::Failed { what });
+                    lines.push(Line::Late { what });
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;

@@ -35,7 +35,7 @@ impl Run {
         let mut random =
             StdRng::seed_from_u64(self.seed.wrapping_mul(5).wrapping_add(client as u64));
         while !self.stopped() {
-            let name = random.random_range(0..self.names).to_string();
+            let name = super::lock_name(random.random_range(0..self.names));
             let hold = Duration::from_millis(random.random_range(HOLD_MS));
             let (run, cluster, program) = (self.clone(), cluster.clone(), program.clone());
             let held = move || run.hold_by_command(&cluster, &program, client, &name, hold);

@@ -36,7 +36,7 @@ impl Run {
         let etcdctl = Etcdctl::of(&self.endpoints);
         let pause_ms = if self.endpoints[0].login().is_some() { LOGIN_PAUSE_MS } else { PAUSE_MS };
         while !self.stopped() {
-            let name = format!("{QUEUES}{}", random.random_range(0..self.names));
+            let name = format!("{QUEUES}{}", super::lock_name(random.random_range(0..self.names)));
             let began = Instant::now();
             // Its default of 2 s includes the login, which can take longer on a busy machine.
             let command = etcdctl.spawn(&["lock", "--dial-timeout=20s", "--write-out=json", &name]);

@@ -4,7 +4,6 @@
 //! one. These clients use separate names, because their holds and expiries take seconds.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Error};
@@ -124,7 +123,7 @@ impl Run {
         name: &str,
         lease: i64,
     ) -> Option<Hold> {
-        let value = format!("candidate {}", self.next.fetch_add(1, Ordering::Relaxed));
+        let value = self.unique_value();
         let (queue, began) = (format!("{QUEUES}{name}"), Instant::now());
         let key = Some(method.key(&queue, lease));
         let response = acquire(link.clone(), method, queue, lease, value);

@@ -20,7 +20,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 impl LockClients {
     /// Adds `programs` programs, each with a session of its own. Call it once, at cluster version 2 or later.
     pub fn add_sessions(&mut self, programs: usize) {
-        let names = (0..self.run.names).map(|name| format!("{QUEUES}{name}")).collect();
+        let names =
+            (0..self.run.names).map(|it| format!("{QUEUES}{}", super::lock_name(it))).collect();
         let settings = Settings {
             names,
             long_name: format!("{QUEUES}long"),
@@ -57,7 +58,7 @@ impl LockClients {
 
 /// Whether `key` is `NAME/LEASE.ID`.
 pub(super) fn is_place(key: &str) -> bool {
-    key.contains('.')
+    key.rsplit('/').next().is_some_and(|id| id.contains('.'))
 }
 
 struct Shared(Arc<Run>);

@@ -195,6 +195,27 @@ impl fmt::Debug for Period {
     }
 }
 
+impl fmt::Display for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the call of {} for {}", self.caller, self.name)?;
+        self.id.iter().try_for_each(|id| write!(f, " with the id {id}"))?;
+        write!(f, ", from {:?}", self.period)?;
+        if let Some(Work { token, fate, period, .. }) = &self.work {
+            write!(f, ", which worked with token {token} from {period:?} ({fate:?})")?;
+        }
+        self.error
+            .iter()
+            .try_for_each(|error| write!(f, ", and failed as {error}: {}", self.message))
+    }
+}
+
+impl fmt::Display for Write {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Write { name, token, period, .. } = self;
+        write!(f, "a write under {name} with token {token}, from {period:?}")
+    }
+}
+
 impl Call {
     pub fn ttl(&self) -> Duration {
         if self.kind == Kind::Command && self.id.is_some() { TTL_OF_COMMAND_ONCE } else { TTL }

@@ -10,6 +10,8 @@
 //! | `ledger` | All do short work under it. |
 //! | `job` | All machines call `once` with the id of each period. Some of the work fails. |
 //!
+//! Beside them, [`tenants`] use locks and records whose names never recur.
+//!
 //! A run is a series of episodes, which [`plan`] draws from the seed. It ends with a restart of all members. [`rules`]
 //! then judge the [`entries`] that the work has left outside the cluster, and compare them with what the [`auditor`] has
 //! read from it.
@@ -20,6 +22,7 @@ mod etcd;
 mod incidents;
 pub mod plan;
 pub mod rules;
+mod tenants;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -33,6 +36,7 @@ use self::entries::Entry;
 use self::etcd::EtcdClients;
 use self::incidents::Incidents;
 use self::plan::{Episode, Plan};
+use self::tenants::Tenants;
 use crate::cell::{Fault, Setup};
 use crate::nemesis::Nemesis;
 use crate::record::{EventKind, Line};
@@ -88,6 +92,7 @@ pub async fn run(
     let machines = start_machines(&root, &teams, dir, setup.seed)?;
     let mut incidents = Incidents::prepare(&root, machines, log, journal.clone()).await?;
     let etcd_clients = EtcdClients::start(&teams, setup.seed, &journal).await;
+    let tenants = Tenants::start(&root, setup.seed).await;
 
     log.record(EventKind::Baseline);
     let until = Instant::now() + Duration::from_secs(setup.seconds);
@@ -106,9 +111,10 @@ pub async fn run(
     log.record(EventKind::Finished);
 
     let (mut lines, ()) = tokio::join!(incidents.into_machines().stop(), etcd_clients.stop());
+    lines.extend(tenants.finish().await);
     lines.extend(journal.take().into_iter().map(Line::Company));
     if let Err(what) = auditor.finish(&lines).await {
-        lines.push(Line::Failed { what });
+        lines.push(Line::Late { what });
     }
     lines.extend(journal.take().into_iter().map(Line::Company));
     Ok(lines)

@@ -231,7 +231,7 @@ fn fits(incident: Incident, fault: Fault) -> bool {
             fault,
             Fault::Restart | Fault::IoError | Fault::PowerCut | Fault::PowerCutAll | Fault::Lossy
         ),
-        // The manual lists what a member of 0.6.0 gets wrong here.
+        // These would test the members of the release.
         _ => fault != Fault::Upgrade,
     }
 }
@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn the_members_of_a_release_are_upgraded_first_and_only_once() {
         for seed in 0..20 {
-            let episodes = plan(seed, Some("0.6.0")).take(60).enumerate();
+            let episodes = plan(seed, Some("released")).take(60).enumerate();
             let upgrades = episodes.filter(|(_, it)| it.fault == Some(Fault::Upgrade));
             assert_eq!(Vec::from_iter(upgrades.map(|(number, _)| number)), [0]);
         }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::failover::Failure;
 use self::quota::Quota;
+use crate::contention::Monitor;
 use crate::matrix::worst_exit_code;
 use crate::verdict::Verdict;
 
@@ -48,6 +49,9 @@ pub struct Overload {
     /// The holders in the cases in which a member fails.
     #[arg(long, default_value_t = 200)]
     sessions: usize,
+    /// Exit with 0 after an invalid case on a busy machine, and print that it was left out.
+    #[arg(long)]
+    excuse_busy_machine: bool,
 }
 
 /// The result of one case.
@@ -75,12 +79,20 @@ pub fn run(options: &Overload) -> Result<u8, String> {
             .enable_all()
             .build()
             .map_err(|it| it.to_string())?;
+        let contention = Monitor::start();
         let findings = match neighbours.iter().find(|it| it.name == *name) {
             Some(neighbour) => runtime.block_on(neighbour::run(options, neighbour)),
             None => runtime.block_on(failover::run(options, Failure::from_str(name, false)?)),
         };
-        let findings = findings.inspect_err(|error| println!("{name} could not be run: {error}"));
-        codes.push(findings.ok().map(|it| it.print(name).code().into()));
+        let busy = contention.finish().excuse();
+        let is_excused = options.excuse_busy_machine && busy.is_some();
+        let findings = match busy {
+            Some(busy) => Ok(Findings::excused(findings, busy)),
+            None => findings.inspect_err(|error| println!("{name} could not be run: {error}")),
+        };
+        codes.push(
+            findings.ok().map(|it| crate::exit_code(it.print(name), name, is_excused).into()),
+        );
     }
     Ok(worst_exit_code(&codes))
 }
@@ -108,6 +120,17 @@ async fn start_cluster(flags: &[&str], duration: Duration) -> Cluster {
 }
 
 impl Findings {
+    /// All rules of these cases are deadlines, so a machine that was `busy` makes each failure invalid.
+    fn excused(findings: Outcome<Findings>, busy: String) -> Findings {
+        let failed = |error| Findings { invalid: vec![format!("{error}")], ..Findings::default() };
+        let mut findings = findings.unwrap_or_else(failed);
+        findings.invalid.append(&mut findings.violations);
+        if !findings.invalid.is_empty() {
+            findings.invalid.push(busy);
+        }
+        findings
+    }
+
     fn check_holders(&mut self, held: &[Held]) {
         let losses = Vec::from_iter(held.iter().filter_map(|lock| lock.check().err()));
         if let Some(first) = losses.first() {

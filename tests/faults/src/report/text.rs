@@ -5,7 +5,8 @@ use std::fmt::Write;
 use super::{Page, STYLE, escape_html};
 use crate::cell::Setup;
 use crate::explanation::{self, Injection};
-use crate::record::{Event, HISTORY, NEMESIS};
+use crate::promises;
+use crate::record::{Event, HISTORY, Line, NEMESIS};
 use crate::verdict::{Judgement, VERDICT, Verdict};
 
 /// A longer list of faults starts folded, because it would push the charts far down.
@@ -25,7 +26,9 @@ impl Page {
             "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{verdict} {cell}</title>\
              <style>{STYLE}</style><h1>{verdict}: {meaning}</h1>"
         );
-        self.list("bad", judgement.violations.iter().chain(&judgement.invalid));
+        self.broken("", &judgement.violations);
+        self.list("bad", &judgement.invalid);
+        self.broken("Not judged: ", &judgement.unjudged);
         let _ = write!(
             self.html,
             "<p>The test <code>{cell}</code> ran {} members of {version} with seed {seed}. Faults that \
@@ -35,13 +38,20 @@ impl Page {
         );
     }
 
+    fn broken(&mut self, label: &str, violations: &[String]) {
+        for (promise, examples) in promises::summary(violations) {
+            let _ = write!(self.html, "<p class=\"bad\">{label}{}</p>", escape_html(&promise));
+            self.list("", examples);
+        }
+    }
+
     pub(super) fn rules(&mut self, setup: &Setup) {
         self.append("<h2>Rules checked</h2>");
         self.list("", explanation::rules(setup.workload));
     }
 
-    pub(super) fn injections(&mut self, events: &[Event]) {
-        let injections = explanation::injections(events);
+    pub(super) fn injections(&mut self, lines: &[Line], events: &[Event]) {
+        let injections = explanation::injections(lines, events);
         self.append("<h2>Faults</h2>");
         if injections.is_empty() {
             self.append("<p>No fault was injected.</p>");

@@ -4,7 +4,7 @@
 //! A job is a shell with three workers: one in its group, one in another session, and one orphan. They ignore TERM,
 //! and note the time in a file as long as they run. The rules are in [`check`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -16,8 +16,10 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use holdfast_e2e::addresses::Addresses;
+use holdfast_e2e::data;
 use holdfast_e2e::program::{command, program};
 use holdfast_e2e::timestamp;
+use holdfast_rules::moment;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -73,6 +75,13 @@ pub struct Job {
     pub ended: Duration,
 }
 
+impl std::fmt::Display for Job {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (began, ended) = (moment(self.began), moment(self.ended));
+        write!(f, "the job under {} with token {}, from {began} to {ended}", self.name, self.token)
+    }
+}
+
 pub struct Clients {
     notes: PathBuf,
     stop: Arc<AtomicBool>,
@@ -87,7 +96,7 @@ impl Clients {
         let (stop, mut clients) = (Arc::<AtomicBool>::default(), JoinSet::new());
         for number in 0..CLIENTS {
             let mut client = Client {
-                name: format!("{PREFIX}{}", number % NAMES),
+                name: format!("{PREFIX}{}", data::name(number % NAMES)),
                 endpoints: cluster.endpoints(),
                 variables: cluster.address(0).variables(),
                 notes: notes.clone(),
@@ -101,6 +110,13 @@ impl Clients {
             });
         }
         Ok(Clients { notes, stop, clients })
+    }
+
+    /// The jobs so far.
+    pub fn acknowledged(&self) -> usize {
+        let notes = fs::read_to_string(&self.notes).expect("the notes can be read");
+        let fences = notes.lines().filter_map(|note| Some(note.split_once(' ')?.0));
+        BTreeSet::from_iter(fences).len()
     }
 
     pub async fn stop(self) -> Vec<Line> {
@@ -135,7 +151,11 @@ impl Client {
         wrapper.env("HOLDFAST_ENDPOINT_ORDER", "listed");
         match self.random.random() {
             true => wrapper.args(["lock", &self.name]),
-            false => wrapper.args(["elect", &self.name, "value"]),
+            false => wrapper.args([
+                "elect",
+                &self.name,
+                &format!("at {}", data::text(self.random.random::<u64>())),
+            ]),
         };
         wrapper.args(["--endpoints", &self.endpoints.join(","), "--grace=500ms"]);
         wrapper.args([&format!("--ttl={}s", TTL.as_secs()), "--", "sh", "-c", JOB, "job"]);
@@ -264,7 +284,7 @@ pub fn check(
         summary.hand_overs += jobs.len() - 1;
         for (job, next) in jobs.iter().zip(jobs[1..].iter().map(Some).chain([None])) {
             if let Some(next) = next.filter(|next| next.began <= job.ended) {
-                violations.push(format!("OneJob: {next:?} began before the end of {job:?}"));
+                violations.push(format!("OneJob: {next} began before the end of {job}"));
             }
             let (from, until) = (job.ended, next.map_or(end, |next| next.began));
             let excused = outages
@@ -273,7 +293,7 @@ pub fn check(
             let idle = until.saturating_sub(from).saturating_sub(excused.sum());
             summary.longest_idle = summary.longest_idle.max(idle);
             if idle > ttl + IDLE_MARGIN {
-                violations.push(format!("TakesOver: no job ran for {idle:?} after {job:?}"));
+                violations.push(format!("TakesOver: no job ran for {idle:.1?} after {job}"));
             }
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use etcd_client::{Client, LeaseGrantOptions, PutOptions, ResponseHeader};
 use holdfast_e2e::addresses::{Addresses, connect};
+use holdfast_e2e::data;
 use holdfast_e2e::holders::keep_alive;
 use holdfast_e2e::timestamp::now;
 use holdfast_rules::{Call, Request, Response};
@@ -41,6 +42,10 @@ impl Clients {
             clients.spawn(run.clone().work(client, random));
         }
         Clients { run, clients }
+    }
+
+    pub fn acknowledged(&self) -> usize {
+        holdfast_rules::acknowledged(&self.run.calls.lock().expect("not poisoned"))
     }
 
     pub async fn stop(self) -> Vec<Call> {
@@ -91,12 +96,15 @@ impl Session<'_> {
             return;
         }
         for n in 0..self.random.random_range(1..4) {
-            let key = format!("{PREFIX}{lease}/{n}");
+            let key = format!("{PREFIX}{}", data::name((lease, n)));
+            let value = data::text((lease, n));
             let mut keys = client.clone();
-            self.record(Request::Put { key: key.clone(), value: String::new(), lease }, async {
+            self.record(Request::Put { key: key.clone(), value: value.clone(), lease }, async {
                 let options = PutOptions::new().with_lease(lease);
                 classify(
-                    keys.put(key, "", Some(options)).await.map(|response| done(response.header())),
+                    keys.put(key, value, Some(options))
+                        .await
+                        .map(|response| done(response.header())),
                 )
             })
             .await;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{Client, Error, MemberAddOptions};
 use holdfast_e2e::addresses::{Address, Addresses, connect};
+use holdfast_e2e::data;
 use holdfast_e2e::timestamp::now;
 use holdfast_e2e::wire::{self, WireClient};
 use holdfast_rules::membership::{MAX_LEARNERS, NOT_FOUND};
@@ -75,6 +76,10 @@ impl Clients {
         Clients { run, clients }
     }
 
+    pub fn acknowledged(&self) -> usize {
+        holdfast_rules::acknowledged(&self.run.calls.lock().expect("not poisoned"))
+    }
+
     /// Removes all learners and returns all calls. The last calls are each member's final list, taken when all
     /// agree or the time is up.
     pub async fn stop(self) -> Vec<Call> {
@@ -123,7 +128,8 @@ impl Run {
         let wire = WireClient::lazy(&self.endpoints[member]);
         while !self.stop.load(Ordering::Relaxed) {
             let call = if random.random_bool(0.1) {
-                let key = format!("{PREFIX}{}", self.keys.fetch_add(1, Ordering::Relaxed));
+                let key =
+                    format!("{PREFIX}{}", data::name(self.keys.fetch_add(1, Ordering::Relaxed)));
                 let request = Request::Put { key: key.clone(), value: String::new(), lease: 0 };
                 let put = async { Ok(Response::Done { revision: wire.put(key, "").await? }) };
                 self.call(member, request, READ_TIMEOUT, put).await

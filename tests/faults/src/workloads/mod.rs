@@ -9,12 +9,13 @@ pub mod member;
 pub mod observers;
 pub mod once;
 pub mod txn;
+pub mod uncontended;
 
 use std::path::Path;
 
 use holdfast_e2e::addresses::Addresses;
 use holdfast_e2e::holders::{self, LockClients, Method};
-use holdfast_e2e::load::{self, Load, Reads};
+use holdfast_e2e::load::{self, Load};
 use holdfast_e2e::watchers::Watchers;
 use holdfast_rules::Outcome;
 
@@ -35,7 +36,7 @@ const LOCKS: &[Method] = &[
     Method::Lock,
     Method::LockWithoutLease,
     Method::Recipe,
-    Method::Lock,
+    Method::Campaign,
     Method::LockWithoutLease,
     Method::DecimalRecipe,
 ];
@@ -47,7 +48,8 @@ pub enum RunningWorkload {
     Txn(txn::Accounts),
     Watch(Watchers),
     Lease(lease::Clients),
-    Lock(LockClients),
+    Lock(LockClients, uncontended::Clients),
+    Session(LockClients),
     Election(LockClients, observers::Observers),
     Member(member::Clients),
     Command(command::Clients),
@@ -65,7 +67,7 @@ impl RunningWorkload {
         let divisor = if setup.light { LIGHT_DIVISOR } else { 1 };
         let (holders, names) = (HOLDERS / divisor, NAMES / divisor);
         let cluster = &match prefix(setup.workload).filter(|_| !setup.plain) {
-            Some(prefix) => root.add_user("app", &[prefix]).await,
+            Some(prefix) => root.add_user("app", &[prefix, uncontended::PREFIX]).await,
             None => root.clone(),
         };
         // Otherwise the first calls would wait for these logins.
@@ -79,25 +81,20 @@ impl RunningWorkload {
                 .map_err(|it| format!("cannot start {name}: {it}"))
         };
         Ok(match setup.workload {
-            Workload::Register => {
-                let reads = match setup.treat_serializable_as_linearizable {
-                    true => Reads::Serializable,
-                    false => Reads::Linearizable,
-                };
-                RunningWorkload::Register(Load::start_paced(cluster, reads, setup.rate))
-            }
+            Workload::Register => RunningWorkload::Register(Load::start_paced(cluster, setup.rate)),
             Workload::Txn => RunningWorkload::Txn(txn::Accounts::start(cluster, seed).await?),
             Workload::Watch => RunningWorkload::Watch(Watchers::start(cluster, seed)),
             Workload::Lease => RunningWorkload::Lease(lease::Clients::start(cluster, seed).await),
-            Workload::Lock => RunningWorkload::Lock(LockClients::without_witness(
-                cluster, holders, names, LOCKS, seed,
-            )),
+            Workload::Lock => {
+                let clients = LockClients::without_witness(cluster, holders, names, LOCKS, seed);
+                RunningWorkload::Lock(clients, uncontended::Clients::start(cluster))
+            }
             Workload::Session => {
                 let mut clients =
                     LockClients::without_witness(cluster, LOCKS.len(), SESSION_NAMES, LOCKS, seed);
                 clients.add_etcdctl(BESIDE_SESSIONS);
                 clients.add_sessions(SESSIONS);
-                RunningWorkload::Lock(clients)
+                RunningWorkload::Session(clients)
             }
             Workload::Election => {
                 let observers = observers::Observers::start(cluster, names);
@@ -117,6 +114,25 @@ impl RunningWorkload {
         })
     }
 
+    /// Whether the clients have had `least` operations, and each kind of them a grant.
+    pub fn has_done(&self, least: usize) -> bool {
+        match self {
+            RunningWorkload::Register(load) => load.acknowledged_calls() >= least,
+            RunningWorkload::Txn(accounts) => accounts.acknowledged() >= least,
+            RunningWorkload::Watch(watchers) => watchers.acknowledged() >= least,
+            RunningWorkload::Lease(clients) => clients.acknowledged() >= least,
+            RunningWorkload::Lock(clients, _)
+            | RunningWorkload::Session(clients)
+            | RunningWorkload::Election(clients, _) => {
+                clients.acknowledged() >= least && clients.idle_kinds().is_empty()
+            }
+            RunningWorkload::Member(clients) => clients.acknowledged() >= least,
+            RunningWorkload::Command(clients) => clients.acknowledged() >= least,
+            // A script works on by itself until it has enough.
+            RunningWorkload::Libraries(_) => true,
+        }
+    }
+
     /// Stops the clients and returns their record. All members must serve.
     pub async fn stop(self, cluster: &Addresses) -> Vec<Line> {
         let calls = match self {
@@ -124,7 +140,11 @@ impl RunningWorkload {
             RunningWorkload::Txn(accounts) => accounts.stop().await,
             RunningWorkload::Watch(watchers) => return stop_watchers(watchers).await,
             RunningWorkload::Lease(clients) => clients.stop().await,
-            RunningWorkload::Lock(clients) => return stop_lock_clients(clients).await,
+            RunningWorkload::Lock(clients, free) => {
+                let (shared, free) = tokio::join!(stop_lock_clients(clients), free.stop());
+                return [shared, free].concat();
+            }
+            RunningWorkload::Session(clients) => return stop_lock_clients(clients).await,
             RunningWorkload::Election(clients, observers) => {
                 let mut lines = stop_lock_clients(clients).await;
                 lines.extend(observers.finish(cluster).await);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use etcd_client::Client;
 use holdfast_e2e::addresses::{Address, Addresses, connect};
 use holdfast_e2e::history;
-use holdfast_e2e::holders::QUEUES;
+use holdfast_e2e::holders::{QUEUES, lock_name};
 use holdfast_e2e::timestamp::now;
 use holdfast_rules::{Call, Request, Response};
 use tokio::task::JoinHandle;
@@ -46,8 +46,8 @@ impl Observers {
         let mut lines = Vec::new();
         let mut client = cluster.client(0).await;
         for name in 0..self.names {
-            if let Err(what) = self.check_final_leader(&mut client, &name.to_string()).await {
-                lines.push(Line::Failed { what });
+            if let Err(what) = self.check_final_leader(&mut client, &lock_name(name)).await {
+                lines.push(Line::Late { what });
             }
         }
         for task in self.tasks {
@@ -90,7 +90,7 @@ async fn observe(name: usize, endpoints: &[Address], observations: &Mutex<Vec<Ca
     for stream in 0.. {
         let member = (name + stream) % endpoints.len();
         let mut client = connect(&endpoints[member]).await;
-        let (name, began) = (format!("{QUEUES}{name}"), now());
+        let (name, began) = (format!("{QUEUES}{}", lock_name(name)), now());
         let opened = client.observe(name.as_str());
         if let Ok(Ok(mut messages)) = tokio::time::timeout(IDLE_TIMEOUT, opened).await {
             while let Ok(Ok(Some(message))) =

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp, TxnOpResponse};
 use holdfast_e2e::addresses::{Address, Addresses, connect};
+use holdfast_e2e::data;
 use holdfast_e2e::history::pair;
 use holdfast_e2e::timestamp::now;
 use holdfast_rules::transactions::amount;
@@ -61,6 +62,10 @@ impl Accounts {
             workers.spawn(run.clone().work(member, cluster.address(member).clone(), random));
         }
         Ok(Accounts { run, workers })
+    }
+
+    pub fn acknowledged(&self) -> usize {
+        holdfast_rules::acknowledged(&self.run.calls.lock().expect("not poisoned"))
     }
 
     pub async fn stop(self) -> Vec<Call> {
@@ -141,8 +146,8 @@ impl Run {
         let transfer_amount = random.random_range(1..5);
         let [from, to] = [amount(&before[0].value), amount(&before[1].value)];
         let values = [
-            format!("{} v{number}", from - transfer_amount),
-            format!("{} v{number}", to + transfer_amount),
+            format!("{} {}", from - transfer_amount, data::text(number)),
+            format!("{} {}", to + transfer_amount, data::text(number)),
         ];
         let unchanged =
             |a: &Pair| Compare::mod_revision(a.key.as_str(), CompareOp::Equal, a.mod_revision);
@@ -201,5 +206,5 @@ impl Run {
 }
 
 fn key(n: usize) -> String {
-    format!("{PREFIX}{n}")
+    format!("{PREFIX}{n}/{}", data::name(n))
 }

@@ -297,12 +297,9 @@ impl Response {
     }
 }
 
-impl fmt::Display for Call {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Call { member, request, response, began, ended } = self;
-        write!(f, "{request:?} -> {response:?}, {began:?} to {ended:?}")?;
-        member.map_or(Ok(()), |member| write!(f, " on member {member}"))
-    }
+/// How many of these calls have succeeded at a member.
+pub fn acknowledged(calls: &[Call]) -> usize {
+    calls.iter().filter(|call| call.request.is_sent() && call.outcome() == Outcome::Done).count()
 }
 
 impl fmt::Debug for Member {

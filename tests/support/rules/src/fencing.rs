@@ -25,7 +25,7 @@ pub(crate) fn check(history: &History, violations: &mut Vec<Violation>) -> Summa
         for revision in history.applied(call).iter().map(|put| put.revision) {
             writes.push((revision, key, *token));
             if !history.with_token(holder, *token).is_some_and(|hold| hold.holds_at(revision)) {
-                let details = format!("applied at {revision}, outside its hold: {call}");
+                let details = format!("applied at revision {revision}, outside its hold: {call}");
                 violations.push(Rule::Fencing.violated(details));
             }
         }
@@ -35,8 +35,9 @@ pub(crate) fn check(history: &History, violations: &mut Vec<Violation>) -> Summa
     for (revision, key, token) in writes {
         let highest = highest.entry(key).or_default();
         if token < *highest {
-            let details =
-                format!("{key} was written at {revision} with token {token}, after {highest}");
+            let details = format!(
+                "{key} was written at revision {revision} with token {token}, after token {highest}"
+            );
             violations.push(Rule::Fencing.violated(details));
         }
         *highest = token.max(*highest);

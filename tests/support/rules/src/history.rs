@@ -261,6 +261,9 @@ impl Generation<'_> {
 impl fmt::Display for Generation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Generation { key, created, turn, deleted, .. } = self;
-        write!(f, "{key} created@{created} turn@{turn:?} deleted@{deleted:?}")
+        write!(f, "{key} (created at revision {created}")?;
+        turn.iter().try_for_each(|turn| write!(f, ", its turn at {turn}"))?;
+        deleted.iter().try_for_each(|deleted| write!(f, ", deleted at {deleted}"))?;
+        write!(f, ")")
     }
 }

@@ -173,7 +173,7 @@ impl<'a> Leases<'a> {
                     "lease {id:x} is {:?} too late at {present_until:?}: {key}",
                     present_until - deadline
                 );
-                violations.push(Rule::LeaseEnds.violated(details));
+                violations.push(Rule::Expires.violated(details));
             }
         }
     }

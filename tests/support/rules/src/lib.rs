@@ -41,12 +41,14 @@ pub mod transactions;
 mod violation;
 pub mod waiters;
 pub mod watches;
+mod words;
 
-pub use call::{Call, Held, Member, Outcome, Pair, Request, Response, Share, Wait};
+pub use call::{Call, Held, Member, Outcome, Pair, Request, Response, Share, Wait, acknowledged};
 pub use environment::{Environment, Limits, Tolerances, WallClock};
 pub use history::{Change, Generation, History, queue_of};
 pub use sessions::Database;
 pub use violation::{Rule, Violation};
+pub use words::moment;
 
 /// Counts of what a run exercised. A test uses them to reject a run that proved nothing.
 #[derive(Debug, Clone)]

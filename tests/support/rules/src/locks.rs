@@ -37,7 +37,7 @@ pub(crate) fn check(
             (&call.request, &call.response)
             && let Some(remaining) = history.generation_at(key, *revision)
         {
-            violations.push(Rule::NoGhost.violated(format!("{remaining} survived {call}")));
+            violations.push(Rule::Released.violated(format!("{remaining} survived {call}")));
         }
     }
     summary.expired = check_hold_ends(history, environment, &leases, violations);
@@ -79,7 +79,10 @@ fn check_grant(history: &History, leases: &Leases, call: &Call) -> Result<(), (R
         Some(holder) if grants.any(|other| std::ptr::eq(other, holder)) => {
             Err((Rule::OneHolder, format!("held by {holder}")))
         }
-        _ => Err((Rule::InOrder, format!("it is the turn of {:?}", holder.map(|h| h.key)))),
+        _ => Err((
+            Rule::InOrder,
+            format!("it is the turn of {}", holder.map_or("no key", |it| it.key)),
+        )),
     }
 }
 
@@ -116,7 +119,8 @@ fn check_hold_ends(
         match leases.promised_until(hold.lease) {
             Some(promised) if promised <= ended => expired += 1,
             promised => violations.push(Rule::Lasting.violated(format!(
-                "{hold} ended by {ended:?} without a release, with a lease until {promised:?}: {call}"
+                "{hold} ended by {ended:?} without a release, and its lease lasted until {}: {call}",
+                crate::moment(promised.unwrap_or(Duration::MAX))
             ))),
         }
     }

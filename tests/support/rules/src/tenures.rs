@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Rule, Violation};
+use crate::{Rule, Violation, moment};
 
 /// The TTL of the libraries and the commands, unless their user or the members' settings choose another.
 pub const DEFAULT_TTL: Duration = Duration::from_secs(10);
@@ -53,9 +53,12 @@ pub fn check(tenures: &[Tenure], outages: &[Outage]) -> (Summary, Vec<Violation>
         if is_excused(tenure.ended) {
             summary.excused += 1;
         } else {
-            let latest =
-                outages.iter().filter(|it| it.began <= tenure.ended).max_by_key(|it| it.began);
-            violations.push(Rule::NeverNone.violated(format!("{tenure:?} after {latest:?}")));
+            let Tenure { holder, began, ended, loss } = tenure;
+            let (loss, [began, ended]) =
+                (loss.as_deref().unwrap_or_default(), [*began, *ended].map(moment));
+            let details =
+                format!("{holder} held its lock from {began}, and lost it at {ended}: {loss}");
+            violations.push(Rule::NeverNone.violated(details));
         }
     }
     for outage in outages.iter().filter(|outage| outage.member.is_some()) {

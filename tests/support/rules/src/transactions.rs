@@ -35,7 +35,10 @@ pub(crate) fn check(history: &History, violations: &mut Vec<Violation>) -> Summa
                 Request::Proclaim { .. } => Rule::Leader,
                 _ => Rule::Write,
             };
-            violations.push(rule.violated(format!("{problem}: {call}, applied as {applied:?}")));
+            let applied =
+                applied.iter().map(|put| format!("; applied at revision {}", put.revision));
+            violations
+                .push(rule.violated(format!("{problem}: {call}{}", String::from_iter(applied))));
         }
         match call.outcome() {
             Outcome::Done => summary.writes_done += 1,

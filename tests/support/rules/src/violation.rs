@@ -3,6 +3,8 @@
 use std::fmt;
 
 /// A rule, under the name that reports and `faults matrix --expect-violated` use.
+///
+/// None is both about safety and about a deadline, because a busy machine excuses only the latter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Rule {
     /// Each change follows from the previous state of its key, and no revision is missing.
@@ -17,7 +19,7 @@ pub enum Rule {
     Write,
     /// No two clients hold a lock at the same revision.
     OneHolder,
-    /// A holder with default settings keeps its lock when any one member is killed, frozen or restarted.
+    /// A holder with default settings keeps its lock when any one member is killed, frozen or restarted, or none is.
     NeverNone,
     /// A hold ends only by its client or with its lease, and a lease does not end early.
     Lasting,
@@ -27,15 +29,19 @@ pub enum Rule {
     Token,
     /// No client is granted a key that never existed or was deleted before its turn.
     NoPhantom,
-    /// A lease ends in time and with all its keys, and no lock is granted on it afterwards.
+    /// A lease ends with all its keys, and no lock is granted on it afterwards.
     LeaseEnds,
+    /// A lease that is not renewed ends in time.
+    Expires,
     /// A fenced write is applied only during its hold, and refused only outside it.
     Fencing,
-    /// A released or abandoned key is deleted.
+    /// An acknowledged release has deleted its key.
+    Released,
+    /// An abandoned key is deleted in time.
     NoGhost,
     /// The next waiter receives its grant in time.
     NoLostWakeUp,
-    /// A call that waits on the server for a deleted key fails in time.
+    /// A call that waits on the server for a deleted key fails in time, and so does the guard of that key.
     WaitEnds,
     /// The reported leader is the first key of its queue.
     Leader,

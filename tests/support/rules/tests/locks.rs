@@ -436,7 +436,7 @@ fn a_hold_may_end_with_its_lease_and_neither_early_nor_late() {
     // As if the renewal had not counted.
     stops_renewing(101).finds(Rule::Lasting);
     stops_renewing(200).passes();
-    stops_renewing(202).finds(Rule::LeaseEnds);
+    stops_renewing(202).finds(Rule::Expires);
     // A renewal without a response may or may not have taken effect.
     for deleted in [150, 202] {
         let mut scenario = stops_renewing(deleted);

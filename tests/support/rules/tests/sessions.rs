@@ -219,7 +219,7 @@ fn a_hold_that_ends_by_itself_is_found() {
     scenario.finds(Rule::Lasting);
     let mut scenario = readers_and_a_writer();
     scenario.valid(2, READER, (2, 8), Response::Lost);
-    scenario.finds(Rule::Lasting);
+    scenario.finds(Rule::NeverNone);
     scenario.faults.push((at(4), at(6)));
     assert_eq!(scenario.passes().sessions.lost, 1);
 }
@@ -229,7 +229,7 @@ fn a_waiter_that_goes_to_the_back_without_a_fault_is_found() {
     let mut scenario = queue(&[WRITER, WRITER]);
     scenario.put(5, &key("x", 5), "3", 0xa);
     scenario.delete(21, &key("x", 5));
-    scenario.finds(Rule::Lasting);
+    scenario.finds(Rule::NeverNone);
     scenario.faults.push((at(3), at(4)));
     scenario.passes();
 }
@@ -319,7 +319,7 @@ fn guards_that_are_valid_together_and_do_not_fit_are_found() {
     // The loss has to be reported soon.
     let mut scenario = reader_until(90);
     force(&mut scenario);
-    scenario.finds(Rule::Lasting);
+    scenario.finds(Rule::WaitEnds);
 }
 
 #[test]

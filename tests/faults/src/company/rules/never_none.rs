@@ -24,7 +24,7 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
 fn check_write(evidence: &Evidence, write: &Write, findings: &mut Findings) {
     let lacks_space = write.refusal.as_ref().is_some_and(|text| text.contains(NO_SPACE));
     if lacks_space && !evidence.full_stores.iter().any(|it| it.overlaps(write.period)) {
-        findings.report("NeverNone/space", format!("a majority had room for {write:?}"));
+        findings.report("NeverNone/space", format!("a majority had room for {write}"));
     }
 }
 
@@ -40,7 +40,7 @@ fn check_ending(evidence: &Evidence, call: &Call, findings: &mut Findings) {
         {
             findings.summary.excused_losses += 1;
         } else {
-            findings.report("NeverNone/loss", format!("{call:?}"));
+            findings.report("NeverNone/loss", format!("{call}"));
         }
         return;
     }
@@ -49,7 +49,7 @@ fn check_ending(evidence: &Evidence, call: &Call, findings: &mut Findings) {
         call.has_error("exhausted") || matches!(fate, Some(Fate::Failed | Fate::Stopped));
     let has_cause = evidence.is_interrupted(call) || evidence.is_hit(call, &[Blow::Shutdown]);
     if call.error.is_some() && !is_answer && !has_cause {
-        findings.report("NeverNone/error", format!("{call:?}"));
+        findings.report("NeverNone/error", format!("{call}"));
     }
 }
 
@@ -77,7 +77,7 @@ fn check_waits(evidence: &Evidence, calls: &[&Call], findings: &mut Findings) {
             findings.summary.longest_stall = (stall.length(), format!("{} {stall:?}", call.name));
         }
         if stall.length() > limit {
-            findings.report("NeverNone/wait", format!("{call:?} had no reason to wait {stall:?}"));
+            findings.report("NeverNone/wait", format!("{call} had no reason to wait {stall:?}"));
         }
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
             continue;
         };
         match &write.refusal {
-            None => findings.report("NeverTwo/fence", format!("{write:?} followed {successor:?}")),
+            None => findings.report("NeverTwo/fence", format!("{write} followed {}", successor.0)),
             Some(text) => {
                 findings.summary.stale_writes_refused += usize::from(text.contains("stale"))
             }
@@ -43,7 +43,7 @@ fn check_overlaps(evidence: &Evidence, works: &[(&Call, &Work)], findings: &mut 
             if evidence.is_hit(former, excuses) {
                 findings.summary.excused_overlaps += 1;
             } else {
-                findings.report("NeverTwo/overlap", format!("{:?} and {:?}", first.0, second.0));
+                findings.report("NeverTwo/overlap", format!("{} overlaps {}", first.0, second.0));
             }
         }
     }
@@ -59,7 +59,7 @@ fn check_repeats(evidence: &Evidence, works: &[(&Call, &Work)], findings: &mut F
         if has_cause && call.error.is_some() {
             findings.summary.excused_repeats += 1;
         } else {
-            findings.report("NeverTwo/repeat", format!("{again:?} repeated {call:?}"));
+            findings.report("NeverTwo/repeat", format!("{again} repeated {call}"));
         }
     }
 }

@@ -24,17 +24,15 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     }
     for (call, work) in evidence.calls.values().flat_map(|calls| works(calls)) {
         let Some(row) = evidence.rows.get(&(&*call.name, work.token)) else {
-            findings.report("TrueAccount/history", format!("no row has {call:?}"));
+            findings.report("TrueAccount/history", format!("no row has {call}"));
             continue;
         };
         findings.summary.losses_in_history += usize::from(row.is_loss);
         match (has_lost(evidence, call, work), row.is_loss) {
-            (Some(true), false) => {
-                findings.report("TrueAccount/loss", format!("{row:?} hides {call:?}"))
-            }
-            (Some(false), true) => {
-                findings.report("TrueAccount/release", format!("{row:?} for {call:?}"))
-            }
+            (Some(true), false) => findings
+                .report("TrueAccount/loss", format!("the history says `{}` of {call}", row.how)),
+            (Some(false), true) => findings
+                .report("TrueAccount/release", format!("the history says `{}` of {call}", row.how)),
             _ => {}
         }
     }

@@ -44,7 +44,8 @@ impl Checker<'_> {
             let forced = self.may_be_forced(place, deleted);
             if valid.ended > if forced { self.deadline(enter, deleted) } else { deleted } {
                 let details = format!("{place} had ended by {deleted:?}: {valid}");
-                self.violations.push(Rule::Lasting.violated(details));
+                let rule = if forced { Rule::WaitEnds } else { Rule::Lasting };
+                self.violations.push(rule.violated(details));
             }
         }
         let Response::Entered { places, .. } = &enter.response else { return };
@@ -55,7 +56,8 @@ impl Checker<'_> {
             && !places.any(|grant| self.may_be_forced(grant.place, noticed))
             && !environment.is_disturbed(valid.ended.saturating_sub(ttl(enter)), noticed)
         {
-            self.violations.push(Rule::Lasting.violated(format!("lost without a cause: {valid}")));
+            self.violations
+                .push(Rule::NeverNone.violated(format!("lost without a cause: {valid}")));
         }
     }
 }

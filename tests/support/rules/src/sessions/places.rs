@@ -77,7 +77,7 @@ impl Checker<'_> {
             && !self.environment.is_disturbed(enter.began.saturating_sub(ttl(enter)), replaced)
         {
             let details = format!("{} was replaced by {}: {enter}", earlier[0], later[0]);
-            self.violations.push(Rule::Lasting.violated(details));
+            self.violations.push(Rule::NeverNone.violated(details));
         }
     }
 
