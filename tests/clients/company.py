@@ -22,7 +22,7 @@ from cluster import DEFAULT_TIMEOUTS
 from drivers import COMMANDS
 from inbox import eventually, now, patience
 from machines import WAIT, Call, Command, Library, Machine, Request
-from workload import access, choices, endpoints, finish, repeat, report, span, stop
+from workload import access, choices, endpoints, finish, like_users, repeat, report, span, stop
 
 KINDS = [*COMMANDS, "command"]
 LOGINS = {login.split(":")[0]: login for login in access.pop("LOGINS").split(",")}
@@ -87,7 +87,7 @@ class Post:
         order = choices.sample(endpoints, len(endpoints))
         variables = access | DEFAULT_TIMEOUTS
         variables |= {"ETCDCTL_ENDPOINTS": ",".join(order), "ETCDCTL_USER": LOGINS[self.team]}
-        label = f"{self.team}/{self.kind}-{next(self._numbers)}"
+        label = like_users(f"{self.team}/{self.kind}-{next(self._numbers)}")
         if self.kind == "command":
             return Command(label, variables)
         waiting = None
@@ -125,7 +125,8 @@ class Post:
         machine.is_ending.wait(started_at + period * PERIOD + delay - now())
         fails = period % HOPELESS_EVERY == 1 or choices.random() < FAILING_SHARE
         seconds = choices.uniform(*JOB_SECONDS)
-        error = machine.perform(Request("once", f"{self.team}/job", seconds, str(period), fails))
+        id = like_users(str(period))
+        error = machine.perform(Request("once", f"{self.team}/job", seconds, id, fails))
         # The next machine makes up for a call that its predecessor's end has interrupted.
         if not (error and machine.is_ending.is_set()):
             self._period = 1 + int((now() - started_at) / PERIOD)

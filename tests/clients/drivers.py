@@ -19,21 +19,16 @@ RUST_PROGRAMS = TARGET / "debug/examples"
 GO_PROGRAMS = TARGET / "clients/go-programs"
 PROGRAM = os.environ.get("HOLDFAST_BIN") or str(TARGET / "debug/holdfast")
 
-
-def commands(root: Path, target: Path) -> dict[str, list[str]]:
-    """What starts each driver, for the source in `root` and its builds in `target`."""
-    python = [sys.executable, str(root / "clients/python/tests/driver.py")]
-    return {
-        "rust": [str(target / "debug/examples/driver")],
-        "threads": [*python, "threads"],
-        "asyncio": [*python, "asyncio"],
-        "go": [str(target / "clients/go-programs/driver")],
-        "node": [str(target / "clients/node-driver")],
-        "java": [str(target / "clients/java-driver")],
-    }
-
-
-COMMANDS = commands(ROOT, TARGET)
+_PYTHON = [sys.executable, str(ROOT / "clients/python/tests/driver.py")]
+# What starts each driver.
+COMMANDS = {
+    "rust": [str(TARGET / "debug/examples/driver")],
+    "threads": [*_PYTHON, "threads"],
+    "asyncio": [*_PYTHON, "asyncio"],
+    "go": [str(TARGET / "clients/go-programs/driver")],
+    "node": [str(TARGET / "clients/node-driver")],
+    "java": [str(TARGET / "clients/java-driver")],
+}
 _CHOSEN = os.environ.get("HOLDFAST_CLIENTS", ",".join(COMMANDS)).split(",")
 # These use the HTTP routes instead of a session. thin.py gives them their tests.
 THIN_CLIENTS = [it for it in _CHOSEN if it in ("node", "java")]

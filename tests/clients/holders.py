@@ -12,7 +12,7 @@ from functools import partial
 from cluster import DEFAULT_TIMEOUTS
 from drivers import CLIENTS, LISTED_ORDER, PROGRAM, THIN_CLIENTS, Driver, environment, lock
 from inbox import now
-from workload import access, choices, endpoints, run, served_clients, stop, tenures, work_under
+from workload import access, choices, endpoints, like_users, run, stop, tenures, work_under
 
 # Seconds.
 POLL_INTERVAL = 0.25
@@ -75,7 +75,7 @@ class CommandHolder:
 
 
 def take_further_lock(driver: Driver) -> None:
-    work_under(driver, f"app/further/{choices.randrange(len(endpoints))}", WAIT)
+    work_under(driver, like_users(f"app/further/{choices.randrange(len(endpoints))}"), WAIT)
     stop.wait(choices.uniform(0, LONGEST_PAUSE))
 
 
@@ -86,15 +86,15 @@ def hold_through(routes: list[str], clients: list[str] = CLIENTS) -> None:
         # Each member must have holders of each kind.
         variables = access | DEFAULT_TIMEOUTS | LISTED_ORDER | {"ETCDCTL_ENDPOINTS": route}
         drivers = [Driver(client, variables) for client in clients]
-        tasks.append(CommandHolder(variables, f"app/kept/command-{number}").keep)
+        tasks.append(CommandHolder(variables, like_users(f"app/kept/command-{number}")).keep)
         for driver in drivers:
             ttl = {"ttl": THIN_TTL} if driver.client in THIN_CLIENTS else {}
-            driver.run("connect", owner=driver.client, **ttl)
-            tasks.append(LibraryHolder(driver, f"app/kept/{driver.client}-{number}").keep)
+            driver.run("connect", owner=like_users(driver.client), **ttl)
+            tasks.append(LibraryHolder(driver, like_users(f"app/kept/{driver.client}-{number}")).keep)
             tasks.append(partial(take_further_lock, driver))
     run(tasks, kinds=len(clients), names=len(endpoints))
 
 
 if __name__ == "__main__":
     orders = [",".join(endpoints[it:] + endpoints[:it]) for it in range(len(endpoints))]
-    hold_through(orders, served_clients())
+    hold_through(orders, CLIENTS + THIN_CLIENTS)

@@ -7,7 +7,6 @@ tests/faults/src/company/entries.rs describes the reports.
 
 import itertools
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -20,7 +19,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Literal
 
-from drivers import COMMANDS, PROGRAM, TARGET, Driver, Event, commands, environment, lock
+from drivers import COMMANDS, PROGRAM, Driver, Event, environment, lock
 from inbox import PATIENCE, Inbox, now
 from workload import report, span, stop
 
@@ -31,11 +30,6 @@ POLL_INTERVAL = 0.5
 WAIT = 86_400
 # The libraries' defaults for single calls, which their drivers would lengthen.
 TIMEOUT, RUST_TIMEOUT = 5, 10
-
-# `.ci/released-drivers` has built these.
-_RELEASE = os.environ.get("HOLDFAST_CLIENTS_OF")
-_FOLDER = TARGET / f"clients/release-{_RELEASE}"
-DRIVERS = commands(_FOLDER, _FOLDER / "target") if _RELEASE else COMMANDS
 
 FAILURE_CODE = 3
 ERROR_OF_CODE = {0: None, 74: "lost", 77: "exhausted", 78: "unrecorded"}
@@ -271,7 +265,7 @@ class Library(Machine):
     def __init__(self, label: str, kind: str, variables: Mapping[str, str]) -> None:
         super().__init__(label, kind)
         self._router = Router()
-        self._driver = Driver(kind, variables, DRIVERS[kind], self._router)
+        self._driver = Driver(kind, variables, COMMANDS[kind], self._router)
         self._numbers = itertools.count(1)
         self._ids: dict[Call, str] = {}
         self._closed: SimpleQueue[Event] | None = None

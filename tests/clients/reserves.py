@@ -18,7 +18,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from drivers import PROGRAM, Driver, environment
+from drivers import CLIENTS as SESSION_CLIENTS
+from drivers import PROGRAM, THIN_CLIENTS, Driver, environment
 from inbox import now
 from workload import (
     WORK_SECONDS,
@@ -26,13 +27,13 @@ from workload import (
     choices,
     endpoints,
     finish,
+    like_users,
     repeat,
     report,
-    served_clients,
     span,
 )
 
-CLIENTS = served_clients()
+CLIENTS = SESSION_CLIENTS + THIN_CLIENTS
 KINDS = [*CLIENTS, "command"]
 NAMES = 10
 LEAST_IDS = 300
@@ -222,7 +223,7 @@ def main() -> None:
     for client in CLIENTS:
         drivers[client], error = connect(client)
         assert not error, f"{client} cannot connect: {error}"
-    tasks = [partial(work_through_an_id, f"app/job-{it}", drivers) for it in range(NAMES)]
+    tasks = [partial(work_through_an_id, like_users(f"app/job-{it}"), drivers) for it in range(NAMES)]
     repeat(tasks, before_stop=partial(has_enough_ids.wait, OVERTIME))
     finish()
 

@@ -101,11 +101,14 @@ def rustc_flags(*further_crates: str) -> list[str]:
     env = {name: value for name, value in os.environ.items() if name != "CC"}
     built = subprocess.check_output([*build.split(), "--message-format=json"], cwd=ROOT, env=env)
     crates = ("tokio", "holdfast_client", *further_crates)
-    flags = [
-        f"--extern={it['target']['name']}={it['filenames'][0]}"
+    libraries = {
+        it["target"]["name"]: it["filenames"][0]
         for it in map(json.loads, built.splitlines())
         if "filenames" in it and it["target"]["name"] in crates
-    ]
+        # The build scripts have copies of their own, with fewer features.
+        if it["target"]["name"] != "log" or "std" in it["features"]
+    }
+    flags = [f"--extern={name}={file}" for name, file in libraries.items()]
     return [*flags, "--edition=2024", "-Aunused", f"-Ldependency={TARGET}/debug/deps"]
 
 

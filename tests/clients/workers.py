@@ -21,9 +21,9 @@ from inbox import now, patience
 from workload import (
     WORK_SECONDS,
     access,
-    all_serve,
     choices,
     endpoints,
+    like_users,
     note,
     run,
     stop,
@@ -34,7 +34,7 @@ from workload import (
 # Shorter than the defaults and than many faults, so that leases expire and works could overlap.
 TTL, GRACE = 4, 0.8
 SHARDS = 8
-NAMES = ("app/x", "app/y")
+NAMES = (like_users("app/x"), like_users("app/y"))
 
 TLS = ssl.create_default_context(cafile=access["ETCDCTL_CACERT"]) if access else None
 PASSWORD = b64encode(access.get("ETCDCTL_USER", "").encode()).decode()
@@ -113,9 +113,9 @@ def main() -> None:
     listed = access | LISTED_ORDER
     drivers = [Driver(client, listed | {"ETCDCTL_ENDPOINTS": next(orders)}) for client in CLIENTS]
     for driver in drivers:
-        driver.run("connect", ttl=TTL, grace=GRACE, owner=driver.client, timeout=5)
+        driver.run("connect", ttl=TTL, grace=GRACE, owner=like_users(driver.client), timeout=5)
     tasks = [partial(task, driver) for task in (share, by_session) for driver in drivers]
-    others = [by_http, by_http, by_etcdctl] if all_serve("/v1/locks/acquire") else [by_etcdctl]
+    others = [by_http, by_http, by_etcdctl]
     run(tasks + others, kinds=len(CLIENTS) + len(set(others)), names=SHARDS + len(NAMES))
 
 

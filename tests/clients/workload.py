@@ -7,22 +7,22 @@ clock. It also writes the start and the end of each work to NOTES, as `NAME=TOKE
 
 import json
 import random
-import ssl
 import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from http import HTTPStatus
+from hashlib import sha512
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import HTTPSHandler, ProxyHandler, build_opener
+from uuid import NAMESPACE_URL, uuid5
 
-from drivers import CLIENTS, THIN_CLIENTS, Call, Driver, Event, lock
-from inbox import PATIENCE, now
+from drivers import Call, Driver, Event, lock
+from inbox import now
 
 WORK_SECONDS = 0.05
+# On a slow machine, the clients work on for at most so long. The runner waits for 90 s.
+LONGEST_EXTRA_SECONDS = 45
 
 endpoints = sys.argv[1].split(",")
 choices = random.Random(sys.argv[3])
@@ -40,27 +40,11 @@ _reports = sys.stdout
 sys.stdout = sys.stderr
 
 
-def served_clients() -> list[str]:
-    """All clients, but the thin ones only if no member is of a release that lacks their routes."""
-    return CLIENTS + THIN_CLIENTS if all_serve("/v1/locks/cancel") else CLIENTS
-
-
-def all_serve(route: str) -> bool:
-    """Whether every member has this route. Members of early releases lack some, or all."""
-    trust = ssl.create_default_context(cafile=access.get("ETCDCTL_CACERT"))
-    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=trust))
-    for endpoint in endpoints:
-        try:
-            with opener.open(f"{endpoint}/v1/openapi.json", timeout=PATIENCE.get()) as answer:
-                routes = json.load(answer)["paths"]
-        except HTTPError as refusal:
-            if refusal.code != HTTPStatus.NOT_FOUND:
-                raise
-            routes = {}
-        if route not in routes:
-            print(f"left out: the clients that need {route}, because {endpoint} is too old")
-            return False
-    return True
+def like_users(word: str) -> str:
+    """The word with an ending as users' names have it, of a length that the word decides."""
+    id = uuid5(NAMESPACE_URL, word)
+    endings = [id.hex[:8], str(id), f"prod.eu-west-1.{id}", sha512(id.bytes).hexdigest()]
+    return f"{word}-{endings[id.int % len(endings)]}"
 
 
 def note(call: Call, name: str) -> None:
@@ -90,7 +74,15 @@ def work_under(driver: Driver, name: str, wait: float) -> None:
 
 def run(tasks: Sequence[Callable[[], None]], kinds: int, names: int) -> None:
     """Repeats each task until the input ends. So many kinds of clients and locks must have work."""
-    repeat(tasks)
+
+    def work_until_all_have_worked() -> None:
+        deadline = now() + LONGEST_EXTRA_SECONDS
+        while now() < deadline and (
+            len({it[0] for it in works}) < kinds or len({it[1] for it in works}) < names
+        ):
+            time.sleep(WORK_SECONDS)
+
+    repeat(tasks, work_until_all_have_worked)
     by_kind = Counter(work[0] for work in works)
     print(by_kind)
     assert len(by_kind) == kinds, "a kind of client has had no work"

@@ -47,7 +47,7 @@ async fn data_and_snapshots_of_either_processor_open_on_the_other() {
 
 /// The leader is replaced last, so each processor leads followers of the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs arm64 releases"]
+#[ignore = "needs arm64 latest_release"]
 async fn writes_and_locks_continue_while_members_move_to_arm64_and_back() {
     let arm64 = arm64_program();
     let mut cluster = cluster_at_newest_version(3).await;

@@ -71,3 +71,37 @@ async fn a_paused_leader_is_replaced_only_after_a_timeout() {
     load.wait_for_writes(WRITES).await;
     report(&format!("{:?}", load.finish(&cluster).await));
 }
+
+/// The leader is paused long enough for its leader lease to expire, but not for an election. It must briefly refuse
+/// proposals afterwards, and no call may hang.
+#[tokio::test]
+async fn a_briefly_paused_leader_leaves_no_write_waiting() {
+    let mut cluster = Cluster::start(3).await;
+    for round in 0..5 {
+        let leader = cluster.leader().await;
+        cluster.pause(leader);
+        let mut writes = tokio::task::JoinSet::new();
+        for member in 0..cluster.size() {
+            let mut client = cluster.client(member).await;
+            writes.spawn(async move {
+                for n in 0..20 {
+                    client.put(format!("{round}/{member}/{n}"), "v", None).await?;
+                }
+                Ok::<_, etcd_client::Error>(())
+            });
+        }
+        // Long enough for the lease, too short for an election.
+        tokio::time::sleep(Duration::from_millis(750)).await;
+        while let Some(done) = writes.try_join_next() {
+            done.expect("no panic").expect("a put");
+        }
+        assert!(!writes.is_empty(), "the pause has delayed no write");
+        cluster.resume(leader);
+        let all = async {
+            while let Some(done) = writes.join_next().await {
+                done.expect("no panic").expect("a put");
+            }
+        };
+        within(Duration::from_secs(4), "writes after a pause of the leader", all).await;
+    }
+}

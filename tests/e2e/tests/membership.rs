@@ -364,7 +364,7 @@ async fn a_learner_installs_a_snapshot_serves_only_local_reads_and_is_promoted()
     let local = || Some(GetOptions::new().with_serializable());
     eventually(AFTER_ELECTION, "the learner has the state", || {
         let mut client = client.clone();
-        async move { client.get("load/m0w0k0", local()).await.ok()?.kvs().first().map(drop) }
+        async move { client.get("load/counter0", local()).await.ok()?.kvs().first().map(drop) }
     })
     .await;
     assert!(installed_snapshot(&cluster, learner));

@@ -186,14 +186,14 @@ async fn a_state_transfer_survives_faults_of_both_sides() {
 }
 
 #[tokio::test]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn a_state_transfer_from_the_previous_release_survives_faults_of_both_sides() {
     transfer_through_faults(&Release::latest().program(), program()).await;
 }
 
 /// A member that goes back to the release gets its state in this way.
 #[tokio::test]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn a_state_transfer_to_the_previous_release_survives_faults_of_both_sides() {
     transfer_through_faults(program(), &Release::latest().program()).await;
 }

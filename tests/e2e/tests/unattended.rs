@@ -16,6 +16,7 @@ use holdfast_harness::Release;
 use serde_json::{Value, json};
 
 const QUOTA: &str = "--quota-backend-bytes=1048576";
+const KEEPS_HISTORY: &str = "--holdfast-compact-when-full=false";
 const COMPACTS: &str = "holdfast_compact_when_full";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -144,16 +145,10 @@ async fn live_data_raise_an_alarm_that_survives_a_restart_and_ends_when_they_are
 }
 
 #[tokio::test]
-#[ignore = "needs releases"]
-async fn an_upgraded_cluster_keeps_its_history_and_its_alarm() {
-    let mut cluster = Cluster::start_program(&Release::named("0.2.0").program(), 1, &[QUOTA]).await;
+async fn a_cluster_that_keeps_its_history_compacts_once_it_is_told_to_and_keeps_its_alarm() {
+    let mut cluster = Cluster::start_with(1, &[QUOTA, KEEPS_HISTORY]).await;
     assert!(overflows(&mut cluster.client(0).await, |_| "one".to_owned()).await);
     health_fails_for_no_space(&cluster).await;
-    cluster.kill(0);
-    cluster.set_program(0, program());
-    cluster.restart(0).await;
-    has_latest_version(&cluster).await;
-    cluster.wait_for_log(0, "set --holdfast-compact-when-full").await;
     assert_eq!(status(&cluster, |_| true).await["compactsWhenFull"], false);
 
     cluster.kill(0);
@@ -166,12 +161,10 @@ async fn an_upgraded_cluster_keeps_its_history_and_its_alarm() {
 }
 
 #[tokio::test]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn a_restored_cluster_compacts_if_the_saved_one_did() {
-    // Clusters compact by default since the release that brought sessions.
-    let releases = Release::all().into_iter();
-    let founders = releases.map(|release| (release.program(), f64::from(release.has_sessions())));
-    for (founder, compacts) in founders.chain([(program().to_owned(), 1.0)]) {
+    // The recordings of each release show the same for clusters that do not.
+    for founder in [Release::latest().program(), program().to_owned()] {
         let saved = Cluster::start_program(&founder, 1, &[]).await;
         let file = saved.dir().join("saved").display().to_string();
         assert_eq!(ask(&saved, &["snapshot", "save", &file]).await.exit, Exit::Code(0));
@@ -180,11 +173,11 @@ async fn a_restored_cluster_compacts_if_the_saved_one_did() {
         let restore = ["restore", &file].into_iter().chain(identity.iter().map(String::as_str));
         assert_eq!(run(program(), &cluster, &Vec::from_iter(restore)).await.exit, Exit::Code(0));
         cluster.start_all().await;
-        assert_eq!(cluster.metric(0, COMPACTS).await, Some(compacts));
+        assert_eq!(cluster.metric(0, COMPACTS).await, Some(1.0));
         cluster.kill(0);
         cluster.add_flags(0, &["--force-new-cluster"]);
         cluster.restart(0).await;
-        assert_eq!(cluster.metric(0, COMPACTS).await, Some(compacts));
+        assert_eq!(cluster.metric(0, COMPACTS).await, Some(1.0));
     }
 }
 
@@ -218,7 +211,7 @@ async fn status_names_dead_members_without_a_quorum_and_without_a_login() {
 }
 
 #[tokio::test]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn status_works_with_the_latest_release_and_etcd() {
     let latest = Release::latest();
     let mut mixed = Cluster::prepare(2, &[]);

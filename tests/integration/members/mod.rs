@@ -1,7 +1,7 @@
 //! Tests of whole members in one process, through real listeners, logs and engines.
 //!
 //! They are compiled as the module `process::members` of the crate `holdfast-server`. Each is ignored, because it uses the real clock:
-//! `.ci/run integration` runs them.
+//! `.ci/run members` runs them.
 
 mod auth;
 mod backlogs;

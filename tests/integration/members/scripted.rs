@@ -29,6 +29,7 @@ pub struct Script {
     pub pings: bool,
     /// The follower has voted for another leader.
     pub follows: Option<Vote>,
+    pub release: Release,
 }
 
 /// What a follower has received.
@@ -49,12 +50,13 @@ pub struct Follower {
 }
 
 impl Follower {
-    fn new() -> Follower {
+    pub fn new() -> Follower {
         let script = Script {
             entries_up_to: u64::MAX,
             heartbeats_up_to: usize::MAX,
             pings: true,
             follows: None,
+            release: Release::CURRENT,
         };
         Follower { script: Arc::new(watch::Sender::new(script)), received: Arc::default() }
     }
@@ -167,7 +169,7 @@ impl membership_server::Membership for Follower {
 
     /// Holds the version, so that the leader appends no entry of its own during a test.
     async fn support(&self, _: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let (release, version) = (Release::CURRENT, ClusterVersion::SUPPORTED);
+        let (release, version) = (self.script.borrow().release, ClusterVersion::SUPPORTED);
         frame::encode(&Support { release, version, holds: true }).map(Response::new)
     }
 

@@ -8,7 +8,7 @@ use super::operator::{Operator, TTL_SECONDS, production};
 use super::page::Page;
 
 #[test]
-#[ignore = "needs root namespaces releases"]
+#[ignore = "needs root namespaces latest_release"]
 fn the_holder_outlasts_every_change_and_no_job_overlaps_it_after_a_restore() {
     // The latest release with a lower cluster version, so that the upgrade has one to hold.
     let release = Release::named("0.8.0");

@@ -79,7 +79,7 @@ fn memory_follows_the_quota_and_values_that_cannot_work_are_refused() {
 
 /// One test, because an API server takes long to start.
 #[tokio::test]
-#[ignore = "needs docker kubernetes releases"]
+#[ignore = "needs docker kubernetes latest_release"]
 async fn clusters_run_with_the_settings_that_kubernetes_stores() {
     let server = ApiServer::start().await;
     for [release, commit, namespace] in RELEASES {

@@ -1,4 +1,4 @@
-//! This build opens the data directories and snapshots of each release. The latest release refuses its directories, but restores
+//! This build opens the data directories and snapshots of the latest release. That refuses its directories, but restores
 //! its snapshots, which is the way back for a cluster of one member.
 
 use std::fs;
@@ -11,7 +11,7 @@ use holdfast_e2e::{Cluster, Etcdctl};
 use holdfast_harness::Release;
 use serde_json::Value;
 
-use super::{CLUSTER_VERSION, assert_refuses_data, released_cluster, run};
+use super::{assert_refuses_data, released_cluster, run};
 
 /// The snapshots of the running and of the stopped member, in the cluster's directory.
 const ONLINE: &str = "online";
@@ -23,8 +23,7 @@ const HASHED_REVISION: i64 = 200;
 struct Written {
     cluster: Cluster,
     contents: [Value; 4],
-    /// `None` at cluster version 0, whose hash follows another rule.
-    hash: Option<u32>,
+    hash: u32,
 }
 
 impl Written {
@@ -50,7 +49,6 @@ impl Written {
         let contents = contents(&cluster);
         etcdctl.ok(&["snapshot", "save", &cluster.dir().join(ONLINE).display().to_string()]);
         let hash = client.hash_kv(HASHED_REVISION).await.expect("a hash").hash();
-        let hash = cluster.metric(0, CLUSTER_VERSION).await.filter(|it| *it > 0.0).map(|_| hash);
         cluster.kill(0);
         Written { cluster, contents, hash }
     }
@@ -69,7 +67,7 @@ impl Written {
         cluster.restart(0).await;
         assert_eq!(contents(cluster), self.contents, "{} opens the data", reader.display());
         let hash = cluster.client(0).await.hash_kv(HASHED_REVISION).await.expect("a hash").hash();
-        assert_eq!(hash, self.hash.unwrap_or(hash), "{} has the same history", reader.display());
+        assert_eq!(hash, self.hash, "{} has the same history", reader.display());
         cluster.kill(0);
     }
 
@@ -119,11 +117,9 @@ async fn go_back_by_a_snapshot(cluster: Cluster, release: Release) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
-async fn data_and_snapshots_of_each_release_open_in_this_build() {
-    for release in Release::all() {
-        open_in_the_other(Cluster::prepare(1, &[]), &release.program(), program()).await;
-    }
+#[ignore = "needs latest_release"]
+async fn data_and_snapshots_of_the_latest_release_open_in_this_build() {
+    open_in_the_other(Cluster::prepare(1, &[]), &Release::latest().program(), program()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,7 @@
 
 mod commands;
 mod files;
-mod older;
+mod floor;
 
 use std::collections::HashSet;
 use std::fs;
@@ -147,12 +147,7 @@ async fn assert_refuses_data(cluster: &mut Cluster, member: usize, release: Rele
     assert_eq!(cluster.wait_for_exit(member, AFTER_ELECTION).await, Exit::Code(2), "{release:?}");
     cluster.set_program(member, &later);
     let refusal = cluster.log(member).split_off(logged);
-    let expected = match release.name {
-        // It predates the formats of the engine.
-        "0.1.0" => "CURRENT: damaged",
-        _ => "start release 0.9.0 or a later one",
-    };
-    assert!(refusal.contains(expected), "{release:?}: {refusal}");
+    assert!(refusal.contains("start release 0.9.0 or a later one"), "{release:?}: {refusal}");
 }
 
 /// All members run, have the same contents, and none has raised an alarm.
@@ -260,7 +255,7 @@ async fn writes_and_locks_continue_from_the_latest_release_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn watches_miss_and_repeat_nothing_while_five_members_are_upgraded() {
     let release = Release::latest();
     let seed = seed();
@@ -293,7 +288,7 @@ pub async fn run(program: &Path, cluster: &Cluster, arguments: &[&str]) -> Finis
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs releases"]
+#[ignore = "needs latest_release"]
 async fn leadership_passes_between_the_latest_release_and_this_one_before_any_timeout() {
     // Of two survivors with equal logs, the one with the lower id stands. So each runs both programs.
     pass_leadership(Release::latest(), &[0]).await;

@@ -15,6 +15,7 @@
 mod answers;
 mod files;
 mod later;
+mod older;
 mod record;
 mod sessions;
 
@@ -68,7 +69,14 @@ impl Dial for Rerouted {
 
 /// Starts members. `fill` creates the data directory of each one.
 async fn open(members: usize, fill: impl Fn(usize, &Path)) -> Vec<Running> {
-    let rerouted = Rerouted::default();
+    open_behind(&Rerouted::default(), members, fill).await
+}
+
+async fn open_behind(
+    rerouted: &Rerouted,
+    members: usize,
+    fill: impl Fn(usize, &Path),
+) -> Vec<Running> {
     let mut number = 0;
     cluster_of(members, &[], async |place| {
         place.peer_url = peer_url(number);

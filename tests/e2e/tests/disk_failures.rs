@@ -1,17 +1,16 @@
-//! Disk failures: power cuts, full disks, I/O errors and damaged files.
+//! Disk failures: what a member says and how it ends after a full disk, an I/O error or damaged files.
 //!
 //! Each member has a disk of its own ([`disks`](holdfast_e2e::disks)), which takes root and
-//! loop mounts. `POWER_CUTS_ONE` sets how often the power of one member is cut under load, 8 times by default.
+//! loop mounts. Power cuts under load are cells of `tests/faults`.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use etcd_client::{Client, GetOptions};
-use holdfast_e2e::check::{AFTER_ELECTION, Code, SOON, eventually, min_median_max, report};
+use holdfast_e2e::check::{AFTER_ELECTION, Code, SOON, eventually, report};
 use holdfast_e2e::disks::Machines;
 use holdfast_e2e::load::Load;
 use holdfast_e2e::process::run_to_end;
-use holdfast_e2e::variables::size;
 use holdfast_e2e::{Cluster, Exit, status_of};
 
 /// Writes between two faults. With fewer, the run would not have tested anything.
@@ -21,30 +20,6 @@ const WRITES_PER_ROUND: usize = 100;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-
-#[tokio::test]
-#[ignore = "needs disks"]
-async fn power_cuts_of_one_member_lose_nothing_acknowledged() {
-    let mut machines = Machines::start(3).await;
-    let load = Load::start(&machines.cluster);
-    let mut serving = Vec::new();
-    for round in 0..size("POWER_CUTS_ONE", 8) {
-        machines.cluster.extend_deadline(Duration::from_secs(120));
-        load.wait_for_writes(WRITES_PER_ROUND).await;
-        // The leader every other time, else each member in turn.
-        let victim = if round % 2 == 0 { machines.cluster.leader().await } else { (round / 2) % 3 };
-        machines.cut_power(&[victim]);
-        load.wait_for_writes(WRITES_PER_ROUND).await;
-        machines.restore_power(&[victim]);
-        let restored = Instant::now();
-        machines.cluster.wait_until_serving(victim).await;
-        serving.push(restored.elapsed());
-    }
-    machines.assert_cuts_were_real();
-    let summary = load.finish(&machines.cluster).await;
-    report(&format!("one power cut, start to serving: {}", min_median_max(&serving)));
-    report(&format!("{summary:?}"));
-}
 
 #[tokio::test]
 #[ignore = "needs disks"]
