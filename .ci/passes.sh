@@ -1,16 +1,13 @@
 # The record of the stages that have passed, which a later run omits. Sourced by .ci/run, in its checkout.
 #
-# A pass holds for the same inputs, compiler and settings. Its file has the lines that the stage has left out.
-# shellcheck shell=bash disable=SC2154 # stages.sh sets `stages`, `tiers` and `inputs`.
+# A pass holds for the same tier, inputs, compiler and settings. Its file has the lines that the stage has left out.
+# shellcheck shell=bash disable=SC2154 # tiers.sh sets `inputs`, and .ci/run `tier_of`.
 
 # inputs_hash KIND: a hash of the compiler's version and of these files:
 #
 #   manual   all
-#   blocks   the code, and of the manual only its headings and its blocks of commands
 #   code     all but the manual. Its page on proxies counts as code, because tests take their settings from it.
 #   rust     the code without the clients in other languages and their tests
-#
-# A stage of the kind `outside` reads data from outside the repository, so its pass is never recorded.
 inputs_hash() {
     local -a omitted=()
     [ "$1" = manual ] || omitted+=(':!docs' ':!*.md')
@@ -19,7 +16,6 @@ inputs_hash() {
         rustc --version
         git ls-files --stage -- . "${omitted[@]}"
         [ "$1" != code ] || git ls-files --stage docs/operate/proxies.md
-        [ "$1" != blocks ] || git grep --cached '' -- '*.md' | awk '/^[^:]*: *```/ { inside = !inside } inside || /^[^:]*:#/'
     } | sha256sum | cut -c 1-16
 }
 
@@ -43,19 +39,14 @@ settings_hash() {
 settings=$(settings_hash)
 
 # pass_of STAGE: the file that exists if the stage has passed.
-pass_of() { echo "$CARGO_TARGET_DIR/passed/$1-$(inputs_hash "${inputs[$1]}")-$settings"; }
+pass_of() { echo "$CARGO_TARGET_DIR/passed/${tier_of[$1]}-$1-$(inputs_hash "${inputs[$1]}")-$settings"; }
 
-# record_pass STAGE LOG
+# record_pass STAGE LOG: unless it had a fresh seed, or a busy machine has left deadlines unjudged.
 record_pass() {
-    [ "${inputs[$1]}" != outside ] || return 0
+    if [ "${tier_of[$1]}" = search ] || grep -q '^left out: .*the machine was busy' "$2"; then return; fi
     mkdir -p "$CARGO_TARGET_DIR/passed"
     sed -n '/^left out: /p' "$2" > "$(pass_of "$1")"
 }
 
 # forget_passes TIER: removes those of its stages, whatever their inputs were.
-forget_passes() {
-    local name
-    for name in "${stages[@]}"; do
-        [ "${tiers[$name]}" != "$1" ] || rm -f "$CARGO_TARGET_DIR/passed/$name"-????????????????-????????
-    done
-}
+forget_passes() { rm -f "$CARGO_TARGET_DIR/passed/$1"-*; }

@@ -1,21 +1,28 @@
-# The stages, in the order in which they run. Sourced by .ci/run.
+# The stages, one for each kind of check, in the order in which they run. Sourced by .ci/run.
 #
-# Each stage provides its own tools and builds, so it can run alone. A line of its output that begins with "left out: "
-# is repeated at the end of the run.
-# shellcheck shell=bash disable=SC2034,SC2154 # .ci/run reads the tables, and tools.sh sets some variables.
+# A tier gives a stage its program, its sizes and its seed. Each stage provides its own tools and builds, so it can run
+# alone. A line of its output that begins with "left out: " is repeated at the end of the run.
+# shellcheck shell=bash disable=SC2034,SC2154 # .ci/run reads the tables, and it and tools.sh set some variables.
 
-stages=()
-declare -A tiers=() budgets=() inputs=() descriptions=()
-# With the first stage, the second one begins in the background. It uses the processors while tests wait. Nothing runs
-# beside `faults`, which needs all processors to reach the load that makes a run valid.
-declare -A beside=([integration]=simulation [e2e]=more-seeds)
+# With the first stage, the second one begins in the background. It uses the processors while tests wait.
+declare -A beside=([members]=simulation)
 
-# stage TIER NAME MINUTES INPUTS DESCRIPTION: lists the function stage_NAME. MINUTES is its budget on two cores after a
-# change to the server; an overrun is only reported. INPUTS are the files that it reads: see passes.sh.
-stage() {
-    stages+=("$2")
-    tiers[$2]=$1 budgets[$2]=$(($3 * 60)) inputs[$2]=$4 descriptions[$2]=$5
-}
+# The budgets are minutes on two cores with a warm cache, after a change to the server. A stage is not in a tier with "-".
+# The inputs are the files that it reads: see passes.sh.
+#
+#     name       gate full release search inputs
+stage lint       3    3    3       3      manual "format, lints and types of all languages, and the dependencies"
+stage unit       5    5    5       -      manual "cargo test as on the machine of a new user, and the unit tests that it omits"
+stage members    6    14   28      90     rust   "whole members and commands, etcd's clients, loads, and an upgrade"
+stage clients    4    16   16      -      manual "the five libraries, their API, and the web page"
+stage simulation 1    2    2       120    rust   "clusters under simulated faults; it runs beside members"
+stage crashes    1    1    1       30     rust   "the real engine and log after a crash at each change of their files"
+stage manual     -    8    8       -      manual "the commands, examples and links of the manual"
+stage faults     -    9    28      180    code   "real members under real faults, floods and overload"
+stage mutants    -    2    -       60     rust   "the tests notice deliberate defects"
+stage fuzz       -    -    -       60     rust   "mutated input, libFuzzer and sanitizers"
+stage packages   -    -    24      -      manual "containers, the chart, the alerts, and the files of a release"
+stage platforms  -    -    5       30     manual "the program for arm64, and the types for macOS and Windows"
 
 # The binary's own crate, and those in src/.
 own_crates=(--package=holdfast)
@@ -35,7 +42,7 @@ ignored_as() {
 # nextest FILTER ARGUMENT...: runs the Rust tests that nextest's filter selects, also ignored ones, but by their reason:
 #
 #   needs TOOL...   only where the tools are
-#   slow: ...       only with SLOW=yes
+#   slow: ...       only in the tier search
 #   by hand: ...    never
 #   any other       always
 nextest() {
@@ -48,8 +55,7 @@ nextest() {
         case $kind in
             needs) has "$name" "${wanted[@]}" && continue ;;
             slow:)
-                [ -z "${SLOW:-}" ] || continue
-                echo "left out: slow tests, which the stage slow runs if they are in tests/e2e"
+                if in_tier search && [[ $* == *e2e* ]]; then continue; fi
                 ;;
             by) ;;
             *) continue ;;
@@ -66,18 +72,11 @@ nextest() {
 e2e() { nextest "$1" --workspace --test e2e "${@:2}"; }
 e2e_of_deployments='test(/^(arm64|compose|operations)::/)'
 e2e_of_manual='test(/^(fenced_database|manual|restore_steps)::/)'
-e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|power|state_transfer)::/) or test(unattended::a_small_quota)
-    or test(/^upgrade::/) and not test(the_latest_release)'
-# This test takes minutes without the optimized program.
+# This test takes minutes without an optimized program.
 differential='test(differential::random_operations)'
 
-# Chooses `seed` for a stage of the release tier. All other stages have fixed seeds.
-fresh_seed() {
-    seed=${SEED:-$SRANDOM}
-    echo "repeat this with SEED=$seed"
-}
-
-simulate() { cargo test "${asserting[@]}" --features mutants --test sim; }
+# unit_tests FILTER: those in src/ and tests/support.
+unit_tests() { nextest "$1" "${own_crates[@]}" --package=holdfast-{harness,workloads} --lib; }
 
 build_drivers() {
     # Named one by one, so that the server is not built again with the client's defects.
@@ -96,35 +95,14 @@ conformance() {
     .ci/clients "$@"
 }
 
+build_faults() { cargo build "${asserting[@]}" --workspace --bin faults "$@"; }
+
+# faults FOLDER ARGUMENT...
 faults() {
-    needs root nftables disks faketime proxies python micromamba apt java protoc etcd optimized
-    build_drivers
-    has "clusters with members of a release" releases || true
     rm -rf "${CARGO_TARGET_DIR:?}/$1"
-    cargo build "${asserting[@]}" --workspace --bin faults
-    "$CARGO_TARGET_DIR/quick/faults" "${@:2}" --out "$CARGO_TARGET_DIR/$1"
+    "$CARGO_TARGET_DIR/quick/faults" "${@:2}" --out "$CARGO_TARGET_DIR/$1" --excuse-busy-machine
 }
 
-company() { faults "$1" run --workload company --fault all "${@:2}"; }
-
-# company_of_0_6_0 FAULT SECONDS RULE: with the members and clients of that release, this rule must be broken.
-company_of_0_6_0() {
-    HOLDFAST_CLIENTS_OF=0.6.0 faults "0.6.0-under-$1" matrix --cells "company:$1" --seconds "$2" --seed 1 \
-        --binary "$HOLDFAST_RELEASES/0.6.0" --expect-violated "company:$3"
-}
-
-overload() {
-    needs root cgroups protoc optimized
-    cargo build "${asserting[@]}" --workspace --bin faults
-    (ulimit -n hard && "$CARGO_TARGET_DIR/quick/faults" overload --cores 0.1 "$@")
-}
-
-mutants() {
-    needs cc
-    tests/mutants/run "$@"
-}
-
-stage change lint 4 manual "format, lints and types of all languages, and the licences of dependencies"
 stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
@@ -134,7 +112,7 @@ stage_lint() {
     clippy-driver --edition 2024 --crate-type cdylib --emit metadata --out-dir "$run" -D warnings benches/report/stepped_clock.rs
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,test-run,*.sh,as-stranger,etcd,java,node,platforms,released-drivers,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
+        local -a scripts=(.ci/{run,test-run,*.sh,as-stranger,etcd,java,node,platforms,released,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
         scripts+=(deploy/{build-profiled,train,image-context,package,package-all,package-rust,packaging.sh} tests/emulate tests/e2e/packages/refusals)
         scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})
@@ -160,10 +138,10 @@ stage_lint() {
     "${clippy[@]}" --all-targets -- -D warnings
     # These are the programs with `test = false`.
     "${clippy[@]}" --test '*' -- -D warnings
+    ! in_tier release search || ! has "the known vulnerabilities" advisories || cargo deny --locked --workspace check advisories
 }
 
-stage change test 8 manual "cargo test as on the machine of a new user, and the unit tests that it omits"
-stage_test() {
+stage_unit() {
     needs cc
     local -a test=(cargo test --locked) omitted=(--package=holdfast-{server,client}) long
     "${test[@]}" --no-run
@@ -182,241 +160,157 @@ stage_test() {
     "${test[@]}" "${own_crates[@]}" --lib -- --ignored "${long[@]}"
 }
 
-stage change integration 6 rust "whole members and the commands on the real clock, beside etcd and the releases"
-stage_integration() {
-    needs cc nextest
-    nextest "test(/^process::members::/) or $(ignored_as needs src) or package(/-(harness|workloads)\$/)" \
-        "${own_crates[@]}" --package=holdfast-{harness,workloads} --lib
-    nextest "not $differential" --test commands --test deployments --test semantics
-    # The guard of other systems than Linux.
-    HOLDFAST_TEST_GUARD=portable nextest 'test(/^(jobs::|terminal::|a_command_)/)' --test commands
+stage_members() {
+    needs cc nextest program
+    if ! in_tier search; then
+        unit_tests "test(/^process::members::/) or package(/-(harness|workloads)\$/)
+            or $(ignored_as needs src) and not test(recovery_tests)"
+        nextest "not $differential" --test commands --test deployments --test semantics
+        # The guard of other systems than Linux, which the shipped program lacks.
+        HOLDFAST_BIN=$CARGO_TARGET_DIR/debug/holdfast HOLDFAST_TEST_GUARD=portable \
+            nextest 'test(/^(jobs::|terminal::|a_command_)/)' --test commands
+    fi
+    needs protoc etcd latest_release
+    if in_tier gate; then
+        e2e 'test(/^upgrade::.*the_latest_release/)'
+        return
+    fi
+    needs curl
+    SEED=$seed e2e "not ($e2e_of_deployments or $e2e_of_manual)" --test helpers --test program --bin faults
+    HOLDFAST_DIFFERENTIAL_SEED=$seed nextest "$differential" --test semantics
+    # Only these modules have tests of commands that take no lock.
+    HOLDFAST_LOCK_CLUSTER=etcd nextest 'test(/^(conventions|listings|saves|usage|users|warnings)::/)' --test commands
 }
 
-stage change upgrade 2 rust "a rolling upgrade from the latest release under load, and back"
-stage_upgrade() {
-    needs nextest protoc etcd latest_release debug
-    e2e 'test(/^upgrade::.*the_latest_release/)'
-}
-
-stage change clients 5 manual "the libraries against a scripted server, and with the command under a killed leader"
 stage_clients() {
-    needs debug
+    needs program
     conformance unit
     .ci/node unit
     .ci/node load
     ! has "the unit tests of Java" junit || .ci/java unit
     ! has "the module for Java" java || .ci/java load
-    .ci/clients -m quick
+    if in_tier gate; then
+        .ci/clients -m quick
+        return
+    fi
+    .ci/clients api
+    needs postgres postgres_drivers proxies node curl namespaces latest_release
+    .ci/clients -m alone --numprocesses 2
+    .ci/clients -m 'not (manual or alone)'
+    ! has "the web page" chromium || .ci/ui
 }
 
-stage change simulation 13 rust "the seeds that have found defects"
 stage_simulation() {
     needs cc
-    HOLDFAST_SIM_SEEDS=0 cargo test --locked --test sim
-}
-
-stage full optimized 8 rust "builds the optimized program for the following stages"
-stage_optimized() {
-    needs optimized
-    ! tool_protoc || cargo build "${asserting[@]}" --workspace --bin faults
-}
-
-stage full e2e 8 rust "etcd's clients while members are killed or replaced, and our commands against etcd"
-stage_e2e() {
-    needs nextest protoc etcd curl optimized
-    e2e "not ($e2e_of_deployments or $e2e_of_manual or $e2e_under_load)" --test helpers --test program --bin faults
-    nextest "$differential" --test semantics
-    # Only these modules have tests of commands that take no lock.
-    HOLDFAST_LOCK_CLUSTER=etcd nextest 'test(/^(conventions|listings|saves|usage|users|warnings)::/)' --test commands
-}
-
-stage full manual 9 manual "the commands, examples and links of the manual"
-stage_manual() {
-    needs nextest protoc etcd postgres proxies node maven kotlin spring curl grpcurl namespaces optimized
-    needs pgbouncer mysql redis seaweedfs go_grpc
-    cargo test --locked --test tidy
-    e2e "$e2e_of_manual"
-    has "the commands against a release" releases || true
-    conformance -m manual
-}
-
-stage full more-clients 6 manual "the libraries against real members, proxies and releases"
-stage_more_clients() {
-    needs postgres postgres_drivers proxies node java curl namespaces optimized
-    has "the libraries of the releases" releases || true
-    conformance -m alone --numprocesses 2
-    .ci/clients -m 'not (quick or manual or alone)'
-}
-
-stage full more-seeds 12 rust "all known seeds of the simulation, and seeds 1 to ${SIM_SEEDS:=10}"
-stage_more_seeds() {
-    needs cc
-    HOLDFAST_SIM_SEEDS=$SIM_SEEDS simulate
-}
-
-stage full faults 10 code "six pairs of a workload and a real fault, a short seed of a whole deployment, and the README's fault test"
-stage_faults() {
-    needs root
-    # The holders mostly wait, so each of their cells runs beside a busy one.
-    local cells="holders:pause session:kill holders:kill lock:partition-leader holders:restart register:power-cut-all"
-    faults faults matrix --seed "${SEED:-1}" --seconds 30 --at-once 2 --cells "${FAULT_CELLS:-$cells}"
-    [ -z "${FAULT_CELLS:-}" ] || return 0
-    ! has "the whole deployment" memory_cgroups || company company --seed "${SEED:-3}" --seconds 150
-    SEED=${SEED:-1} tests/faults/run
-}
-
-stage full overload 1 rust "holders on members with a tenth of a core, beside three noisy neighbours"
-stage_overload() { overload pages deletes sessions; }
-
-stage full api 2 code "the five libraries still have all that the latest release had, unless the changelog removes it"
-stage_api() {
-    needs cc python micromamba apt java
-    .ci/clients api
-}
-
-stage full more-faults 6 code "fourteen further pairs, four of them with members of a release, and the known defects of etcd"
-stage_more_faults() {
-    needs root
-    local cells="lease:follower-survives election:kill@5 command:pause lease:clock-jump libraries:pause
-        member:partition-minority once:kill proxied:pause"
-    ! has "four cells" releases || cells+=" txn:upgrade holders:upgrade lock:io-error+mixed session:partition-one-way+mixed"
-    faults more-faults matrix --seed "${SEED:-0}" --seconds 30 --at-once 2 --cells "$cells"
-    # Beside another cell, this workload does not reach its load on two slow cores.
-    faults faults-of-watches matrix --seed "${SEED:-1}" --seconds 30 --cells watch:snapshot
-    # These restarts follow each other so quickly that nginx counts all members as failed.
-    faults faults-of-proxies matrix --seed "${SEED:-879642265}" --seconds 45 --cells proxied:restart+plain
-    # The same checks must find that etcd elects candidates without a lease, and that its serializable reads are stale.
-    faults faults-of-etcd matrix --cells "election:none register:none" --seconds 15 --at-once 2 --binary "$ETCD" \
-        --seed "${SEED:-1}" --treat-serializable-as-linearizable --expect-violated "election:NoPhantom register:stale"
-}
-
-stage full more-overload 4 rust "four further neighbours, and many holders whose members are killed, frozen or restarted"
-stage_more_overload() { overload scanning-txns logins bulk-deletes bulk-revokes failover frozen-leader rolling-restart; }
-
-stage full load 9 rust "large volumes, floods, failing disks, and upgrades"
-stage_load() {
-    needs nextest protoc etcd optimized
-    e2e "$e2e_under_load"
-}
-
-stage full page 3 code "the web page in Chromium"
-stage_page() {
-    needs python micromamba protoc namespaces chromium optimized
-    cargo build --locked --workspace --bin harness
-    .ci/ui
-}
-
-stage full containers 15 blocks "Docker Compose under faults, and the packages under systemd and Docker"
-stage_containers() {
-    needs root docker debootstrap nftables nextest protoc etcd optimized
-    e2e 'test(/^compose::/)'
-    PROGRAM=$HOLDFAST_BIN deploy/package
-    tests/e2e/packages/refusals
-    tests/e2e/packages/run
-    tests/e2e/packages/runbooks
-    ! has "the runbooks for Compose" releases || tests/e2e/packages/compose
-    # The machine may have only the older program docker-compose.
-    if has "the applications under the current Compose" compose_plugin; then
-        DOCKER_CONFIG=$tools/compose tests/e2e/packages/compose trial application
+    if in_tier gate; then
+        HOLDFAST_SIM_SEEDS=0 cargo test --locked --test sim
+    else
+        HOLDFAST_SIM_FIRST=$seed HOLDFAST_SIM_SEEDS=${SIM_SEEDS:-$(by_tier - 10 10 300)} \
+            cargo test "${asserting[@]}" --features mutants --test sim
     fi
 }
 
-stage full operations 4 blocks "the Helm chart with a real API server, and the alerts under a real Prometheus"
-stage_operations() {
-    needs nextest protoc etcd curl optimized
-    e2e 'test(/^operations::/)'
-}
-
-# The defects that unit tests find need a further build of the server, so only all-mutants has them.
-stage full mutants 3 rust "the simulation notices two deliberate defects"
-stage_mutants() { mutants limit-ignored lost-attach-owns-epoch; }
-
-stage full advisories 1 outside "no dependency has a known vulnerability"
-stage_advisories() {
-    needs advisories
-    cargo deny --locked --workspace check advisories
-}
-
-stage release crashes 10 rust "the real engine and log recover from a crash at every change of their files, and an old member costs no more"
 stage_crashes() {
-    needs cc strace
+    needs cc nextest strace
+    if ! in_tier search; then
+        unit_tests 'test(recovery_tests)'
+        return
+    fi
     CUT_POINTS=all cargo test --locked --package holdfast-node recovery_tests -- --ignored
     AGE_ROUNDS=200 cargo test --locked --package holdfast-state-machine an_old_member -- --ignored
     COST_SEEDS=20 cargo test --locked --package holdfast-state-machine no_command_of_the_largest -- --ignored
 }
 
-stage release sanitizers 60 rust "the unsafe code of the state machine under ThreadSanitizer and AddressSanitizer"
-stage_sanitizers() {
-    needs cc sanitizers
-    tests/sanitize
+stage_manual() {
+    needs nextest protoc etcd postgres proxies node maven kotlin spring curl grpcurl namespaces program
+    needs pgbouncer mysql redis seaweedfs go_grpc latest_release
+    e2e "$e2e_of_manual"
+    conformance -m manual
 }
 
-stage release platforms 60 manual "the oldest supported Rust checks the types for Linux, macOS and Windows"
-stage_platforms() {
-    needs cc oldest_rust
-    must test "$(rust_version | cut -d . -f 1,2)" = "$(oldest_rust_version)"
-    must grep -qF "Rust $(oldest_rust_version) or newer" README.md
-    .ci/platforms
+stage_faults() {
+    needs root nftables disks faketime proxies python micromamba apt java protoc etcd latest_release program
+    build_drivers
+    build_faults
+    # The holders mostly wait, so each of their cells runs beside a busy one.
+    local cells="holders:pause session:kill holders:upgrade lock:partition-leader watch:kill register:power-cut"
+    local -a chosen=(--cells "${FAULT_CELLS:-$cells}" --seconds 30) neighbours=(pages deletes sessions)
+    if in_tier search && [ -z "${FAULT_CELLS:-}" ]; then
+        chosen=(--turn "$seed" --turns "${FAULT_TURNS:-8}") neighbours=()
+    fi
+    faults faults matrix "${chosen[@]}" --seed "$seed" --at-once 2
+    [ -z "${FAULT_CELLS:-}" ] || return 0
+    # From 20 minutes on, this is the soak.
+    ! has "the whole deployment" memory_cgroups ||
+        faults company run --workload company --fault all --seed "$seed" --seconds "${COMPANY_SECONDS:-$(by_tier - 120 1200 3600)}"
+    ! has "the noisy neighbours" cgroups ||
+        (ulimit -n hard && "$CARGO_TARGET_DIR/quick/faults" overload --cores 0.1 --excuse-busy-machine "${neighbours[@]}")
+    SEED=$seed tests/faults/run lock --excuse-busy-machine
+    in_tier search || return 0
+    # Beside nginx, these restarts follow each other so quickly that it counts all members as failed.
+    faults faults-of-proxies matrix --seed 879642265 --cells proxied:restart+plain
+    # A checker of others must accept one history, and reject it with planted defects.
+    faults history-for-porcupine run --workload lock --fault all --seed "$seed" --seconds 90
+    ! has "the lints of that checker's model" clippy ||
+        cargo clippy --locked --workspace --features holdfast-faults/porcupine --bin faults -- -D warnings
+    build_faults --features holdfast-faults/porcupine
+    "$CARGO_TARGET_DIR/quick/faults" porcupine "$CARGO_TARGET_DIR/history-for-porcupine"
 }
 
-stage release all-mutants 60 rust "the tests notice every deliberate defect"
-stage_all_mutants() { mutants; }
+stage_mutants() {
+    needs cc
+    if in_tier search; then
+        tests/mutants/run
+    else
+        # The defects that unit tests find need a further build of each crate.
+        tests/mutants/run limit-ignored lost-attach-owns-epoch
+    fi
+    # The checks of real runs must find defects too. No timing decides whether these two show.
+    needs root nftables protoc program
+    build_faults
+    faults mutant-of-locks matrix --cells lock:none --seconds 10 --mutant fence-unchecked --expect-violated lock:Fencing
+    in_tier search || return 0
+    needs disks memory_cgroups python micromamba apt java etcd
+    build_drivers
+    faults mutant-of-company matrix --cells company:low-disk --seed 1 --mutant low-follower-refuses \
+        --expect-violated company:NeverNone/space
+}
 
-stage release fuzz 60 rust "libFuzzer on the parsers, for ${FUZZ_SECONDS:=300} s"
 stage_fuzz() {
-    needs cc libfuzzer
-    tests/fuzz "$FUZZ_SECONDS"
+    needs cc
+    HOLDFAST_FUZZ_SEED=$seed cargo test --locked "${own_crates[@]}" --lib
+    ! has "the sanitizers" sanitizers || tests/sanitize
+    ! has "libFuzzer" libfuzzer || tests/fuzz "${FUZZ_SECONDS:-300}"
 }
 
-stage release shipped 60 rust "builds the program that deploy/package ships, for the following stages"
-stage_shipped() {
+stage_packages() {
     local file
-    for file in deploy/Dockerfile{,.trial} .github/workflows/ci.yml; do
+    for file in deploy/Dockerfile{,.trial} .github/workflows/*.yml; do
         grep -qF " rust:$(rust_version)-" "$file" && continue
         echo "$file names another compiler than Rust $(rust_version), with which this run tests" >&2
         return 1
     done
-    needs optimized
+    needs root docker debootstrap nftables nextest protoc etcd curl latest_release program
     if grep -q HOLDFAST_TEST_GUARD "$HOLDFAST_BIN"; then
         echo "a variable can give this program the portable guard" >&2
         return 1
     fi
-}
-
-stage release shipped-e2e 60 manual "the tests of e2e and load on that program, with a new seed"
-stage_shipped_e2e() {
-    needs nextest protoc etcd curl optimized
-    fresh_seed
-    SEED=$seed e2e "not $e2e_of_deployments"
-    HOLDFAST_DIFFERENTIAL_SEED=$seed nextest "$differential" --test semantics
-}
-
-stage release shipped-packages 60 blocks "the same as containers with that program, and the trial from source"
-stage_shipped_packages() {
-    stage_containers
+    e2e 'test(/^(compose|operations)::/)'
+    PROGRAM=$HOLDFAST_BIN deploy/package
     dpkg-deb --fsys-tarfile target/packages/holdfast_*.deb | tar --extract --to-stdout ./usr/bin/holdfast | cmp - "$HOLDFAST_BIN"
+    for file in refusals run runbooks compose; do
+        "tests/e2e/packages/$file"
+    done
+    # The machine may have only the older program docker-compose.
+    if has "the applications under the current Compose" compose_plugin; then
+        DOCKER_CONFIG=$tools/compose tests/e2e/packages/compose trial application
+    fi
     tests/e2e/packages/trial-from-source
+    ! has "the chart under a real kubelet" kubelet git || tests/e2e/kubelet/run
+    ! has "the files of the release" python micromamba apt kubernetes maven emulator arm64 || make_release_files
 }
 
-stage release kubelet 60 blocks "the chart under a real kubelet: an upgrade, a deleted leader and the manual's CronJob"
-stage_kubelet() {
-    needs kubelet git etcd releases optimized
-    tests/e2e/kubelet/run
-}
-
-stage release arm64 60 blocks "the program for arm64 under emulation: the tutorial, data of x86-64, and a mixed cluster"
-stage_arm64() {
-    needs python micromamba protoc etcd releases namespaces private_binfmt emulator arm64 optimized
-    cargo test --locked --workspace --test e2e -- --list arm64:: | grep ': test$'
-    tests/emulate cargo test --locked --workspace --test e2e -- --ignored --test-threads 1 arm64::
-    # The namespace of the emulation has no other users, so the tools are installed before.
-    conformance build
-    HOLDFAST_BIN=$HOLDFAST_ARM64_BIN tests/emulate .ci/clients test_manual.py::test_the_readme_and_then_the_tutorial
-}
-
-stage release all-packages 60 manual "makes all files of the release from the tested programs, and keeps them"
-stage_all_packages() {
-    needs docker python micromamba apt kubernetes maven emulator arm64 optimized
+make_release_files() {
     # Debian's plugins stand in for Maven's public repository.
     mkdir "$run/.m2"
     cp --recursive --dereference --symbolic-link /usr/share/maven-repo "$run/.m2/repository"
@@ -435,46 +329,18 @@ stage_all_packages() {
     (cd "$kept" && sha256sum --check SHA256SUMS)
 }
 
-stage release slow 60 rust "the tests of tests/e2e that take much time, memory or disk"
-stage_slow() {
-    needs nextest protoc etcd namespaces optimized
-    SLOW=yes e2e "$(ignored_as slow: tests/e2e)"
-}
-
-stage release fresh-seeds 60 rust "new seeds for mutated input, and ${FRESH_SEEDS:=100} for the simulation"
-stage_fresh_seeds() {
-    needs cc
-    fresh_seed
-    HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib
-    HOLDFAST_FUZZ_SEED=$seed cargo test --locked --lib --package holdfast-server
-    HOLDFAST_SIM_FIRST=$seed HOLDFAST_SIM_SEEDS=$FRESH_SEEDS simulate
-}
-
-stage release all-faults 60 code "a rotating share of all pairs of a workload and a fault, or every pair with ALL_FAULTS=yes"
-stage_all_faults() {
-    fresh_seed
-    local -a share=(--turn "$seed" --turns 4)
-    [ -z "${ALL_FAULTS:-}" ] || share=(--all)
-    faults all-faults matrix "${share[@]}" --seed "$seed" --seconds 45 --at-once 2 --least-operations 100000
-    # A checker of others must accept one history, and reject it with planted defects.
-    faults history-for-porcupine run --workload lock --fault all --seed "$seed" --seconds 90
-    local -a porcupine=(--workspace --features holdfast-faults/porcupine --bin faults)
-    ! has "the lints of that checker's model" clippy || cargo clippy --locked "${porcupine[@]}" -- -D warnings
-    cargo build "${asserting[@]}" "${porcupine[@]}"
-    "$CARGO_TARGET_DIR/quick/faults" porcupine "$CARGO_TARGET_DIR/history-for-porcupine"
-}
-
-stage release all-neighbours 60 rust "the same as overload, with a neighbour for each method and route"
-stage_all_neighbours() { overload; }
-
-stage release soak 60 code "a whole deployment under all faults for ${SOAK_SECONDS:=1200} s, with level memory, files and disk"
-stage_soak() {
-    needs memory_cgroups releases
-    fresh_seed
-    company soak --seed "$seed" --seconds "$SOAK_SECONDS"
-    # The same rules must find the low follower, the spent attempts and the hidden losses of release 0.6.0.
-    .ci/released-drivers 0.6.0
-    company_of_0_6_0 low-disk 45 NeverNone/space
-    company_of_0_6_0 slow-net 420 TrueAccount/attempts
-    company_of_0_6_0 follower-survives 45 TrueAccount/loss
+stage_platforms() {
+    if in_tier search; then
+        needs cc oldest_rust
+        must test "$(rust_version | cut -d . -f 1,2)" = "$(oldest_rust_version)"
+        must grep -qF "Rust $(oldest_rust_version) or newer" README.md
+        .ci/platforms
+        return
+    fi
+    needs python micromamba protoc etcd latest_release namespaces private_binfmt emulator arm64 program
+    cargo test --locked --workspace --test e2e -- --list arm64:: | grep ': test$'
+    tests/emulate cargo test --locked --workspace --test e2e -- --ignored --test-threads 1 arm64::
+    # The namespace of the emulation has no other users, so the tools are installed before.
+    conformance build
+    HOLDFAST_BIN=$HOLDFAST_ARM64_BIN tests/emulate .ci/clients test_manual.py::test_the_readme_and_then_the_tutorial
 }

@@ -2,7 +2,7 @@
 #
 # `tool_NAME` installs a tool if it can, and returns whether the tool is there. A tool that this machine cannot install
 # makes its tests count as skipped. An installation that is tried and fails ends the stage as failed.
-# shellcheck shell=bash disable=SC2154 # .ci/run and its other parts set `run`, `stage` and `tiers`.
+# shellcheck shell=bash disable=SC2154 # .ci/run and its other parts set `run`, `stage` and `tier`.
 
 tools=$CARGO_TARGET_DIR/tools
 # Cargo's options for optimized code that keeps its assertions.
@@ -230,20 +230,18 @@ tool_etcd() {
     export ETCDCTL=${ETCDCTL:-${ETCD%/*}/etcdctl}
 }
 
-# Each release takes minutes to build. So the stages of a change build only the latest, and use the others if they are there.
-tool_latest_release() { released --latest; }
-tool_releases() { if [ "${tiers[$stage]}" = change ]; then released --no-build; else released; fi; }
-
-# released [OPTION]
-released() {
+tool_latest_release() {
     debian xz xz-utils || return 1
-    .ci/released "$@" "$tools/releases"
+    .ci/released "$tools/releases"
     case $? in
         0) export HOLDFAST_RELEASES=$tools/releases ;;
         3) return 1 ;;
         *) exit 1 ;;
     esac
 }
+
+# The program under test.
+tool_program() { if in_tier gate; then tool_debug; else tool_optimized; fi; }
 
 # The program that `cargo test` builds.
 tool_debug() {
@@ -254,12 +252,13 @@ tool_debug() {
     must install -D "$CARGO_TARGET_DIR/debug/holdfast" "$HOLDFAST_BIN"
 }
 
-# The optimized program of the stage's tier. Clock jumps can be injected only into a copy that is linked dynamically.
+# The optimized program of the stage's tier.
 tool_optimized() {
     local kind=asserting
-    [ "${tiers[$stage]}" != release ] || kind=shipped
+    ! in_tier release || kind=shipped
     local folder=$tools/$kind
-    export HOLDFAST_BIN=$folder/holdfast HOLDFAST_DYNAMIC_BIN=$folder/holdfast-dynamic
+    export HOLDFAST_BIN=$folder/holdfast
+    [ "$kind" = shipped ] || export HOLDFAST_DYNAMIC_BIN=$folder/holdfast-dynamic
     local present
     present=$(program_hash)
     [ "$(cat "$folder/sources" 2> /dev/null)" != "$present" ] || return 0
@@ -286,7 +285,8 @@ tool_arm64() {
     must install -D target/static-aarch64/holdfast "$HOLDFAST_ARM64_BIN"
 }
 
-# The simulation and its mutants use the same options, so the server is optimized only once.
+# The simulation and its mutants use the same options, so the server is optimized only once. Clock jumps can be
+# injected only into a copy that is linked dynamically.
 build_asserting() {
     must env PROFILE=quick deploy/build-static --config tests/assertions.toml --features mutants
     must cp target/static/holdfast "$HOLDFAST_BIN"
@@ -301,6 +301,4 @@ build_shipped() {
     must has "the shipped program" profdata curl
     must deploy/build-profiled
     must strip --strip-all -o "$HOLDFAST_BIN" target/static/holdfast
-    must cargo build --locked --release --package holdfast --bin holdfast
-    must cp "$CARGO_TARGET_DIR/release/holdfast" "$HOLDFAST_DYNAMIC_BIN"
 }

@@ -5,7 +5,7 @@
 # Where no registry can be reached, deploy/Dockerfile.binary makes the same image from a binary that
 # deploy/build-static built.
 #
-# `.ci/run shipped` checks that this is the compiler with which the release is tested.
+# `.ci/run packages` checks that this is the compiler with which the release is tested.
 FROM rust:1.95.0-bookworm AS build
 WORKDIR /src
 COPY . .

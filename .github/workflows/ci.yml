@@ -14,7 +14,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  change:
+  gate:
     runs-on: ubuntu-24.04
     # A first run builds all libraries and the latest release.
     timeout-minutes: 120

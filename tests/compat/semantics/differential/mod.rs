@@ -38,7 +38,7 @@ const OPS: &str = "HOLDFAST_DIFFERENTIAL_OPS";
 
 const DEFAULT_OPS: usize = 10_000;
 
-/// `.ci/run fresh-seeds` uses others.
+/// `.ci/run search` uses others.
 const FIXED_SEED: u64 = 1;
 
 /// The number of operations after which both clusters are compared in full and reset.

@@ -22,7 +22,7 @@ fn records(program: &str) -> bool {
 /// With `HOLDFAST_JSON_RECORD=holdfast` what differs from etcd is written into the scripts, to be read
 /// and explained.
 #[tokio::test]
-#[ignore = "runs real members: .ci/run integration"]
+#[ignore = "runs real members: .ci/run members"]
 async fn holdfast_answers_json_as_the_scripts_say() {
     let mut failures = Vec::new();
     for mut script in all() {

@@ -37,7 +37,7 @@ async fn the_core_answers_as_the_scripts_say() {
 }
 
 #[tokio::test]
-#[ignore = "runs real members: .ci/run integration"]
+#[ignore = "runs real members: .ci/run members"]
 async fn a_cluster_answers_as_the_scripts_say() {
     let mut failures = Vec::new();
     let scripts = text::all();
