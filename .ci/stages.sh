@@ -268,7 +268,7 @@ stage_mutants() {
     # The checks of real runs must find defects too. No timing decides whether these two show.
     needs root nftables protoc program
     build_faults
-    faults mutant-of-locks matrix --cells lock:none --seconds 10 --mutant fence-unchecked --expect-violated lock:Fencing
+    faults mutant-of-locks matrix --cells lock:none --seconds 10 --mutant queue-by-lease --expect-violated lock:OneHolder
     in_tier search || return 0
     needs disks memory_cgroups python micromamba apt java etcd
     build_drivers

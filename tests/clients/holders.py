@@ -90,7 +90,9 @@ def hold_through(routes: list[str], clients: list[str] = CLIENTS) -> None:
         for driver in drivers:
             ttl = {"ttl": THIN_TTL} if driver.client in THIN_CLIENTS else {}
             driver.run("connect", owner=like_users(driver.client), **ttl)
-            tasks.append(LibraryHolder(driver, like_users(f"app/kept/{driver.client}-{number}")).keep)
+            tasks.append(
+                LibraryHolder(driver, like_users(f"app/kept/{driver.client}-{number}")).keep
+            )
             tasks.append(partial(take_further_lock, driver))
     run(tasks, kinds=len(clients), names=len(endpoints))
 

@@ -223,7 +223,9 @@ def main() -> None:
     for client in CLIENTS:
         drivers[client], error = connect(client)
         assert not error, f"{client} cannot connect: {error}"
-    tasks = [partial(work_through_an_id, like_users(f"app/job-{it}"), drivers) for it in range(NAMES)]
+    tasks = [
+        partial(work_through_an_id, like_users(f"app/job-{it}"), drivers) for it in range(NAMES)
+    ]
     repeat(tasks, before_stop=partial(has_enough_ids.wait, OVERTIME))
     finish()
 

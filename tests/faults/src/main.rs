@@ -7,7 +7,7 @@
 //! faults run --workload lock --fault partition-leader --seconds 45 --out DIR
 //! faults matrix --cells "lock:partition-leader register:kill@5" --seconds 45 --out DIR
 //! faults matrix --turn 17 --seconds 45 --out DIR
-//! faults matrix --cells lock:kill --mutant fence-unchecked --expect-violated lock:Fencing --out DIR
+//! faults matrix --cells lock:kill --mutant queue-by-lease --expect-violated lock:OneHolder --out DIR
 //! faults overload --cores 0.1 pages sessions failover
 //! faults run --workload company --fault all --seconds 600 --out DIR
 //! faults check DIR
