@@ -10,19 +10,21 @@ declare -A beside=([members]=simulation)
 # The budgets are minutes on two cores with a warm cache, after a change to the server. A stage is not in a tier with "-".
 # The inputs are the files that it reads: see passes.sh.
 #
-#     name       gate full release search inputs
-stage lint       3    3    3       3      manual "format, lints and types of all languages, and the dependencies"
-stage unit       5    5    5       -      manual "cargo test as on the machine of a new user, and the unit tests that it omits"
-stage members    6    14   28      90     rust   "whole members and commands, etcd's clients, loads, and an upgrade"
-stage clients    4    16   16      -      manual "the five libraries, their API, and the web page"
-stage simulation 1    2    2       120    rust   "clusters under simulated faults; it runs beside members"
-stage crashes    1    1    1       30     rust   "the real engine and log after a crash at each change of their files"
-stage manual     -    8    8       -      manual "the commands, examples and links of the manual"
-stage faults     -    9    28      180    code   "real members under real faults, floods and overload"
-stage mutants    -    2    -       60     rust   "the tests notice deliberate defects"
-stage fuzz       -    -    -       60     rust   "mutated input, libFuzzer and sanitizers"
-stage packages   -    -    24      -      manual "containers, the chart, the alerts, and the files of a release"
-stage platforms  -    -    5       30     manual "the program for arm64, and the types for macOS and Windows"
+# name     gate full release search inputs
+read_stages << 'END'
+lint       3    3    3       3      manual format, lints and types of all languages, and the dependencies
+unit       5    5    5       -      manual cargo test as on the machine of a new user, and the unit tests that it omits
+members    6    14   28      90     rust   whole members and commands, etcd's clients, loads, and an upgrade
+clients    4    16   16      -      manual the five libraries, their API, and the web page
+simulation 1    2    2       120    rust   clusters under simulated faults; it runs beside members
+crashes    1    1    1       30     rust   the real engine and log after a crash at each change of their files
+manual     -    8    8       -      manual the commands, examples and links of the manual
+faults     -    9    28      180    code   real members under real faults, floods and overload
+mutants    -    2    -       60     rust   the tests notice deliberate defects
+fuzz       -    -    -       60     rust   mutated input, libFuzzer and sanitizers
+packages   -    -    24      -      manual containers, the chart, the alerts, and the files of a release
+platforms  -    -    5       30     manual the program for arm64, and the types for macOS and Windows
+END
 
 # The binary's own crate, and those in src/.
 own_crates=(--package=holdfast)

@@ -15,17 +15,25 @@ stage() {
     inputs[$name]=$6 descriptions[$name]=$7
     for tier in "${tiers[@]}"; do
         shift
-        [ "$1" = - ] || budgets[$tier-$name]=$1
+        [ "$1" = - ] || budgets["$tier $name"]=$1
     done
 }
 
-has_stage() { [ -n "${budgets[$1-$2]:-}" ]; }
+# Reads the arguments of `stage` from each line of its input.
+read_stages() {
+    local name gate full release search kind description
+    while read -r name gate full release search kind description; do
+        stage "$name" "$gate" "$full" "$release" "$search" "$kind" "$description"
+    done
+}
+
+has_stage() { [ -n "${budgets["$1 $2"]:-}" ]; }
 
 # budget_of TIER: the sum for its stages.
 budget_of() {
     local name sum=0
     for name in "${stages[@]}"; do
-        sum=$((sum + ${budgets[$1-$name]:-0}))
+        sum=$((sum + ${budgets["$1 $name"]:-0}))
     done
     echo "$sum"
 }

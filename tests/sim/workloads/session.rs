@@ -115,6 +115,7 @@ pub async fn remove_by_force(mut client: Client) {
                 .iter()
                 .rfind(|change| {
                     change.key.rsplit('/').next().is_some_and(|id| id.contains('.'))
+                        && change.lease != 0
                         && !change.deleted
                 })
                 .cloned()
