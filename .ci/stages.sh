@@ -15,7 +15,7 @@ read_stages << 'END'
 lint       3    3    3       3      manual format, lints and types of all languages, and the dependencies
 unit       5    5    5       -      manual cargo test as on the machine of a new user, and the unit tests that it omits
 members    6    14   28      90     rust   whole members and commands, etcd's clients, loads, and an upgrade
-clients    4    16   16      -      manual the five libraries, their API, and the web page
+clients    4    16   16      15     manual the five libraries, their API, and the web page
 simulation 1    2    2       120    rust   clusters under simulated faults; it runs beside members
 crashes    1    1    1       30     rust   the real engine and log after a crash at each change of their files
 manual     -    8    8       -      manual the commands, examples and links of the manual
@@ -74,6 +74,7 @@ nextest() {
 e2e() { nextest "$1" --workspace --test e2e "${@:2}"; }
 e2e_of_deployments='test(/^(arm64|compose|operations)::/)'
 e2e_of_manual='test(/^(fenced_database|manual|restore_steps)::/)'
+e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|state_transfer)::/) or test(unattended::a_small_quota)'
 # This test takes minutes without an optimized program.
 differential='test(differential::random_operations)'
 
@@ -178,7 +179,9 @@ stage_members() {
         return
     fi
     needs curl
-    SEED=$seed e2e "not ($e2e_of_deployments or $e2e_of_manual)" --test helpers --test program --bin faults
+    local omitted="$e2e_of_deployments or $e2e_of_manual"
+    ! in_tier full || omitted+=" or $e2e_under_load"
+    SEED=$seed e2e "not ($omitted)" --test helpers --test program --bin faults
     HOLDFAST_DIFFERENTIAL_SEED=$seed nextest "$differential" --test semantics
     # Only these modules have tests of commands that take no lock.
     HOLDFAST_LOCK_CLUSTER=etcd nextest 'test(/^(conventions|listings|saves|usage|users|warnings)::/)' --test commands
@@ -186,6 +189,12 @@ stage_members() {
 
 stage_clients() {
     needs program
+    in_tier gate || needs postgres postgres_drivers proxies node curl namespaces latest_release
+    if in_tier search; then
+        conformance -m alone --numprocesses 2
+        .ci/clients -m long
+        return
+    fi
     conformance unit
     .ci/node unit
     .ci/node load
@@ -196,9 +205,7 @@ stage_clients() {
         return
     fi
     .ci/clients api
-    needs postgres postgres_drivers proxies node curl namespaces latest_release
-    .ci/clients -m alone --numprocesses 2
-    .ci/clients -m 'not (manual or alone)'
+    .ci/clients -m 'not (manual or alone or long)'
     ! has "the web page" chromium || .ci/ui
 }
 

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, members, simulation, crashes, faults, mutants, fuzz, platforms]
+        stage: [lint, members, clients, simulation, crashes, faults, mutants, fuzz, platforms]
     runs-on: ubuntu-24.04
     timeout-minutes: 330
     container:

@@ -99,6 +99,8 @@ def cases() -> Iterator[Any]:
     languages = ["shell", *LANGUAGES, *THIN_CLIENTS]
     for release in (TODAY, LATEST):
         marks = [pytest.mark.xdist_group(f"programs-{release}")]
+        if release != TODAY:
+            marks.append(pytest.mark.long)
         if release != TODAY and "HOLDFAST_RELEASES" not in os.environ:
             marks.append(pytest.mark.skip(reason="needs the released programs"))
         for program in PROGRAMS:

@@ -91,6 +91,7 @@ def hold_many(driver: Driver) -> list[Call]:
     return holders
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @pytest.mark.parametrize("route", ["direct", "nginx", "haproxy"])
 def test_no_hold_of_many_is_lost_with_any_member(
