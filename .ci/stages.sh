@@ -179,9 +179,9 @@ stage_members() {
         return
     fi
     needs curl
-    local omitted="$e2e_of_deployments or $e2e_of_manual"
-    ! in_tier full || omitted+=" or $e2e_under_load"
-    SEED=$seed e2e "not ($omitted)" --test helpers --test program --bin faults
+    local elsewhere="$e2e_of_deployments or $e2e_of_manual"
+    ! in_tier full || elsewhere+=" or $e2e_under_load"
+    SEED=$seed e2e "not ($elsewhere)" --test helpers --test program --bin faults
     HOLDFAST_DIFFERENTIAL_SEED=$seed nextest "$differential" --test semantics
     # Only these modules have tests of commands that take no lock.
     HOLDFAST_LOCK_CLUSTER=etcd nextest 'test(/^(conventions|listings|saves|usage|users|warnings)::/)' --test commands

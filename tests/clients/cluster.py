@@ -1,5 +1,6 @@
 """Real members, through the harness program, each behind a proxy that can cut it off."""
 
+import itertools
 import json
 import os
 import signal
@@ -29,9 +30,19 @@ DEFAULT_TIMEOUTS = dict.fromkeys(TIMEOUTS, "")
 urlopen = build_opener(ProxyHandler({})).open
 
 
+# The kernel could give one of its own ports to another socket before the server binds it. These lie
+# above those, and each worker of pytest has a share.
+_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+_WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+_PORTS = range(61_000 + _WORKER, 65_535, _WORKERS)
+_next_ports = itertools.cycle(_PORTS)
+
+
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
+    for port in itertools.islice(_next_ports, len(_PORTS)):
+        with suppress(OSError), socket.create_server(("", port)):
+            return port
+    raise AssertionError("no port is free")
 
 
 def await_listener(port: int) -> None:

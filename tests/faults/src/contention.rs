@@ -44,11 +44,13 @@ impl Monitor {
     pub fn start() -> Monitor {
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            let (mut before, mut worst) = (Ticks::read(), Contention::default());
+            let (mut before, mut worst) = (Ticks::read(&HashMap::new()), Contention::default());
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let now = Ticks::read();
-                let taken = now.cores * (now.others - before.others) / (now.all - before.all);
-                worst = Contention { cores: now.cores, taken: taken.max(worst.taken) };
+                let now = Ticks::read(&before.own);
+                worst = Contention {
+                    cores: now.cores,
+                    taken: now.taken_since(&before).max(worst.taken),
+                };
                 before = now;
             }
             worst
@@ -66,12 +68,20 @@ impl Monitor {
 struct Ticks {
     cores: f64,
     all: f64,
-    /// Of other programs that are not nice, and of other virtual machines.
-    others: f64,
+    /// Of programs that are not nice, and of other virtual machines.
+    used: f64,
+    own: HashMap<u32, Process>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Process {
+    parent: u32,
+    ticks: f64,
+    ended_children_ticks: f64,
 }
 
 impl Ticks {
-    fn read() -> Ticks {
+    fn read(known: &HashMap<u32, Process>) -> Ticks {
         let stat = fs::read_to_string("/proc/stat").expect("/proc can be read");
         let ticks =
             Vec::from_iter(stat.split_whitespace().skip(1).take(8).flat_map(str::parse::<f64>));
@@ -79,12 +89,30 @@ impl Ticks {
             panic!("/proc/stat begins with eight numbers");
         };
         let cores = stat.lines().skip(1).filter(|line| line.starts_with("cpu")).count() as f64;
-        Ticks { cores, all: ticks.iter().sum(), others: user + system + stolen - own_ticks() }
+        Ticks {
+            cores,
+            all: ticks.iter().sum(),
+            used: user + system + stolen,
+            own: own_processes(known),
+        }
+    }
+
+    /// The cores that other programs have used.
+    fn taken_since(&self, before: &Ticks) -> f64 {
+        let whole =
+            |it: &Ticks| it.own.values().map(|it| it.ticks + it.ended_children_ticks).sum::<f64>();
+        let growth = |(pid, now): (&u32, &Process)| {
+            now.ticks - before.own.get(pid).map_or(0.0, |it| it.ticks)
+        };
+        // The first sum falls when an orphan ends, and the second lacks all that have ended.
+        let own = (whole(self) - whole(before)).max(self.own.iter().map(growth).sum());
+        self.cores * (self.used - before.used - own) / (self.all - before.all)
     }
 }
 
-/// The time of this program with all its descendants, and of the kernel. The cells of a matrix count as one program.
-fn own_ticks() -> f64 {
+/// This program with its descendants, also the `known` ones that are orphans now, and the kernel. The cells of a matrix
+/// count as one program.
+fn own_processes(known: &HashMap<u32, Process>) -> HashMap<u32, Process> {
     let folders = fs::read_dir("/proc").expect("/proc can be read").flatten();
     let pids = folders.filter_map(|folder| folder.file_name().to_str()?.parse().ok());
     let processes = HashMap::<u32, _>::from_iter(pids.filter_map(|pid| Some((pid, process(pid)?))));
@@ -95,23 +123,48 @@ fn own_ticks() -> f64 {
     let has_kernel =
         fs::read_to_string(format!("/proc/{KERNEL}/comm")).is_ok_and(|it| it == "kthreadd\n");
     let is_own = |pid: u32| {
-        let line = std::iter::successors(Some(pid), |pid| Some(processes.get(pid)?.0));
-        line.take(processes.len()).any(|it| it == root || has_kernel && it == KERNEL)
+        let line = std::iter::successors(Some(pid), |pid| Some(processes.get(pid)?.parent));
+        line.take(processes.len())
+            .any(|it| it == root || known.contains_key(&it) || has_kernel && it == KERNEL)
     };
-    processes.iter().filter(|(pid, _)| is_own(**pid)).map(|(_, (_, ticks))| ticks).sum()
+    processes.iter().filter(|(pid, _)| is_own(**pid)).map(|(pid, it)| (*pid, *it)).collect()
 }
 
-/// The parent, and the time of the process with that of its ended children. `None` if it has ended.
-fn process(pid: u32) -> Option<(u32, f64)> {
+/// `None` if it has ended.
+fn process(pid: u32) -> Option<Process> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields = Vec::from_iter(stat.rsplit_once(") ")?.1.split(' '));
-    let ticks = fields.get(11..15)?.iter().flat_map(|it| it.parse::<f64>()).sum();
-    Some((fields[1].parse().ok()?, ticks))
+    let sum = |range| {
+        Some(
+            fields
+                .get::<std::ops::Range<usize>>(range)?
+                .iter()
+                .flat_map(|it| it.parse::<f64>())
+                .sum(),
+        )
+    };
+    Some(Process {
+        parent: fields[1].parse().ok()?,
+        ticks: sum(11..13)?,
+        ended_children_ticks: sum(13..15)?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_of_an_orphan_is_no_load_of_others() {
+        let ticks = |all, used, own: &[(u32, f64)]| {
+            let own =
+                own.iter().map(|&(pid, ticks)| (pid, Process { ticks, ..Process::default() }));
+            Ticks { cores: 2.0, all, used, own: own.collect() }
+        };
+        let before = ticks(0.0, 0.0, &[(10, 100.0), (11, 1500.0)]);
+        assert_eq!(ticks(1000.0, 600.0, &[(10, 700.0)]).taken_since(&before), 0.0);
+        assert_eq!(ticks(1000.0, 850.0, &[(10, 700.0)]).taken_since(&before), 0.5);
+    }
 
     #[test]
     fn a_machine_is_busy_if_the_run_has_less_than_most_of_two_cores() {

@@ -45,6 +45,8 @@ impl Tenants {
         if orders.is_empty() {
             return vec![Line::NeverGranted { kind: "the tenants".to_owned() }];
         }
+        // This logs in again, because the members have restarted.
+        self.user.serves(0).await;
         let mut client = self.user.client(0).await;
         for order in orders {
             let key = record(order);
