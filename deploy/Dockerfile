@@ -6,7 +6,7 @@
 # deploy/build-static built.
 #
 # `.ci/run packages` checks that this is the compiler with which the release is tested.
-FROM rust:1.95.0-bookworm AS build
+FROM rust:1.100.1-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN deploy/build-static && mkdir -p /image && cp --recursive target/static/. /image/

@@ -165,9 +165,6 @@ fn print_etcd_version() -> ExitCode {
     }
 }
 
-/// `mi_option_purge_delay` of mimalloc 3: the binding names only a few options.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-
 /// How long the allocator keeps unused memory.
 const MEMORY_RETENTION: Duration = Duration::from_secs(30);
 /// How often memory that has been unused for [`MEMORY_RETENTION`] is returned to the system.
@@ -182,7 +179,7 @@ fn delay_memory_purge() {
     delay_libc_memory_purge();
     let milliseconds = MEMORY_RETENTION.as_millis().try_into().expect("the delay is a few seconds");
     // SAFETY: sets a numeric allocator option; allowed at any time, from any thread.
-    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, milliseconds) }
+    unsafe { libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_purge_delay, milliseconds) }
 }
 
 /// Does the same for the C library's allocator, which one C dependency uses: compressing each page of the state

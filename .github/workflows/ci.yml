@@ -20,7 +20,7 @@ jobs:
     timeout-minutes: 120
     container:
       # .ci/run installs its tools as root on Debian.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # Tests kill processes whose children need a reaper, and they make namespaces.
       options: --init --privileged
     steps:

@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 330
     container:
       # .ci/run installs its tools as root on Debian.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # Tests kill processes whose children need a reaper, and they make namespaces.
       options: --init --privileged
     steps:

@@ -287,7 +287,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::RecordParts;

@@ -186,7 +186,7 @@ fn take_revision(bytes: &mut &[u8], first: Revision) -> Option<Revision> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -8,7 +8,7 @@ use holdfast_messages::pb::etcdserverpb::ResponseHeader;
 use holdfast_rules::{Call, Request, Response};
 use hyper_util::rt::TokioIo;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 

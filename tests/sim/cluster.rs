@@ -27,7 +27,7 @@ use holdfast_messages::pb::etcdserverpb::{HashKvRequest, StatusRequest};
 use holdfast_node::Sizes;
 use holdfast_rules::{Request, Response};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use turmoil::Sim;
 
 use crate::agreement::{self, FinalState};

@@ -23,7 +23,7 @@ use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_node::Sizes;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use turmoil::Sim;
 
 use crate::client::{self, connect};

@@ -293,7 +293,7 @@ mod tests {
     use std::io::Cursor;
 
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::super::{Bolt, BoltError};
     use super::*;

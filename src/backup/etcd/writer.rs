@@ -346,7 +346,7 @@ mod tests {
     use std::io::Write;
 
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::super::StoredKeyValue;
     use super::*;

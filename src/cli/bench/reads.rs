@@ -1,7 +1,7 @@
 //! The benchmarks that read: one key, a page of keys, a count.
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use tonic::Status;
 

@@ -177,7 +177,7 @@ impl<'a> Spans<'a> {
 mod tests {
     use bytes::Bytes;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use holdfast_base::types::LeaseId;

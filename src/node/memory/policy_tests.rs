@@ -1,7 +1,7 @@
 //! The properties of the policy, on random samples and on a model of a member.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use holdfast_base::memory::policy::*;
 use holdfast_base::memory::store_size::{StoreSize, percent};

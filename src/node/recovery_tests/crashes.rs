@@ -14,7 +14,7 @@ use holdfast_harness::disk_model::{Disk, Image, Survival};
 use holdfast_harness::strace::{self, Operation};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::member::{CONFIRMATIONS_FILE, DONE, TASK_VARIABLE, Task};
@@ -80,7 +80,7 @@ impl Explorer<'_> {
         let is_new = self.shapes.insert(shape(&crash.disk.image(Survival::All)));
         if is_new && self.is_whole_run {
             let (second, _) = self.record(Some(crash)).crashes(&mut self.rng);
-            for crash in second.iter().choose_multiple(&mut self.rng, SECOND_CRASHES) {
+            for crash in second.iter().sample(&mut self.rng, SECOND_CRASHES) {
                 self.check(crash);
             }
         } else if is_new || self.is_whole_run {

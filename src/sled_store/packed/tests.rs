@@ -1,7 +1,7 @@
 //! Compares the packed engine with a plain one, and interrupts it at every write.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::sled_files::tests::{Pairs, pairs};

@@ -2,7 +2,7 @@
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use super::super::pieces::{LEAF_FANOUT, MAX_PAIR_BYTES, MAX_SLOT_BYTES};
 use super::super::sled_files::tests::{Pairs, leaf_sizes, pairs, raw_pairs};

@@ -1,7 +1,7 @@
 //! Compares the engine with the one in memory, damages its files, and kills its process.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::sled_files::metadata;
 use super::super::sled_files::tests::{Pairs, collect, pairs, pairs_in_files};

@@ -2,7 +2,7 @@
 //! writes.
 
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 pub use super::leaf::OVERWRITTEN;
 use super::leaf::slot_bytes;

@@ -24,7 +24,7 @@ use holdfast_rules::{
     Call, Change, History, Limits, Request, Response, Summary, Violation, Wait, WallClock, queue_of,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use crate::addresses::{Address, Addresses, Link, connect};

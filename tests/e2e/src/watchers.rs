@@ -14,7 +14,7 @@ use holdfast_rules::agreement::check_history;
 use holdfast_rules::watches::{Record, Step, Summary, WatchSpec, Witness};
 use holdfast_rules::{Call, History, Request, Response};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::Status;
 

@@ -12,7 +12,7 @@ use holdfast_e2e::traffic::call_concurrently;
 use holdfast_e2e::variables::size;
 use holdfast_e2e::wire::WireClient;
 use holdfast_harness::Proxy;
-use rand::RngCore;
+use rand::Rng;
 
 const FOLLOWER: usize = 2;
 const VALUE_BYTES: usize = 64 << 10;

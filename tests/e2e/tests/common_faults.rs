@@ -13,7 +13,7 @@ use holdfast_e2e::program::program;
 use holdfast_e2e::wire::WireClient;
 use holdfast_e2e::{Cluster, Exit, eventually};
 use holdfast_harness::Release;
-use rand::RngCore;
+use rand::Rng;
 use tokio::task::block_in_place;
 
 use crate::upgrade::{ask, check_agreement, run};

@@ -22,7 +22,7 @@ use holdfast_harness::disk_model::{Disk, Survival};
 use holdfast_harness::strace::{self, Operation, Recorded, now};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const WRITES: usize = 150;
 /// Writes between two compactions.
@@ -83,8 +83,8 @@ fn cuts(operations: &[Recorded], rng: &mut StdRng) -> Vec<usize> {
     let all = 0..=operations.len();
     let mut chosen = match std::env::var("CUT_POINTS").as_deref() {
         Ok("all") => return all.collect(),
-        Ok(number) => all.choose_multiple(rng, number.parse().expect("CUT_POINTS is a number")),
-        Err(_) => all.choose_multiple(rng, 40),
+        Ok(number) => all.sample(rng, number.parse().expect("CUT_POINTS is a number")),
+        Err(_) => all.sample(rng, 40),
     };
     chosen.sort_unstable();
     chosen

@@ -13,7 +13,7 @@ use holdfast_e2e::variables::seed;
 use holdfast_e2e::wire::PutRequest;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

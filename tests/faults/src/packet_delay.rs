@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_e2e::shell::run;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
 

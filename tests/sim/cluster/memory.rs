@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use holdfast_messages::pb::etcdserverpb::HashKvRequest;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use turmoil::Sim;
 

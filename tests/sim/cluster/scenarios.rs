@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use holdfast_rules::Response;
-use rand::Rng;
+use rand::RngExt;
 use turmoil::Sim;
 
 use super::{RECOVERY_TIMEOUT, Run, STARTUP_TIMEOUT};

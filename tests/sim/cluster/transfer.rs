@@ -6,7 +6,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use turmoil::Sim;
 
 use super::{RECOVERY_TIMEOUT, Run};

@@ -6,7 +6,7 @@ use holdfast_messages::pb::etcdserverpb::ResponseHeader;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{AcquireRequest, Header, ReleaseRequest};
 use holdfast_rules::{Request, Response, Wait};
-use rand::Rng;
+use rand::RngExt;
 
 use super::lease::{grant, keep_alive};
 use super::lock::{LONG_WAIT, NAME, fenced_put, wait_limit};

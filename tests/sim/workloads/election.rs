@@ -10,7 +10,7 @@ use holdfast_messages::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
 };
 use holdfast_rules::{Call, Request, Response, Wait};
-use rand::Rng;
+use rand::RngExt;
 use tonic::Status;
 
 use super::lease::{grant, keep_alive};

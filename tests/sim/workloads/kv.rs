@@ -10,7 +10,7 @@ use holdfast_messages::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op,
 };
 use holdfast_rules::{Pair, Request, Response};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::client::{Client, Reply, done, now, reply, text};
 

@@ -7,7 +7,7 @@ use holdfast_harness::data;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use holdfast_rules::{Request, Response};
-use rand::Rng;
+use rand::RngExt;
 use tonic::Status;
 
 use super::kv::put;

@@ -10,7 +10,7 @@ use holdfast_messages::pb::etcdserverpb::{Compare, RangeRequest, TxnRequest};
 use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
 use holdfast_messages::pb::v3lockpb::{LockRequest, UnlockRequest};
 use holdfast_rules::{Request, Response, Wait};
-use rand::Rng;
+use rand::RngExt;
 
 use super::kv::{put_op, put_request};
 use super::lease::{grant, keep_alive};

@@ -9,7 +9,7 @@ use holdfast_messages::pb::etcdserverpb::{
     MoveLeaderRequest,
 };
 use holdfast_rules::{Member, Request, Response};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tonic::Status;
 

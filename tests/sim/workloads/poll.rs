@@ -10,7 +10,7 @@ use holdfast_harness::data;
 use holdfast_rules::polls::Hold;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt;

@@ -8,7 +8,7 @@ use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast_messages::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use holdfast_rules::{Request, Response, Wait};
-use rand::Rng;
+use rand::RngExt;
 
 use super::kv::put;
 use super::lease::grant;

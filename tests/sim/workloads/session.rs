@@ -13,7 +13,7 @@ use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest};
 use holdfast_rules::{Call, Request, Response};
 use holdfast_workloads::{Process, Programs, Recorder, Settings};
-use rand::Rng;
+use rand::RngExt;
 use turmoil::Sim;
 
 use super::lock::NAME;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_messages::pb::etcdserverpb::WatchCreateRequest;
 use holdfast_messages::pb::etcdserverpb::watch_create_request::FilterType;
 use holdfast_rules::watches::{Event, WatchSpec};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::witness::{change, change_from_event, watch};

@@ -9,7 +9,7 @@ use holdfast_messages::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, watc
 use holdfast_messages::pb::mvccpb::event::EventType;
 use holdfast_messages::pb::mvccpb::{Event, KeyValue};
 use holdfast_rules::Change;
-use rand::Rng;
+use rand::RngExt;
 use tonic::transport::Channel;
 
 use crate::client::{Client, text};

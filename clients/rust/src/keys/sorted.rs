@@ -93,7 +93,7 @@ fn search(chunk: &[Pair], key: &[u8]) -> Result<usize, usize> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

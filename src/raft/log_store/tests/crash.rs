@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use holdfast_base::vfs::{Operation, Survival};

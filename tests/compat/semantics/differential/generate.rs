@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use holdfast_messages::pb::etcdserverpb as pb;
 use holdfast_messages::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};

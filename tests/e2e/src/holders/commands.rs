@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_rules::{Request, Response, Wait};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{LockClients, PAUSE_AFTER_ERROR, QUEUES, Run};
 use crate::addresses::Addresses;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_rules::{Request, Response, Wait};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use super::{ACQUIRE_TIMEOUT, LockClients, QUEUES, Run, TIMEOUT};

@@ -10,7 +10,7 @@ use etcd_client::{Client, Error};
 use holdfast_rules::{Request, Response};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 

@@ -13,7 +13,7 @@ use holdfast_e2e::addresses::Addresses;
 use holdfast_e2e::holders::keep_alive;
 use holdfast_e2e::timestamp::now;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

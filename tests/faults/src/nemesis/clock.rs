@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use holdfast_e2e::shell::run;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{ActiveFault, Nemesis, Undo};
 use crate::members::Members;

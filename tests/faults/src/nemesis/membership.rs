@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use holdfast_e2e::shell::run;
 use holdfast_rules::Member;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::Instant;
 
 use super::{ActiveFault, Nemesis, Undo};

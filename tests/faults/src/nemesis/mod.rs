@@ -41,7 +41,7 @@ use holdfast_rules::agreement::{KvHash, hashes_diverge};
 use holdfast_rules::tenures::DEFAULT_TTL;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 pub use clock::{clocks_can_jump, dynamic_program, prepare as prepare_clocks};
 pub use upgrade::mix_versions;

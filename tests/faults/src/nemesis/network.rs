@@ -1,6 +1,6 @@
 //! Faults of the network between members. Clients reach all of them all the time.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::{ActiveFault, Nemesis, Undo};
 use crate::cell::Fault;

@@ -1,6 +1,6 @@
 //! Process faults: SIGKILL, SIGTERM and SIGSTOP.
 
-use rand::Rng;
+use rand::RngExt;
 use rustix::process::Signal;
 
 use super::{ActiveFault, Nemesis, Undo};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use holdfast_e2e::addresses::connect;
 use holdfast_e2e::shell::run;
 use holdfast_e2e::wire::WireClient;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::{ActiveFault, Nemesis, RECOVERY_TIMEOUT, Undo};

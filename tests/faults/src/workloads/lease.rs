@@ -11,7 +11,7 @@ use holdfast_e2e::holders::keep_alive;
 use holdfast_e2e::timestamp::now;
 use holdfast_rules::{Call, Request, Response};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 pub const PREFIX: &str = "l/";

@@ -16,7 +16,7 @@ use holdfast_e2e::wire::{self, WireClient};
 use holdfast_rules::membership::{MAX_LEARNERS, NOT_FOUND};
 use holdfast_rules::{Call, Member, Request, Response};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 

@@ -16,7 +16,7 @@ use holdfast_e2e::timestamp::now;
 use holdfast_rules::transactions::amount;
 use holdfast_rules::{Call, Pair, Request, Response};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 pub const PREFIX: &str = "t/";

@@ -6,7 +6,7 @@ use std::time::Duration;
 use holdfast_harness::data;
 use holdfast_rules::runs::{Job, State, Work};
 use http::StatusCode;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_client::{Attempt, Error};
 use holdfast_rules::runs::{Job, State, Withdrawal, Work};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use super::{PAUSE, THIN_PREFIX};

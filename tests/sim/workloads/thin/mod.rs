@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use holdfast_rules::polls::Hold;
 use holdfast_rules::runs::{Runs, Withdrawal};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::poll::{Answer, post};

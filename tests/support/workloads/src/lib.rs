@@ -19,7 +19,7 @@ use holdfast_harness::data;
 use holdfast_rules::{Call, Database, Held, Request, Response, Share};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
 
 /// The tasks of one program.
@@ -184,7 +184,7 @@ impl<R: Recorder> Programs<R> {
 
     fn draw_wants(&self, random: &mut StdRng) -> Vec<(String, Share)> {
         let count = if random.random_ratio(1, 4) { 2 } else { 1 };
-        let mut names: Vec<&String> = self.settings.names.choose_multiple(random, count).collect();
+        let mut names: Vec<&String> = self.settings.names.sample(random, count).collect();
         names.dedup();
         let mut share = || match random.random_range(0..8) {
             0 | 1 => Share::EXCLUSIVE,
