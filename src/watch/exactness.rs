@@ -287,7 +287,7 @@ fn watches_that_join_while_a_thread_writes_miss_nothing() {
             let random = &mut StdRng::seed_from_u64(seed);
             let mut client = Client { stream: fixture.stream(), observers: BTreeMap::new() };
             client.watch(spec(random, 0));
-            runtime.spawn(follow(client, fixture.store.clone(), random.clone(), last.clone()))
+            runtime.spawn(follow(client, fixture.store.clone(), random.fork(), last.clone()))
         })
         .collect();
     let random = &mut StdRng::seed_from_u64(4711);

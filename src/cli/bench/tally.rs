@@ -61,7 +61,7 @@ impl Window {
             End::At(..) => Some(now) < self.closes_at(),
             End::After(_) if now < self.opens_at => true,
             End::After(left) => left
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
                 .is_ok(),
         }
     }

@@ -49,7 +49,7 @@ impl Backlog {
 
     pub fn on_frame_taken(&self) {
         // Streams without a frame filter report no arrivals.
-        _ = self.unread_frames.fetch_update(Relaxed, Relaxed, |frames| frames.checked_sub(1));
+        _ = self.unread_frames.try_update(Relaxed, Relaxed, |frames| frames.checked_sub(1));
     }
 
     /// A request body may have unread frames from now on.

@@ -70,7 +70,8 @@ struct Disk {
 /// The simulated duration of batches.
 #[derive(Debug, Clone)]
 struct Latency {
-    rng: StdRng,
+    /// Shared with the disk after a power cut, which continues the sequence.
+    rng: Arc<Mutex<StdRng>>,
     longest: Duration,
     added: Duration,
 }
@@ -230,7 +231,7 @@ impl MemVfs {
     /// From now on, the disk needs no threads, and each batch of the log takes a random time that depends on
     /// `seed`. It is at most `longest` and usually a tenth of that. Also applies to the disk after a power cut.
     pub fn simulate_time(&self, seed: u64, longest: Duration) {
-        let rng = StdRng::seed_from_u64(seed);
+        let rng = Arc::new(Mutex::new(StdRng::seed_from_u64(seed)));
         self.disk().latency = Some(Latency { rng, longest, added: Duration::ZERO });
     }
 
@@ -505,6 +506,7 @@ impl Vfs for MemVfs {
     fn simulated_time(&self) -> Option<Duration> {
         let latency = &mut self.disk().latency;
         let Latency { rng, longest, added } = latency.as_mut()?;
+        let mut rng = rng.lock().unwrap_or_else(PoisonError::into_inner);
         let usual = if rng.random_ratio(9, 10) { *longest / 10 } else { *longest };
         Some(*added + usual.mul_f64(rng.random()))
     }
