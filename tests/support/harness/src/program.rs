@@ -18,9 +18,9 @@ pub fn program() -> &'static Path {
         if let Some(path) = std::env::var_os("HOLDFAST_BIN") {
             return existing(path.into(), "HOLDFAST_BIN names no file");
         }
-        // Tests are in `deps`, one folder below the programs.
+        // Cargo puts a test into `build/PACKAGE/HASH/out`, below the folder of the programs.
         let own = std::env::current_exe().expect("a program has a path");
-        let mut built = own.ancestors().skip(1).take(2).map(|folder| folder.join("holdfast"));
+        let mut built = own.ancestors().skip(1).take(5).map(|folder| folder.join("holdfast"));
         built.find(|path| path.is_file()).unwrap_or_else(|| {
             panic!("no holdfast binary: run `cargo build` in the repository, or set HOLDFAST_BIN")
         })
