@@ -79,7 +79,8 @@ fn start_writer() -> SyncSender<Task> {
     _ = std::thread::Builder::new().spawn(move || {
         for task in tasks {
             if let Task::Write(line) = task {
-                _ = io::stderr().write_all(line.as_bytes());
+                // A job may have the terminal.
+                _ = super::job::in_background(|| io::stderr().write_all(line.as_bytes()));
             }
         }
     });

@@ -181,7 +181,7 @@ def test_a_shutdown_is_noticed_after_the_job_has_exited(single: Cluster, reaches
     assert not state_of(child)
 
 
-def test_only_a_failed_attempt_loses_its_other_processes(single: Cluster, tmp_path: Path) -> None:
+def test_only_a_failed_attempt_loses_its_daemons(single: Cluster, tmp_path: Path) -> None:
     # The child inherits the lock on the file, and ignores TERM.
     script = f"exec 9> {tmp_path}/file; flock -n 9 || exit 9; trap '' TERM; "
     script += "setsid sleep 600 >&- 2>&- & echo $!; [ 0$HOLDFAST_ONCE_ATTEMPT = 03 ]"

@@ -8,6 +8,7 @@
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getpid, setpgid};
@@ -17,11 +18,12 @@ use super::input::Rewind;
 use super::sentinel::Sentinel;
 use super::stop::{Action, Deadlines, Exit, Stop, StopPolicy};
 use super::system::{Events, System};
+use super::terminal::{Access, Tty};
 use super::{Kind, processes, signals, spawn};
 use crate::cli::boot_time::BootTime;
 
-/// The signals with which the system stops a process that uses a terminal. Any other one was sent on purpose.
-const STOP_SIGNALS: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
+/// How often the guard looks whether the processes of a failed command have become daemons, which nothing reports.
+const DAEMON_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The first and the longest pause between two rounds of KILL. A process may start another one while it is killed.
 pub const KILL_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_secs(1)];
@@ -34,6 +36,7 @@ pub enum Order {
         variables: Vec<(String, Option<String>)>,
         deadlines: Deadlines,
         rewinds: Vec<Rewind>,
+        access: Access,
     },
     Renewed(Deadlines),
     Lost,
@@ -46,12 +49,16 @@ pub enum Report {
     /// The command's process has this id. It sends this itself, so that the wrapper can kill the job whenever the
     /// guard ends.
     Started(i32),
-    /// The system has stopped the command because of the terminal.
+    /// The system has stopped a process of the command's group because of the terminal.
     WantsTerminal,
+    /// The terminal has sent this signal to the command's group, for Ctrl-C or its like.
+    Typed(i32),
     /// The command has ended after this signal to end, which may not have reached the wrapper.
     Interrupted(i32),
-    /// The command has ended by itself, so its other processes are left running, and the guard ends.
+    /// The command has succeeded, so its other processes are left running, and the guard ends.
     Detached,
+    /// The command has failed, and the processes that it has left are now stopped.
+    Leftovers,
     /// The guard stops the job because of a loss or a deadline.
     Lost,
     /// This process of the job may not be signalled.
@@ -81,12 +88,13 @@ pub fn run(
     kind: Kind,
 ) -> io::Result<()> {
     let mask = signals::set_blocked(&signals::full_set());
+    let tty = Tty::open().map(Arc::new);
     setpgid(None, None)?;
     let events = system.prepare_guard()?;
     let mut wrapper = Wrapper { socket: BufReader::new(wrapper), line: Vec::new(), is_gone: false };
     while let Some(order) = wrapper.receive() {
         // Other orders were meant for the previous job.
-        let Order::Start { variables, deadlines, rewinds } = order else { continue };
+        let Order::Start { variables, deadlines, rewinds, access } = order else { continue };
         wrapper.socket.get_ref().set_nonblocking(true)?;
         if BootTime::now() >= deadlines.stop_at {
             wrapper.send(&Report::Lost);
@@ -97,13 +105,26 @@ pub fn run(
         // Earlier signals say nothing about this job.
         while events.next_signal().is_some() {}
         let socket = wrapper.socket.get_ref().try_clone()?;
-        let prepare = move || {
-            system.prepare_command()?;
-            send(&socket, &Report::Started(getpid().as_raw_pid()));
-            Ok(())
-        };
-        let rewound = rewinds.iter().try_for_each(Rewind::perform);
-        match rewound.and_then(|()| spawn::spawn(command, mask, prepare)) {
+        let lent = tty.clone().filter(|_| access == Access::Foreground);
+        let mut sentinel = None;
+        let spawned = rewinds.iter().try_for_each(Rewind::perform).and_then(|()| {
+            if access != Access::NoTerminal {
+                sentinel = Some(Sentinel::start(system, &socket)?);
+            }
+            let invite = sentinel.as_ref().map(Sentinel::invitation).transpose()?;
+            let lent = lent.clone();
+            spawn::spawn(command, mask, move || {
+                system.prepare_command()?;
+                send(&socket, &Report::Started(getpid().as_raw_pid()));
+                invite.as_ref().map_or(Ok(()), |invite| invite())?;
+                if let Some(tty) = &lent {
+                    // If the wrapper has just left the foreground, the job gets the terminal on demand.
+                    tty.lend(getpid());
+                }
+                Ok(())
+            })
+        });
+        match spawned {
             Ok(command) => {
                 let mut guard = Guard {
                     wrapper: &mut wrapper,
@@ -113,18 +134,23 @@ pub fn run(
                     command,
                     group: Some(command),
                     status: None,
-                    sentinel: None,
+                    sentinel,
                     stop: Stop::new(policy, deadlines),
                     ending_signal: None,
-                    is_detached: false,
+                    exit: None,
+                    daemons: None,
                     has_reported_protected: false,
                 };
                 guard.run()?;
-                if guard.is_detached {
+                if let Some(tty) = lent.filter(|_| guard.wrapper.is_gone) {
+                    tty.take_back(Some(command));
+                }
+                if guard.exit == Some(Exit::Detaches) {
                     break;
                 }
             }
             Err(error) => {
+                sentinel.map(Sentinel::finish);
                 let is_missing = error.kind() == io::ErrorKind::NotFound;
                 wrapper.send(&Report::NotStarted { reason: error.to_string(), is_missing });
             }
@@ -163,7 +189,11 @@ struct Guard<'a> {
     stop: Stop,
     /// The latest signal to end that this process has received itself, as in a shutdown.
     ending_signal: Option<i32>,
-    is_detached: bool,
+    /// What the end of the command has meant.
+    exit: Option<Exit>,
+    /// The sessions that are spared, once the others have been signalled. A session whose parent ends only then, as that
+    /// of `su -c` does, has not left the job on purpose.
+    daemons: Option<Vec<Pid>>,
     has_reported_protected: bool,
 }
 
@@ -177,7 +207,7 @@ impl Guard<'_> {
             let now = BootTime::now();
             // Before the command's end is handled: after a deadline it has not ended in time.
             let due = self.stop.on_time(now);
-            let has_ended = self.handle_children(now)?;
+            let has_ended = self.handle_children(now);
             if self.stop.is_lost() && !std::mem::replace(&mut has_reported_loss, true) {
                 self.wrapper.send(&Report::Lost);
             }
@@ -194,6 +224,8 @@ impl Guard<'_> {
                 }
                 self.wait(now + kill_pause)?;
                 kill_pause = longest_kill_pause.min(kill_pause * 2);
+            } else if self.spares_daemons() {
+                self.wait(self.stop.next_time().min(now + DAEMON_INTERVAL))?;
             } else {
                 self.wait(self.stop.next_time())?;
             }
@@ -201,7 +233,7 @@ impl Guard<'_> {
     }
 
     /// Collects the processes that have ended. Returns whether the job has ended.
-    fn handle_children(&mut self, now: BootTime) -> io::Result<bool> {
+    fn handle_children(&mut self, now: BootTime) -> bool {
         let mut changes = Vec::new();
         processes::reap(|child, status| match child {
             // After the command's end, another process may get its id.
@@ -209,18 +241,16 @@ impl Guard<'_> {
             _ => drop(self.sentinel.take_if(|it| it.process() == child && !status.stopped())),
         });
         let stop_signal = changes.last().and_then(|status| status.stopping_signal());
-        if stop_signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal)) {
-            if self.sentinel.is_none() {
-                self.sentinel = self.group.map(Sentinel::start).transpose()?;
-            }
+        // The sentinel misses a command that suspends only itself.
+        if stop_signal.is_some_and(|signal| signals::STOPPING.contains(&signal)) {
             self.wrapper.send(&Report::WantsTerminal);
         }
         if let Some(status) = changes.pop().filter(|status| !status.stopped()) {
             self.status = Some(status.as_raw());
-            let was_interrupted = self.sentinel.take().is_some_and(Sentinel::finish);
+            let to_group = self.sentinel.take().and_then(Sentinel::finish);
             // The signal that has ended the command may have arrived here since the last look.
             self.handle_signals();
-            let interruption = self.ending_signal.or(was_interrupted.then_some(libc::SIGINT));
+            let interruption = self.ending_signal.or(to_group);
             if let Some(signal) = interruption {
                 self.wrapper.send(&Report::Interrupted(signal));
             }
@@ -228,21 +258,50 @@ impl Guard<'_> {
             let reports_signal =
                 status.exit_status().is_some_and(|code| signals::ENDING.contains(&(code - 128)));
             let exit = match self.kind {
-                Kind::Plain if status.signaled() || reports_signal || was_interrupted => {
+                Kind::Plain if status.signaled() || reports_signal || to_group.is_some() => {
                     Exit::EndsJob
                 }
                 Kind::Attempt if interruption.is_some() => Exit::EndsJob,
-                Kind::Attempt if status.exit_status() != Some(0) => Exit::FailsAttempt,
-                Kind::Plain | Kind::Attempt => Exit::Detaches,
+                _ if status.exit_status() != Some(0) => Exit::Fails,
+                _ => Exit::Detaches,
             };
-            if self.stop.on_exit(exit, now) {
-                self.is_detached = true;
+            self.exit = Some(self.stop.on_exit(exit, now));
+            if self.exit == Some(Exit::Detaches) {
                 self.wrapper.send(&Report::Detached);
-                return Ok(true);
+                return true;
             }
         }
         self.group = self.group.filter(|group| processes::has_processes(*group));
-        Ok(self.status.is_some() && !self.system.has_leftovers(self.group))
+        if self.status.is_none() {
+            return false;
+        }
+        let has_only_daemons = || self.group.is_none() && self.members(&self.daemons()).is_empty();
+        !self.system.has_leftovers(self.group) || self.spares_daemons() && has_only_daemons()
+    }
+
+    /// After a signal or a loss, a daemon cannot be told from a worker whose parent was just ended.
+    fn spares_daemons(&self) -> bool {
+        self.kind == Kind::Plain && self.exit == Some(Exit::Fails)
+    }
+
+    /// The sessions that are spared: those that have no parent in the job's own session.
+    fn daemons(&self) -> Vec<Pid> {
+        if !self.spares_daemons() {
+            return Vec::new();
+        }
+        self.daemons.clone().unwrap_or_else(|| {
+            let own = processes::session_of(None);
+            let apart = self.system.descendants(None, &|it| processes::session_of(Some(it)) == own);
+            let sessions = apart.into_iter().filter_map(|it| processes::session_of(Some(it)));
+            sessions.filter(|session| Some(*session) != own).collect()
+        })
+    }
+
+    /// The processes of the job, without the sessions `daemons`.
+    fn members(&self, daemons: &[Pid]) -> Vec<Pid> {
+        let is_daemon =
+            |it| processes::session_of(Some(it)).is_some_and(|it| daemons.contains(&it));
+        self.system.descendants(Some(self.command), &is_daemon)
     }
 
     fn handle_orders(&mut self) {
@@ -281,20 +340,31 @@ impl Guard<'_> {
     }
 
     fn perform(&mut self, action: Action) {
-        let signals: &[Signal] = match action {
-            Action::Pass(signal) => {
-                if let Some(group) = self.group {
-                    // SAFETY: the call takes only numbers. It fails if the group has just ended.
-                    unsafe { libc::killpg(group.as_raw_pid(), signal) };
-                }
-                return;
+        // A stopped process could not use its grace period.
+        const TERM: &[Signal] = &[Signal::TERM, Signal::CONT];
+        // After the command's end, another process may get its id.
+        let command = self.status.is_none().then_some(self.command);
+        let protected = match action {
+            Action::Pass(libc::SIGTERM) => processes::signal(command.as_slice(), None, TERM),
+            Action::Pass(signal) => return pass_to(command.map(Pid::as_raw_pid), signal),
+            Action::PassToGroup(signal) => {
+                return pass_to(self.group.map(|it| -it.as_raw_pid()), signal);
             }
-            // A stopped process could not use its grace period.
-            Action::Terminate => &[Signal::TERM, Signal::CONT],
-            Action::Kill => &[Signal::KILL],
+            Action::TerminateOthers if self.system.finds_all() => {
+                let mut others = self.members(&[]);
+                others.retain(|process| Some(*process) != command);
+                processes::signal(&others, None, TERM)
+            }
+            Action::Terminate | Action::TerminateOthers | Action::Kill => {
+                let daemons = self.daemons();
+                let found = self.members(&daemons);
+                if self.exit == Some(Exit::Fails) && self.daemons.replace(daemons).is_none() {
+                    self.wrapper.send(&Report::Leftovers);
+                }
+                let signals = if action == Action::Kill { &[Signal::KILL] } else { TERM };
+                processes::signal(&found, self.group, signals)
+            }
         };
-        let found = self.system.descendants(Some(self.command), &[]);
-        let protected = processes::signal(&found, self.group, signals);
         self.report_protected(protected.map(|process| Report::Protected(process.as_raw_pid())));
     }
 
@@ -311,6 +381,14 @@ impl Guard<'_> {
         // A closed socket is always readable.
         let socket = (!self.wrapper.is_gone).then(|| self.wrapper.socket.get_ref());
         self.events.wait(socket, time)
+    }
+}
+
+/// Sends any `signal`, also a real-time one, to a process, or to the group whose negative id is `target`.
+fn pass_to(target: Option<i32>, signal: i32) {
+    if let Some(target) = target {
+        // SAFETY: the call takes only numbers. It fails if the target has just ended.
+        unsafe { libc::kill(target, signal) };
     }
 }
 
@@ -340,6 +418,6 @@ impl Wrapper {
 }
 
 /// Never blocks. It fails only if the wrapper has ended or stalls, and the deadlines cover both.
-fn send(mut socket: &UnixStream, report: &Report) {
+pub fn send(mut socket: &UnixStream, report: &Report) {
     _ = socket.write_all(&line(report));
 }

@@ -39,17 +39,21 @@ impl System for Linux {
         Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
     }
 
+    fn finds_all(&self) -> bool {
+        tree::is_visible()
+    }
+
     fn warning(&self) -> Option<&'static str> {
         let text = "/proc is not mounted: only the command's own process group can be stopped";
         (!tree::is_visible()).then_some(text)
     }
 
-    fn descendants(&self, _: Option<Pid>, excluded: &[Pid]) -> Vec<Pid> {
-        tree::descendants(excluded)
+    fn descendants(&self, _: Option<Pid>, is_excluded: &dyn Fn(Pid) -> bool) -> Vec<Pid> {
+        tree::descendants(is_excluded)
     }
 
     fn is_in_job(&self, process: Pid, _: Option<Pid>) -> bool {
-        tree::descendants(&[]).contains(&process)
+        tree::descendants(&|_| false).contains(&process)
     }
 
     fn has_leftovers(&self, _: Option<Pid>) -> bool {

@@ -1,9 +1,10 @@
 //! Runs a job, which is a command with all processes that it starts, only while a lock is held.
 //!
 //! ```text
-//! wrapper               holds the lock, receives signals, prints messages          wrapper.rs
+//! wrapper               holds the lock, receives signals, prints messages          wrapper.rs, terminal.rs
 //!   guard               enforces the deadlines that the wrapper sends              guard.rs, stop.rs
 //!     command ...       the job                                                    spawn.rs, processes.rs
+//!     sentinel          at a terminal: reports the signals to the job's group      sentinel.rs
 //! ```
 //!
 //! Invariant: the job ends before the lease can expire as long as one of wrapper and guard runs. The guard stops the
@@ -33,17 +34,18 @@ mod wrapper;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-pub use signals::Signals;
+pub use signals::{Signals, in_background};
 pub use state::{HoldState, wait_until};
 pub use stop::{OnLost, StopPolicy};
+pub use terminal::end_as_interrupted;
 pub use wrapper::Job;
 
-/// Decides when a command may leave processes running.
+/// Decides which processes a command that has failed may leave running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Whenever it ends by itself.
+    /// Daemons, which have left it for a session of their own.
     Plain,
-    /// Only when it succeeds. They would otherwise run beside the next attempt of `--once`.
+    /// None. The next attempt of `--once` would start them again.
     Attempt,
 }
 

@@ -40,11 +40,15 @@ impl System for Portable {
         Ok(())
     }
 
+    fn finds_all(&self) -> bool {
+        false
+    }
+
     fn warning(&self) -> Option<&'static str> {
         None
     }
 
-    fn descendants(&self, child: Option<Pid>, _: &[Pid]) -> Vec<Pid> {
+    fn descendants(&self, child: Option<Pid>, _: &dyn Fn(Pid) -> bool) -> Vec<Pid> {
         // Once a child is collected, another process may get its id.
         let only_look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         Vec::from_iter(child.filter(|child| waitid(WaitId::Pid(*child), only_look).is_ok()))
@@ -59,7 +63,8 @@ impl System for Portable {
     }
 }
 
-/// Receives the signals that are passed on, and SIGCHLD. Their handler runs only within the methods of [`Events`].
+/// Receives the signals that are passed on, those of a terminal, and SIGCHLD. Their handler runs only within the methods
+/// of [`Events`].
 struct Handlers {
     /// All other signals, which stay blocked.
     others: libc::sigset_t,
@@ -73,7 +78,7 @@ impl Handlers {
         action.sa_sigaction = handler as libc::sighandler_t;
         action.sa_flags = libc::SA_SIGINFO;
         let mut others = signals::full_set();
-        for signal in signals::passed().chain([libc::SIGCHLD]) {
+        for signal in signals::passed().chain(signals::STOPPING).chain([libc::SIGCHLD]) {
             // SAFETY: the handler only stores an atomic number.
             if unsafe { libc::sigaction(signal, &action, std::ptr::null_mut()) } != 0 {
                 return Err(io::Error::last_os_error());

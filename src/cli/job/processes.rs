@@ -68,7 +68,7 @@ pub fn group_of(process: Pid) -> Option<Pid> {
 }
 
 /// As [`group_of`]; `None` means this process.
-fn session_of(process: Option<Pid>) -> Option<Pid> {
+pub fn session_of(process: Option<Pid>) -> Option<Pid> {
     // SAFETY: as in `group_of`.
     Pid::from_raw(unsafe { libc::getsid(Pid::as_raw(process)) }.max(0))
 }

@@ -16,6 +16,8 @@ use crate::cli::notice;
 
 /// The signals that end a wait, or a hold without a job.
 pub const ENDING: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
+/// The signals with which the system stops a process that uses a terminal. Any other one was sent on purpose.
+pub const STOPPING: [i32; 3] = [libc::SIGTTIN, libc::SIGTTOU, libc::SIGTSTP];
 /// The numbers of all signals on Linux. Other systems refuse those that they lack.
 pub const ALL: std::ops::RangeInclusive<i32> = 1..=64;
 
@@ -49,6 +51,37 @@ pub fn was_ignored(signal: i32) -> bool {
 pub fn set_ignored(signal: i32, is_ignored: bool) {
     // SAFETY: neither action runs any code.
     unsafe { libc::signal(signal, if is_ignored { libc::SIG_IGN } else { libc::SIG_DFL }) };
+}
+
+/// Runs `work`, during which this process discards `signal`.
+pub fn ignoring<T>(signal: i32, work: impl FnOnce() -> T) -> T {
+    // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only reads.
+    let before = unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &mut action);
+        action
+    };
+    set_ignored(signal, true);
+    let result = work();
+    // SAFETY: this action was in place before.
+    unsafe { libc::sigaction(signal, &before, std::ptr::null_mut()) };
+    result
+}
+
+/// Runs `work`, which may then write to the terminal or change it without being in the foreground.
+pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
+    // SAFETY: all zeros are a valid set.
+    let before = unsafe {
+        let (mut blocked, mut before) = std::mem::zeroed();
+        libc::sigemptyset(&mut blocked);
+        libc::sigaddset(&mut blocked, libc::SIGTTOU);
+        libc::pthread_sigmask(libc::SIG_BLOCK, &blocked, &mut before);
+        before
+    };
+    let result = work();
+    // SAFETY: the set is initialized.
+    unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &before, std::ptr::null_mut()) };
+    result
 }
 
 /// The signals that are passed on to the job.
@@ -148,9 +181,10 @@ impl Signals {
     /// Records that `signal` has interrupted the job, but maybe not this process.
     pub fn note_interruption(&mut self, signal: i32) {
         self.last_ending.get_or_insert(signal);
+        self.has_received_ending = true;
     }
 
-    /// Whether any signal so far has asked this process to end.
+    /// Whether any signal so far has asked this process or its job to end.
     pub fn has_received_ending(&self) -> bool {
         self.has_received_ending
     }

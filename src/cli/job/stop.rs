@@ -1,9 +1,13 @@
 //! Decides when the job gets which signal. This is pure: events and the time go in, actions come out.
 //!
 //! ```text
-//! running --- TERM, a loss, or the command was ended ---------------> TERM to all --- grace ---> KILL to all
-//!    \--- INT to the command's group, or a failed attempt --- grace ---^
+//!            a loss, or a signal has ended the command
+//! running ---------------------------------------------------> TERM to all --------- grace ---------> KILL to all
+//!    |\----- the command has failed --------- grace -------------^                                       ^
+//!     \----- TERM to the command --- its end, or most of the grace ---> TERM to the others --- the rest -/
 //! ```
+//!
+//! While the lock is safe, a signal goes where it would go without the wrapper, so that a server can stop its own workers.
 //!
 //! Invariant: whatever else happens, the job is killed at [`Deadlines::kill_at`].
 
@@ -12,7 +16,12 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
+use super::signals;
 use crate::cli::boot_time::BootTime;
+
+/// How much of the grace is kept for the other processes of a command that outlasts its TERM, but at most half. A shell
+/// runs its trap only when its child has ended.
+const LAST_OF_GRACE: Duration = Duration::from_secs(5);
 
 /// The first signal for the job when the lock is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -65,10 +74,14 @@ impl StopPolicy {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Send this signal to the command's process group.
+    /// Send this signal to the command.
     Pass(i32),
+    /// Send this signal to the command's process group.
+    PassToGroup(i32),
     /// Send TERM to every process of the job.
     Terminate,
+    /// The same without the command, which has had it. Many programs take a second one as an order to abort.
+    TerminateOthers,
     /// Send KILL to every process of the job.
     Kill,
 }
@@ -78,8 +91,8 @@ pub enum Action {
 pub enum Exit {
     /// They may run on.
     Detaches,
-    /// They must end before the next attempt, but may first finish, as a log filter does.
-    FailsAttempt,
+    /// They must end before the next holder starts, but may first finish, as a log filter does.
+    Fails,
     /// They are stopped now.
     EndsJob,
 }
@@ -92,16 +105,26 @@ pub struct Stop {
     is_lost: bool,
     /// Whether the command has received a signal that usually ends a program.
     was_asked_to_end: bool,
-    /// When TERM is due.
+    has_exited: bool,
+    /// When TERM is due for all processes.
     terminate_at: Option<BootTime>,
-    /// When TERM was sent.
-    terminated_at: Option<BootTime>,
+    has_terminated: bool,
+    /// When the first process got TERM.
+    grace_start: Option<BootTime>,
 }
 
 impl Stop {
     pub fn new(policy: StopPolicy, deadlines: Deadlines) -> Stop {
-        let (is_lost, was_asked_to_end, terminate_at, terminated_at) = Default::default();
-        Stop { policy, deadlines, is_lost, was_asked_to_end, terminate_at, terminated_at }
+        Stop {
+            policy,
+            deadlines,
+            is_lost: false,
+            was_asked_to_end: false,
+            has_exited: false,
+            terminate_at: None,
+            has_terminated: false,
+            grace_start: None,
+        }
     }
 
     /// Whether the lock was lost, or not confirmed in time.
@@ -114,32 +137,38 @@ impl Stop {
         self.terminate_by(now);
     }
 
-    /// Handles a signal that the wrapper has received.
+    /// Handles a signal that the wrapper has received. Only TERM has a time limit: on the others, programs may reload,
+    /// cancel a query or roll back.
     pub fn on_signal(&mut self, signal: i32, now: BootTime) -> Action {
+        if signals::ENDING.contains(&signal) {
+            self.was_asked_to_end = true;
+            if self.has_exited {
+                self.terminate_by(now);
+            }
+        }
         match signal {
             libc::SIGTERM => {
-                self.terminated_at.get_or_insert(now);
-                return Action::Terminate;
+                let grace = self.policy.grace;
+                self.grace_start.get_or_insert(now);
+                self.terminate_by(now + (grace - LAST_OF_GRACE.min(grace / 2)));
+                Action::Pass(signal)
             }
-            libc::SIGINT => self.terminate_by(now + self.policy.grace),
-            // Many programs reload or report on these, and continue.
-            libc::SIGHUP | libc::SIGQUIT => {}
-            _ => return Action::Pass(signal),
+            // These are a terminal's, which sends them to a whole group.
+            libc::SIGINT | libc::SIGQUIT | libc::SIGWINCH => Action::PassToGroup(signal),
+            _ => Action::Pass(signal),
         }
-        self.was_asked_to_end = true;
-        Action::Pass(signal)
     }
 
-    /// Handles the end of the command, the job's first process. Returns whether its other processes are left running.
-    pub fn on_exit(&mut self, exit: Exit, now: BootTime) -> bool {
-        let is_stopping = self.terminate_at.or(self.terminated_at).is_some();
-        let exit = if self.was_asked_to_end || is_stopping { Exit::EndsJob } else { exit };
+    /// Handles the end of the command, the job's first process. Returns what it means after the earlier events.
+    pub fn on_exit(&mut self, exit: Exit, now: BootTime) -> Exit {
+        self.has_exited = true;
+        let exit = if self.was_asked_to_end || self.is_lost { Exit::EndsJob } else { exit };
         match exit {
             Exit::Detaches => {}
-            Exit::FailsAttempt => self.terminate_by(now + self.policy.grace),
+            Exit::Fails => self.terminate_by(now + self.policy.grace),
             Exit::EndsJob => self.terminate_by(now),
         }
-        exit == Exit::Detaches
+        exit
     }
 
     /// Returns what is due at `now`. [`Action::Kill`] stays due.
@@ -150,9 +179,11 @@ impl Stop {
         if now >= self.kill_at() || self.is_lost && self.policy.on_lost == OnLost::Kill {
             return Some(Action::Kill);
         }
-        if self.terminated_at.is_none() && self.terminate_at.is_some_and(|at| now >= at) {
-            self.terminated_at = Some(now);
-            return Some(Action::Terminate);
+        if !self.has_terminated && self.terminate_at.is_some_and(|at| now >= at) {
+            self.has_terminated = true;
+            let spares_command = self.grace_start.is_some() && !self.has_exited;
+            self.grace_start.get_or_insert(now);
+            return Some(if spares_command { Action::TerminateOthers } else { Action::Terminate });
         }
         None
     }
@@ -160,7 +191,7 @@ impl Stop {
     /// The next time at which [`Stop::on_time`] must be called.
     pub fn next_time(&self) -> BootTime {
         let stop_at = (!self.is_lost).then_some(self.deadlines.stop_at);
-        let terminate_at = self.terminate_at.filter(|_| self.terminated_at.is_none());
+        let terminate_at = self.terminate_at.filter(|_| !self.has_terminated);
         stop_at.into_iter().chain(terminate_at).fold(self.kill_at(), BootTime::min)
     }
 
@@ -170,14 +201,14 @@ impl Stop {
 
     /// The lease's deadline also applies after a loss, so that the overlap with the next holder is bounded.
     fn kill_at(&self) -> BootTime {
-        let grace_end = self.terminated_at.map(|at| at + self.policy.grace);
+        let grace_end = self.grace_start.map(|at| at + self.policy.grace);
         grace_end.map_or(self.deadlines.kill_at, |end| end.min(self.deadlines.kill_at))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Action::{Kill, Pass, Terminate};
+    use super::Action::{Kill, Pass, PassToGroup, Terminate, TerminateOthers};
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -231,33 +262,45 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_is_already_stopping_gets_no_second_term_when_the_lock_is_lost() {
-        let (mut stop, start) = job(OnLost::Term, 5);
-        assert_eq!(stop.on_signal(libc::SIGTERM, start), Terminate);
-        stop.on_lost(start + SECOND);
-        assert!(!stop.on_exit(Exit::Detaches, start + SECOND));
-        assert_eq!(actions(stop, start + SECOND), [(start + 5 * SECOND, Kill)]);
+    fn the_other_processes_get_term_in_time_for_the_grace_of_the_command() {
+        for (grace, others_ms) in [(5, 2_500), (20, 15_000)] {
+            let (mut stop, start) = job(OnLost::Kill, grace);
+            assert_eq!(stop.on_signal(libc::SIGTERM, start), Pass(libc::SIGTERM));
+            assert_eq!(stop.on_signal(libc::SIGTERM, start + SECOND), Pass(libc::SIGTERM));
+            let others_at = start + Duration::from_millis(others_ms);
+            let expected = [(others_at, TerminateOthers), (start + grace * SECOND, Kill)];
+            assert_eq!(actions(stop, start + SECOND), expected);
+        }
     }
 
     #[test]
-    fn a_job_that_survives_an_interrupt_is_terminated_and_then_killed() {
-        let (mut stop, start) = job(OnLost::Kill, 5);
-        assert_eq!(stop.on_signal(libc::SIGINT, start), Pass(libc::SIGINT));
-        assert_eq!(
-            actions(stop, start),
-            [(start + 5 * SECOND, Terminate), (start + 10 * SECOND, Kill)]
-        );
-    }
-
-    #[test]
-    fn the_processes_of_a_failed_attempt_may_finish_until_a_loss() {
-        for is_lost in [false, true] {
+    fn after_term_a_loss_or_the_end_of_the_command_stops_the_others_at_once() {
+        for expected in [TerminateOthers, Terminate] {
             let (mut stop, start) = job(OnLost::Term, 5);
-            assert!(!stop.on_exit(Exit::FailsAttempt, start));
-            if is_lost {
-                stop.on_lost(start + SECOND);
+            stop.on_signal(libc::SIGTERM, start);
+            let now = start + SECOND;
+            if expected == Terminate {
+                assert_eq!(stop.on_exit(Exit::Detaches, now), Exit::EndsJob);
+            } else {
+                stop.on_lost(now);
             }
-            let term_at = start + if is_lost { SECOND } else { 5 * SECOND };
+            assert_eq!(actions(stop, now), [(now, expected), (start + 5 * SECOND, Kill)]);
+        }
+    }
+
+    #[test]
+    fn the_processes_of_a_failed_command_may_finish_until_a_loss_or_a_signal() {
+        type Event = fn(&mut Stop, BootTime);
+        let events: [(Event, u32); 3] = [
+            (|_, _| {}, 5),
+            (Stop::on_lost, 1),
+            (|stop, now| _ = stop.on_signal(libc::SIGTERM, now), 1),
+        ];
+        for (event, term_seconds) in events {
+            let (mut stop, start) = job(OnLost::Term, 5);
+            assert_eq!(stop.on_exit(Exit::Fails, start), Exit::Fails);
+            event(&mut stop, start + SECOND);
+            let term_at = start + term_seconds * SECOND;
             let expected = [(term_at, Terminate), (term_at + 5 * SECOND, Kill)];
             assert_eq!(actions(stop, start + SECOND), expected);
         }
@@ -265,18 +308,20 @@ mod tests {
 
     #[test]
     fn other_processes_stay_only_if_the_command_has_ended_by_itself() {
-        for (signal, exit, by_itself) in [
-            (libc::SIGUSR1, Exit::Detaches, true),
-            (libc::SIGUSR1, Exit::EndsJob, false),
-            (libc::SIGHUP, Exit::Detaches, false),
-            (libc::SIGHUP, Exit::FailsAttempt, false),
-            (libc::SIGQUIT, Exit::Detaches, false),
+        for (action, exit, by_itself) in [
+            (Pass(libc::SIGUSR1), Exit::Detaches, true),
+            (Pass(libc::SIGUSR1), Exit::EndsJob, false),
+            (Pass(libc::SIGHUP), Exit::Detaches, false),
+            (Pass(libc::SIGHUP), Exit::Fails, false),
+            (PassToGroup(libc::SIGINT), Exit::Detaches, false),
+            (PassToGroup(libc::SIGQUIT), Exit::Detaches, false),
         ] {
+            let (Pass(signal) | PassToGroup(signal)) = action else { unreachable!() };
             let (mut stop, start) = job(OnLost::Term, 5);
-            assert_eq!(stop.on_signal(signal, start), Pass(signal));
+            assert_eq!(stop.on_signal(signal, start), action);
             let later = start + 15 * SECOND;
             assert_eq!(stop.on_time(later), None, "the signal alone stops nothing");
-            assert_eq!(stop.on_exit(exit, later), by_itself);
+            assert_eq!(stop.on_exit(exit, later) == Exit::Detaches, by_itself);
             assert_eq!(stop.on_time(later), (!by_itself).then_some(Terminate));
         }
     }

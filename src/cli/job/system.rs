@@ -12,18 +12,21 @@ pub trait System: Sync {
     /// Prepares the wrapper, before it starts the guard.
     fn prepare_wrapper(&self) -> io::Result<()>;
 
-    /// Prepares the guard, which has one thread and blocks all signals.
+    /// Prepares the guard or its sentinel, which has one thread and blocks all signals.
     fn prepare_guard(&self) -> io::Result<Box<dyn Events>>;
 
     /// Prepares the command's process, before it runs its program.
     fn prepare_command(&self) -> io::Result<()>;
 
+    /// Whether [`System::descendants`] finds them all. Otherwise the job is reached only through its process group.
+    fn finds_all(&self) -> bool;
+
     /// Says why fewer processes can be stopped than the manual promises, if that is so.
     fn warning(&self) -> Option<&'static str>;
 
-    /// The descendants of this process that can be found, without `excluded` and theirs. They include `child`, until
-    /// that is collected.
-    fn descendants(&self, child: Option<Pid>, excluded: &[Pid]) -> Vec<Pid>;
+    /// The descendants of this process that can be found, without the excluded ones and theirs. They include `child`,
+    /// until that is collected.
+    fn descendants(&self, child: Option<Pid>, is_excluded: &dyn Fn(Pid) -> bool) -> Vec<Pid>;
 
     /// For the guard: whether `process` belongs to the job, whose command has this process `group`.
     fn is_in_job(&self, process: Pid, group: Option<Pid>) -> bool;

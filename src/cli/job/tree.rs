@@ -15,8 +15,8 @@ pub fn is_visible() -> bool {
     own_number().is_some()
 }
 
-/// The descendants of this process, without `excluded` and theirs.
-pub fn descendants(excluded: &[Pid]) -> Vec<Pid> {
+/// The descendants of this process, without the excluded ones and theirs.
+pub fn descendants(is_excluded: &dyn Fn(Pid) -> bool) -> Vec<Pid> {
     let (Some(own), Ok(entries)) = (own_number(), fs::read_dir("/proc")) else { return Vec::new() };
     let mut children: BTreeMap<i32, BTreeSet<i32>> = BTreeMap::new();
     for number in entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
@@ -43,7 +43,7 @@ pub fn descendants(excluded: &[Pid]) -> Vec<Pid> {
                 ids_in_namespaces(number).get(depth).copied()
             };
             let pid = id.and_then(Pid::from_raw);
-            if pid.is_none_or(|pid| !excluded.contains(&pid)) {
+            if pid.is_none_or(|pid| !is_excluded(pid)) {
                 found.extend(pid);
                 parents.push(number);
             }

@@ -8,6 +8,7 @@ use std::panic::AssertUnwindSafe;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use super::guard::{self, KILL_PAUSES, Order, Report};
 use super::input::{Input, Rewind, UsedUp};
 use super::system::{self, System};
-use super::terminal::Terminal;
+use super::terminal::{Access, Terminal};
 use super::{HoldState, Kind, Outcome, Signals, StopPolicy, processes, signals, wait_until};
 use crate::cli::notice;
 
@@ -32,7 +33,7 @@ pub struct Job {
     command: Vec<OsString>,
     /// The processes that the wrapper has inherited from its caller, such as the logger in `2> >(logger)`.
     inherited: Vec<Pid>,
-    /// The process group of the command, if that has ended by itself.
+    /// The process group of the command, if that has succeeded.
     detached: Option<Pid>,
     is_guarded: bool,
     /// As the first run has found it.
@@ -47,7 +48,8 @@ impl Job {
         let system = system::current();
         system.prepare_wrapper()?;
         let has_children = processes::reap(|_, _| {});
-        let inherited = if has_children { system.descendants(None, &[]) } else { Vec::new() };
+        let inherited =
+            if has_children { system.descendants(None, &|_| false) } else { Vec::new() };
         let (socket, guards_socket) = std::os::unix::net::UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         // SAFETY: the process has one thread, so the child may do anything.
@@ -103,7 +105,7 @@ impl Job {
     }
 
     /// Runs the job with `variables` added or removed, and stops it when `state` requires that. On return no process
-    /// of the job runs, unless the command has ended by itself.
+    /// of the job runs, except what a successful command has left, or as [`Kind`] says, a failed one.
     pub async fn run(
         &mut self,
         variables: Vec<(String, Option<String>)>,
@@ -111,8 +113,9 @@ impl Job {
         signals: &mut Signals,
     ) -> Outcome {
         let policy = self.policy;
-        let mut socket = match self.socket.try_clone().and_then(UnixStream::from_std) {
-            Ok(socket) => socket,
+        let socket = self.socket.try_clone().and_then(UnixStream::from_std);
+        let (mut socket, terminal) = match socket.and_then(|it| Ok((it, Terminal::open()?))) {
+            Ok(opened) => opened,
             Err(error) => {
                 return Outcome::NotStarted { reason: error.to_string(), is_missing: false };
             }
@@ -123,8 +126,9 @@ impl Job {
         let rewinds = self.input.as_ref().map(Input::rewinds).unwrap_or_default();
         self.input.get_or_insert_with(|| Input::mark(&self.command));
         let (reports, orders) = socket.split();
+        let access = terminal.as_ref().map_or(Access::NoTerminal, Terminal::access);
         let mut progress = Progress {
-            terminal: Terminal::new(),
+            terminal,
             command: None,
             is_lost: false,
             is_detached: false,
@@ -133,7 +137,7 @@ impl Job {
         let reported = tokio::select! {
             biased;
             reported = progress.follow(reports, &state) => reported,
-            never = send_orders(orders, variables, rewinds, policy, state.clone(), signals) => match never {},
+            never = send_orders(orders, variables, rewinds, access, policy, state.clone(), signals) => match never {},
             () = wait_until(state.clone(), |state| policy.deadlines(state.since, state.ttl).kill_at) => {
                 progress.report_loss(&state);
                 None
@@ -152,7 +156,10 @@ impl Job {
             }
         };
         let signal = if let Outcome::Exited(status) = &outcome { status.signal() } else { None };
-        progress.terminal.take_back(signal);
+        if let Some(terminal) = progress.terminal {
+            let is_interrupted = signal == Some(libc::SIGINT) && !signals.has_received_ending();
+            terminal.close(progress.command, is_interrupted);
+        }
         if let Some(signal) = progress.interruption {
             signals.note_interruption(signal);
         }
@@ -177,7 +184,8 @@ impl Job {
     async fn kill_all(&self, mut command: Option<Pid>) {
         let [mut pause, longest_pause] = KILL_PAUSES;
         loop {
-            let found = self.system.descendants(Some(self.guard.0), &self.inherited);
+            let found =
+                self.system.descendants(Some(self.guard.0), &|it| self.inherited.contains(&it));
             command = command.filter(|group| processes::has_processes(*group));
             processes::signal(&found, command, &[Signal::KILL]);
             if found.is_empty() && command.is_none() {
@@ -202,7 +210,7 @@ impl Drop for GuardProcess {
 
 /// What the guard has reported so far.
 struct Progress {
-    terminal: Terminal,
+    terminal: Option<Terminal>,
     command: Option<Pid>,
     is_lost: bool,
     is_detached: bool,
@@ -218,15 +226,24 @@ impl Progress {
     ) -> Option<Outcome> {
         let mut lines = BufReader::new(reports).lines();
         loop {
+            let served = self.terminal.as_mut().zip(self.command).map(|(it, job)| it.serve(job));
             let line = tokio::select! {
                 line = lines.next_line() => line.ok()??,
-                never = self.terminal.serve(self.command) => match never {},
+                Some(never) = OptionFuture::from(served) => match never {},
             };
             match serde_json::from_str(&line).ok()? {
                 Report::Started(id) => self.command = Pid::from_raw(id),
-                Report::WantsTerminal => self.terminal.on_stopped(),
+                Report::WantsTerminal => self.terminal.iter_mut().for_each(Terminal::on_stopped),
+                Report::Typed(signal) => {
+                    self.terminal.iter_mut().for_each(|it| it.on_typed(signal))
+                }
                 Report::Interrupted(signal) => self.interruption = Some(signal),
                 Report::Detached => self.is_detached = true,
+                Report::Leftovers => {
+                    notice::print(
+                        "the command has failed, so the processes that it has left are stopped",
+                    );
+                }
                 Report::Lost => self.report_loss(state),
                 Report::Protected(id) => notice::print(format_args!(
                     "process {id} of the job may not be signalled by this user; waiting until it ends"
@@ -258,12 +275,14 @@ async fn send_orders(
     mut socket: WriteHalf<'_>,
     variables: Vec<(String, Option<String>)>,
     rewinds: Vec<Rewind>,
+    access: Access,
     policy: StopPolicy,
     mut state: watch::Receiver<HoldState>,
     signals: &mut Signals,
 ) -> Infallible {
     let deadlines = |state: &HoldState| policy.deadlines(state.since, state.ttl);
-    let mut order = Order::Start { variables, deadlines: deadlines(&state.borrow()), rewinds };
+    let mut order =
+        Order::Start { variables, deadlines: deadlines(&state.borrow()), rewinds, access };
     state.mark_changed();
     let (mut transfers, mut has_yielded) = (state.clone(), false);
     loop {

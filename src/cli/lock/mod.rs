@@ -72,16 +72,25 @@ fn run(wanted: &Wanted, options: &HoldOptions, drain: Duration) -> ExitCode {
     let kind = if matches!(wanted.mode, Mode::Once(_)) { Kind::Attempt } else { Kind::Plain };
     let job = (!options.command.is_empty())
         .then(|| Job::prepare(&options.command, options.policy(), kind));
-    run_single_threaded(async {
+    let mut is_interrupted = false;
+    let code = run_single_threaded(async {
         let prepared = job.transpose().and_then(|job| {
             job.as_ref().map(Job::reaper).transpose()?.map(tokio::spawn);
             Ok((job, Signals::new(drain)?))
         });
         ExitCode::from(match prepared {
-            Ok((job, mut signals)) => take_turns(wanted, job, options, &mut signals).await,
+            Ok((job, mut signals)) => {
+                let code = take_turns(wanted, job, options, &mut signals).await;
+                is_interrupted = code == signal_code(libc::SIGINT) && signals.has_received_ending();
+                code
+            }
             Err(error) => failed(format_args!("cannot supervise a command: {error}"), 1),
         })
-    })
+    });
+    if is_interrupted {
+        job::end_as_interrupted();
+    }
+    code
 }
 
 fn failed(reason: impl std::fmt::Display, code: u8) -> u8 {

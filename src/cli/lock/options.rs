@@ -190,9 +190,10 @@ The command receives these variables:
 The names of --and have HOLDFAST_FENCE_2, HOLDFAST_FLOOR_2, HOLDFAST_SLOT_2, and so on.
 ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE are removed, unless --keep-login is given.
 
-Signals are passed on to the command. After SIGTERM or the loss of the lock, every process that it
-has started gets SIGTERM, then SIGKILL after --grace. lock --drain delays that after SIGTERM. In a
-systemd unit set KillMode=mixed, or they get SIGTERM from systemd too.
+Signals are passed on to the command. After SIGTERM it may stop its own workers: they get SIGTERM
+when it ends, or shortly before --grace is over, and then all get SIGKILL. lock --drain delays that.
+In a systemd unit set KillMode=mixed, or all get SIGTERM from systemd. If the lock is lost, every
+process gets SIGTERM at once. Work on another server, as by docker, ssh or psql, gets no signal.
 
 Exit codes: the command's own (128 + N if signal N killed it), 74 lost or transferred,
 75 not acquired, 76 cluster out of reach, 124 stopped by --max-time, 126 and 127 the command

@@ -16,6 +16,7 @@ use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tower::ServiceExt;
@@ -198,6 +199,80 @@ async fn a_command_that_ends_by_itself_may_leave_a_daemon() {
     std::mem::swap(&mut running.child.stdin, &mut input);
     running.unblock().await;
     running.expect_line("survived").await;
+}
+
+#[tokio::test]
+async fn what_a_failed_command_leaves_is_gone_before_the_next_holder_except_a_daemon() {
+    let (_cluster, at) = member().await;
+    // The last of these has a session of its own, as under `su -c`, but a parent in the job.
+    let places = if is_portable() {
+        ["", "", "", ""]
+    } else {
+        ["", "nohup", "timeout 1h", "setsid --fork --wait"]
+    };
+    let workers = places.map(|place| format!(r#"{place} sh -c "$1" &"#)).join(" ");
+    let script = format!(
+        "echo $ETCD_LOCK_KEY $PPID; {workers} read -r _; exec 3<&0
+        setsid sh -c 'read -r _; echo survived' <&3 & exit 3"
+    );
+    let job = ["lock", "a", "--grace=1s", "--", "sh", "-c", &script, "job", STUBBORN];
+    let mut holder = Holder::start("a", &mut holdfast(&at, &job)).await;
+    let mut next = holder.successor(&at);
+    let mut input = holder.wrapper.child.stdin.take().expect("it is piped");
+    input.write_all(b"fail\n").await.expect("it reads");
+    next.expect_line("0 left").await;
+    assert_eq!(holder.wrapper.child.wait().await.unwrap().code(), Some(3));
+    drop(input);
+    holder.wrapper.expect_line("survived").await;
+}
+
+#[tokio::test]
+async fn a_failed_command_waits_for_its_log_filter_but_not_for_its_daemon() {
+    let (_cluster, at) = member().await;
+    let script = "exec 3<&0; (sleep 0.2; exec setsid sh -c 'read -r _' <&3) &
+        (sleep 0.1; echo logged) & exit 3";
+    let mut running = Running::spawn(&at, &["lock", "a", "--grace=1h", "--", "sh", "-c", script]);
+    let _input = running.child.stdin.take();
+    running.expect_line("logged").await;
+    assert_eq!(running.code().await, Some(3));
+}
+
+#[tokio::test]
+async fn an_orderly_signal_lets_a_server_stop_its_own_worker() {
+    let (_cluster, at) = member().await;
+    let server = "exec 3<&0; sh -c 'echo works; read -r _; echo finished' <&3 &
+        trap 'echo signalled' TERM HUP USR1; echo serves; until wait $!; [ $? -lt 128 ] || ! kill -0 $!; do :; done";
+    for sent in [Signal::TERM, Signal::HUP, Signal::USR1] {
+        let mut running =
+            Running::spawn(&at, &["lock", "a", "--grace=1h", "--", "sh", "-c", server]);
+        for _ in ["works", "serves"] {
+            running.line().await.expect("it starts");
+        }
+        signal(&running.child, sent);
+        running.expect_line("signalled").await;
+        running.unblock().await;
+        running.expect_line("finished").await;
+        assert_eq!(running.code().await, Some(0));
+    }
+}
+
+#[tokio::test]
+async fn the_child_for_which_a_script_waits_gets_term_before_kill_and_at_once_at_a_loss() {
+    let (cluster, at) = member().await;
+    let script = r#"trap 'echo trapped; exit 5' TERM; sh -c "$0""#;
+    let child = "trap 'echo terminated; exit' TERM; echo $ETCD_LOCK_KEY; sleep 50 & wait";
+    for (grace, is_lost, expected) in [("--grace=8s", false, 5), ("--grace=1h", true, 74)] {
+        let job = ["lock", "a", "--ttl=1h", grace, "--", "sh", "-c", script, child];
+        let mut running = Running::spawn(&at, &job);
+        let key = running.line().await.expect("the key");
+        signal(&running.child, Signal::TERM);
+        if is_lost {
+            revoke(&cluster.channel(0), &key).await;
+        }
+        running.expect_line("terminated").await;
+        running.expect_line("trapped").await;
+        assert_eq!(running.code().await, Some(expected));
+    }
 }
 
 /// This also shows that the tests have the guard that they ask for.

@@ -23,7 +23,8 @@ mod users;
 mod waits;
 mod warnings;
 
-use std::process::{Output, Stdio};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -140,8 +141,13 @@ impl Running {
     async fn code(mut self) -> Option<i32> {
         let status =
             tokio::time::timeout(LIMIT, self.child.wait()).await.expect("the process exits");
-        status.expect("it can be waited for").code()
+        shell_code(status.expect("it can be waited for"))
     }
+}
+
+/// The exit code. In the foreground of a terminal, where these tests may run, `lock` ends by SIGINT in place of 130.
+fn shell_code(status: ExitStatus) -> Option<i32> {
+    status.code().or((status.signal() == Some(libc::SIGINT)).then_some(128 + libc::SIGINT))
 }
 
 async fn lock(channel: &Channel, name: &str) -> Lock {

@@ -32,6 +32,21 @@ async fn a_refused_caller_notes_its_exit_code_and_prints_a_cure_that_works() {
     cure_works(1).await;
 }
 
+#[tokio::test]
+async fn a_record_has_nothing_of_a_failure_but_its_exit_code() {
+    let (_cluster, at) = member().await;
+    let fails = ["sh", "-c", "echo hunter2; echo hunter2 >&2; exit 3"];
+    for (name, job, expected) in [("a", &fails[..], 3), ("b", &["/hunter2", "hunter2"], 127)] {
+        let call = [&["lock", name, "--once=1", "--"], job].concat();
+        assert_eq!(code(&run(&at, &call).await), Some(expected));
+        let record = run(&at, &["get", "--prefix", name]).await.stdout;
+        let history = run(&at, &["locks", "history", name, "--json"]).await.stdout;
+        let stored = String::from_utf8([record, history].concat()).expect("it is text");
+        assert!(stored.contains(&format!(r#""exit code {expected}""#)), "{stored}");
+        assert!(!stored.contains("hunter2"), "{stored}");
+    }
+}
+
 /// Runs `script` in a new folder, where `retry JOB` is a call that fails once and then succeeds. Returns its output.
 async fn with_retry(script: &str) -> String {
     in_shell_with_retry("sh", script).await

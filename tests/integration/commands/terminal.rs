@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
-use crate::{LIMIT, Running, WAITS, holdfast, member};
+use crate::{LIMIT, Running, WAITS, holdfast, member, program, run, shell_code};
 
 /// A terminal in whose foreground a program runs, as a shell starts it.
 struct Terminal {
@@ -29,9 +29,11 @@ impl Terminal {
         };
         let copy = || theirs.try_clone().expect("a handle can be copied");
         command.stdin(copy()).stdout(copy()).stderr(copy()).kill_on_drop(true);
-        // SAFETY: both system calls are allowed between fork and exec.
+        // SAFETY: these system calls are allowed between fork and exec.
         unsafe {
             command.pre_exec(|| {
+                // The tests may run in the background, where it is ignored.
+                libc::signal(libc::SIGINT, libc::SIG_DFL);
                 if libc::setsid() < 0 || libc::ioctl(0, libc::TIOCSCTTY, 0) < 0 {
                     return Err(std::io::Error::last_os_error());
                 }
@@ -49,6 +51,14 @@ impl Terminal {
             }
         });
         Terminal { child, keyboard: ours, screen }
+    }
+
+    /// Runs `script` in bash, in which `lock` stands for `holdfast lock`.
+    fn script(at: &str, script: &str) -> Terminal {
+        let mut bash = Command::new("bash");
+        let script = script.replace("lock ", r#""$HOLDFAST" lock "#);
+        bash.args(["-c", &script]).env("HOLDFAST", program()).env("ETCDCTL_ENDPOINTS", at);
+        Terminal::spawn(bash)
     }
 
     fn type_keys(&mut self, text: &[u8]) {
@@ -87,7 +97,7 @@ impl Terminal {
     /// `None` if it has not ended.
     async fn code_within(&mut self, limit: Duration) -> Option<Option<i32>> {
         let ended = tokio::time::timeout(limit, self.child.wait()).await.ok()?;
-        Some(ended.expect("it can be waited for").code())
+        Some(shell_code(ended.expect("it can be waited for")))
     }
 }
 
@@ -114,6 +124,78 @@ async fn ctrl_c_ends_a_command_whether_or_not_it_has_read() {
         terminal.type_keys(b"line\n");
         terminal.shows("runs").await;
         assert_eq!(terminal.interrupt().await, Some(128 + libc::SIGINT), "{script}");
+    }
+}
+
+/// Prints whether its group is in the foreground, as Ansible checks before it asks.
+const PLACE: &str = r#"sh -c 'read -r _ _ _ _ own _ _ first _ < /proc/$$/stat
+    [ $own = $first ] && echo in the foreground || echo in the background'"#;
+
+#[tokio::test]
+async fn a_command_has_the_terminal_from_its_start_and_its_caller_afterwards() {
+    let (_cluster, at) = member().await;
+    for (line, place) in [
+        (format!("lock a -- {PLACE}"), "foreground"),
+        (format!("lock a -- lock b -- {PLACE}"), "foreground"),
+        (format!("set -m; lock a -- {PLACE} | cat; set +m"), "foreground"),
+        (format!("lock a -- {PLACE} | cat"), "background"),
+        (format!("lock a -- {PLACE} < /dev/null"), "background"),
+        (format!("lock a -- /missing; {PLACE}"), "foreground"),
+    ] {
+        let mut terminal = Terminal::script(&at, &format!("{line}; echo then $({PLACE}); exit"));
+        terminal.shows(&format!("in the {place}")).await;
+        terminal.shows("then in the foreground").await;
+    }
+}
+
+#[tokio::test]
+async fn the_terminal_goes_to_the_part_of_a_pipeline_that_reads_it() {
+    let (_cluster, at) = member().await;
+    let asks = "read -r name < /dev/tty; echo hello $name";
+    for line in [
+        // The job ends only after its pager, and `timeout` is not stopped with its child.
+        format!("set -m; lock a -- yes | sh -c 'read -r _; {asks}'"),
+        format!("lock a -- timeout 1h sh -c '{asks}' | cat"),
+    ] {
+        let mut terminal = Terminal::script(&at, &format!("{line}; exit"));
+        terminal.type_keys(b"alice\n");
+        terminal.shows("hello alice").await;
+        assert_eq!(terminal.code().await, Some(0), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn ctrl_c_stops_the_calling_script() {
+    let (_cluster, at) = member().await;
+    let mut holding = Running::spawn(&at, &["lock", "held", "--", "sh", "-c", WAITS]);
+    holding.line().await.expect("the command prints its key");
+    let job = "sh -c 'echo runs; exec sleep 50'";
+    for (line, shown) in [
+        (format!("lock a -- {job}"), "runs"),
+        (format!("lock a -- {job} < /dev/null"), "runs"),
+        (format!("lock a -- lock b -- {job}"), "runs"),
+        ("lock held -- true".to_owned(), "waiting for held"),
+    ] {
+        let mut terminal = Terminal::script(&at, &format!("{line}; exit 7"));
+        terminal.shows(shown).await;
+        assert_eq!(terminal.interrupt().await, Some(128 + libc::SIGINT), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn a_command_gets_ctrl_c_once_and_may_take_its_time_but_is_no_success() {
+    let (_cluster, at) = member().await;
+    let job = "n=0; trap \"n=\\$((n + 1))\" INT; echo runs; until [ $n != 0 ]; do sleep 0.05; done
+        sleep 1 && echo interrupted $n times";
+    for (id, input) in [(1, ""), (2, "< /dev/null")] {
+        let line = format!("lock a --once={id} --grace=0 -- sh -c '{job}' {input}; exit");
+        let mut terminal = Terminal::script(&at, &line);
+        terminal.shows("runs").await;
+        terminal.type_keys(&[3]);
+        terminal.shows("interrupted 1 times").await;
+        assert_eq!(terminal.code().await, Some(128 + libc::SIGINT));
+        let record = run(&at, &["get", &format!("a.once/{id}")]).await.stdout;
+        assert!(String::from_utf8_lossy(&record).contains("stopped by signal 2"));
     }
 }
 
@@ -152,7 +234,7 @@ async fn a_command_that_reads_in_the_background_continues_in_the_foreground() {
     let script = r#"set -m; "$0" lock a --endpoints "$1" -- sh -c 'echo asks; read -r name; echo hello $name' &
         read -r line; sleep 0.5; fg"#;
     let mut shell = Command::new("bash");
-    shell.args(["-c", script]).arg(crate::program()).arg(&at);
+    shell.args(["-c", script]).arg(program()).arg(&at);
     let mut terminal = Terminal::spawn(shell);
     terminal.shows("asks").await;
     terminal.type_keys(b"\nalice\n");
@@ -180,7 +262,7 @@ async fn a_hold_without_a_command_says_how_it_ends() {
 async fn a_skipped_id_is_named_in_the_command_that_clears_it() {
     let (_cluster, at) = member().await;
     let call = ["lock", "nightly", "--once=monday", "--", "true"];
-    assert_eq!(crate::code(&crate::run(&at, &call).await), Some(0));
+    assert_eq!(crate::code(&run(&at, &call).await), Some(0));
     let mut terminal = Terminal::spawn(holdfast(&at, &call));
     terminal.shows("`holdfast runs nightly monday --clear`").await;
     assert_eq!(terminal.code().await, Some(0));
