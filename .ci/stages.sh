@@ -189,7 +189,7 @@ stage_members() {
 
 stage_clients() {
     needs program
-    in_tier gate || needs postgres postgres_drivers proxies node curl namespaces latest_release
+    in_tier gate || needs postgres postgres_drivers proxies node curl namespaces latest_release wrapped_programs
     if in_tier search; then
         conformance -m alone --numprocesses 2
         .ci/clients -m long
@@ -234,7 +234,9 @@ stage_manual() {
     needs nextest protoc etcd postgres proxies node maven kotlin spring curl grpcurl namespaces program
     needs pgbouncer mysql redis seaweedfs go_grpc latest_release
     e2e "$e2e_of_manual"
-    conformance -m manual
+    local -a omitted=()
+    has "the guide's lines for Docker, ssh and psql" docker busybox sshd || omitted=(--ignore test_remote_work.py)
+    conformance -m manual "${omitted[@]}"
 }
 
 stage_faults() {

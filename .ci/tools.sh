@@ -169,6 +169,19 @@ tool_postgres_drivers() {
     [ -d "$tools/node-pg/usr/share/nodejs/xtend" ] || must .ci/unpack-debian "$tools/node-pg" trixie node-{pg,split2,xtend}/trixie
 }
 tool_proxies() { PATH=$PATH:/usr/sbin && debian nginx nginx && debian haproxy haproxy && debian openssl openssl; }
+tool_wrapped_programs() {
+    debian ansible-playbook ansible-core && debian less less && debian make make && tool_proxies && tool_postgres && tool_curl
+}
+# Unpacked instead of installed, which would open the machine's port 22.
+tool_sshd() {
+    tool_root && unshare --mount true 2> /dev/null && debian ssh openssh-client && debian '/usr/lib/*/libwrap.so.0' libwrap0 || return 1
+    [ -x "$tools/sshd/usr/sbin/sshd" ] && return
+    is_debian || return 1
+    (cd "$run" && apt_get download openssh-server) || exit 1
+    must dpkg --extract "$run"/openssh-server_*.deb "$tools/sshd"
+}
+# The static build is all that an image needs.
+tool_busybox() { debian /usr/share/doc/busybox-static busybox-static; }
 tool_grpcurl() { conda grpcurl grpcurl=1.9; }
 tool_node() { debian node nodejs; }
 tool_java() { debian javac default-jdk-headless; }

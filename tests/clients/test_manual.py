@@ -145,7 +145,9 @@ def test_rust(single: Cluster, tmp_path: Path) -> None:
     ],
 )
 def test_commands(single: Cluster, tmp_path: Path, page: str, shown: str) -> None:
-    script = "".join(blocks("sh", ROOT / f"docs/guide/{page}.md"))
+    # test_remote_work.py runs the block that needs other servers.
+    found = blocks("sh", ROOT / f"docs/guide/{page}.md")
+    script = "".join(it for it in found if " -- docker run " not in it)
     assert shown in run(single, tmp_path, "bash", "-euc", script, HOST=single.endpoints[0])
 
 
