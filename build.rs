@@ -38,6 +38,7 @@ const FILES: &[&str] = &[
     "holdfast/v1/usage.proto",
     "holdfast/v1/jobs.proto",
     "holdfast/v1/losses.proto",
+    "holdfast/v1/keys.proto",
 ];
 
 /// Texts of the generated code and their replacements. tonic's call types are monomorphized for each method, while

@@ -72,11 +72,11 @@ impl Election for ElectionService {
         let connection = Connection::from_extensions(request.extensions());
         let client = connection.peer_address();
         let until = deadline::wait_until(request.metadata(), request.extensions());
-        let renew_while = holdfast_lock::etcd_service::lease0_lifetime(self.queues.rules, &request);
+        let call = holdfast_lock::etcd_service::etcd_call(request.metadata(), &connection)?;
         let caller = self.caller(request.metadata()).await?;
         let request = request.into_inner();
         let (name, lease) = (request.name.clone(), LeaseId(request.lease));
-        let kind = Kind::EtcdCampaign { value: request.value, renew_while };
+        let kind = Kind::EtcdCampaign { call, value: request.value };
         let memory = connection.memory.clone();
         let enter = request::Request { caller, name, lease, client, until, kind, memory };
         let (granted, undo) =
@@ -180,6 +180,7 @@ impl Election for ElectionService {
         holdfast_lock::etcd_service::check_size(&self.node, &request)?;
         let leader = leader_key(request.leader)?;
         let caller = self.caller(&metadata).await?;
+        self.queues.server_leases.give_up(&caller, &leader.key);
         let leave = EndingCall::Leave { key: leader.key, create_revision: leader.rev };
         let left = self.node.logins.propose_for(caller, leave.by(client)).await;
         let revision = left.map_err(as_unknown)?.revision;

@@ -121,6 +121,7 @@ pub fn guard(fences: Vec<Fence>, write: KvWrite) -> Command {
         KvWrite::Put(put) => Command::Put(put),
         KvWrite::DeleteRange(delete) => Command::DeleteRange(delete),
         KvWrite::Txn(txn) => Command::Txn(txn),
+        KvWrite::DeleteData(_) => Command::Fenced(Fenced { fences, write }),
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A read is answered from a view of this member's state. Before a linearizable read, the member checks that
 //! its state is recent enough. A write is proposed, and answered after this member has applied it.
+//!
+//! `holdfast.v1.Keys` is served here too, because its delete differs from etcd's only in the command.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +20,8 @@ use holdfast_messages::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
-use holdfast_mvcc::{SortTarget, Txn, TxnOp, TxnReply, View};
+use holdfast_messages::pb::holdfastpb::keys_server::Keys;
+use holdfast_mvcc::{DeleteRange, SortTarget, Txn, TxnOp, TxnReply, View};
 use holdfast_node::{Applied, Caller, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_raft::replica::long_reads::MAX_INLINE_STEPS;
@@ -47,6 +50,16 @@ impl KvService {
             pool: BlockingPool::default(),
             contention: Contention::default(),
         }
+    }
+}
+
+#[tonic::async_trait]
+impl Keys for KvService {
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        self.delete(request, KvWrite::DeleteData).await
     }
 }
 
@@ -139,25 +152,7 @@ impl Kv for KvService {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let (metadata, extensions, request) = request.into_parts();
-        let fences = fence::Fences::from_metadata(&metadata)?;
-        let fence_count = fences.count();
-        let request_bytes = request.encoded_len();
-        let delete = convert::delete_range(request)?;
-        let caller = callers::caller(&self.node, &metadata).await?;
-        let Applied { revision, reply: Reply::DeleteRange(reply) } = self
-            .write(caller, &extensions, fences, KvWrite::DeleteRange(delete), request_bytes)
-            .await?
-        else {
-            return Err(status::mismatched_reply());
-        };
-        let header = header::at(&self.node, revision);
-        let size = AnswerSize::of(&reply.prev, false);
-        size.reserve_after_write(&call_memory(&extensions)).await?;
-        let response = self
-            .pool
-            .respond(size.is_small(), move || convert::delete_range_response(&reply, header));
-        Ok(fence::confirm(fence_count, response.await?))
+        self.delete(request, KvWrite::DeleteRange).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
@@ -247,6 +242,32 @@ impl KvService {
         Ok(())
     }
 
+    /// Deletes a range by the write that `kind` makes.
+    async fn delete(
+        &self,
+        request: Request<DeleteRangeRequest>,
+        kind: fn(DeleteRange) -> KvWrite,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let fences = fence::Fences::from_metadata(&metadata)?;
+        let fence_count = fences.count();
+        let request_bytes = request.encoded_len();
+        let delete = convert::delete_range(request)?;
+        let caller = callers::caller(&self.node, &metadata).await?;
+        let Applied { revision, reply: Reply::DeleteRange(reply) } =
+            self.write(caller, &extensions, fences, kind(delete), request_bytes).await?
+        else {
+            return Err(status::mismatched_reply());
+        };
+        let header = header::at(&self.node, revision);
+        let size = AnswerSize::of(&reply.prev, false);
+        size.reserve_after_write(&call_memory(&extensions)).await?;
+        let response = self
+            .pool
+            .respond(size.is_small(), move || convert::delete_range_response(&reply, header));
+        Ok(fence::confirm(fence_count, response.await?))
+    }
+
     /// Proposes `write` for `caller` with `fences`. Rejects it if its encoded request is larger than the
     /// cluster allows.
     async fn write(
@@ -259,10 +280,12 @@ impl KvService {
     ) -> Result<Applied, Status> {
         convert::check_size(request_bytes, self.node.limits().max_request_bytes)?;
         let command = writes::fenced_command(fences, write, client(extensions));
-        match self.node.logins.propose_for(caller, command).await? {
+        match self.node.logins.propose_for(caller, command).await {
             // Writes in flight have made it too large. A retry is checked against their result.
-            Applied { reply: Reply::Busy, .. } => Err(Failure::TooManyRequests.into()),
-            applied => Ok(applied),
+            Ok(Applied { reply: Reply::Busy, .. }) => Err(Failure::TooManyRequests.into()),
+            // Only a call of `Keys` can be too new.
+            Err(failure @ Failure::NotYetSupported) => Err(status::holdfast_status(failure)),
+            applied => Ok(applied?),
         }
     }
 

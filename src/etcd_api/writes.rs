@@ -32,7 +32,7 @@ fn command(fences: Vec<Fence>, write: KvWrite, client: Option<SocketAddr>) -> Co
     let is_named = match &write {
         KvWrite::Put(put) => may_name_place(&put.key),
         KvWrite::Txn(txn) => needs_address(txn),
-        KvWrite::DeleteRange(_) => true,
+        KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => true,
     };
     match client {
         Some(client) if is_named => {

@@ -21,8 +21,10 @@ use tokio::time::Instant;
 
 use super::QueueServices;
 use super::leader::{self, QueuedKey, WaitResult};
-use super::request::{ConnectionLifetime, IfTaken, Request, SESSION_TTL_SECONDS};
-use super::rules::{ServerLeases, UnlockRule};
+use super::request::{IfTaken, Request, SESSION_TTL_SECONDS};
+use super::rules::UnlockRule;
+use super::server_leases::{ServerLeases, renew_while};
+use super::session::loss::loss_from_release;
 use super::shared_claims::{ClaimRef, GrantedClaim, SharedClaims, StoredClaim};
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
@@ -33,20 +35,20 @@ use holdfast_raft::frame;
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
     Command, EndingCall, Fenced, JoinWithClaim, KvWrite, Principal, Proclaim, Rejection, Reply,
-    WriteFrom,
+    WriteFrom, has_rw_mutex_before, queue_name,
 };
 
-/// The interval between two renewals of such a lease.
-const RENEW_INTERVAL: Duration = Duration::from_secs(SESSION_TTL_SECONDS as u64 / 3);
-
 /// The pause between two attempts to reach a leader, unless leadership changes earlier.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A grant is fresh for `ttl / FRESH_DIVISOR`. An older grant is confirmed again before it is sent.
 const FRESH_DIVISOR: u32 = 3;
 /// The pause between two attempts to undo a call.
 const UNDO_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long to retry an undo. After that, the key stays until its lease ends.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a member that stops keeps the places of etcd's calls, for their repetition at another member. It waits 3 s for its
+/// tasks.
+const REPETITION_WAIT: Duration = Duration::from_secs(2);
 
 /// A key that is first in its queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +70,8 @@ pub enum EnterFailure {
     LeaseNotFound,
     /// The key was deleted or its lease ended while the call waited.
     Expired,
+    /// An operator has removed the place of a call of our own API, for this reason.
+    Removed(String),
     /// The lock is not free, and the call does not wait.
     Busy,
     /// The caller's deadline is near, and the call has left the queue.
@@ -167,17 +171,25 @@ struct Task {
 
 impl Task {
     async fn run(mut self, request: Request, mut response: ResponseSender) {
-        let (renew_while, _memory) = (request.kind.renew_while(), request.memory.clone());
+        let (is_etcd, _memory) = (request.kind.is_etcd(), request.memory.clone());
+        let lifetime = request.kind.etcd_call().and_then(|call| call.lifetime.clone());
+        let kept_for = lifetime
+            .filter(|_| request.lease.is_none())
+            .map(|lifetime| (request.caller.clone(), lifetime));
         let entered = self.enter(request, &mut response).await;
         let deferred_response = match entered {
             Some(Ok(granted)) => {
-                let held = granted.clone();
+                let token = granted.create_revision;
+                // Before the answer, so that no Unlock can come first.
+                if let Some((holder, lifetime)) = kept_for {
+                    self.server_leases.keep(&self.node, &holder, &granted, lifetime);
+                }
                 let (ack, ack_receiver) = oneshot::channel();
                 let (claims, claim) = oneshot::channel();
                 let undo = GrantUndo { node: self.node.clone(), session: self.session, claim };
                 // The caller may be dropped before it has read the response.
                 if response.send(Ok((granted, undo, ack))).is_ok() && ack_receiver.await.is_ok() {
-                    return self.hand_over(held, renew_while, claims).await;
+                    return self.hand_over(token, claims).await;
                 }
                 None
             }
@@ -191,27 +203,19 @@ impl Task {
             }
             None => None,
         };
-        self.undo().await;
+        self.undo(is_etcd).await;
         if let Some(response) = deferred_response {
             let _ = response.send(Err(EnterFailure::DeadlineNear));
         }
     }
 
     /// Hands the granted key over to the caller, and sends the caller's claim on it to `claims`.
-    async fn hand_over(
-        mut self,
-        held: Granted,
-        renew_while: Option<ConnectionLifetime>,
-        claims: oneshot::Sender<GrantedClaim>,
-    ) {
+    async fn hand_over(mut self, token: i64, claims: oneshot::Sender<GrantedClaim>) {
         if let Some(share) = self.share.take() {
-            let (left, claim) = share.grant(held.create_revision);
+            let (left, claim) = share.grant(token);
             // Fails if the caller has dropped the `GrantUndo`.
             let _ = claims.send(claim);
             withdraw(&self.node, left).await;
-        }
-        if let (Some(lease), Some(lifetime)) = (self.session, renew_while) {
-            renew_while_connected(&self.node, lease, &held, lifetime).await;
         }
     }
 
@@ -240,6 +244,7 @@ impl Task {
         if may_keep_place && request.kind.keeps_place() {
             self.keep_place(&place);
         }
+        let has_turn = has_turn && !self.is_behind_rw_mutex(&place);
         let granted_on_join = has_turn.then_some(joined_revision);
         match request.kind.replace_if_taken(IfTaken::Wait) {
             IfTaken::GiveUp if !has_turn => return Some(Err(EnterFailure::Busy)),
@@ -270,6 +275,9 @@ impl Task {
                 return None;
             }
         };
+        if granted == Err(EnterFailure::Expired) && !request.kind.is_etcd() {
+            return Some(Err(Box::pin(self.explain_end(&place)).await));
+        }
         Some(granted.map(|revision| Granted {
             key: place.key,
             lease,
@@ -375,7 +383,7 @@ impl Task {
                 Ok(_) => {
                     self.session = Some(id);
                     if request.kind.is_etcd() {
-                        self.server_leases.count(self.node.clock().as_ref());
+                        self.server_leases.count();
                     }
                     return Ok(id);
                 }
@@ -432,19 +440,58 @@ impl Task {
         }
     }
 
-    /// Waits on the leader until `place` is the first, and meanwhile renews a lease that this call has created. Returns a
-    /// revision at which it is the first.
+    /// Waits until `place` is the first, and meanwhile renews a lease that this call has created. Returns a revision at which it is
+    /// the first.
     async fn wait(&self, place: &QueuedKey, ttl_seconds: i64) -> Result<i64, EnterFailure> {
         let renewing = async {
-            match self.session {
-                Some(lease) => renew_while_waiting(&self.node, lease, ttl_seconds).await,
-                None => std::future::pending().await,
+            if let Some(lease) = self.session {
+                renew_while(&self.node, lease, ttl_seconds, || true).await;
             }
+            std::future::pending().await
+        };
+        let waiting = async {
+            let revision = self.wait_on_leaders(place).await?;
+            Ok(revision.max(self.wait_for_rw_mutex(place).await?))
         };
         tokio::select! {
-            result = self.wait_on_leaders(place) => result,
+            result = waiting => result,
             never = renewing => never,
         }
+    }
+
+    /// Whether a user of etcd's `RWMutex` has come before `place`. This member has applied the entry of `place`, and so knows all of
+    /// them.
+    fn is_behind_rw_mutex(&self, place: &QueuedKey) -> bool {
+        let name = queue_name(&place.key).unwrap_or_default();
+        has_rw_mutex_before(&self.node.replica.view(), name, place.create_revision)
+    }
+
+    /// Waits for those users. Their keys are in no queue, so nothing announces their end. Returns the revision after it, or 0.
+    async fn wait_for_rw_mutex(&self, place: &QueuedKey) -> Result<i64, EnterFailure> {
+        if !self.is_behind_rw_mutex(place) {
+            return Ok(0);
+        }
+        while self.is_behind_rw_mutex(place) {
+            if *self.node.replica.stopping().borrow() {
+                return Err(EnterFailure::Failed(Failure::Stopping));
+            }
+            let record = self.node.replica.view().get(&place.key);
+            if record.is_none_or(|it| it.create_revision() != place.create_revision) {
+                return Err(EnterFailure::Expired);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Ok(self.node.replica.view().revision())
+    }
+
+    /// Why `place` is gone, for a caller of our own API.
+    async fn explain_end(&self, place: &QueuedKey) -> EnterFailure {
+        // The leader may have reported the end before this member has applied it. Without the barrier, only the reason is missing.
+        _ = self.node.reader.read_barrier().await;
+        let forced = self.node.forced_release_of(place.create_revision);
+        forced.map_or(EnterFailure::Expired, |it| {
+            EnterFailure::Removed(loss_from_release(&it).reason)
+        })
     }
 
     async fn wait_on_leaders(&self, place: &QueuedKey) -> Result<i64, EnterFailure> {
@@ -495,8 +542,9 @@ impl Task {
     /// key, because another call with the same lease may depend on the key.
     ///
     /// During shutdown and out of service, a key with the client's own lease stays, so that the client can retry on
-    /// another member without losing its place.
-    async fn undo(&mut self) {
+    /// another member without losing its place. Many of etcd's clients do not, and their place would later hold the lock. So a
+    /// member that stops withdraws their claims after all. A repeated call has a claim of its own by then.
+    async fn undo(&mut self, is_etcd: bool) {
         if mutant::is("cancelled-waiter-stays") {
             return;
         }
@@ -504,12 +552,16 @@ impl Task {
         if mutant::is("stopping-member-leaves") {
             is_stopping = false;
         }
-        let is_sent_away = is_stopping || self.node.replica.is_out_of_service();
         let left = self.share.take().map(ClaimRef::end).unwrap_or_default();
         match self.session {
             Some(id) => propose_undo(&self.node, Command::LeaseRevoke { id }).await,
-            None if is_sent_away => {}
-            None => withdraw(&self.node, left).await,
+            None if self.node.replica.is_out_of_service() => {}
+            None if !is_stopping => withdraw(&self.node, left).await,
+            None if is_etcd && !left.is_empty() => {
+                tokio::time::sleep(REPETITION_WAIT).await;
+                withdraw(&self.node, left).await;
+            }
+            None => {}
         }
     }
 }
@@ -544,47 +596,6 @@ async fn wait_for_deadline(deadline: Option<Instant>) {
     }
 }
 
-/// Renews the lease of a waiting call, so that it has its TTL at the time of the grant.
-async fn renew_while_waiting<T>(node: &Node, lease: LeaseId, ttl_seconds: i64) -> T {
-    let interval = Duration::from_secs(ttl_seconds.unsigned_abs().max(1)) / 3;
-    let mut pause = interval;
-    loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, interval)).await;
-        if let Err(failure) = node.leases.lease_renew(lease).await {
-            tracing::debug!(%failure, "lease of a waiting call not renewed");
-            pause = RETRY_DELAY;
-        }
-    }
-}
-
-/// Renews the lease of a granted call as long as its connection and its key exist. After that the lease is
-/// left to expire, because the holder may still be working.
-async fn renew_while_connected(
-    node: &Node,
-    lease: LeaseId,
-    held: &Granted,
-    mut lifetime: ConnectionLifetime,
-) {
-    let mut stopping = node.replica.stopping();
-    loop {
-        tokio::select! {
-            // Nothing is ever sent on it. It closes with the connection.
-            _ = lifetime.changed() => return,
-            () = until_true(&mut stopping) => return,
-            () = tokio::time::sleep(RENEW_INTERVAL) => {}
-        }
-        let record = node.replica.view().get(&held.key);
-        if record.is_none_or(|record| record.create_revision() != held.create_revision) {
-            return;
-        }
-        match node.leases.lease_renew(lease).await {
-            Ok(Some(_)) => {}
-            Ok(None) => return,
-            Err(failure) => tracing::debug!(%failure, "lease of a connection not renewed"),
-        }
-    }
-}
-
 /// Releases a lock. `client` is the caller's address.
 ///
 /// Returns whether a key was deleted. With [`UnlockRule::Strict`], only the key of a place in a queue is
@@ -596,7 +607,8 @@ pub async fn unlock(
     client: String,
 ) -> Result<bool, Failure> {
     let node = &queues.node;
-    let command = match queues.rules.unlock {
+    queues.server_leases.give_up(&caller, &key);
+    let command = match queues.unlock_rule {
         UnlockRule::Strict => EndingCall::Unlock { key }.by(client),
         UnlockRule::Etcd => {
             let range = KeyRange::One(key);

@@ -7,13 +7,14 @@ use tonic::{Request, Response, Status};
 
 use crate::QueueServices;
 use crate::call::{self, EnterFailure, Granted};
-use crate::request::{self, ConnectionLifetime, Kind};
-use crate::rules::{Lease0, Rules};
+use crate::request::{self, EtcdCall, Kind};
+use crate::services::locks::checked_text;
 use holdfast_base::types::LeaseId;
 use holdfast_messages::pb::v3lockpb::lock_server::Lock;
 use holdfast_messages::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use holdfast_node::Node;
+use holdfast_node::{Caller, Node};
 use holdfast_raft::replica::Failure;
+use holdfast_state_machine::Right;
 
 use holdfast_etcd_api::{convert, header};
 use holdfast_grpc::connection::Connection;
@@ -24,6 +25,8 @@ use holdfast_grpc::{callers, deadline};
 static LEASE_ID: HeaderName = HeaderName::from_static("holdfast-lease-id");
 static LEASE_TTL: HeaderName = HeaderName::from_static("holdfast-lease-ttl");
 static FENCE: HeaderName = HeaderName::from_static("holdfast-fence");
+/// Request metadata: who asks, for listings and the history.
+static OWNER: HeaderName = HeaderName::from_static("holdfast-owner");
 /// Whether an Unlock has deleted a key.
 static RELEASED: HeaderName = HeaderName::from_static("holdfast-released");
 
@@ -44,12 +47,11 @@ impl Lock for LockService {
         let connection = Connection::from_extensions(request.extensions());
         let client = connection.peer_address();
         let until = deadline::wait_until(request.metadata(), request.extensions());
-        let renew_while = lease0_lifetime(self.queues.rules, &request);
+        let kind = Kind::EtcdLock(etcd_call(request.metadata(), &connection)?);
         let caller = callers::caller(&self.queues.node, request.metadata()).await;
         let caller = caller.map_err(as_unknown)?;
         let request = request.into_inner();
-        let (name, lease, kind) =
-            (request.name, LeaseId(request.lease), Kind::EtcdLock { renew_while });
+        let (name, lease) = (request.name, LeaseId(request.lease));
         let memory = connection.memory.clone();
         let enter = request::Request { caller, name, lease, client, until, kind, memory };
         let (granted, undo) =
@@ -76,13 +78,25 @@ impl Lock for LockService {
             return Err(as_unknown(Refusal::EmptyKey));
         }
         let caller = callers::caller(&self.queues.node, &metadata).await.map_err(as_unknown)?;
-        let released = call::unlock(&self.queues, caller, key, client).await.map_err(as_unknown)?;
+        let released = call::unlock(&self.queues, caller.clone(), key.clone(), client).await;
+        let released = released.map_err(as_unknown)?;
+        if !released && is_name_of_held_lock(&self.queues.node, &caller, &key) {
+            return Err(Status::invalid_argument(
+                "holdfast: this is the name of a lock, which is still held: give Unlock the key that Lock has returned",
+            ));
+        }
         let header = Some(header::current(&self.queues.node));
         let mut response = Response::new(UnlockResponse { header });
         let text = if released { "true" } else { "false" };
         response.metadata_mut().as_mut().insert(&RELEASED, HeaderValue::from_static(text));
         Ok(response)
     }
+}
+
+/// Whether `key` is the name of a lock that is taken, as far as `caller` may know that.
+fn is_name_of_held_lock(node: &Node, caller: &Caller, key: &[u8]) -> bool {
+    node.first_in_queue(key).is_some()
+        && caller.access().is_ok_and(|access| access.queue(Right::Read, key).is_ok())
 }
 
 /// Rejects a request that is larger than the cluster allows.
@@ -95,8 +109,10 @@ pub fn check_size(node: &Node, request: &impl Message) -> Result<(), Status> {
 pub fn enter_error(failure: EnterFailure) -> Status {
     match failure {
         EnterFailure::LeaseNotFound => status::unknown_lease(),
-        // Only calls of Holdfast's own API can ask not to wait.
-        EnterFailure::Expired | EnterFailure::Busy => Refusal::NotElected.into(),
+        // Only calls of Holdfast's own API can ask not to wait, and get reasons.
+        EnterFailure::Expired | EnterFailure::Removed(_) | EnterFailure::Busy => {
+            Refusal::NotElected.into()
+        }
         EnterFailure::DeadlineNear => Failure::TimedOut.into(),
         // etcd closes the connection, which clients see as UNAVAILABLE, too. They then use another member.
         EnterFailure::Failed(Failure::Stopping) => Failure::Stopping.into(),
@@ -104,12 +120,11 @@ pub fn enter_error(failure: EnterFailure) -> Status {
     }
 }
 
-/// The lifetime of the caller's connection, if a lease created by the server must end with it.
-pub fn lease0_lifetime<T>(rules: Rules, request: &Request<T>) -> Option<ConnectionLifetime> {
-    match rules.lease0 {
-        Lease0::Etcd => None,
-        Lease0::Connection => Connection::from_extensions(request.extensions()).lifetime,
-    }
+/// Reads what Lock and Campaign take from outside their messages.
+pub fn etcd_call(metadata: &MetadataMap, connection: &Connection) -> Result<EtcdCall, Status> {
+    let owner = metadata.as_ref().get(&OWNER).map(|it| String::from_utf8_lossy(it.as_bytes()));
+    let owner = checked_text("holdfast-owner", owner.unwrap_or_default().into_owned())?;
+    Ok(EtcdCall { owner, lifetime: connection.lifetime.clone() })
 }
 
 /// Adds the data of the granted lock to the response metadata, as decimal integers.

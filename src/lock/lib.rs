@@ -30,7 +30,8 @@
 //! | [`shared_claims`] | which calls of this member depend on the same key |
 //! | [`endings`] | the losses that holders report |
 //! | [`returning`] | which calls are exempt from their user's share |
-//! | [`rules`] | the operator's settings for etcd's services |
+//! | [`server_leases`] | the leases of calls that bring none |
+//! | [`rules`] | the operator's setting for Unlock |
 
 pub mod call;
 mod endings;
@@ -43,6 +44,7 @@ pub mod polled;
 pub mod request;
 pub mod returning;
 pub mod rules;
+pub mod server_leases;
 pub mod services;
 pub mod session;
 mod shared_claims;
@@ -50,20 +52,21 @@ mod shared_claims;
 use std::sync::Arc;
 
 use holdfast_node::Node;
-use rules::{Rules, ServerLeases};
+use rules::UnlockRule;
+use server_leases::ServerLeases;
 use shared_claims::SharedClaims;
 
 /// The shared state of the services for locks and elections. Clones share everything.
 #[derive(Clone)]
 pub struct QueueServices {
     pub node: Arc<Node>,
-    pub rules: Rules,
+    unlock_rule: UnlockRule,
     pub server_leases: Arc<ServerLeases>,
     claims: Arc<SharedClaims>,
 }
 
 impl QueueServices {
-    pub fn new(node: Arc<Node>, rules: Rules) -> QueueServices {
-        QueueServices { node, rules, server_leases: Arc::default(), claims: Arc::default() }
+    pub fn new(node: Arc<Node>, unlock_rule: UnlockRule) -> QueueServices {
+        QueueServices { node, unlock_rule, server_leases: Arc::default(), claims: Arc::default() }
     }
 }

@@ -34,16 +34,13 @@ pub struct Request {
 
 /// The RPC that the client has called.
 ///
-/// With `renew_while`, a lease that the server created is renewed until that is closed. With `keep_place`, a place on
-/// the client's own lease stays however the call ends.
+/// With `keep_place`, a place on the client's own lease stays however the call ends.
 #[derive(Debug)]
 pub enum Kind {
-    EtcdLock {
-        renew_while: Option<ConnectionLifetime>,
-    },
+    EtcdLock(EtcdCall),
     EtcdCampaign {
+        call: EtcdCall,
         value: Bytes,
-        renew_while: Option<ConnectionLifetime>,
     },
     /// `hold` identifies one hold of a reentrant lock. It is empty if the client does not count holds.
     Acquire {
@@ -55,6 +52,15 @@ pub enum Kind {
         value: Bytes,
         keep_place: bool,
     },
+}
+
+/// What etcd's calls have apart from their messages.
+#[derive(Debug, Default)]
+pub struct EtcdCall {
+    /// Empty if the caller names none.
+    pub owner: String,
+    /// A lease that the server has created is renewed until this is closed.
+    pub lifetime: Option<ConnectionLifetime>,
 }
 
 /// What all calls of `holdfast.v1` have, and etcd's do not.
@@ -79,7 +85,7 @@ impl Kind {
     /// `None` for etcd's calls.
     pub(super) fn terms(&self) -> Option<&Terms> {
         match self {
-            Kind::EtcdLock { .. } | Kind::EtcdCampaign { .. } => None,
+            Kind::EtcdLock(_) | Kind::EtcdCampaign { .. } => None,
             Kind::Acquire { terms, .. } | Kind::Campaign { terms, .. } => Some(terms),
         }
     }
@@ -87,7 +93,7 @@ impl Kind {
     /// Sets what the call does if the lock is not free, and returns the previous choice. etcd's calls always wait.
     pub(super) fn replace_if_taken(&mut self, if_taken: IfTaken) -> IfTaken {
         match self {
-            Kind::EtcdLock { .. } | Kind::EtcdCampaign { .. } => IfTaken::Wait,
+            Kind::EtcdLock(_) | Kind::EtcdCampaign { .. } => IfTaken::Wait,
             Kind::Acquire { terms, .. } | Kind::Campaign { terms, .. } => {
                 std::mem::replace(&mut terms.if_taken, if_taken)
             }
@@ -106,11 +112,9 @@ impl Kind {
         matches!(self, Kind::Campaign { keep_place: true, .. })
     }
 
-    pub(super) fn renew_while(&self) -> Option<ConnectionLifetime> {
+    pub(super) fn etcd_call(&self) -> Option<&EtcdCall> {
         match self {
-            Kind::EtcdLock { renew_while } | Kind::EtcdCampaign { renew_while, .. } => {
-                renew_while.clone()
-            }
+            Kind::EtcdLock(call) | Kind::EtcdCampaign { call, .. } => Some(call),
             Kind::Acquire { .. } | Kind::Campaign { .. } => None,
         }
     }
@@ -124,13 +128,20 @@ impl Request {
             Kind::EtcdCampaign { value, .. } | Kind::Campaign { value, .. } => {
                 (value.clone(), true)
             }
-            Kind::EtcdLock { .. } | Kind::Acquire { .. } => (Bytes::new(), false),
+            Kind::EtcdLock(_) | Kind::Acquire { .. } => (Bytes::new(), false),
         };
         let enqueue = Enqueue { name: self.name.clone(), lease, value, rewrite };
         let client = self.client.clone();
-        match self.kind.terms() {
-            None => JoinKind::EnqueueFrom { enqueue, client },
-            Some(terms) => JoinKind::Join(Join {
+        match &self.kind {
+            Kind::EtcdLock(call) | Kind::EtcdCampaign { call, .. } if call.owner.is_empty() => {
+                JoinKind::EnqueueFrom { enqueue, client }
+            }
+            // As in etcd, the lease outlives the place, even if the server has created it.
+            Kind::EtcdLock(call) | Kind::EtcdCampaign { call, .. } => {
+                let owner = call.owner.clone();
+                JoinKind::Join(Join { enqueue, owner, client, session: false, only_if_free: false })
+            }
+            Kind::Acquire { terms, .. } | Kind::Campaign { terms, .. } => JoinKind::Join(Join {
                 enqueue,
                 owner: terms.owner.clone(),
                 client,

@@ -78,6 +78,21 @@ impl<'a> Snapshot<'a> {
         found
     }
 
+    /// Whether one of the first `count` pairs of `range` matches.
+    pub fn any_of_first(
+        &self,
+        count: usize,
+        range: &KeyRange,
+        matches: impl Fn(&Record) -> bool,
+    ) -> bool {
+        let (mut found, mut visited) = (false, 0);
+        self.scan(range, |record| {
+            (found, visited) = (matches(record), visited + 1);
+            !found && visited < count
+        });
+        found
+    }
+
     /// Calls `visit` with each pair in `range`, in key order, until it returns false.
     pub fn scan(&self, range: &KeyRange, mut visit: impl FnMut(&Record) -> bool) {
         let mut ended = EndedScan::new(self.history, range, self.revision, self.steps);

@@ -117,6 +117,16 @@ impl View {
         self.read(|state| (state.get(key), state.revision()))
     }
 
+    /// As [`Snapshot::any_of_first`].
+    pub fn any_of_first(
+        &self,
+        count: usize,
+        range: &KeyRange,
+        matches: impl Fn(&Record) -> bool,
+    ) -> bool {
+        self.read(|state| (state.any_of_first(count, range, &matches), state.revision()))
+    }
+
     /// Runs a transaction that cannot write, without an entry.
     ///
     /// # Errors

@@ -255,7 +255,24 @@ impl<'m> Edit<'m> {
             KvWrite::Put(put) => self.checked_put(put),
             KvWrite::DeleteRange(delete) => Ok(Reply::DeleteRange(self.delete_range(delete))),
             KvWrite::Txn(txn) => self.txn(txn),
+            KvWrite::DeleteData(delete) => self.delete_data(delete),
         }
+    }
+
+    fn delete_data(&mut self, delete: &DeleteRange) -> Result<Reply, Rejection> {
+        // What the key of a job's record contains. It is a rule of `apply`, so it never changes.
+        const RECORD: &[u8] = b".once/";
+        let mut is_data = true;
+        self.writer.snapshot().scan(&delete.range, |record| {
+            let key = record.key();
+            is_data =
+                !self.places.is_place(key) && !key.windows(RECORD.len()).any(|it| it == RECORD);
+            is_data
+        });
+        if !is_data {
+            return Err(Rejection::NotOnlyData);
+        }
+        Ok(Reply::DeleteRange(self.delete_range(delete)))
     }
 
     fn put(&mut self, put: &Put) -> PutReply {

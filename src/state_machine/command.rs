@@ -297,6 +297,18 @@ pub enum KvWrite {
     Put(Put),
     DeleteRange(DeleteRange),
     Txn(Txn),
+    /// A delete that is refused if its range has a place in a queue, or a record of `once`.
+    DeleteData(DeleteRange),
+}
+
+impl KvWrite {
+    /// The first cluster version in which it may be proposed.
+    pub fn since(&self) -> u32 {
+        match self {
+            KvWrite::Put(_) | KvWrite::DeleteRange(_) | KvWrite::Txn(_) => 0,
+            KvWrite::DeleteData(_) => 6,
+        }
+    }
 }
 
 #[cfg(test)]

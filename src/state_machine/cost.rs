@@ -182,7 +182,7 @@ impl<S: CostSource> Estimate<'_, S> {
     fn fenced(&self, fenced: &Fenced) -> Cost {
         let write = match &fenced.write {
             KvWrite::Put(put) => self.put(put),
-            KvWrite::DeleteRange(delete) => self.delete(delete),
+            KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => self.delete(delete),
             KvWrite::Txn(txn) => self.txn(txn),
         };
         self.checks(fenced.fences.len()) + write

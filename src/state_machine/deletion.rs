@@ -50,7 +50,9 @@ impl Command {
             | Command::FencedShared { write: WriteFrom { write: fenced, .. }, .. } => {
                 match &fenced.write {
                     KvWrite::Put(_) => {}
-                    KvWrite::DeleteRange(delete) => add_range(&delete.range, &mut found),
+                    KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => {
+                        add_range(&delete.range, &mut found)
+                    }
                     KvWrite::Txn(txn) => add_ranges_of(txn, &mut found),
                 }
             }

@@ -216,6 +216,7 @@ fn add_rejection(hasher: &mut Hasher, rejection: &Rejection) {
         Rejection::Auth(refusal) => (11, refusal.number()),
         Rejection::TooManyHolds(max) => (12, *max as i64),
         Rejection::Session(refusal) => (13, *refusal as i64),
+        Rejection::NotOnlyData => (14, 0),
     };
     hasher.number(1_000 + kind);
     hasher.number(number as u64);

@@ -71,8 +71,8 @@ pub use locks::{
     LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, PackedPlace, PastJob, PastPlace, PlaceChange,
     PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax, ReleaseHold, ReleaseRequest,
     Releaser, RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session,
-    SessionAction, SessionCommand, SessionRejection, Share, Taker, Want, names_lease,
-    names_request, queue_key, queue_name, queue_range,
+    SessionAction, SessionCommand, SessionRejection, Share, Taker, Want, has_rw_mutex_before,
+    names_lease, names_request, queue_key, queue_name, queue_range,
 };
 pub use notes::{NOTES_SINCE, Note};
 pub use outcome::*;

@@ -135,6 +135,9 @@ pub enum Rejection {
     /// A fenced write with a token that does not hold the lock, or no longer.
     #[error("token {token} does not hold the lock")]
     StaleFence { token: i64 },
+    /// [`KvWrite::DeleteData`](super::KvWrite) would free a lock, or let a finished job run again.
+    #[error("the range has places or records of jobs")]
+    NotOnlyData,
     /// The alarm NOSPACE is raised, and the command would make the store larger.
     #[error("the store is full: it has reached its quota, or the memory of a member")]
     NoSpace,

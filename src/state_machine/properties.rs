@@ -67,22 +67,27 @@ impl Command {
             Command::Put(put) => write(Operation::Put, put_growth(put)),
             Command::DeleteRange(_) => write(Operation::DeleteRange, 0),
             Command::Txn(txn) => write(Operation::Txn, txn_growth(txn)),
-            Command::Fenced(fenced) => write(Operation::Txn, fenced_growth(fenced)),
+            Command::Fenced(fenced) => Properties {
+                since: fenced.write.since(),
+                ..write(Operation::Txn, fenced_growth(fenced))
+            },
             Command::WriteFrom(from) => {
                 let operation = match &from.write.write {
                     KvWrite::Put(_) if from.is_put() => Operation::Put,
-                    KvWrite::DeleteRange(_) if from.write.fences.is_empty() => {
+                    KvWrite::DeleteRange(_) | KvWrite::DeleteData(_)
+                        if from.write.fences.is_empty() =>
+                    {
                         Operation::DeleteRange
                     }
                     _ => Operation::Txn,
                 };
                 Properties {
-                    since: WriteFrom::SINCE,
+                    since: WriteFrom::SINCE.max(from.write.write.since()),
                     ..write(operation, fenced_growth(&from.write))
                 }
             }
             Command::FencedShared { write: from, .. } => Properties {
-                since: SESSIONS_SINCE,
+                since: SESSIONS_SINCE.max(from.write.write.since()),
                 ..write(Operation::Txn, fenced_growth(&from.write))
             },
             Command::Session(command) => {
@@ -171,7 +176,7 @@ impl Command {
 fn fenced_growth(fenced: &Fenced) -> u64 {
     match &fenced.write {
         KvWrite::Put(put) => put_growth(put),
-        KvWrite::DeleteRange(_) => 0,
+        KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => 0,
         KvWrite::Txn(txn) => txn_growth(txn),
     }
 }

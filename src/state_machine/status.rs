@@ -30,6 +30,10 @@ impl From<Rejection> for Status {
             Rejection::StaleFence { .. } => {
                 (Code::FailedPrecondition, "holdfast: stale fencing token")
             }
+            Rejection::NotOnlyData => (
+                Code::FailedPrecondition,
+                "holdfast: nothing was deleted, because the range has holders or waiters of locks, or records of jobs",
+            ),
             Rejection::NoSpace => {
                 (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded")
             }
@@ -114,7 +118,9 @@ impl From<SessionRejection> for Status {
             SessionRejection::UnknownId => (Code::NotFound, Reason::UnknownId),
             SessionRejection::IdInUse => (Code::AlreadyExists, Reason::IdInUse),
             SessionRejection::TooManyPlaces => (Code::ResourceExhausted, Reason::TooManyPlaces),
-            SessionRejection::NotRelaxed => (Code::InvalidArgument, Reason::BadRequest),
+            SessionRejection::NotRelaxed | SessionRejection::BesideRwMutex => {
+                (Code::InvalidArgument, Reason::BadRequest)
+            }
         };
         own_status(code, reason, rejection)
     }

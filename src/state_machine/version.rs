@@ -31,6 +31,7 @@
 //! | 5 | 0.7.0 | the command `Ending`; the history of locks names who has ended a place (`locks/endings.rs`) |
 //! | | | it records a request that still waits for one of its names as a waiter for all |
 //! | 6 | 0.9.0 | `apply` limits the work of a transaction (`txn_limit.rs`), and the size of the list of forced releases |
+//! | | | the write `DeleteData`; a session cannot enter beside etcd's `RWMutex` (`locks/rw_mutex.rs`) |
 //!
 //! `apply` knows every version, because old logs are replayed. All other code knows two: [`ClusterVersion::FLOOR`], and the
 //! newest. `docs/internals/contributing.md` has the rules for a change, and `tests/applied/` fails if one breaks them.

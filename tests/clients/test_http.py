@@ -3,6 +3,7 @@
 import json
 import subprocess
 from base64 import b64decode, b64encode
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -118,6 +119,33 @@ def test_renew_checks_the_place(single: Cluster) -> None:
             *remove, *{"del": [key], "put": [key, "v"], "lease": ["revoke", lease]}[remove[0]]
         )
         call(single, "renew", handle=held["handle"]).expect(410)
+
+
+def test_a_removed_waiter_is_told_why_and_does_not_return(single: Cluster) -> None:
+    def remove_waiter() -> None:
+        single.await_places("deploy", 2)
+        lock = single.post("/holdfast.v1.Locks/Get", {"name": encoded("deploy")})["lock"]
+        token = lock["waiters"][0]["token"]
+        removal = ["locks", "release", "deploy", "--token", token, "--reason=superseded"]
+        single.holdfast(*removal).check_returncode()
+
+    call(single, "acquire", name="deploy").expect(200)
+    waiter = call(single, "acquire", name="deploy", wait_seconds=600)
+    remove_waiter()
+    poll = {"name": "deploy", "request_id": uuid4().hex, "keep_place_seconds": 60}
+    call(single, "acquire", **poll).expect(409)
+    remove_waiter()
+    for told in (waiter, call(single, "acquire", **poll)):
+        answer = told.expect(410)
+        assert (answer["error"], answer["cause"]) == ("lost", "forced")
+        assert "superseded" in answer["message"]
+    assert len(single.places("deploy")) == 1
+
+    request = {"name": encoded("deploy"), "wait_ms": 600_000}
+    with ThreadPoolExecutor() as pool:
+        acquiring = pool.submit(post, single, "/holdfast.v1.Locks/Acquire", request, {})
+        remove_waiter()
+        assert "superseded" in acquiring.result()[1]
 
 
 def test_a_waiter_outlasts_its_own_ttl_and_a_silent_holder(single: Cluster) -> None:

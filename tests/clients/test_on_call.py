@@ -125,13 +125,13 @@ def stage_interference(night: Night) -> None:
     night.output("locks", "release", OTHER, "--token", victim()["token"], "--reason=stuck", **OPS)
     place = {"name": b64encode(OTHER.encode()).decode(), "token": victim()["token"]}
     night.post_as_ops("/holdfast.v1.Locks/Release", place)
-    night.output("del", victim()["key"], **OPS)
+    night.output("del", "--force", victim()["key"], **OPS)
     key = victim()["key"]
     night.output("put", key, "", **OPS)
-    night.output("del", key, **OPS)
+    night.output("del", "--force", key, **OPS)
 
     hold_many(night.service("app-3"), "billing/many/", 11)
-    night.output("del", "billing/many/", "--prefix", **OPS)
+    night.output("del", "--force", "billing/many/", "--prefix", **OPS)
 
 
 def stage_changed_password(night: Night, folder: Path) -> None:

@@ -230,6 +230,10 @@ fn later_commands() -> Vec<(&'static str, Command)> {
         ("25-write-from", Command::WriteFrom(write_from)),
         ("26-release-from", Command::ReleaseFrom(release_from)),
         ("27-drop-tombstones", Command::DropTombstones),
+        (
+            "14-delete-data",
+            Command::Fenced(Fenced { fences: Vec::new(), write: KvWrite::DeleteData(delete()) }),
+        ),
     ]
 }
 

@@ -9,7 +9,7 @@ use clap::{Arg, ArgAction, Args};
 use super::danger::{Caution, Danger};
 use super::json::{self, header, pair};
 use super::print::{Form, json_line, line};
-use super::{Connected, Error, Result, spare, wrong};
+use super::{Connected, Error, Result, guarded, spare, wrong};
 use holdfast_base::types::KeyRange;
 use holdfast_etcd_api::fence::{FENCE_BINARY, SHARED_FENCE_BINARY};
 use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -227,13 +227,16 @@ pub(super) async fn get(command: Connected<Get>) -> Result {
 }
 
 #[derive(Debug, Args)]
-#[command(mut_args = as_in_go, after_help = "It prints the number of deleted keys.\n\nExample:\n  holdfast del config/ --prefix")]
+#[command(mut_args = as_in_go, after_help = "It prints the number of deleted keys. It refuses a range that has locks or records of --once.\n\nExample:\n  holdfast del config/ --prefix")]
 pub struct Del {
     #[command(flatten)]
     span: Span,
     /// Keep the holders and waiters of locks, and the records of --once. The other keys are then not all deleted at one revision
     #[arg(long)]
     spare_locks: bool,
+    /// Delete those too. The next holder can then begin while a job still runs, and finished jobs can run again
+    #[arg(long, conflicts_with = "spare_locks")]
+    force: bool,
     /// Delete a few keys at a time, so that very many keys delay no other client. They are then not deleted at one revision
     #[arg(long)]
     in_pages: bool,
@@ -244,22 +247,26 @@ pub struct Del {
 }
 
 pub(super) async fn del(command: Connected<Del>) -> Result {
-    let (Del { span, spare_locks, in_pages, caution, change }, mut caller) = command.open().await?;
+    let (Del { span, spare_locks, force, in_pages, caution, change }, mut caller) =
+        command.open().await?;
     let fence = change.fences();
     let Change { prev_kv, form, .. } = change;
     let (key, range_end) = span.range()?;
-    let danger = if spare_locks {
-        Danger::Harmless
-    } else {
-        Danger::DeletedKeys(key.clone(), range_end.clone())
-    };
-    if !caution.proceeds(&mut caller, danger).await? {
-        return Ok(());
+    if caution.dry_run {
+        let danger =
+            if spare_locks { Danger::Harmless } else { Danger::DeletedKeys(key, range_end) };
+        return caution.proceeds(&mut caller, danger).await.map(drop);
     }
     let request = DeleteRangeRequest { key, range_end, prev_kv };
-    let answer: DeleteRangeResponse = match spare_locks || in_pages {
-        true => spare::delete(&mut caller, &request, &fence, spare_locks).await?,
-        false => caller.write("KV/DeleteRange", request, &fence).await?,
+    let answer: DeleteRangeResponse = match (force, in_pages || spare_locks) {
+        (true, false) => caller.write("KV/DeleteRange", request, &fence).await?,
+        (false, false) => guarded::delete(&mut caller, request, &fence).await?,
+        (_, true) => {
+            if !force && !spare_locks {
+                guarded::check(&mut caller, &request).await?;
+            }
+            spare::delete(&mut caller, &request, &fence, !force).await?
+        }
     };
     if form.is_json() {
         let prev_kvs = answer.prev_kvs.iter().map(pair).collect();

@@ -6,6 +6,7 @@
 mod accounts;
 mod caller;
 mod danger;
+mod guarded;
 mod json;
 mod keys;
 mod members;

@@ -82,7 +82,7 @@ async fn delete_pages(
 }
 
 /// Without its record, a finished job would run again.
-fn is_spared(pair: &KeyValue) -> bool {
+pub(super) fn is_spared(pair: &KeyValue) -> bool {
     job_of(&pair.key).is_some() || lock_of(&pair.key, pair.lease).is_some()
 }
 
@@ -107,7 +107,7 @@ fn guarded_delete(pair: &KeyValue, prev_kv: bool) -> RequestOp {
     }))
 }
 
-fn operation(request: Request) -> RequestOp {
+pub(super) fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 

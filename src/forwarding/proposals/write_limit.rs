@@ -168,7 +168,9 @@ pub(super) fn must_wait(command: &Command, view: impl Fn() -> View) -> bool {
     let Fenced { write, .. } = write;
     match write {
         KvWrite::Put(_) => true,
-        KvWrite::DeleteRange(delete) => !deletes_one(delete, &has_lease),
+        KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => {
+            !deletes_one(delete, &has_lease)
+        }
         KvWrite::Txn(txn) => !releases(txn, &has_lease),
     }
 }

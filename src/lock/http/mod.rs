@@ -194,6 +194,7 @@ impl Locks {
             Acquired::Started(grant, start) => {
                 Ok(answers::started(secret, &grant, *start, call.arrived_at))
             }
+            Acquired::Removed(reason) => Err(Problem::removed(reason)),
             Acquired::Settled(verdict) => Err(answers::settled(verdict)),
             Acquired::Busy(queue, asked) if is_candidate => {
                 Err(answers::busy(&self.node, &queue).with("asked", answers::asked(asked.as_ref())))

@@ -67,6 +67,11 @@ impl Problem {
         Problem::new(StatusCode::GONE, "lost", text)
     }
 
+    /// The end of a wait whose place an operator has removed.
+    pub fn removed(reason: String) -> Problem {
+        Problem::new(StatusCode::GONE, "lost", reason).with("cause", "forced")
+    }
+
     pub fn bad_request(message: impl Into<String>) -> Problem {
         Problem::new(StatusCode::BAD_REQUEST, "bad_request", message)
     }

@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 pub use self::once::{Recorded, Run, Start, Verdict};
 pub use self::renewal::{Pacing, Renewed, renew};
 use super::locks::NotGranted;
+use super::session::loss::loss_from_release;
 use holdfast_base::mutant;
 use holdfast_base::sync::until_true;
 use holdfast_base::types::LeaseId;
@@ -33,9 +34,9 @@ use holdfast_common::once::Plan;
 use holdfast_node::{Caller, Credentials, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
-    AuthRejection, Command, Enter, GiveUpCause, GivenUpHold, HeldPlace, Rejection, ReleaseRequest,
-    Reply, RequestStanding, RequestState, Right, SessionAction, SessionCommand, SessionRejection,
-    Want, queue_name,
+    AuthRejection, Command, Enter, ForcedRelease, GiveUpCause, GivenUpHold, HeldPlace, Rejection,
+    ReleaseRequest, Reply, RequestStanding, RequestState, Right, SessionAction, SessionCommand,
+    SessionRejection, Want, queue_name,
 };
 
 /// A waiter reads its state this often, because an installed snapshot sends no notification.
@@ -119,6 +120,8 @@ pub enum Acquired {
     Started(Grant, Box<Start>),
     /// Such a caller must not work.
     Settled(Verdict),
+    /// An operator has removed the place, for this reason.
+    Removed(String),
     /// The queue, and a request to the caller to leave it.
     Busy(Box<NotGranted>, Option<ReleaseRequest>),
 }
@@ -281,6 +284,9 @@ impl Polled {
             let (wants, only_if_free) =
                 (vec![wish.want.clone()], (wish.wait + wish.keep).is_zero());
             let enter = Enter { id: self.id, wants, only_if_free, plain_keys: false };
+            if let Some(forced) = self.earlier_removal(&enter) {
+                return Ok(removed(&forced));
+            }
             if let Reply::Busy = self.propose(epoch, SessionAction::Enter(enter)).await? {
                 return busy(None, None);
             }
@@ -289,18 +295,22 @@ impl Polled {
         let interval = Duration::from_secs(wish.ttl_seconds.unsigned_abs()) / 3;
         let (mut renew_at, mut leaderless) =
             (Instant::now() + interval, node.replica.watch_leaderless());
+        let token = self.state().map(|state| state.token);
+        let gone = |token: Option<i64>| {
+            let forced = token.and_then(|it| node.forced_release_of(it)).filter(is_by_force);
+            forced.map(|it| removed(&it)).ok_or(Rejection::from(SessionRejection::Ended).into())
+        };
         loop {
             let is_over = Instant::now() >= deadline;
             if is_over || Instant::now() >= renew_at {
                 renew_at = Instant::now() + interval;
                 self.renew_lease().await?;
             }
-            let state = self.state().ok_or(Rejection::from(SessionRejection::Ended))?;
+            let Some(state) = self.state() else { return gone(token) };
             if state.standing != RequestStanding::Waiting {
                 let grant = self.confirm(state.token).await?;
                 self.check_epoch(epoch)?;
-                let grant = grant.ok_or(Rejection::from(SessionRejection::Ended))?;
-                return Ok(Acquired::Granted(grant));
+                return grant.map_or_else(|| gone(token), |it| Ok(Acquired::Granted(it)));
             }
             self.check_epoch(epoch)?;
             let is_asked =
@@ -316,6 +326,17 @@ impl Polled {
                 () = sleep_until(deadline.min(renew_at).min(Instant::now() + POLL_INTERVAL)) => {}
             }
         }
+    }
+
+    /// The forced removal of the place that an earlier attempt has made, as between two polls.
+    fn earlier_removal(&self, enter: &Enter) -> Option<ForcedRelease> {
+        let name = &enter.wants[0].name;
+        let is_own = |forced: &ForcedRelease| {
+            let key = enter.key(self.lease, name);
+            self.node.replica.view().has_created(forced.token, |it| it.key() == key)
+        };
+        let forced = self.node.forced_releases(name, None, usize::MAX);
+        forced.into_iter().filter(is_by_force).find(is_own)
     }
 
     /// Ends the session after `keep`, unless a later attempt has taken it over. If this member stops earlier, the place
@@ -457,6 +478,15 @@ impl Polled {
             self.node.logins.propose_for(self.caller.clone(), self.command(epoch, action));
         Ok(Box::pin(proposed).await?.reply)
     }
+}
+
+/// False for an ordinary release by another client.
+fn is_by_force(forced: &ForcedRelease) -> bool {
+    forced.releaser.as_ref().is_none_or(|it| it.by_force)
+}
+
+fn removed(forced: &ForcedRelease) -> Acquired {
+    Acquired::Removed(loss_from_release(forced).reason)
 }
 
 impl Hold {

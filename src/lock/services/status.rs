@@ -1,16 +1,21 @@
 //! The errors of `holdfast.v1` for taking and watching locks.
 
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::call::EnterFailure;
 use crate::locks::WatchFailure;
 use holdfast_grpc::status::{LockRefusal, holdfast_status};
+use holdfast_messages::pb::holdfastpb::Reason;
+use holdfast_messages::reason::own_status;
 
 /// Converts an error of taking a lock.
 pub fn from_enter_failure(failure: EnterFailure) -> Status {
     match failure {
         EnterFailure::LeaseNotFound => LockRefusal::LeaseNotFound.into(),
         EnterFailure::Expired => LockRefusal::SessionEnded.into(),
+        EnterFailure::Removed(reason) => {
+            own_status(Code::FailedPrecondition, Reason::PlaceLost, reason)
+        }
         // Calls that can get this result return it in a normal response.
         EnterFailure::Busy => LockRefusal::Internal.into(),
         EnterFailure::DeadlineNear => LockRefusal::DeadlineNear.into(),

@@ -30,7 +30,7 @@ impl Cause {
 }
 
 /// The message for a holder whose lock was released by another client.
-pub(super) fn loss_from_release(forced: &ForcedRelease) -> Loss {
+pub(crate) fn loss_from_release(forced: &ForcedRelease) -> Loss {
     let ForcedRelease { by, reason, releaser, .. } = forced;
     let mut text = match by.as_str() {
         "" => format!("taken by force: {reason}"),

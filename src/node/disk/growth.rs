@@ -76,7 +76,7 @@ fn serves_lock(command: &Command, grants_locks: bool) -> bool {
     match &fenced.write {
         KvWrite::Put(put) => is_allowed(put),
         KvWrite::Txn(txn) => all_puts(txn, &is_allowed),
-        KvWrite::DeleteRange(_) => true,
+        KvWrite::DeleteRange(_) | KvWrite::DeleteData(_) => true,
     }
 }
 

@@ -25,7 +25,7 @@ use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
 use holdfast_lock::QueueServices;
-use holdfast_lock::rules::Rules;
+use holdfast_lock::rules::UnlockRule;
 use holdfast_messages::pb::etcdserverpb::auth_server::AuthServer;
 use holdfast_messages::pb::etcdserverpb::cluster_server::ClusterServer;
 use holdfast_messages::pb::etcdserverpb::kv_server::KvServer;
@@ -37,6 +37,7 @@ use holdfast_messages::pb::holdfastpb::elections_server::ElectionsServer;
 use holdfast_messages::pb::holdfastpb::inspector_server::InspectorServer;
 use holdfast_messages::pb::holdfastpb::jobs_server::JobsServer;
 use holdfast_messages::pb::holdfastpb::journal_server::JournalServer;
+use holdfast_messages::pb::holdfastpb::keys_server::KeysServer;
 use holdfast_messages::pb::holdfastpb::locks_server::LocksServer;
 use holdfast_messages::pb::holdfastpb::losses_server::LossesServer;
 use holdfast_messages::pb::holdfastpb::monitor_server::MonitorServer;
@@ -72,7 +73,7 @@ pub struct Options {
     pub progress_interval: Duration,
     /// Whether to measure the duration of all calls for `/metrics`.
     pub extensive_metrics: bool,
-    pub lock_rules: Rules,
+    pub unlock_rule: UnlockRule,
     /// Whether this member can connect to others with TLS.
     pub tls_between_members: bool,
     /// Whether to serve the API as JSON, too.
@@ -104,7 +105,7 @@ impl Api {
     pub fn new(node: Arc<Node>, options: Options) -> Api {
         let calls = Arc::new(CallMetrics::new(node.clock().clone(), options.extensive_metrics));
         let timings = Arc::new(Timings::new(node.clock().clone()));
-        let queues = QueueServices::new(node.clone(), options.lock_rules);
+        let queues = QueueServices::new(node.clone(), options.unlock_rule);
         let movable = Arc::new(MovableStreams::new(node.intake.session_move_requests().clone()));
         let http_locks = Arc::new(holdfast_lock::http::Locks::new(node.clone()));
         Api {
@@ -269,6 +270,7 @@ macro_rules! client_services {
 
 client_services! {
     kv: KvServer<holdfast_etcd_api::kv::KvService> = |api| holdfast_etcd_api::kv::KvService::new(api.node.clone(), api.timings.clone());
+    keys: KeysServer<holdfast_etcd_api::kv::KvService> = |api| holdfast_etcd_api::kv::KvService::new(api.node.clone(), api.timings.clone());
     watch: WatchServer<holdfast_etcd_api::watch::GuardedWatchService> =
         |api| holdfast_etcd_api::watch::GuardedWatchService { service: watch_service(api), node: api.node.clone() };
     lock: LockServer<holdfast_lock::etcd_service::LockService> = |api| holdfast_lock::etcd_service::LockService::new(api.queues.clone());

@@ -12,7 +12,6 @@ use super::{
     etcd_flags, flags, log, own_urls, tls, urls,
 };
 use holdfast_base::types::text::escaped;
-use holdfast_lock::rules::Rules;
 use holdfast_node::{AuthSettings, AutoCompaction, ChangeRules};
 
 const RECOMMENDED_MAX_REQUEST_BYTES: usize = 10 << 20;
@@ -227,10 +226,7 @@ impl ServerArgs {
                 jwt: None,
             },
             jwt,
-            lock_rules: Rules {
-                lease0: self.get(flags::LEASE0)?,
-                unlock: self.get(flags::UNLOCK)?,
-            },
+            unlock_rule: self.get(flags::UNLOCK)?,
             lock_prefixes: self.get(flags::METRICS_LOCK_PREFIXES)?,
             watched_jobs: self.get(flags::METRICS_JOBS)?,
             compact_when_full: self.if_given(flags::COMPACT_WHEN_FULL)?,

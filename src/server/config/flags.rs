@@ -19,7 +19,7 @@ use crate::api::http::cors::Origins;
 use crate::api::metrics::jobs::WatchedJobs;
 use crate::telemetry::{LogFormat, LogLevel};
 use crate::tls::Version;
-use holdfast_lock::rules::{Lease0, UnlockRule};
+use holdfast_lock::rules::UnlockRule;
 use holdfast_state_machine::PasswordHash;
 
 /// A record must be much smaller than a segment of the log.
@@ -171,12 +171,6 @@ flags! {
 
     /// Number of threads that serve requests [default: 1, or half the cores on machines with more than 4]
     WORKER_THREADS: usize = Flag::new("holdfast-worker-threads", "COUNT", number::<_, 1, 1_024>);
-
-    /// Lifetime of the lease that the server creates for a Lock call without one: 'etcd' (60 s, whatever the caller does) or
-    /// 'connection' (until the caller's connection closes)
-    LEASE0: Lease0 = Flag::new("holdfast-lease0", "RULE", |flag, text| {
-        choose(flag, text, &[("etcd", Lease0::Etcd), ("connection", Lease0::Connection)])
-    }).default("etcd");
 
     /// Which keys Unlock deletes: 'strict' (only keys of locks) or 'etcd' (any key)
     UNLOCK: UnlockRule = Flag::new("holdfast-unlock", "RULE", |flag, text| {

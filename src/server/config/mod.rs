@@ -48,7 +48,7 @@ use crate::api::http::cors::Origins;
 use crate::api::metrics::jobs::WatchedJobs;
 use crate::telemetry::LogSettings;
 use holdfast_base::types::{ClusterId, MemberId};
-use holdfast_lock::rules::Rules;
+use holdfast_lock::rules::UnlockRule;
 use holdfast_node::{AuthSettings, AutoCompaction, ChangeRules, JwtOptions};
 use holdfast_state_machine::PasswordHash;
 
@@ -108,7 +108,7 @@ pub struct Config {
     pub metrics: MetricsKind,
     /// A warning is logged if an entry takes longer to apply.
     pub slow_apply: Duration,
-    pub lock_rules: Rules,
+    pub unlock_rule: UnlockRule,
     /// Whether to compact before history fills the store. `None`: as the cluster does by default.
     pub compact_when_full: Option<bool>,
     /// Whether to keep the cluster version from rising.

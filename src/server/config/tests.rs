@@ -9,7 +9,7 @@ use super::*;
 use crate::telemetry::{LogFormat, LogLevel, LogOutput, Rotation};
 use crate::tls::AllowedNames;
 use holdfast_base::fuzz::{mutations, pick};
-use holdfast_lock::rules::{Lease0, UnlockRule};
+use holdfast_lock::rules::UnlockRule;
 use holdfast_lock::services::locks::MAX_TTL_SECONDS;
 
 mod access;
@@ -107,7 +107,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             keepalive_timeout: Duration::from_secs(20),
             metrics: MetricsKind::Basic,
             slow_apply: Duration::from_millis(100),
-            lock_rules: Rules::default(),
+            unlock_rule: UnlockRule::Strict,
             compact_when_full: None,
             avoids_leading: false,
             root_password_hash: None,
@@ -162,7 +162,6 @@ fn every_flag_reaches_its_setting() {
         "--grpc-keepalive-timeout=7s",
         "--metrics=extensive",
         "--warning-apply-duration=1s",
-        "--holdfast-lease0=connection",
         "--holdfast-unlock=etcd",
         "--holdfast-wait-for-founders=20s",
     ]);
@@ -191,8 +190,7 @@ fn every_flag_reaches_its_setting() {
     assert_eq!(config.keepalive_timeout, Duration::from_secs(7));
     assert_eq!(config.metrics, MetricsKind::Extensive);
     assert_eq!(config.slow_apply, Duration::from_secs(1));
-    let rules = Rules { lease0: Lease0::Connection, unlock: UnlockRule::Etcd };
-    assert_eq!(config.lock_rules, rules);
+    assert_eq!(config.unlock_rule, UnlockRule::Etcd);
     assert_eq!(config.founders_wait, Duration::from_secs(20));
     assert_eq!(config.initial_member_ids()[1], config.member_id());
 }

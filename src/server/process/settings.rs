@@ -63,7 +63,7 @@ pub fn api_options(config: &Config) -> api::Options {
     api::Options {
         progress_interval: config.progress_interval,
         extensive_metrics: config.metrics == MetricsKind::Extensive,
-        lock_rules: config.lock_rules,
+        unlock_rule: config.unlock_rule,
         tls_between_members: config.tls.outgoing.is_some(),
         json: config.json,
         ui: config.ui,

@@ -163,7 +163,7 @@ impl Checker<'_> {
         fences.iter().try_for_each(|fence| self.queue(Right::Read, &fence.name))?;
         match write {
             KvWrite::Put(put) => self.put(put, leases),
-            KvWrite::DeleteRange(delete) => self.delete(delete),
+            KvWrite::DeleteRange(delete) | KvWrite::DeleteData(delete) => self.delete(delete),
             KvWrite::Txn(txn) => self.txn(txn, leases),
         }
     }

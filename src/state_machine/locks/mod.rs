@@ -12,6 +12,7 @@
 //! - [`cells`]: where the places of sessions are stored;
 //! - [`history`], [`history_rows`], [`history_users`]: the places that have left their queues;
 //! - [`endings`]: who has ended a place, and whether that was a loss;
+//! - [`rw_mutex`]: the keys of a recipe of etcd that block a lock too;
 //! - [`claims`]: how many calls depend on a key;
 //! - [`shares`]: the weights, limits and slots of places;
 //! - [`commands`], [`sessions`]: what entries do to queues;
@@ -32,6 +33,7 @@ mod queries;
 mod queue;
 mod registration;
 mod requests;
+mod rw_mutex;
 mod sessions;
 mod shares;
 
@@ -44,6 +46,7 @@ pub use places::{ForcedRelease, PlaceChange, PlaceInfo, ReleaseRequest, Releaser
 pub use queries::{QueueKey, QueueSize};
 pub use registration::Registration;
 pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState, RequestSummary};
+pub use rw_mutex::has_rw_mutex_before;
 pub use sessions::{
     Enter, LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, Relax, SESSIONS_SINCE, Session,
     SessionAction, SessionCommand, SessionRejection, Want,

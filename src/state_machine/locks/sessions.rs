@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::key::{queue_key, queue_name, request_key};
+use super::rw_mutex;
 use super::{Ender, PlaceInfo, Registration, Share, names_lease};
 use crate::apply::Edit;
 use crate::{
@@ -129,6 +130,10 @@ pub enum SessionRejection {
         "a place can only lower its weight or raise its limit, and a plain key stays exclusive"
     )]
     NotRelaxed,
+    #[error(
+        "etcd's recipe RWMutex uses this name, and sessions cannot wait for it: choose another name"
+    )]
+    BesideRwMutex,
 }
 
 /// The stored part of a session. Deleted with its lease.
@@ -363,6 +368,11 @@ impl Edit<'_> {
         }
         if self.leases.get(lease).map_or(0, |it| it.keys.len()) + keys.len() > MAX_SESSION_PLACES {
             return Err(SessionRejection::TooManyPlaces.into());
+        }
+        let is_used =
+            |it: &Want| rw_mutex::exists_before(self.writer.snapshot(), &it.name, i64::MAX);
+        if self.version.number >= rw_mutex::REFUSED_SINCE && wants.iter().any(is_used) {
+            return Err(SessionRejection::BesideRwMutex.into());
         }
         let fits =
             |want: &Want| self.holders(&want.name).admits(&want.name, want.weight, want.limit);

@@ -207,6 +207,40 @@ fn bad_commands_are_refused_and_change_nothing() {
 }
 
 #[test]
+fn a_session_cannot_enter_beside_a_user_of_rw_mutex() {
+    let mut member = with_sessions();
+    // The place of another lock, which names its lease in decimal.
+    let lease = 1_800_000_000_000_000_000;
+    member.ok(grant(lease, 60));
+    member.ok(Command::Put(put_on(&format!("n/read/{lease}"), "", lease)));
+    member.ok(enter(1, 1, &[("n", READ)]));
+    member.ok(Command::Put(put_on("n/write/1800000000000000001", "", lease)));
+    let refused = member.rejected(enter(2, 1, &[("m", READ), ("n", READ)]));
+    assert_eq!(refused, rejection(SessionRejection::BesideRwMutex));
+    member.ok(Command::LeaseRevoke { id: LeaseId(lease) });
+    member.ok(enter(2, 1, &[("m", READ), ("n", READ)]));
+}
+
+#[test]
+fn a_delete_of_data_is_refused_whole_for_a_place_or_a_record() {
+    let mut member = with_sessions();
+    member.ok(enter(1, 1, &[("a/lock", READ)]));
+    for name in ["a/config", "b/config", "b/job.once/monday", "c/config", "c/job.once"] {
+        member.ok(Command::Put(put(name, "")));
+    }
+    let clear = |prefix: &[u8]| {
+        let write = KvWrite::DeleteData(delete(KeyRange::prefix(prefix)));
+        Command::Fenced(Fenced { fences: Vec::new(), write })
+    };
+    for prefix in [b"a/", b"b/"] {
+        assert_eq!(member.rejected(clear(prefix)), Rejection::NotOnlyData);
+    }
+    assert_eq!(member.machine.live_keys(), 6);
+    member.ok(clear(b"c/"));
+    assert_eq!((member.machine.live_keys(), clear(b"c/").since()), (4, 6));
+}
+
+#[test]
 fn a_session_and_the_holders_of_a_queue_are_limited() {
     let mut member = with_sessions();
     (1..=10_000).for_each(|id| _ = member.ok(enter(1, id, &[("n", READ)])));

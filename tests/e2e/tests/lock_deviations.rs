@@ -195,13 +195,12 @@ async fn the_time_of_a_server_made_lease_starts_at_the_grant() {
 
 /// Waits for longer than the 60 s that a server-made lease lives.
 ///
-/// etcd 3.5 refuses the waiter when its turn comes, and both servers silently release an unattended
-/// lock. If configured to, Holdfast keeps it for as long as the caller's connection is open.
+/// etcd 3.5 refuses the waiter when its turn comes, and silently releases an unattended
+/// lock. Holdfast keeps it for as long as the caller's connection is open.
 #[tokio::test]
 #[ignore = "slow: waits for more than a minute"]
 async fn a_server_made_lease_lives_as_long_as_it_is_needed() {
-    let flags: &[&str] = &["--holdfast-lease0=connection"];
-    let cluster = Cluster::start_with(1, flags).await;
+    let cluster = Cluster::start_with(1, &[]).await;
     cluster.extend_deadline(Duration::from_secs(240));
     let mut client = cluster.client(0).await;
     let holder = client.lease_grant(300, None).await.expect("a lease").id();

@@ -1,4 +1,4 @@
-//! Administrative commands name the locks that they endanger, and `del` can spare them.
+//! Administrative commands name the locks that they endanger, and `del` refuses or spares them.
 
 use std::time::Duration;
 
@@ -98,13 +98,14 @@ async fn a_failed_search_stops_only_a_dry_run() {
     let red = root.of("red:pw");
     red.out("put red/k v").await;
     assert_has(&red.refusal("del red/ --prefix --dry-run").await, "cannot check");
-    let [out, warning] = red.exits(0, "del red/ --prefix").await;
-    assert_eq!(out, "1\n");
-    assert_has(&warning, "without a check");
+    assert_has(&red.refusal("del red/ --prefix --in-pages").await, "needs the right to read");
+    let lease = root.lease().await;
+    root.out(&format!("put red/leased v --lease {lease}")).await;
+    assert_has(&red.notes(&format!("lease revoke {lease}")).await, "without a check");
 }
 
 #[tokio::test]
-async fn del_spares_holders_and_waiters_only_on_request() {
+async fn del_removes_holders_waiters_and_records_only_by_force() {
     if is_etcd() {
         return;
     }
@@ -112,7 +113,7 @@ async fn del_spares_holders_and_waiters_only_on_request() {
     let shell = Shell::new(at);
     let (job, key) = shell.holder("lock job --owner first").await;
     let _waiter = shell.job("lock job --shared --owner second");
-    queued(&cluster.channel(0), "job", &[key.into()]).await;
+    queued(&cluster.channel(0), "job", &[key.clone().into()]).await;
     assert_has(&dry_run(&shell, "auth enable").await, "job: holder first, waiter second\n");
     shell.out("put job/5 v").await;
     shell.out("lock job/daily --once monday -- true").await;
@@ -124,11 +125,45 @@ async fn del_spares_holders_and_waiters_only_on_request() {
     let sparing = "del job/ --prefix --spare-locks";
     assert_has(&shell.refusal(&format!("{sparing} --fence job=1")).await, "stale");
     assert_eq!(shell.out(&format!("{sparing} --prev-kv")).await, "1\njob/5\nv\n");
-    let [out, warning] = shell.exits(0, "del job/ --prefix").await;
-    assert_eq!(out, "3\n");
-    assert_has(&warning, record);
-    assert_has(&warning, "job: holder first, waiter second\n");
+    shell.out("put job/5 v").await;
+    for range in [
+        "job/ --prefix",
+        "job/ --prefix --in-pages",
+        "j --from-key",
+        "job/daily --prefix",
+        "job/daily.once/monday",
+        &key,
+    ] {
+        assert_has(&shell.refusal(&format!("del {range}")).await, "--force deletes them too");
+    }
+    assert_eq!(shell.out("del job/5").await, "1\n");
+    assert_eq!(shell.out("del job/ --prefix --force").await, "3\n");
     assert_eq!(job.code().await, Some(74));
+}
+
+/// As during a rolling upgrade, when the cluster cannot check the range.
+#[tokio::test]
+async fn del_checks_the_range_itself_below_version_6() {
+    let (cluster, at) =
+        if is_etcd() { member().await } else { member_with(&["--holdfast-hold-version"]).await };
+    let shell = Shell::new(at);
+    if !is_etcd() {
+        assert_has(&shell.out("version").await, "cluster version 5");
+    }
+    let lease = shell.lease().await;
+    put_all(&cluster, [format!("a/job/{lease}")], &lease).await;
+    put_all(&cluster, (0..120).map(|number| format!("a/data/{number}")), "0").await;
+    assert_has(&shell.refusal("del a/ --prefix").await, "--force deletes them too");
+    let revision = async || {
+        let now: serde_json::Value =
+            serde_json::from_str(&shell.out("get a -w json").await).unwrap();
+        now["header"]["revision"].as_i64().unwrap()
+    };
+    let before = revision().await;
+    assert_eq!(shell.out("del a/data/ --prefix").await, "120\n");
+    assert_eq!(revision().await, before + 1);
+    assert_eq!(shell.out("del a/data/ --prefix").await, "0\n");
+    assert_eq!(shell.out("get a/ --prefix --count-only").await, "1\n");
 }
 
 #[tokio::test]
@@ -138,9 +173,7 @@ async fn del_in_pages_deletes_the_whole_range_over_several_revisions() {
     let lease = shell.lease().await;
     let keys = (0..120).map(|number| format!("k{number}/{lease}"));
     put_all(&cluster, keys.chain(["l".to_owned()]), &lease).await;
-    let [out, warning] = shell.exits(0, "del k --prefix --in-pages").await;
-    assert_eq!(out, "120\n");
-    assert_has(&warning, "of 120 locks");
+    assert_eq!(shell.out("del k --prefix --in-pages --force").await, "120\n");
     assert_eq!(shell.out("get k --from-key --count-only").await, "1\n");
     let now: serde_json::Value = serde_json::from_str(&shell.out("get l -w json").await).unwrap();
     let before = now["header"]["revision"].as_i64().unwrap() - 1;

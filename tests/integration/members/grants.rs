@@ -82,36 +82,40 @@ async fn a_grant_that_arrives_late_is_not_passed_to_the_client() {
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn a_member_that_stops_keeps_the_keys_of_waiting_calls_that_have_a_lease() {
+async fn a_member_that_stops_keeps_only_the_places_of_calls_that_are_repeated() {
     let mut members = cluster(3, &[]).await;
     let stops = members.remove(0);
     let channel = members[0].connect().await;
     let (first, mine) = (lease(&channel, 60).await, lease(&channel, 60).await);
     lock(channel.clone(), first).await.unwrap();
-    let call = waits(&stops, mine, 2).await;
+    let given_up = waits(&stops, lease(&channel, 60).await, 2).await;
+    let call = waits(&stops, mine, 3).await;
     // The member creates a lease for this call. No other member can use it.
-    let leaseless = waits(&stops, 0, 3).await;
-    let later = lease(&channel, 60).await;
-    let after = waits(&members[1], later, 4).await;
+    let leaseless = waits(&stops, 0, 4).await;
+    let after = waits(&members[1], lease(&channel, 60).await, 5).await;
     let key = format!("m/{mine:x}");
     let place = members[0].node().replica.view().get(key.as_bytes()).expect("its place");
 
-    within("the member stops", stops.terminate()).await;
-    for call in [call, leaseless] {
-        let refused = call.await.unwrap().unwrap_err();
-        assert_eq!(
-            (refused.code(), refused.message()),
-            (Code::Unavailable, "etcdserver: server stopped")
-        );
-    }
+    let other = members[1].connect().await;
+    let repeating = async {
+        for call in [call, given_up, leaseless] {
+            let refused = call.await.unwrap().unwrap_err();
+            assert_eq!(
+                (refused.code(), refused.message()),
+                (Code::Unavailable, "etcdserver: server stopped")
+            );
+        }
+        // As a client does that pauses before it tries the next member.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        tokio::spawn(lock(other, mine))
+    };
+    let (_, again) = tokio::join!(within("the member stops", stops.terminate()), repeating);
     let node = members[0].node();
-    eventually(node, "the member's own lease is revoked", || {
+    eventually(node, "the other two places are gone", || {
         (node.inspect().queue(b"m", 1).1 == 3).then_some(())
     })
     .await;
     assert_eq!(node.replica.view().get(key.as_bytes()), Some(place), "the key is kept");
-    // The client repeats its call on another member, and is next in the queue.
-    let again = tokio::spawn(lock(members[1].connect().await, mine));
     unlock(&channel, first).await;
     assert_eq!(within("its turn", again).await.unwrap().unwrap().key, key);
     assert!(!after.is_finished());

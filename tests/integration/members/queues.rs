@@ -10,7 +10,9 @@ use holdfast_base::types::LeaseId;
 use holdfast_lock::leader::{self, WaitResult};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
-use holdfast_messages::pb::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest};
+use holdfast_messages::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
+};
 use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
 use holdfast_messages::pb::v3electionpb::{CampaignRequest, LeaderKey, ProclaimRequest};
 use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
@@ -155,7 +157,7 @@ async fn unlock_deletes_any_key_only_if_configured_like_etcd() {
 #[tokio::test]
 #[ignore = "real clock"]
 async fn a_lease_made_for_a_connection_is_renewed_until_the_connection_closes() {
-    let cluster = cluster(1, &["--holdfast-lease0=connection"]).await;
+    let cluster = cluster(1, &[]).await;
     let (holder, observer) = (cluster[0].connect().await, cluster[0].connect().await);
     let lock = LockRequest { name: "m".into(), lease: 0 };
     let held = LockClient::new(holder.clone()).lock(lock).await.unwrap();
@@ -173,6 +175,96 @@ async fn a_lease_made_for_a_connection_is_renewed_until_the_connection_closes() 
     let left = LeaseTimeToLiveRequest { id, keys: false };
     let left = LeaseClient::new(observer).lease_time_to_live(left).await.unwrap().into_inner();
     assert!(left.ttl > 50, "{left:?}");
+}
+
+/// Without a quorum the Unlock fails. Its caller is done with the lock, which must then expire.
+#[tokio::test]
+#[ignore = "real clock"]
+async fn an_unlock_that_fails_ends_the_renewals_too() {
+    let mut members = cluster(3, &[]).await;
+    let mut locks = LockClient::new(members[0].connect().await);
+    let held = locks.lock(LockRequest { name: "m".into(), lease: 0 }).await.unwrap().into_inner();
+    for member in members.split_off(1) {
+        within("a member stops", member.terminate()).await;
+    }
+    let node = members[0].node();
+    assert_eq!(node.background().len(), 1, "the task that renews the lease");
+    let mut unlock = tonic::Request::new(UnlockRequest { key: held.key.clone() });
+    unlock.set_timeout(Duration::from_millis(500));
+    locks.unlock(unlock).await.unwrap_err();
+    within("the end of the renewals", async {
+        while !node.background().is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    assert!(node.replica.view().get(&held.key).is_some());
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn unlock_with_the_name_of_a_held_lock_names_the_mistake() {
+    let cluster = cluster(1, &[]).await;
+    let mut locks = LockClient::new(cluster[0].connect().await);
+    let held = locks.lock(LockRequest { name: "m".into(), lease: 0 }).await.unwrap().into_inner();
+    let refused = locks.unlock(UnlockRequest { key: "m".into() }).await.unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument);
+    assert!(refused.message().contains("the key that Lock has returned"), "{refused}");
+    // A repetition stays harmless.
+    for key in [held.key.clone(), held.key, "m".into()] {
+        locks.unlock(UnlockRequest { key }).await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_caller_names_its_owner_in_metadata() {
+    fn by<T>(owner: &str, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        request.metadata_mut().insert("holdfast-owner", owner.parse().unwrap());
+        request
+    }
+    let cluster = cluster(1, &[]).await;
+    let channel = cluster[0].connect().await;
+    let (mut locks, lock) =
+        (LockClient::new(channel.clone()), LockRequest { name: "m".into(), lease: 0 });
+    let refused = locks.lock(by(&"x".repeat(257), lock.clone())).await.unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument);
+    let key = locks.lock(by("alice", lock)).await.unwrap().into_inner().key;
+    let campaign =
+        CampaignRequest { name: "e".into(), lease: lease(&channel, 60).await, value: "v".into() };
+    let elected = ElectionClient::new(channel).campaign(by("bob", campaign)).await.unwrap();
+    let owner = |key: &[u8]| cluster[0].node().replica.machine().place_info(key).unwrap().owner;
+    assert_eq!([owner(&key), owner(&elected.into_inner().leader.unwrap().key)], ["alice", "bob"]);
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_lock_waits_for_the_users_of_rw_mutex_that_came_before() {
+    let cluster = cluster(1, &[]).await;
+    let (channel, node) = (cluster[0].connect().await, cluster[0].node());
+    let put = async |key: &str, lease| {
+        let put = PutRequest { lease, ..plain_put(key.to_owned()) };
+        KvClient::new(channel.clone()).put(put).await.unwrap();
+    };
+    let [reader, writer, later] =
+        [lease(&channel, 60).await, lease(&channel, 60).await, lease(&channel, 60).await];
+    put("m/read/1800000000000000000", 0).await;
+    put("m/read/settings", later).await;
+    put("m/read/1800000000000000001", reader).await;
+    put("m/write/1800000000000000002", writer).await;
+    let mut locks = LockClient::new(channel.clone());
+    let call =
+        tokio::spawn(async move { locks.lock(LockRequest { name: "m".into(), lease: 0 }).await });
+    eventually(node, "the call is queued", || node.first_in_queue(b"m")).await;
+    // This one waits for the call.
+    put("m/write/1800000000000000003", later).await;
+    for id in [reader, writer] {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert!(!call.is_finished());
+        LeaseClient::new(channel.clone()).lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
+    }
+    within("the grant", call).await.unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use super::leases::Woken;
 use super::*;
 use holdfast_base::types::LeaseId;
 use holdfast_lock::request::{Kind, Request};
-use holdfast_lock::rules::Rules;
+use holdfast_lock::rules::UnlockRule;
 use holdfast_lock::{QueueServices, call, polled};
 use holdfast_messages::pb::etcdserverpb::LeaseGrantRequest;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
@@ -170,14 +170,14 @@ async fn a_holder_that_repeats_its_call_without_a_majority_gets_an_unknown_outco
 async fn a_grant_that_its_caller_does_not_receive_is_undone() {
     let scene = Fixture::without_commits().await;
     let node = scene.cluster[0].node();
-    let queues = QueueServices::new(node.clone(), Rules::default());
+    let queues = QueueServices::new(node.clone(), UnlockRule::Strict);
     let request = Request {
         caller: Caller::default(),
         name: "m".into(),
         lease: LeaseId(scene.lease),
         client: String::new(),
         until: None,
-        kind: Kind::EtcdLock { renew_while: None },
+        kind: Kind::EtcdLock(Default::default()),
         memory: Default::default(),
     };
     let mut entering = Box::pin(call::enter(&queues, request));

@@ -30,7 +30,7 @@ pub(super) enum Danger<'a> {
     Rights(Narrowing<'a>),
     AuthEnabled,
     RevokedLease(i64),
-    /// The `key` and `range_end` of a request.
+    /// The `key` and `range_end` of a request. Only for a dry run, because the cluster refuses the delete.
     DeletedKeys(Bytes, Bytes),
     /// A variant of such a change that spares all locks.
     Harmless,
@@ -56,7 +56,7 @@ impl Danger<'_> {
                 "they end at once, so the next holder can begin while a job still runs"
             }
             Danger::DeletedKeys(..) => {
-                "they end at once, so the next holder can begin while a job still runs; --spare-locks keeps them"
+                "with --force they end at once, so the next holder can begin while a job still runs; --spare-locks keeps them"
             }
             Danger::Harmless => return None,
         })
@@ -64,8 +64,8 @@ impl Danger<'_> {
 
     /// Whether the change will be refused as the search was, which then needs no message of its own.
     fn is_refused_too(&self, error: &Error) -> bool {
-        // These need the right to write, and their search needs the right to read.
-        let is_write = matches!(self, Danger::DeletedKeys(..) | Danger::RevokedLease(_));
+        // It needs the right to write, and its search needs the right to read.
+        let is_write = matches!(self, Danger::RevokedLease(_));
         let is_unknown = error.is(Cause::UserNotFound) || error.is(Cause::RoleNotFound);
         is_unknown || error.is(Cause::Denied) && !is_write
     }
@@ -84,7 +84,7 @@ pub struct Risky<T: Args> {
 pub struct Caution {
     /// Only name the holders, waiters and records of --once that this would endanger, and change nothing
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 impl Caution {

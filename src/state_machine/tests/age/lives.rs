@@ -169,6 +169,8 @@ impl Lock {
             KvWrite::Put(put(&data, "")),
             KvWrite::Txn(txn(vec![], vec![TxnOp::Put(put(&data, "again"))], vec![])),
             KvWrite::DeleteRange(delete(one(&data))),
+            KvWrite::Put(put(&data, "")),
+            KvWrite::DeleteData(delete(one(&data))),
         ] {
             member.ok(Command::Fenced(Fenced {
                 fences: vec![Fence { name: name.clone(), token }],

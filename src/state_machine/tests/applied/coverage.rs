@@ -31,6 +31,9 @@ const SINCE: &[(u32, &str)] = &[
     (4, "refusal RotationUnderWay"),
     (4, "refusal NoPassword"),
     (5, "command Ending"),
+    (6, "command Fenced DeleteData"),
+    (6, "rejection NotOnlyData"),
+    (6, "rejection Session BesideRwMutex"),
 ];
 
 /// Defines a function that returns the name of a variant, and the list of all names.
@@ -64,6 +67,7 @@ kinds!(command, COMMANDS: Command {
     Command::Fenced(Fenced { write: KvWrite::Put(_), .. }) => "command Fenced Put",
     Command::Fenced(Fenced { write: KvWrite::DeleteRange(_), .. }) => "command Fenced DeleteRange",
     Command::Fenced(Fenced { write: KvWrite::Txn(_), .. }) => "command Fenced Txn",
+    Command::Fenced(Fenced { write: KvWrite::DeleteData(_), .. }) => "command Fenced DeleteData",
     Command::Join(_) => "command Join",
     Command::Release(Release { forced: None, .. }) => "command Release",
     Command::Release(Release { forced: Some(_), .. }) => "command Release by force",
@@ -183,6 +187,7 @@ kinds!(rejection, REJECTIONS: Rejection {
     Rejection::Detached(_) => "rejection Detached",
     Rejection::TooManyHolds(_) => "rejection TooManyHolds",
     Rejection::StaleFence { .. } => "rejection StaleFence",
+    Rejection::NotOnlyData => "rejection NotOnlyData",
     Rejection::NoSpace => "rejection NoSpace",
     Rejection::TooManyAlarms(_) => "rejection TooManyAlarms",
     Rejection::Corrupt => "rejection Corrupt",
@@ -193,6 +198,7 @@ kinds!(rejection, REJECTIONS: Rejection {
     Rejection::Session(SessionRejection::IdInUse) => "rejection Session IdInUse",
     Rejection::Session(SessionRejection::TooManyPlaces) => "rejection Session TooManyPlaces",
     Rejection::Session(SessionRejection::NotRelaxed) => "rejection Session NotRelaxed",
+    Rejection::Session(SessionRejection::BesideRwMutex) => "rejection Session BesideRwMutex",
 });
 
 kinds!(refusal, REFUSALS: AuthRejection {

@@ -419,6 +419,7 @@ fn without_fences(write: KvWrite) -> Command {
         KvWrite::Put(put) => Command::Put(put),
         KvWrite::DeleteRange(delete) => Command::DeleteRange(delete),
         KvWrite::Txn(txn) => Command::Txn(txn),
+        KvWrite::DeleteData(_) => Command::Fenced(Fenced { fences: Vec::new(), write }),
     }
 }
 

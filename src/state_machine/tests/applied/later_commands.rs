@@ -10,6 +10,8 @@ const UNOWNED: i64 = 0x12;
 const EXPIRED: i64 = 0x13;
 /// The lock that they share.
 const SHARED: &str = "n/s";
+/// A name that etcd's `RWMutex` holds.
+const RW_MUTEX: &str = "n/rw";
 /// Users with no, one and two passwords.
 const ACCOUNTS: [&str; 3] = ["passwordless", "settled", "rotating"];
 
@@ -31,6 +33,10 @@ pub fn prepare(recorder: &mut Recorder) {
     recorder.ok(enter(EXPIRED, 1, &[(SHARED, READ)]));
     recorder.ok(open(UNOWNED));
     recorder.ok(enter(UNOWNED, 1, &[(SHARED, WRITE)]));
+    if recorder.machine().version().number >= 6 {
+        let key = format!("{RW_MUTEX}/write/1800000000000000000");
+        recorder.ok(Command::Put(put_on(&key, "", UNOWNED)));
+    }
     if recorder.machine().version().number >= ACCOUNTS_SINCE {
         for name in ACCOUNTS {
             if recorder.machine().auth().user(name).is_some() {
@@ -125,6 +131,13 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
     if machine.version().number >= ENDINGS_SINCE {
         all.extend(endings(machine, "n", 1, tokens[0]));
         all.push(endings::call(EndingCall::LeaseRevoke { id: LeaseId(OWNED) }));
+    }
+    if machine.version().number >= 6 {
+        for range in [one("k"), queue_range(b"n")] {
+            let write = KvWrite::DeleteData(delete(range));
+            all.push(Command::Fenced(Fenced { fences: Vec::new(), write }));
+        }
+        all.push(enter(OWNED, 9, &[(RW_MUTEX, WRITE)]));
     }
     all
 }

@@ -20,14 +20,15 @@ pub fn run(run: &mut Run) {
     for number in 0..count {
         run.apply(Command::Put(put_on(&keys.name(number), &value, lease.0)));
     }
-    for kind in 0..12 {
+    for kind in 0..16 {
         keys.next = 0;
-        let write = match kind % 3 {
+        let write = match kind % 4 {
             0 => KvWrite::Put(keys.put(run)),
             1 => KvWrite::Txn(keys.txn(run, count, 3)),
-            _ => KvWrite::DeleteRange(keys.delete(run)),
+            2 => KvWrite::DeleteRange(keys.delete(run)),
+            _ => KvWrite::DeleteData(keys.delete(run)),
         };
-        let command = wrapped(run, write, kind / 3);
+        let command = wrapped(run, write, kind / 4);
         run.apply(command);
     }
     run.apply(Command::LeaseRenew { ids: vec![lease] });
@@ -47,7 +48,7 @@ fn wrapped(run: &mut Run, write: KvWrite, carrier: usize) -> Command {
         (0, KvWrite::Put(put)) => Command::Put(put),
         (0, KvWrite::Txn(txn)) => Command::Txn(txn),
         (0, KvWrite::DeleteRange(delete)) => Command::DeleteRange(delete),
-        (1, write) => Command::Fenced(fenced(write)),
+        (0 | 1, write) => Command::Fenced(fenced(write)),
         (2, write) => Command::WriteFrom(WriteFrom { client, write: fenced(write) }),
         (_, write) => Command::FencedShared {
             shared: Vec::new(),

@@ -178,6 +178,9 @@ impl Model {
                     KvWrite::Put(put) => Command::Put(put),
                     KvWrite::DeleteRange(delete) => Command::DeleteRange(delete),
                     KvWrite::Txn(txn) => Command::Txn(txn),
+                    KvWrite::DeleteData(_) => {
+                        unreachable!("the model gets only writes of version 0")
+                    }
                 };
                 return self.command(work, &command);
             }

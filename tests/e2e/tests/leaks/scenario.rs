@@ -174,7 +174,7 @@ impl Scenario {
         self.as_root("user delete red").await;
         match cause {
             // One delete needs more memory than the pages that the manual advises.
-            Cause::Prefix => drop(self.as_root("del red/ --prefix").await),
+            Cause::Prefix => drop(self.as_root("del red/ --prefix --force").await),
             Cause::Column("connections") => {}
             Cause::Column(_) => drop(self.as_root("user revoke-leases red").await),
         }
