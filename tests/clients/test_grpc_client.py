@@ -3,6 +3,7 @@
 After each fault, the holder in the cluster's own keys must be a client that works with its token.
 """
 
+import json
 import os
 import re
 import signal
@@ -13,6 +14,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 
 import pytest
 
@@ -24,7 +26,7 @@ from test_manual import blocks
 
 pytestmark = pytest.mark.manual
 
-*_, GENERATE_PYTHON, GENERATE_GO, RUN = blocks("sh", ROOT / "docs/guide/grpc.md")
+*_, GENERATE_PYTHON, GENERATE_GO, _SHORT, RUN = blocks("sh", ROOT / "docs/guide/grpc.md")
 (CLIENT,) = re.findall(r"<< 'END'\n(.*)^END$", RUN, re.S | re.M)
 (TTL,) = map(int, re.findall(r"^TTL = (\d+)", CLIENT, re.M))
 VERBS = ("lock", "campaign")
@@ -195,13 +197,13 @@ def test_a_killed_holder_is_succeeded_and_one_without_its_key_stops(site: Site) 
         site.confirm(verb, last)
 
 
-def test_a_waiter_that_gives_up_after_a_restart_leaves_no_place(site: Site) -> None:
-    """The stopped member has kept the place, and the waiter has had no time to repeat its call."""
+def test_a_waiter_that_gives_up_after_a_crash_leaves_no_place(site: Site) -> None:
+    """The killed member has left the place, and the waiter has had no time to repeat its call."""
     site.witness = 1
     first, waiter = site.join("lock", 1, 2), site.join("lock", 0, 1, 2)
     token = site.confirm("lock", first)
     waiter.process.send_signal(signal.SIGSTOP)
-    strike(site, "SIGTERM", 0)
+    strike(site, "SIGKILL", 0)
     assert len(site.tokens("lock")) == 2
     waiter.process.terminate()
     waiter.process.send_signal(signal.SIGCONT)
@@ -233,9 +235,11 @@ def test_a_client_that_renews_elsewhere_holds_without_knowing_it(site: Site) -> 
 def test_unlock_takes_the_key_of_a_place_and_not_the_name(single: Cluster) -> None:
     lease = single.post("/v3/lease/grant", {"TTL": ENDLESS})["ID"]
     single.post("/v3/lock/lock", {"name": encoded("report"), "lease": lease})
-    for key, places in (("report", 1), (f"report/{int(lease):x}", 0)):
-        single.post("/v3/lock/unlock", {"key": encoded(key)})
-        assert len(single.places("report")) == places
+    with pytest.raises(HTTPError) as refusal:
+        single.post("/v3/lock/unlock", {"key": encoded("report")})
+    assert "the key that Lock has returned" in json.load(refusal.value)["message"]
+    single.post("/v3/lock/unlock", {"key": encoded(f"report/{int(lease):x}")})
+    assert not single.places("report")
 
 
 USES_THE_GO_CLIENT = """package main

@@ -101,15 +101,17 @@ def rustc_flags(*further_crates: str) -> list[str]:
     env = {name: value for name, value in os.environ.items() if name != "CC"}
     built = subprocess.check_output([*build.split(), "--message-format=json"], cwd=ROOT, env=env)
     crates = ("tokio", "holdfast_client", *further_crates)
+    artifacts = [it for it in map(json.loads, built.splitlines()) if "filenames" in it]
     libraries = {
-        it["target"]["name"]: it["filenames"][0]
-        for it in map(json.loads, built.splitlines())
-        if "filenames" in it and it["target"]["name"] in crates
+        it["target"]["name"]: it["filenames"]
+        for it in artifacts
+        if it["target"]["name"] in crates
         # The build scripts have copies of their own, with fewer features.
         if it["target"]["name"] != "log" or "std" in it["features"]
     }
-    flags = [f"--extern={name}={file}" for name, file in libraries.items()]
-    return [*flags, "--edition=2024", "-Aunused", f"-Ldependency={TARGET}/debug/deps"]
+    flags = [f"--extern={name}={file}" for name, files in libraries.items() for file in files]
+    folders = {Path(file).parent for it in artifacts for file in it["filenames"]}
+    return [*flags, "--edition=2024", "-Aunused", *(f"-Ldependency={it}" for it in folders)]
 
 
 def test_rust(single: Cluster, tmp_path: Path) -> None:
@@ -171,18 +173,25 @@ def test_the_lines_for_curl_fail_unless_the_work_is_done(single: Cluster) -> Non
     assert [call(it) for it in ("true", "false")] == [(0, "succeeded")] * 2
 
 
-def test_worker_ids_differ_and_a_freeze_needs_no_process(single: Cluster, tmp_path: Path) -> None:
-    worker, freeze, end = blocks("sh", ROOT / "docs/guide/recipes.md")
+def test_worker_ids_differ(single: Cluster, tmp_path: Path) -> None:
+    worker = blocks("sh", ROOT / "docs/guide/recipes.md")[0]
     beside_another = f"{worker.split(' -- ')[0]} -- {worker}"
     assert run(single, tmp_path, "sh", "-c", beside_another) == "worker 1\n"
 
-    deploy = ["lock", "deploy", "--try", "--", "true"]
-    run(single, tmp_path, "sh", "-c", freeze, HOST=single.endpoints[0])
-    refused = single.holdfast(*deploy)
-    assert refused.returncode == 75
-    assert "frozen for the sale" in refused.stderr
-    run(single, tmp_path, "sh", "-c", end, HOST=single.endpoints[0])
-    single.holdfast(*deploy).check_returncode()
+
+def test_a_freeze_stops_the_deployments_that_wait(single: Cluster, tmp_path: Path) -> None:
+    _, freeze, deploy, end = blocks("sh", ROOT / "docs/guide/recipes.md")
+    running = single.post("/v1/locks/acquire", {"name": "deploy"})
+    path = f"{tmp_path}:{os.environ['PATH']}"
+    assert run(single, tmp_path, "sh", "-c", "holdfast get deploy/frozen") == ""
+    waiting = [single.spawn("sh", "-c", f"exec 2>&1; {deploy}", PATH=path) for _ in range(2)]
+    single.await_places("deploy", 3)
+    run(single, tmp_path, "sh", "-c", freeze)
+    single.post("/v1/locks/release", {"handle": running["handle"]})
+    for deployment in waiting:
+        assert deployment.wait() == 75
+        assert "frozen for the sale" in deployment.stdout.read()
+    assert run(single, tmp_path, "sh", "-c", f"{end}\n{deploy}").endswith("deploying\n")
 
 
 def test_the_step_of_a_restore_also_marks_an_exhausted_id(single: Cluster, tmp_path: Path) -> None:
@@ -266,6 +275,7 @@ def test_grpc_in_the_readme_and_in_its_guide(single: Cluster, tmp_path: Path) ->
     for expected in (
         *blocks("text", guide),
         '"key": "am9icy83"',
+        "written under the lock",
         "holding report/",
         "leads: false",
     ):
