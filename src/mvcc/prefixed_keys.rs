@@ -173,7 +173,7 @@ impl PrefixedKeys {
 pub(super) fn common_prefix_bytes(a: &[u8], b: &[u8]) -> usize {
     // Keys can share megabytes, which would take milliseconds byte by byte.
     const CHUNK_BYTES: usize = 64;
-    let chunks = a.chunks_exact(CHUNK_BYTES).zip(b.chunks_exact(CHUNK_BYTES));
+    let chunks = a.as_chunks::<CHUNK_BYTES>().0.iter().zip(b.as_chunks::<CHUNK_BYTES>().0);
     let skipped = CHUNK_BYTES * chunks.take_while(|(a, b)| a == b).count();
     skipped + a[skipped..].iter().zip(&b[skipped..]).take_while(|(a, b)| a == b).count()
 }

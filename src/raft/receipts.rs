@@ -132,7 +132,7 @@ mod tests {
         let mut arrivals = Arrivals::watch(&mut request).unwrap();
         let mut receipts = std::pin::pin!(for_request(&Request::from_http(request)));
         let mut slow = Vec::new();
-        for piece in bytes.chunks_exact(2_002) {
+        for piece in bytes.as_chunks::<2_002>().0 {
             arrivals.on_piece(piece);
             slow.push(receipts.next().await.unwrap().unwrap().slow);
         }

@@ -83,8 +83,8 @@ impl ClusterVersion {
         let Release { major, minor, patch } = self.release;
         let mut bytes = [0; 10];
         bytes[..4].copy_from_slice(&self.number.to_le_bytes());
-        for (chunk, part) in bytes[4..].chunks_exact_mut(2).zip([major, minor, patch]) {
-            chunk.copy_from_slice(&part.to_le_bytes());
+        for (chunk, part) in bytes[4..].as_chunks_mut().0.iter_mut().zip([major, minor, patch]) {
+            *chunk = part.to_le_bytes();
         }
         bytes
     }

@@ -651,7 +651,7 @@ fn metadata_of_queue_keys() {
         let outcome = machine.apply(Position { term: 1, index }, &entry, &mut batch);
         outcome.expect("applied").reply.expect("not refused");
         engine.apply(batch).expect("stored");
-        for table in [b'h', b'f'] {
+        for table in *b"hf" {
             let mut collect = |key: &[u8], value: &[u8]| {
                 let table = char::from(table);
                 written.push((format!("{table}-key"), key.to_vec()));

@@ -254,7 +254,7 @@ fn unlinked_sources(document: &str) -> Vec<String> {
     let text = without_code_blocks(document);
     let parts: Vec<&str> = text.split('`').skip(1).collect();
     // Each pair is a piece of code and the text that follows it.
-    let unlinked = parts.chunks_exact(2).filter(|pair| !pair[1].starts_with("]("));
+    let unlinked = parts.as_chunks::<2>().0.iter().filter(|pair| !pair[1].starts_with("]("));
     unlinked.map(|pair| pair[0].to_owned()).filter(|code| is_source(code)).collect()
 }
 

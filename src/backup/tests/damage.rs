@@ -108,7 +108,7 @@ fn a_mutated_page_gives_an_error_or_no_more_than_the_file_holds() {
     assert!(files.iter().all(|file| read_etcd(file).is_ok()));
     let mut seeds = Vec::new();
     for (file, bytes) in files.iter().enumerate() {
-        for (number, page) in bytes.chunks_exact(PAGE_BYTES).enumerate() {
+        for (number, page) in bytes.as_chunks::<PAGE_BYTES>().0.iter().enumerate() {
             let used = page.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
             seeds.push([&[file as u8, number as u8], &page[..used]].concat());
         }

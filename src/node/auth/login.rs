@@ -310,8 +310,8 @@ fn disabled_error() -> LoginFailure {
 
 pub(super) fn random_bytes(entropy: &dyn Entropy) -> [u8; 16] {
     let mut bytes = [0; 16];
-    for half in bytes.chunks_exact_mut(8) {
-        half.copy_from_slice(&entropy.random_u64().to_le_bytes());
+    for half in bytes.as_chunks_mut().0 {
+        *half = entropy.random_u64().to_le_bytes();
     }
     bytes
 }

@@ -246,10 +246,9 @@ pub fn random_auth_change(random: &mut Random) -> Command {
             token_sha256: [random.number() as u8; 32],
             auth_revision: random.below(12),
         },
-        4 | 5 => AuthChange::UserAdd {
-            name: user,
-            password_hash: Some(hash).filter(|_| random.one_in(2)),
-        },
+        4 | 5 => {
+            AuthChange::UserAdd { name: user, password_hash: random.one_in(2).then_some(hash) }
+        }
         6 => AuthChange::UserDelete { name: user },
         7 => AuthChange::UserChangePassword { name: user, password_hash: hash },
         8 | 9 => AuthChange::UserGrantRole { user, role: role(random) },

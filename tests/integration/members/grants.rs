@@ -96,7 +96,7 @@ async fn a_member_that_stops_keeps_only_the_places_of_calls_that_are_repeated() 
     let key = format!("m/{mine:x}");
     let place = members[0].node().replica.view().get(key.as_bytes()).expect("its place");
 
-    let other = members[1].connect().await;
+    let (other, mut again) = (members[1].connect().await, None);
     let repeating = async {
         for call in [call, given_up, leaseless] {
             let refused = call.await.unwrap().unwrap_err();
@@ -107,9 +107,9 @@ async fn a_member_that_stops_keeps_only_the_places_of_calls_that_are_repeated() 
         }
         // As a client does that pauses before it tries the next member.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        tokio::spawn(lock(other, mine))
+        again = Some(tokio::spawn(lock(other, mine)));
     };
-    let (_, again) = tokio::join!(within("the member stops", stops.terminate()), repeating);
+    tokio::join!(within("the member stops", stops.terminate()), repeating);
     let node = members[0].node();
     eventually(node, "the other two places are gone", || {
         (node.inspect().queue(b"m", 1).1 == 3).then_some(())
@@ -117,6 +117,6 @@ async fn a_member_that_stops_keeps_only_the_places_of_calls_that_are_repeated() 
     .await;
     assert_eq!(node.replica.view().get(key.as_bytes()), Some(place), "the key is kept");
     unlock(&channel, first).await;
-    assert_eq!(within("its turn", again).await.unwrap().unwrap().key, key);
+    assert_eq!(within("its turn", again.unwrap()).await.unwrap().unwrap().key, key);
     assert!(!after.is_finished());
 }

@@ -229,7 +229,7 @@ async fn next_leader(
     let mut roles = node.replica.watch_role();
     let next = roles.wait_for(|role| role.term > term && role.leader.is_some());
     let next = *tokio::time::timeout_at(deadline, next).await.ok()?.ok()?;
-    Some(next).filter(|_| !*node.replica.stopping().borrow())
+    (!*node.replica.stopping().borrow()).then_some(next)
 }
 
 async fn serve_here(node: &Node, leg: &Leg, downstream: &Downstream) -> Result<(), Status> {

@@ -87,7 +87,7 @@ impl Observers {
 }
 
 async fn observe(name: usize, endpoints: &[Address], observations: &Mutex<Vec<Call>>) {
-    for stream in 0.. {
+    for stream in 0..usize::MAX {
         let member = (name + stream) % endpoints.len();
         let mut client = connect(&endpoints[member]).await;
         let (name, began) = (format!("{QUEUES}{}", lock_name(name)), now());
