@@ -219,6 +219,7 @@ CASES = {
     "xargs-ctrl-c": Case(
         "echo left right | run xargs -n 1 -P 2 ./work", [*BOTH, types(CTRL_C)], code=130
     ),
+    "sh-prompt-in-a-substitution": Case("x=$(run sh -c './ask >&2')", ANSWER, notes="alice"),
     "flock-prompt": Case("run flock file ./ask", ANSWER, notes="alice"),
     "less-prompt": Case("seq 1000 > text; run less text", PAGE),
     "less-after-a-pipe": Case(

@@ -116,7 +116,12 @@ pub fn run(
             spawn::spawn(command, mask, move || {
                 system.prepare_command()?;
                 send(&socket, &Report::Started(getpid().as_raw_pid()));
-                invite.as_ref().map_or(Ok(()), |invite| invite())?;
+                if let Some(invite) = &invite {
+                    invite()?;
+                    // An interactive shell ignores these in `$(...)`. A read would then fail instead of getting the terminal.
+                    signals::set_ignored(libc::SIGTTIN, false);
+                    signals::set_ignored(libc::SIGTTOU, false);
+                }
                 if let Some(tty) = &lent {
                     // If the wrapper has just left the foreground, the job gets the terminal on demand.
                     tty.lend(getpid());

@@ -81,13 +81,13 @@ fn watch(system: &dyn System, mut guard: &UnixStream, wrapper: &UnixStream) -> i
         let is_open = guard.read(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
         while let Some((signal, sender)) = events.next_signal() {
             match signal {
+                _ if signals::STOPPING.contains(&signal) => send(wrapper, &Report::WantsTerminal),
                 _ if signals::was_ignored(signal) => {}
                 libc::SIGINT | libc::SIGQUIT if sender.is_none() => {
                     ending = signal;
                     send(wrapper, &Report::Typed(signal));
                 }
                 libc::SIGHUP | libc::SIGINT | libc::SIGQUIT => ending = signal,
-                _ if signals::STOPPING.contains(&signal) => send(wrapper, &Report::WantsTerminal),
                 _ => {}
             }
         }

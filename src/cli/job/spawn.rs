@@ -17,7 +17,7 @@ use super::signals;
 const HEAD_BYTES: usize = 128;
 
 /// Starts `words` with the environment of this process, which must have one thread. The command blocks the signals
-/// in `mask`, and ignores those that were ignored when the wrapper started. Its process calls `prepare` first.
+/// in `mask`, and ignores those that were ignored when the wrapper started. Its process then calls `prepare`.
 pub fn spawn(
     words: &[OsString],
     mask: libc::sigset_t,
@@ -32,8 +32,8 @@ pub fn spawn(
         .transpose()?;
     let c_words = words.iter().map(|word| c_string(word)).collect::<io::Result<Vec<_>>>()?;
     let before_exec = move || {
-        prepare()?;
         signals::ALL.for_each(|signal| signals::set_ignored(signal, signals::was_ignored(signal)));
+        prepare()?;
         signals::set_blocked(&mask);
         let Some(binary) = &binary else { return Ok(()) };
         let pointers = c_words.iter().map(|word| word.as_ptr()).chain([std::ptr::null()]);

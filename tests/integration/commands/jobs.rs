@@ -215,7 +215,7 @@ async fn what_a_failed_command_leaves_is_gone_before_the_next_holder_except_a_da
         "echo $ETCD_LOCK_KEY $PPID; {workers} read -r _; exec 3<&0
         setsid sh -c 'read -r _; echo survived' <&3 & exit 3"
     );
-    let job = ["lock", "a", "--grace=1s", "--", "sh", "-c", &script, "job", STUBBORN];
+    let job = ["lock", "a", "--grace=2s", "--", "sh", "-c", &script, "job", STUBBORN];
     let mut holder = Holder::start("a", &mut holdfast(&at, &job)).await;
     let mut next = holder.successor(&at);
     let mut input = holder.wrapper.child.stdin.take().expect("it is piped");

@@ -156,6 +156,7 @@ async fn the_terminal_goes_to_the_part_of_a_pipeline_that_reads_it() {
         // The job ends only after its pager, and `timeout` is not stopped with its child.
         format!("set -m; lock a -- yes | sh -c 'read -r _; {asks}'"),
         format!("lock a -- timeout 1h sh -c '{asks}' | cat"),
+        format!("trap '' TTIN TTOU; echo $(lock a -- sh -c '{asks}')"),
     ] {
         let mut terminal = Terminal::script(&at, &format!("{line}; exit"));
         terminal.type_keys(b"alice\n");
