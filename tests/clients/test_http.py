@@ -637,12 +637,12 @@ def test_the_json_routes_accept_a_password_but_not_from_other_sites() -> None:
         for headers, text in [
             (basic("app:wrong"), "the user or the password is wrong"),
             (basic("nobody:x"), "the user or the password is wrong"),
-            (app | {"Origin": "http://other.test"}, "Origin"),
             (app | {"Content-Type": "text/plain"}, "Content-Type"),
             ({"Authorization": f"voucher:YXBw:{'A' * 43}"}, "invalid auth token"),
         ]:
             status, answer = post(cluster, "/v3/kv/put", pair, headers)
             assert (status, text in answer) == (401, True), answer
+        assert post(cluster, "/v3/kv/put", pair, app | {"Origin": "http://other.test"})[0] == 403
         assert "kvs" not in post(cluster, "/v3/kv/range", pair, app)[1]
         assert post(cluster, "/v3/kv/put", {"key": encoded("foreign")}, app)[0] == 403
 

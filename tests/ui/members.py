@@ -5,7 +5,7 @@ import json
 import os
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
@@ -34,12 +34,12 @@ def eventually(what: str, condition: Callable[[], object]) -> None:
 class Cluster:
     """Three members. Calls go to the member with the number `via`, as root if there are users."""
 
-    def __init__(self, harness: subprocess.Popen[str], auth: bool) -> None:
+    def __init__(self, harness: subprocess.Popen[str], auth: bool, flags: Sequence[str]) -> None:
         self._harness = harness
         self._waiting: list[HTTPConnection] = []
         self._headers = {"Content-Type": "application/json"}
         self.via = 0
-        started = self.do("start", members=3, auth=auth)
+        started = self.do("start", members=3, auth=auth, flags=flags)
         self.endpoints: list[str] = started["endpoints"]
         self.pids: list[int] = started["pids"]
         if auth:
@@ -141,7 +141,7 @@ class Cluster:
 
 
 @contextmanager
-def running_cluster(auth: bool = False) -> Iterator[Cluster]:
+def running_cluster(auth: bool = False, flags: Sequence[str] = ()) -> Iterator[Cluster]:
     """Runs the program in HOLDFAST_BIN. The harness removes the members when its input ends."""
     built = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "debug"
     program = os.environ.get("HARNESS_BIN", built / "harness")
@@ -150,7 +150,7 @@ def running_cluster(auth: bool = False) -> Iterator[Cluster]:
     with subprocess.Popen(
         [program], stdin=pipe, stdout=pipe, text=True, env=environment
     ) as harness:
-        cluster = Cluster(harness, auth)
+        cluster = Cluster(harness, auth, flags)
         try:
             yield cluster
         finally:

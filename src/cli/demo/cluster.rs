@@ -99,8 +99,6 @@ impl Cluster {
                 format!("--listen-peer-urls={peer_url}"),
                 format!("--initial-advertise-peer-urls={peer_url}"),
                 format!("--initial-cluster={all}"),
-                format!("--cors={url}"),
-                "--host-whitelist=127.0.0.1,localhost".to_owned(),
                 "--auto-compaction-retention=1h".to_owned(),
             ];
             let log = folder.path().join(format!("{name}.log"));

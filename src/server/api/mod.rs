@@ -48,9 +48,9 @@ use holdfast_messages::pb::v3lockpb::lock_server::LockServer;
 use holdfast_node::Node;
 use holdfast_state_machine::Right;
 
-use self::http::cors::Origins;
 use self::http::gateway::Gateway;
-use self::http::{hosts, origin, routes, ui, unread_body};
+use self::http::origin::Sites;
+use self::http::{hosts, routes, ui, unread_body};
 use self::metrics::page;
 use holdfast_etcd_api::send_times::SendTimes;
 use holdfast_etcd_api::timings::Timings;
@@ -80,8 +80,7 @@ pub struct Options {
     pub json: bool,
     /// Whether to serve the page at `/ui/`, if JSON is served.
     pub ui: bool,
-    /// The origins whose scripts may use the HTTP endpoints.
-    pub cors: Origins,
+    pub sites: Sites,
     /// The host names that unencrypted HTTP requests may contain. `None`: any.
     pub allowed_hosts: Option<Vec<String>>,
 }
@@ -148,22 +147,18 @@ impl Api {
 
     fn http(&self, services: &Arc<ClientServices>) -> Router {
         let mut http = routes::routes(self.node.clone()).merge(self.metrics());
-        let mut own = Router::new();
         if self.options.json {
             let (node, services) = (self.node.clone(), services.clone());
-            let cors = self.options.cors.clone();
-            let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes(), cors));
-            (http, own) = (http.merge(gateway.clone().etcd_routes()), gateway.own_routes());
-            own = own.merge(holdfast_lock::http::routes(&self.http_locks));
+            let gateway = Arc::new(Gateway::new(node, services, self.receive_bytes()));
+            http = http.merge(gateway.clone().etcd_routes()).merge(gateway.own_routes());
+            http = http.merge(holdfast_lock::http::routes(&self.http_locks));
             if self.options.ui {
-                (http, own) = (http.merge(ui::entrance()), own.merge(ui::routes()));
+                http = http.merge(ui::entrance()).merge(ui::routes());
             }
         }
-        let own = http::identity::check(self.node.clone(), own);
         let http = http::identity::check(self.node.clone(), http);
-        let own = unread_body::discard(origin::restrict(&self.options.cors, own));
-        let http = unread_body::discard(http.fallback(holdfast_grpc::gate::unknown));
-        let http = http::cors::allow(self.options.cors.clone(), http).merge(own);
+        let http = self.options.sites.restrict(http.fallback(holdfast_grpc::gate::unknown));
+        let http = unread_body::discard(http);
         match self.options.allowed_hosts.clone() {
             Some(hosts) => hosts::allow(hosts, http),
             None => http,

@@ -161,12 +161,11 @@ flags! {
     /// Serve the page at /ui/, which needs the API as JSON
     UI: bool = Flag::switch("holdfast-ui").default("true");
 
-    /// Origins whose scripts may use the HTTP API in a browser (CORS), comma-separated. * does not include holdfast.v1 and
-    /// /ui/
-    CORS: Origins = Flag::new("cors", "ORIGINS", |_, text| urls::origins(text)).default("*");
+    /// Web sites whose scripts may use this member, comma-separated, as in https://admin.example, or * for all. The web UI
+    /// needs its own origin here if it has neither TLS nor an advertised name [default: none]
+    CORS: Origins = Flag::new("cors", "ORIGINS", |_, text| urls::origins(text));
 
-    /// Host names that unencrypted HTTP requests may contain, comma-separated. Protects against DNS rebinding attacks in
-    /// browsers
+    /// The only host names that unencrypted HTTP requests may contain, also those of programs, comma-separated
     HOST_WHITELIST: Option<Vec<String>> = Flag::new("host-whitelist", "HOSTS", allowed_hosts).default("*");
 
     /// Number of threads that serve requests [default: 1, or half the cores on machines with more than 4]

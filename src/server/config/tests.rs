@@ -121,7 +121,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             tls: Tls::default(),
             json: true,
             ui: true,
-            cors: Origins::All,
+            cors: Origins::Listed(Vec::new()),
             allowed_hosts: None,
             warnings: vec![],
         }

@@ -200,14 +200,16 @@ fn scheme(is_secure: bool) -> &'static str {
 }
 
 /// Parses the origins in `--cors` into the form that browsers send. Browsers omit default ports; etcd keeps
-/// them, so that such an origin never matches. `*` or an empty list allows all.
+/// them, so that such an origin never matches. `*` allows all.
 ///
 /// # Errors
 ///
 /// The first item that is not an origin.
 pub(super) fn origins(text: &str) -> Result<Origins, ConfigError> {
-    if matches!(text.trim(), "" | "*") {
-        return Ok(Origins::All);
+    match text.trim() {
+        "" => return Ok(Origins::Listed(Vec::new())),
+        "*" => return Ok(Origins::All),
+        _ => {}
     }
     let origins = split(text).map(|item| {
         let url = Url::parse(item).ok().filter(|url| {

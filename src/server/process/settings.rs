@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::api;
+use crate::api::http::origin::Sites;
 use crate::config::{Config, InitialClusterState, MetricsKind, member_id};
 use holdfast_node::{Settings, Sizes};
 use holdfast_raft::replica::{Identity, Limits};
@@ -67,7 +68,12 @@ pub fn api_options(config: &Config) -> api::Options {
         tls_between_members: config.tls.outgoing.is_some(),
         json: config.json,
         ui: config.ui,
-        cors: config.cors.clone(),
+        sites: sites(config),
         allowed_hosts: config.allowed_hosts.clone(),
     }
+}
+
+pub(super) fn sites(config: &Config) -> Sites {
+    let hosts = config.allowed_hosts.as_deref().unwrap_or_default();
+    Sites::new(&config.cors, &config.advertise_client_urls, hosts)
 }

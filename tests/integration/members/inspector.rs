@@ -106,35 +106,49 @@ async fn our_own_calls_and_streams_work_in_json_and_errors_have_their_reason() {
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn the_new_routes_refuse_foreign_origins_and_hosts() {
-    let flags = ["--cors=https://admin.example", "--host-whitelist=here"];
-    let (open, narrow) = tokio::join!(cluster(1, &[]), cluster(1, &flags));
-    for request in [LIST, "GET /ui/", "OPTIONS /holdfast.v1.Locks/List"] {
-        let from = async |member: &Running, host: &str, origin: &str| {
-            send(member, request, &format!("{JSON}Host: {host}\r\nOrigin: {origin}\r\n")).await
-        };
-        for member in [&open[0], &narrow[0]] {
-            let (status, own) = from(member, "here:1", "http://here:1").await;
-            assert!(status == 200 && !own.contains("access-control-allow"), "{own}");
-            for foreign in ["https://other.example", "http://here:2", "null"] {
-                let (status, refused) = from(member, "here:1", foreign).await;
-                // The page's files are public, but no other site may read them.
-                let expected = if request == "GET /ui/" { 200 } else { 403 };
-                assert!(
-                    status == expected && !refused.contains("access-control-allow"),
-                    "{refused}"
-                );
-            }
+async fn all_routes_refuse_foreign_origins_and_unknown_names_unless_they_are_allowed() {
+    let flags = ["--cors=https://admin.example,http://proxy:8", "--host-whitelist=here,localhost"];
+    let (plain, listing, open) =
+        tokio::join!(cluster(1, &[]), cluster(1, &flags), cluster(1, &["--cors=*"]));
+    let (plain, listing, open) = (&plain[0], &listing[0], &open[0]);
+    let browser = "User-Agent: Mozilla/5.0\r\nAccept-Language: en";
+    let page_at = |origin: &str| format!("Origin: {origin}\r\nHoldfast-Page: true");
+    for request in
+        [LIST, "POST /v3/auth/status", "OPTIONS /v3/kv/put", "GET /metrics", "GET /v1/openapi.json"]
+    {
+        // The last field is the site to which the browser may show the response.
+        for (member, host, headers, status, reader) in [
+            (plain, "localhost:1", "Origin: http://localhost:1", 200, None),
+            (plain, "[::1]:1", "Origin: http://[::1]:1", 200, None),
+            (plain, "localhost:1", "Origin: https://other.example", 403, None),
+            (plain, "localhost:1", "Origin: http://localhost:2", 403, None),
+            (plain, "localhost:1", "Origin: null", 403, None),
+            (plain, "here:1", "Origin: http://here:1", 403, None),
+            (plain, "here:1", browser, 403, None),
+            (plain, "10.0.0.1:1", browser, 200, None),
+            // Programs.
+            (plain, "here:1", "User-Agent: Mozilla/5.0 PowerShell/7.4", 200, None),
+            (plain, "here:1", "User-Agent: node\r\nAccept-Language: *", 200, None),
+            // Behind proxies that remove TLS, or change the host.
+            (plain, "here", "Origin: https://here", 200, None),
+            (plain, "pool", "Origin: https://here\r\nSec-Fetch-Site: same-origin", 200, None),
+            (plain, "pool", "Origin: https://here\r\nSec-Fetch-Site: same-site", 403, None),
+            (plain, "pool", &page_at("http://10.0.0.9"), 200, None),
+            (plain, "10.0.0.1:1", &page_at("http://proxy:8"), 403, None),
+            (listing, "localhost", &page_at("http://proxy:8"), 200, Some("http://proxy:8")),
+            (listing, "here:1", "Origin: http://here:1", 200, None),
+            (listing, "here", "Origin: https://admin.example", 200, Some("https://admin.example")),
+            (listing, "here", "Origin: https://other.example", 403, None),
+            (listing, "there", "User-Agent: curl", 421, None),
+            (open, "here:1", "Origin: https://other.example", 200, Some("*")),
+        ] {
+            let headers = format!("{JSON}Host: {host}\r\n{headers}\r\n");
+            let (found, answer) = send(member, request, &headers).await;
+            let allowed =
+                answer.lines().find_map(|it| it.strip_prefix("access-control-allow-origin: "));
+            assert_eq!((found, allowed), (status, reader), "{request}\n{headers}{answer}");
         }
-        let (status, listed) = from(&narrow[0], "here", "https://admin.example").await;
-        assert!(
-            status == 200 && listed.contains("allow-origin: https://admin.example"),
-            "{listed}"
-        );
-        assert_eq!(from(&narrow[0], "there", "http://there").await.0, 421);
     }
-    let (status, etcd) = send(&open[0], "POST /v3/auth/status", "Origin: https://a\r\n").await;
-    assert!(status == 200 && etcd.contains("allow-origin: *"), "{etcd}");
 }
 
 #[tokio::test]

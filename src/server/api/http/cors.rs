@@ -1,4 +1,4 @@
-//! Cross-origin resource sharing (CORS): which sites may use this member from scripts in a browser.
+//! Cross-origin resource sharing (CORS): the headers with which a browser shows responses to the scripts of other sites.
 //!
 //! The headers are set on every response except those of gRPC, because no script can send gRPC requests: a browser
 //! uses HTTP/2 only with TLS, and the preflight request for another origin fails.
@@ -17,9 +17,8 @@ use http::header::{
 use http::{HeaderMap, Method};
 
 /// The allowed origins.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origins {
-    #[default]
     All,
     /// In the form that browsers send: lower case, without the default port.
     Listed(Vec<String>),
@@ -39,7 +38,7 @@ impl Origins {
 }
 
 /// Adds the CORS headers to all responses of `routes`, and answers OPTIONS requests for any path.
-pub fn allow(origins: Origins, routes: Router) -> Router {
+pub(super) fn allow(origins: Origins, routes: Router) -> Router {
     let origins = Arc::new(origins);
     routes.layer(middleware::from_fn(move |request: Request, next: Next| {
         let allowed = origins.allowed(request.headers());

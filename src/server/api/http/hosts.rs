@@ -1,8 +1,6 @@
-//! Checks the host names in unencrypted HTTP requests, to prevent DNS rebinding attacks.
+//! `--host-whitelist`: as in etcd, the only host names that unencrypted HTTP requests may contain.
 //!
-//! A malicious site can let its own name resolve to an address behind a firewall. Its scripts in a browser can
-//! then send requests to a member there, as if it belonged to the site. But these requests contain the name of
-//! the site as their host. With TLS the attack fails, because the member has no certificate of the site.
+//! This also binds programs. The rule of [`origin`](super::origin), which needs no flag, binds only browsers.
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ pub mod cors;
 pub(crate) mod gateway;
 pub(crate) mod hosts;
 pub(crate) mod identity;
-pub(crate) mod origin;
+pub mod origin;
 pub mod routes;
 pub(crate) mod ui;
 pub(crate) mod unread_body;

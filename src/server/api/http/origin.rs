@@ -1,65 +1,136 @@
-//! Keeps scripts of other sites away from the page and from `holdfast.v1` in JSON.
+//! Keeps the scripts of web sites away from a member, on all its HTTP routes. A site has two ways in:
 //!
-//! CORS alone only hides a response from such a script; its request would still take effect. Browsers name the site
-//! of a script in `Origin`, so these routes refuse every request with a foreign one. The default `--cors '*'`, which
-//! is etcd's, allows no site here. etcd's routes apply the same rule to requests with a password.
+//! - It calls the member's address. CORS alone would only hide the response, and the request would still take effect.
+//!   Browsers name the site in `Origin`, so a foreign one is refused.
+//! - It lets its own name resolve to the member's address (DNS rebinding), and so shares the origin of the web UI. It
+//!   has no certificate for that address. So a page without TLS needs a name that no stranger can direct: an address,
+//!   `localhost`, or one that the member's settings have.
+//!
+//! `--cors` allows a site both. Programs send no `Origin`, and may use any name.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
-use http::header::{CACHE_CONTROL, ORIGIN, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderValue, StatusCode};
-use url::Url;
+use axum::response::IntoResponse;
+use http::header::{ACCEPT_LANGUAGE, CACHE_CONTROL, ORIGIN, USER_AGENT, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderValue, Method, StatusCode};
+use url::{Host, Url};
 
 use super::cors::{self, Origins};
 use super::hosts::authority;
 use holdfast_grpc::connection::Connection;
 
-/// Restricts `routes` to requests without an origin, from the member's own page, and from sites that `cors` lists.
-/// Browsers neither store their responses nor guess their type.
-pub fn restrict(cors: &Origins, routes: Router) -> Router {
-    let routes = cors::allow(Origins::Listed(listed(cors).to_vec()), routes);
-    let cors = Arc::new(cors.clone());
-    routes.layer(middleware::from_fn(move |request: Request, next: Next| {
-        let is_allowed = is_allowed(&cors, &request);
-        async move {
-            let mut response = if is_allowed { next.run(request).await } else { refusal() };
-            let headers = response.headers_mut();
-            headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-            headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-            response
+/// Browsers send it only with TLS and to their own machine, and no script can set it.
+const RELATION: &str = "sec-fetch-site";
+
+const FOREIGN: &str = "holdfast: the request comes from another site: name its origin in --cors, or let a \
+                       proxy pass on the header Host\n";
+
+/// The sites whose scripts may use a member.
+#[derive(Debug, Clone)]
+pub struct Sites {
+    cors: Origins,
+    /// The host names that the operator has given to the member, in lower case.
+    names: Vec<String>,
+}
+
+impl Sites {
+    /// The sites in `cors`, and the member's own pages at the advertised `urls` and the listed `hosts`.
+    pub fn new(cors: &Origins, urls: &[String], hosts: &[String]) -> Sites {
+        let listed = match cors {
+            Origins::All => &[][..],
+            Origins::Listed(listed) => listed,
+        };
+        let urls = urls.iter().chain(listed).flat_map(|url| Url::parse(url));
+        let names = urls.filter_map(|url| url.host_str().map(str::to_owned));
+        Sites { cors: cors.clone(), names: names.chain(hosts.iter().cloned()).collect() }
+    }
+
+    /// Restricts `routes` to programs and these sites. Browsers neither store the responses nor guess their type.
+    pub fn restrict(&self, routes: Router) -> Router {
+        let sites = Arc::new(self.clone());
+        let check = move |request: Request, next: Next| {
+            let refusal = sites.refusal(&request);
+            async move {
+                let mut response = match refusal {
+                    None => next.run(request).await,
+                    Some(text) => (StatusCode::FORBIDDEN, text).into_response(),
+                };
+                let headers = response.headers_mut();
+                headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+                headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+                response
+            }
+        };
+        cors::allow(self.cors.clone(), routes).layer(middleware::from_fn(check))
+    }
+
+    fn refusal(&self, request: &Request) -> Option<String> {
+        let Origins::Listed(listed) = &self.cors else { return None };
+        if is_for_public_file(request) {
+            return None;
         }
-    }))
-}
+        let headers = request.headers();
+        let is_secure = Connection::from_extensions(request.extensions()).is_secure;
+        let is_trusted = |origin: &HeaderValue| {
+            listed.iter().any(|it| it.as_str() == origin)
+                || is_own(origin, authority(request), is_secure)
+        };
+        if !is_of_page(request) && !headers.get_all(ORIGIN).iter().all(is_trusted) {
+            return Some(FOREIGN.to_owned());
+        }
+        if is_secure || headers.contains_key(RELATION) {
+            return None;
+        }
+        // `Origin` has the name that the browser used, even if a proxy has changed `Host`.
+        let page = match headers.get(ORIGIN) {
+            Some(origin) => String::from_utf8_lossy(origin.as_bytes()).into_owned(),
+            None if is_of_browser(request) => format!("http://{}", authority(request)),
+            None => return None,
+        };
+        let is_safe =
+            Url::parse(&page).is_ok_and(|url| url.scheme() == "https" || self.knows(&url));
+        (!is_safe).then(|| {
+            format!(
+                "holdfast: this member does not know the name in {page:?}, which could belong to another site: use \
+                 its address or https, or name that origin in --cors\n"
+            )
+        })
+    }
 
-/// Whether [`restrict`] lets `request` pass.
-pub fn is_allowed(cors: &Origins, request: &Request) -> bool {
-    let is_secure = Connection::from_extensions(request.extensions()).is_secure;
-    let is_trusted = |origin: &HeaderValue| {
-        listed(cors).iter().any(|it| it.as_str() == origin)
-            || is_own(origin, authority(request), is_secure)
-    };
-    is_of_page(request) || request.headers().get_all(ORIGIN).iter().all(is_trusted)
-}
-
-fn listed(cors: &Origins) -> &[String] {
-    match cors {
-        Origins::All => &[],
-        Origins::Listed(listed) => listed,
+    fn knows(&self, url: &Url) -> bool {
+        match url.host() {
+            Some(Host::Domain(name)) => {
+                name == "localhost" || self.names.iter().any(|it| it == name)
+            }
+            address => address.is_some(),
+        }
     }
 }
 
-/// Recognizes the page behind a proxy that changes `Host`. Its files are public. For its calls, browsers state the
-/// relation of the sites, but only over TLS. Otherwise a header shows it, for which another site would need a preflight.
+/// The files of the web UI, and the redirects to them, contain no data. The page can then show why its calls are refused.
+fn is_for_public_file(request: &Request) -> bool {
+    let path = request.uri().path();
+    request.method() == Method::GET && (["/", "/ui"].contains(&path) || path.starts_with("/ui/"))
+}
+
+/// Recognizes a call of the web UI behind a proxy that changes `Host`. If the browser does not state the relation of the
+/// sites, a header shows it, for which another site would need a preflight.
 fn is_of_page(request: &Request) -> bool {
-    let is_file = request.method() == http::Method::GET && request.uri().path().starts_with("/ui/");
-    match request.headers().get("sec-fetch-site") {
-        Some(relation) => is_file || relation == "same-origin",
-        None => is_file || request.headers().contains_key("holdfast-page"),
+    match request.headers().get(RELATION) {
+        Some(relation) => relation == "same-origin",
+        None => request.headers().contains_key("holdfast-page"),
     }
+}
+
+/// A browser omits `Origin` when a page reads its own site with GET, as it could read the metrics. Either header alone is
+/// also sent by programs, such as PowerShell and Node.
+fn is_of_browser(request: &Request) -> bool {
+    let agent = request.headers().get(USER_AGENT);
+    agent.is_some_and(|it| it.as_bytes().starts_with(b"Mozilla/"))
+        && request.headers().contains_key(ACCEPT_LANGUAGE)
 }
 
 /// Whether `origin` is the site to which the request was sent. A proxy may have removed TLS on the way.
@@ -67,12 +138,6 @@ fn is_own(origin: &HeaderValue, authority: &str, is_secure: bool) -> bool {
     let schemes: &[&str] = if is_secure { &["https"] } else { &["http", "https"] };
     let mut own = schemes.iter().flat_map(|scheme| Url::parse(&format!("{scheme}://{authority}")));
     own.any(|url| url.origin().ascii_serialization() == *origin)
-}
-
-fn refusal() -> Response {
-    let text = "holdfast: the request comes from another site: name its origin in --cors, or let a \
-                proxy pass on the header Host\n";
-    (StatusCode::FORBIDDEN, text).into_response()
 }
 
 #[cfg(test)]

@@ -102,7 +102,7 @@ fn http_access_can_be_restricted() {
     assert!(config(&[]).json && config(&["--enable-grpc-gateway"]).json);
     assert!(!config(&["--enable-grpc-gateway=false"]).json);
     let cors = |text: &str| config(&[&format!("--cors={text}")]).cors;
-    assert_eq!((config(&[]).cors, cors("*")), (Origins::All, Origins::All));
+    assert_eq!((config(&[]).cors, cors("*")), (Origins::Listed(Vec::new()), Origins::All));
     let listed = ["https://admin.example", "http://a:8080"].map(str::to_owned);
     assert_eq!(cors("https://Admin.example:443/, http://a:8080"), Origins::Listed(listed.into()));
     for wrong in ["a.example", "*,http://a", "http://a/b", "ftp://a", "http://a?b"] {

@@ -64,7 +64,11 @@ fn remove_repeated_message(line: &mut String) {
 
 /// What a lone member of `program` answers to each step.
 async fn answers(program: &Path, script: &Script) -> Vec<Vec<String>> {
-    let flags: Vec<&str> = script.flags.iter().map(String::as_str).collect();
+    let mut flags: Vec<&str> = script.flags.iter().map(String::as_str).collect();
+    if !flags.iter().any(|flag| flag.starts_with("--cors")) {
+        // The default of etcd, but not ours.
+        flags.push("--cors=*");
+    }
     let cluster = Cluster::start_program(program, 1, &flags).await;
     let mut client = http::Client::new(cluster.client_port(0));
     let mut answers = Vec::new();

@@ -36,7 +36,6 @@ use http::{Method, Request, StatusCode};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use crate::api::http::cors::Origins;
 use holdfast_grpc::connection::Connection;
 use holdfast_grpc::dispatch::Services;
 use holdfast_grpc::grant_tracker::GrantTracker;
@@ -63,19 +62,13 @@ pub struct Gateway {
     services: Arc<dyn Services>,
     max_json_bytes: usize,
     pool: BlockingPool,
-    cors: Origins,
 }
 
 impl Gateway {
     /// Uses `services`, which accept messages of up to `receive_bytes`.
-    pub fn new(
-        node: Arc<Node>,
-        services: Arc<dyn Services>,
-        receive_bytes: usize,
-        cors: Origins,
-    ) -> Gateway {
+    pub fn new(node: Arc<Node>, services: Arc<dyn Services>, receive_bytes: usize) -> Gateway {
         let max_json_bytes = receive_bytes.saturating_mul(JSON_FACTOR);
-        Gateway { node, services, max_json_bytes, pool: BlockingPool::default(), cors }
+        Gateway { node, services, max_json_bytes, pool: BlockingPool::default() }
     }
 
     /// The routes of etcd's API.
@@ -162,7 +155,7 @@ impl Gateway {
         mut request: Request<Body>,
         deadline: Option<Instant>,
     ) -> Result<Response, Status> {
-        let refusal = password::exchange(&self.node, &self.cors, method, &mut request).await?;
+        let refusal = password::exchange(&self.node, method, &mut request).await?;
         let answer = self.call(method, request, deadline).await;
         let answer = answer.unwrap_or_else(|status| response::from_status(&status));
         match refusal {

@@ -1,7 +1,7 @@
 //! Lets a JSON request log in with a password, by replacing that with a voucher for the services.
 //!
-//! etcd's routes are open to all sites, and a browser adds a password that it remembers to any site's form. So a password
-//! counts only in a request that `holdfast.v1` would accept: one with the content type of JSON, and no foreign origin.
+//! A browser adds a password that it remembers to any site's form, which `--cors '*'` lets pass. So a password counts only
+//! with the content type of JSON, which no form has.
 //!
 //! A request whose password does not count continues as it is, because the header may be meant for a proxy. The services
 //! take it for an invalid token.
@@ -11,8 +11,6 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Request};
 use tonic::Status;
 
-use crate::api::http::cors::Origins;
-use crate::api::http::origin;
 use holdfast_fairness::budget::CallKind;
 use holdfast_grpc::connection::Connection;
 use holdfast_grpc::request_head::is_json;
@@ -38,7 +36,6 @@ pub fn presented(headers: &HeaderMap) -> Option<&str> {
 /// If the password could not be checked. The call has then not begun.
 pub async fn exchange(
     node: &Node,
-    cors: &Origins,
     method: &Method,
     request: &mut Request<Body>,
 ) -> Result<Option<Status>, Status> {
@@ -48,9 +45,9 @@ pub async fn exchange(
     else {
         return Ok(None);
     };
-    if !is_json(request.headers()) || !origin::is_allowed(cors, request) {
+    if !is_json(request.headers()) {
         return Ok(Some(status::refused_password(
-            "a password needs Content-Type: application/json, and no Origin of a site that --cors does not name",
+            "a password needs Content-Type: application/json",
         )));
     }
     let connection = Connection::from_extensions(request.extensions());
