@@ -41,8 +41,7 @@ x-cluster: &cluster
   ETCD_INITIAL_CLUSTER: member1=http://member1:2380,member2=http://member2:2380,member3=http://member3:2380
   ETCD_INITIAL_CLUSTER_TOKEN: ${HOLDFAST_TOKEN:-holdfast}
   ETCD_INITIAL_CLUSTER_STATE: new
-  # Members without data wait for all founders, because a missing one may have the only copy of the data.
-  HOLDFAST_WAIT_FOR_FOUNDERS: ${HOLDFAST_WAIT_FOR_FOUNDERS:-87600h}
+  HOLDFAST_WAIT_FOR_FOUNDERS: ${HOLDFAST_WAIT_FOR_FOUNDERS:-}
   HOLDFAST_HOLD_VERSION: ${HOLDFAST_HOLD_VERSION:-}
   # For snapshots that pass through a pipe.
   TMPDIR: /var/tmp

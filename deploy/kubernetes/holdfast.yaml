@@ -168,8 +168,6 @@ spec:
             # Answers from the start, so a member that loads its data or waits for the others is not restarted.
             - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
             - {name: ETCD_QUOTA_BACKEND_BYTES, value: "2147483648"}
-            # Members without data wait for all founders, because a missing one may have the only copy of the data.
-            - {name: HOLDFAST_WAIT_FOR_FOUNDERS, value: 87600h}
             # For applications that choose no TTL. A crashed holder blocks its lock for this long.
             - {name: HOLDFAST_DEFAULT_SESSION_TTL, value: "30s"}
           # Holds back the other probes until the process listens. It also succeeds while the data load.

@@ -6,9 +6,9 @@
 //!
 //! 1. A new cluster serves once all founders have booted. After a power cut, a majority with intact disks suffices.
 //! 2. A member that has kept its disk has every write that was acknowledged before, and none of another cluster.
-//! 3. Founders that have lost their disks bootstrap a new cluster only if they are a majority and have waited for
-//!    the others. It serves until one of the others returns, and then all its members stop. If they have
-//!    restarted before that, it continues to serve.
+//! 3. Founders that have lost their disks bootstrap a new cluster only if they are a majority, their flags limit the
+//!    wait for the others, and that has ended. It serves until one of the others returns, and then all its members
+//!    stop. If they have restarted before that, it continues to serve.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -35,8 +35,9 @@ use crate::{determinism, workloads};
 /// A coarse tick suffices for a scenario that takes minutes.
 const TICK: Duration = Duration::from_millis(20);
 const MAX_SYNC_TIME: Duration = Duration::from_millis(10);
-/// How long founders without data wait for the others, by default.
+/// How long founders without data wait for the others with [`WAIT_FLAG`].
 const FOUNDER_WAIT: Duration = Duration::from_secs(300);
+const WAIT_FLAG: &str = "--holdfast-wait-for-founders=5m";
 /// The maximum spread between machines that boot together.
 const BOOT_SPREAD: Duration = Duration::from_secs(240);
 /// A cluster that can serve does so within this time.
@@ -63,18 +64,22 @@ struct Run<'a> {
     rng: StdRng,
     record: Rc<Record>,
     machines: Rc<RefCell<Vec<Machine>>>,
+    /// Whether the members have [`WAIT_FLAG`].
+    limits_wait: bool,
 }
 
 pub fn run(seed: u64) -> Outcome {
     let mut rng = StdRng::seed_from_u64(seed);
     let builder = simulator(rng.random(), TICK);
     let members = if rng.random_ratio(1, 4) { 5 } else { 3 };
+    // The suite runs every tenth seed, from any first one.
+    let (limits_wait, restarts) = ((seed / 10).is_multiple_of(2), seed / 10 % 3 == 2);
     let setup = ClusterSetup {
         members,
         strict: true,
         snapshot_count: 10_000,
         sizes: Sizes::default(),
-        timers: Vec::new(),
+        timers: vec![limits_wait.then_some(WAIT_FLAG); members],
         memory_bytes: Vec::new(),
     };
     let machines = (0..members).map(|number| Machine {
@@ -99,9 +104,7 @@ pub fn run(seed: u64) -> Outcome {
             run_member(setup.clone(), machine, record.clone())
         });
     }
-    let mut run = Run { sim, rng, record: record.clone(), machines };
-    // The suite runs every tenth seed, from any first one.
-    let restarts = seed / 10 % 3 == 2;
+    let mut run = Run { sim, rng, record: record.clone(), machines, limits_wait };
     let end = run.execute(restarts);
     let mut violations = record.violations.borrow().clone();
     violations.extend(end.err());
@@ -212,7 +215,7 @@ impl Run<'_> {
             boots
         };
         let (first_kept, lost_boots) = (boots(false)[0], boots(true));
-        if lost.len() < majority {
+        if lost.len() < majority || !self.limits_wait {
             return Some(false);
         }
         let wait_ends = lost_boots[majority - 1] + FOUNDER_WAIT;

@@ -38,7 +38,7 @@ pub struct ClusterSetup {
     /// connected for a while.
     pub strict: bool,
     pub sizes: Sizes,
-    /// By member, the flag that changes its election timer. Members beyond the end have none.
+    /// By member, the flag that changes one of its timers. Members beyond the end have none.
     pub timers: Vec<Option<&'static str>>,
     /// By member, the memory of its machine. Members beyond the end have no limit.
     pub memory_bytes: Vec<u64>,

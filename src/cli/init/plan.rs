@@ -156,9 +156,7 @@ holdfast-portable: true
 name: '{}'
 {urls}
 initial-cluster: '{all}'{state}
-initial-cluster-token: '{token}'
-# Members without data wait for all founders, because a missing one may have the only copy of the data.
-holdfast-wait-for-founders: 87600h{ttl}
+initial-cluster-token: '{token}'{ttl}
 holdfast-root-password-hash: '{root_password_hash}'
 client-transport-security:
   cert-file: server.pem

@@ -33,8 +33,8 @@ pub struct Settings {
     /// This member was added to an existing cluster. `identity` is provisional until the other members, or
     /// the data directory, provide the real one.
     pub joins: bool,
-    /// How long a majority of founders without data waits for the missing ones before it begins the cluster.
-    pub founders_wait: Duration,
+    /// How long a majority of founders without data waits for the missing ones before it begins the cluster. `None`: for ever.
+    pub founders_wait: Option<Duration>,
     /// An inconsistency in the bootstrap flags. It is an error only on a first start, because a member with
     /// data ignores those flags.
     pub bootstrap_error: Option<String>,

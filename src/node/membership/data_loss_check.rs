@@ -5,9 +5,9 @@
 //! confirmed could be lost. So a founder without a vote on its disk asks the others. It neither votes nor
 //! accepts entries until one of these is certain:
 //!
-//! - *The cluster is new.* No founder that answers has any data, and either all founders answer, or a
-//!   majority has waited for the missing ones. A missing founder may hold the data that the others have lost,
-//!   and its machine may take minutes to boot.
+//! - *The cluster is new.* No founder that answers has any data, and all founders answer. A missing one may
+//!   hold the data that the others have lost, however long it is down. Only the operator can let a majority
+//!   begin without it.
 //! - *The cluster does not need this member.* An entry was committed after this check started. So a majority
 //!   that excludes this member has all committed entries and the newest term, and every later majority overlaps
 //!   it.
@@ -151,12 +151,13 @@ enum Blocker {
 }
 
 /// Returns what blocks this member, given the probe results of all other founders. A majority without data
-/// waits up to `max_wait` for missing founders, of which `waited` has elapsed. `is_outdated`: see [`Blocker::Outdated`].
+/// waits for missing founders, up to `max_wait` if there is one, of which `waited` has elapsed.
+/// `is_outdated`: see [`Blocker::Outdated`].
 fn find_blocker(
     others: &[ProbeResult],
     is_outdated: bool,
     waited: Duration,
-    max_wait: Duration,
+    max_wait: Option<Duration>,
 ) -> Option<Blocker> {
     let received = |verdict| {
         others.iter().filter(|response| **response == ProbeResult::Received(verdict)).count()
@@ -173,7 +174,7 @@ fn find_blocker(
         Some(Blocker::Begun)
     } else if without_data <= all / 2 {
         Some(Blocker::NoMajority)
-    } else if without_data < all && waited < max_wait {
+    } else if without_data < all && max_wait.is_none_or(|max| waited < max) {
         if mutant::is("founders-unawaited") {
             return None;
         }
@@ -223,8 +224,8 @@ pub(crate) struct DataLossCheck {
     pub is_founded: bool,
     pub replacement: ReplacementCheck,
     pub founding: Arc<Founding>,
-    /// How long a majority without data waits for the missing founders.
-    pub max_wait: Duration,
+    /// How long a majority without data waits for the missing founders. `None`: until they answer.
+    pub max_wait: Option<Duration>,
     /// The limit for one answer. The other member may have to commit an entry first, which can take an
     /// election.
     pub response_timeout: Duration,
@@ -290,7 +291,7 @@ impl DataLossCheck {
                 Some((last, at)) => last != blocker || now.saturating_sub(at) >= REPORT_INTERVAL,
             };
             if is_due {
-                self.report(blocker, &others, self.max_wait.saturating_sub(waited));
+                self.report(blocker, &others, self.max_wait.map(|max| max.saturating_sub(waited)));
                 reported = Some((blocker, now));
             }
             tokio::time::sleep(if reported.is_some() { LONG_PAUSE } else { PAUSE }).await;
@@ -339,7 +340,12 @@ impl DataLossCheck {
     }
 
     /// Logs what this member waits for, and each founder that it misses with the reason.
-    fn report(&self, blocker: Blocker, others: &BTreeMap<u64, ProbeResult>, left: Duration) {
+    fn report(
+        &self,
+        blocker: Blocker,
+        others: &BTreeMap<u64, ProbeResult>,
+        left: Option<Duration>,
+    ) {
         let missing = others.iter().filter_map(|(id, response)| {
             let reason = match response {
                 ProbeResult::Missing(absence) => absence.to_string(),
@@ -355,12 +361,11 @@ impl DataLossCheck {
         match blocker {
             Blocker::Missing => tracing::warn!(
                 missing,
-                wait_left_s = left.as_secs(),
+                wait_left_s = left.map(|left| left.as_secs()),
                 "a majority of the founders has no data and waits for the missing ones, which may have \
-                 it. When the wait ends, a new cluster is bootstrapped without them. If the cluster is new or just \
-                 restored, start them. To begin without them, restart the running founders once with \
-                 --holdfast-wait-for-founders=0s: set it in their configuration file if they have one, or else as \
-                 HOLDFAST_WAIT_FOR_FOUNDERS. {IF_NOT_NEW}"
+                 it. If the cluster is new or just restored, start them. To begin without them, restart the running \
+                 founders with --holdfast-wait-for-founders=0s, and remove that once the cluster runs: set it in their \
+                 configuration file if they have one, or else as HOLDFAST_WAIT_FOR_FOUNDERS. {IF_NOT_NEW}"
             ),
             Blocker::NoMajority => tracing::warn!(
                 missing,
@@ -493,7 +498,7 @@ mod tests {
             _ => unreachable!(),
         };
         let max_wait = Duration::from_secs(300);
-        let may = |others: &str, waited| {
+        let may = |others: &str, waited, max_wait| {
             let others: Vec<ProbeResult> = others.chars().map(response).collect();
             find_blocker(&others, false, waited, max_wait).is_none()
         };
@@ -518,8 +523,9 @@ mod tests {
             ("nn--", false, true),
             ("n---", false, false),
         ] {
-            assert_eq!(may(others, Duration::ZERO), at_once, "{others:?}");
-            assert_eq!(may(others, max_wait), later, "{others:?}, later");
+            assert_eq!(may(others, Duration::ZERO, Some(max_wait)), at_once, "{others:?}");
+            assert_eq!(may(others, Duration::MAX, None), at_once, "{others:?}, by default");
+            assert_eq!(may(others, max_wait, Some(max_wait)), later, "{others:?}, later");
         }
     }
 }

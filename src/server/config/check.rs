@@ -233,7 +233,7 @@ impl ServerArgs {
             holds_version: self.get(flags::HOLD_VERSION)?,
             avoids_leading: self.get(flags::AVOID_LEADING)?,
             root_password_hash: self.if_given(flags::ROOT_PASSWORD_HASH)?,
-            founders_wait: self.get(flags::WAIT_FOR_FOUNDERS)?,
+            founders_wait: self.if_given(flags::WAIT_FOR_FOUNDERS)?,
             default_session_ttl_seconds: self.get(flags::DEFAULT_SESSION_TTL)?,
             json: self.get(flags::ENABLE_GRPC_GATEWAY)?,
             ui: self.get(flags::UI)?,

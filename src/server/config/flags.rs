@@ -196,9 +196,9 @@ flags! {
     /// Begin a new cluster with authentication on, and this bcrypt hash as the password of the user root
     ROOT_PASSWORD_HASH: PasswordHash = Flag::new("holdfast-root-password-hash", "HASH", password_hash);
 
-    /// How long founders without data wait for missing founders, which may have the data, before a majority bootstraps a new
-    /// cluster
-    WAIT_FOR_FOUNDERS: Duration = Flag::new("holdfast-wait-for-founders", "DURATION", duration).default("5m");
+    /// Let a majority of founders without data begin a new cluster after this time, without the missing ones. Remove it
+    /// afterwards, because a missing founder may then have the only copy of the data [default: wait for all]
+    WAIT_FOR_FOUNDERS: Duration = Flag::new("holdfast-wait-for-founders", "DURATION", duration);
 
     /// The TTL of sessions whose application has chosen none. A longer one keeps locks through longer outages, but a crashed
     /// holder blocks its lock for as long

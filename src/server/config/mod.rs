@@ -120,8 +120,8 @@ pub struct Config {
     pub lock_prefixes: Vec<String>,
     /// The jobs that have metrics.
     pub watched_jobs: WatchedJobs,
-    /// How long founders without data wait for missing founders before a majority bootstraps the cluster.
-    pub founders_wait: Duration,
+    /// How long founders without data wait for missing founders before a majority bootstraps the cluster. `None`: for ever.
+    pub founders_wait: Option<Duration>,
     /// The TTL of sessions whose application has chosen none.
     pub default_session_ttl_seconds: i64,
     /// The authentication settings. Their `jwt` field is not filled in yet.

@@ -114,7 +114,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             holds_version: false,
             lock_prefixes: Vec::new(),
             watched_jobs: Default::default(),
-            founders_wait: Duration::from_secs(300),
+            founders_wait: None,
             default_session_ttl_seconds: 10,
             auth: AuthSettings::default(),
             jwt: None,
@@ -191,7 +191,7 @@ fn every_flag_reaches_its_setting() {
     assert_eq!(config.metrics, MetricsKind::Extensive);
     assert_eq!(config.slow_apply, Duration::from_secs(1));
     assert_eq!(config.unlock_rule, UnlockRule::Etcd);
-    assert_eq!(config.founders_wait, Duration::from_secs(20));
+    assert_eq!(config.founders_wait, Some(Duration::from_secs(20)));
     assert_eq!(config.initial_member_ids()[1], config.member_id());
 }
 

@@ -40,13 +40,12 @@ fn only_an_init_that_connects_reads_the_variables_for_connecting() {
 
 #[tokio::test]
 async fn members_from_init_wait_for_all_founders_until_the_operator_follows_the_log() {
-    const YEAR_SECONDS: u64 = 365 * 24 * 3_600;
     const ADVICE: &str = "--holdfast-wait-for-founders=0s";
     let mut cluster = Cluster::prepare_init(program(), 3, &[]);
     cluster.spawn(0);
     cluster.spawn(1);
     let line = logged(&cluster, ADVICE).await;
-    assert!(line["wait_left_s"].as_u64() > Some(YEAR_SECONDS), "{line}");
+    assert!(line["wait_left_s"].is_null(), "{line}");
     cluster.kill_all();
     for member in [0, 1] {
         cluster.add_flags(member, &[ADVICE]);

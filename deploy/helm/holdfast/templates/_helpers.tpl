@@ -95,10 +95,6 @@ none. A default in values.yaml could not do that, because each upgrade without -
 # Answers from the start, so a member that loads its data or waits for the others is not restarted.
 - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
 - {name: ETCD_QUOTA_BACKEND_BYTES, value: "{{ mul (include "holdfast.mebibytes" .Values.quota) 1048576 }}"}
-{{- if not (hasKey (.Values.env | default dict) "HOLDFAST_WAIT_FOR_FOUNDERS") }}
-# Members without data wait for all founders, because a missing one may have the only copy of the data.
-- {name: HOLDFAST_WAIT_FOR_FOUNDERS, value: 87600h}
-{{- end }}
 {{- if not (hasKey (.Values.env | default dict) "HOLDFAST_DEFAULT_SESSION_TTL") }}
 {{- with include "holdfast.defaultSessionTtl" . }}
 # For applications that choose no TTL. A crashed holder blocks its lock for this long.

@@ -39,17 +39,6 @@ fn the_plain_manifests_are_those_of_the_chart_and_name_this_release() {
 
 #[test]
 #[ignore = "needs kubernetes"]
-fn pods_wait_for_all_founders_unless_the_operator_ends_the_wait() {
-    for (values, wait) in [("members=3", "87600h"), ("env.HOLDFAST_WAIT_FOR_FOUNDERS=0s", "0s")] {
-        let mut helm = Command::new("helm");
-        let text = run(helm.arg("template").arg(repository(CHART)).args(["--set", values]));
-        let set = Vec::from_iter(text.lines().filter(|it| it.contains("WAIT_FOR_FOUNDERS")));
-        assert!(matches!(set[..], [line] if line.contains(wait)), "{set:?}");
-    }
-}
-
-#[test]
-#[ignore = "needs kubernetes"]
 fn memory_follows_the_quota_and_values_that_cannot_work_are_refused() {
     let render = |values: &str| {
         let mut helm = Command::new("helm");
