@@ -5,6 +5,7 @@
 #
 # Clients inside the cluster use http://holdfast:2379. Replace the image with one from your registry. There is no TLS:
 # only the NetworkPolicy keeps other Pods from acting as members, and only if your network plugin enforces it.
+# There are no logins either, so every Pod has all rights. For both, use the chart.
 #
 # Written by deploy/kubernetes/generate from the chart in deploy/helm/holdfast.
 ---

@@ -33,6 +33,8 @@ def test_a_login_leads_to_the_address_that_was_opened(page: Page, cluster: Clust
     check_layout(page, "login")
     log_in(page, "root", cluster.root_password)
     expect(column(page, "Holder", "Owner")).to_have_text(["worker as root"])
+    expect(page.get_by_role("banner")).to_contain_text("root")
+    expect(page.get_by_text("Logins are off")).to_have_count(0)
 
     page.get_by_role("button", name="Log out").click()
     expect(page.get_by_role("heading", name="Log in")).to_be_visible()

@@ -1,4 +1,4 @@
-# helm install holdfast deploy/helm/holdfast --set image.repository=REGISTRY/holdfast
+# helm install holdfast deploy/helm/holdfast --set image.repository=REGISTRY/holdfast,auth.enabled=true
 #
 # Objects are named after the release: NAME below is the release's name if that contains "holdfast", otherwise
 # RELEASE-holdfast. Sizes are whole numbers of Mi, Gi or Ti.
@@ -58,9 +58,10 @@ tls:
     # use as a client.
     requireCertificate: false
 
-# A new cluster requires a login from its first request on. Commands in the Pods log in as root.
 auth:
-  enabled: false
+  # Required. With true, clients need a login from the first request on, and commands in the Pods log in as root. With false,
+  # every client that reaches a member has all rights. There is no default, because true would end the locks of an upgraded cluster.
+  enabled: null
   # A Secret with root's `password`, and its bcrypt `hash`. By default the chart makes NAME-root with a random password,
   # and keeps it. With Argo CD, use a Secret of your own.
   secretName: ""

@@ -91,6 +91,9 @@ fn summary(
     alarms.dedup();
     let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
     let mut lines = vec![("quorum", tolerance), ("store", store), ("alarms", alarms)];
+    if overview.auth_enabled == Some(false) {
+        lines.push(("logins", "off: every client has all rights".to_owned()));
+    }
     // etcd reports neither locks nor backups.
     if let Some((held, waiters)) = newest.locks_held.zip(newest.lock_waiters) {
         let ago = |at| format!("{} ago", time_span(now.saturating_sub(at)));
@@ -134,6 +137,7 @@ pub(super) fn json(overview: &OverviewResponse, now_unix_seconds: u64) -> Value 
         "limitBytes": limit_bytes(overview),
         "compactsWhenFull": newest.map(|it| it.compacts_when_full),
         "alarms": Vec::from_iter(alarms),
+        "authEnabled": overview.auth_enabled,
         "lastBackupAt": last_backup(overview),
         "locksHeld": newest.and_then(|it| it.locks_held),
         "lockWaiters": newest.and_then(|it| it.lock_waiters),

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::flag::Spec;
+use super::sources::Ignored;
 use super::value::{duration, number, whole_number};
 use super::{
     Config, ConfigError, ListenUrl, Retention, ServerArgs, auth_token, cluster, discovery,
@@ -31,12 +32,12 @@ impl ServerArgs {
     /// As [`ServerArgs::check`], but continues without each setting that has a wrong value. It stops at a contradiction.
     pub fn check_all(mut self) -> (Option<Config>, Vec<ConfigError>) {
         let mut errors = Vec::new();
-        let warnings = match self.gather(std::env::vars_os()) {
-            Ok(warnings) => warnings,
+        let ignored = match self.gather(std::env::vars_os()) {
+            Ok(ignored) => ignored,
             Err(error) => return (None, vec![error]),
         };
         loop {
-            match self.check_gathered(warnings.clone(), 1) {
+            match self.check_gathered(ignored.clone(), 1) {
                 Ok(config) => return (Some(config), errors),
                 Err(error) => errors.push(error),
             }
@@ -61,15 +62,18 @@ impl ServerArgs {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         cores: usize,
     ) -> Result<Config, ConfigError> {
-        let warnings = self.gather(environment)?;
-        self.check_gathered(warnings, cores)
+        let ignored = self.gather(environment)?;
+        self.check_gathered(ignored, cores)
     }
 
     fn check_gathered(
         &self,
-        mut warnings: Vec<String>,
+        Ignored { mut warnings, of_clients, of_peers }: Ignored,
         cores: usize,
     ) -> Result<Config, ConfigError> {
+        if !of_peers.is_empty() {
+            return Err(ConfigError::OpenToPeers(escaped(of_peers.join("; ").as_bytes())));
+        }
         warnings.extend(etcd_flags::check(self)?);
 
         let name = self.get(flags::NAME)?;
@@ -239,6 +243,8 @@ impl ServerArgs {
             ui: self.get(flags::UI)?,
             allowed_hosts: self.get(flags::HOST_WHITELIST)?,
             cors: self.get(flags::CORS)?,
+            error_without_logins: (!of_clients.is_empty())
+                .then(|| ConfigError::OpenToClients(escaped(of_clients.join("; ").as_bytes()))),
             warnings,
         })
     }

@@ -15,6 +15,15 @@ pub enum ConfigError {
         "--holdfast-root-password-hash is not a bcrypt hash; in a shell, put it in single quotes"
     )]
     NotAHash,
+    #[error(
+        "a setting of protection has no effect, so this member would admit clients that it should keep out ({0}): \
+         correct or remove it. A password for root is set by --holdfast-root-password-hash, or by `holdfast init`"
+    )]
+    OpenToClients(String),
+    #[error(
+        "a setting of protection has no effect, so strangers could take part in the cluster ({0}): correct or remove it"
+    )]
+    OpenToPeers(String),
     #[error("--config-file={path}: {problem}")]
     File { path: String, problem: String },
     #[error("--{flag} is not supported: {reason}; remove it (and {variable})")]

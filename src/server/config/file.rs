@@ -44,7 +44,11 @@ const SECTIONS: [(&str, &str); 7] = [
 pub(super) struct ParsedFile {
     /// The settings as environment variables.
     pub settings: Vec<(OsString, OsString)>,
-    /// The parts of the file that have no effect.
+    /// The keys that name no flag, with their values.
+    pub unknown: Vec<(String, String)>,
+    /// The settings that a repeated key has replaced, and those of later documents, as in `settings`.
+    pub dropped: Vec<(OsString, OsString)>,
+    /// The other parts of the file that have no effect.
     pub warnings: Vec<String>,
     /// The folder of a portable file.
     pub folder: Option<PathBuf>,
@@ -93,7 +97,16 @@ fn parse(text: &str) -> Result<ParsedFile, String> {
             return Err("it is not a list of settings; write each as `name: value`".to_owned());
         }
     }
-    if documents.next().is_some() {
+    let later = Vec::from_iter(documents);
+    for document in &later {
+        let Yaml::Map(entries) = document else { continue };
+        for (key, value) in entries {
+            if let Yaml::Text(key) = key {
+                parsed.drop_entry(None, key, value);
+            }
+        }
+    }
+    if !later.is_empty() {
         let warning = "--config-file has several documents, and as in etcd only the first counts; remove the `---` between them";
         parsed.warnings.push(warning.to_owned());
     }
@@ -114,7 +127,8 @@ impl ParsedFile {
                     "a setting's name is not text; write each setting as `name: value`".into()
                 );
             };
-            if last.insert(key, (position, value)).is_some() {
+            if let Some((_, replaced)) = last.insert(key, (position, value)) {
+                self.drop_entry(section, key, replaced);
                 let warning =
                     format!("--config-file has {key} more than once; the last one counts");
                 self.warnings.push(warning);
@@ -124,6 +138,13 @@ impl ParsedFile {
         let mut last = Vec::from_iter(last);
         last.sort_unstable_by_key(|(_, (position, _))| *position);
         last.into_iter().try_for_each(|(key, (_, value))| self.parse_entry(section, key, value))
+    }
+
+    fn drop_entry(&mut self, section: Option<&str>, key: &str, value: &Yaml) {
+        let mut entry = ParsedFile::default();
+        // As in etcd, a part without effect may be malformed. What precedes the fault still shows its purpose.
+        _ = entry.parse_entry(section, key, value);
+        self.dropped.extend(entry.settings);
     }
 
     fn parse_entry(
@@ -158,7 +179,8 @@ impl ParsedFile {
             if let Some(section) = section.filter(|_| !value.is_empty()) {
                 return Err(format!("{section} has no setting {given:?}; correct or remove it"));
             }
-            self.warnings.push(format!("unrecognized setting in --config-file: {given}"));
+            let text = flag_value(&Spec::new("", None), value);
+            self.unknown.push((given.to_owned(), text.unwrap_or_default()));
             return Ok(());
         };
         // A name without a value has no effect. etcd's sample file contains many.

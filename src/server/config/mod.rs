@@ -136,6 +136,9 @@ pub struct Config {
     pub cors: Origins,
     /// The host names that unencrypted HTTP requests may contain. `None`: any.
     pub allowed_hosts: Option<Vec<String>>,
+    /// Set if an ignored setting asks for a protection of the client port. It is deferred, because the member may start
+    /// if logins are on in its data.
+    pub error_without_logins: Option<ConfigError>,
     /// Warnings for the operator, which are logged as soon as the log is open.
     pub warnings: Vec<String>,
 }

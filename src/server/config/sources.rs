@@ -7,12 +7,14 @@
 //! ```
 //!
 //! A request to hold the cluster version applies beside any file, because a risen version cannot be lowered.
+//! A member does not start open beside an ignored setting of protection: see [`Ignored`].
 //! No warning contains a value, which may be a secret.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use super::args::flags_by_variable;
+use super::args::{flags_by_variable, variable};
+use super::value::normalize_bool;
 use super::{ConfigError, ServerArgs, file, flags};
 
 /// Variables of the commands, which often share a member's environment.
@@ -28,13 +30,68 @@ const MAX_TYPOS: usize = 2;
 
 /// Values by the names of their flags.
 type Values = BTreeMap<&'static str, String>;
+type FlagsByVariable = BTreeMap<String, &'static str>;
+
+/// The flags that restrict who may call the client port, and the peer port.
+const PROTECTING_CLIENTS: [&str; 6] = [
+    flags::ROOT_PASSWORD_HASH.spec.name,
+    flags::TRUSTED_CA_FILE.spec.name,
+    flags::CLIENT_CERT_AUTH.spec.name,
+    flags::CLIENT_CRL_FILE.spec.name,
+    flags::CLIENT_CERT_ALLOWED_CN.spec.name,
+    flags::CLIENT_CERT_ALLOWED_HOSTNAME.spec.name,
+];
+const PROTECTING_PEERS: [&str; 5] = [
+    flags::PEER_TRUSTED_CA_FILE.spec.name,
+    flags::PEER_CLIENT_CERT_AUTH.spec.name,
+    flags::PEER_CRL_FILE.spec.name,
+    flags::PEER_CERT_ALLOWED_CN.spec.name,
+    flags::PEER_CERT_ALLOWED_HOSTNAME.spec.name,
+];
+
+/// The settings that have no effect, each as a line for the operator.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Ignored {
+    pub warnings: Vec<String>,
+    /// Those that ask for a protection of the client port which the member lacks. It may start only if logins are on,
+    /// which its stored state decides.
+    pub of_clients: Vec<String>,
+    /// The same for the peer port, which no login protects.
+    pub of_peers: Vec<String>,
+}
+
+impl Ignored {
+    /// Adds a setting that was probably meant to give `value` to the flag `meant`.
+    fn add(&mut self, line: String, meant: Option<&str>, value: &str, used: &Values) {
+        self.add_if_protecting(&line, meant, value, used);
+        self.warnings.push(line);
+    }
+
+    fn add_if_protecting(&mut self, line: &str, meant: Option<&str>, value: &str, used: &Values) {
+        let is_on = |value: &str| !value.is_empty() && normalize_bool(value) != "false";
+        let has = |flag: &str| used.get(flag).is_some_and(|it| is_on(it));
+        // A CA alone makes callers present a certificate.
+        let is_implied = |flag: &str| {
+            flag == flags::CLIENT_CERT_AUTH.name() && has(flags::TRUSTED_CA_FILE.name())
+                || flag == flags::PEER_CLIENT_CERT_AUTH.name()
+                    && has(flags::PEER_TRUSTED_CA_FILE.name())
+        };
+        if let Some(flag) = meant.filter(|flag| is_on(value) && !has(flag) && !is_implied(flag)) {
+            if PROTECTING_PEERS.contains(&flag) {
+                self.of_peers.push(line.to_owned());
+            } else if PROTECTING_CLIENTS.contains(&flag) && !has(flags::ROOT_PASSWORD_HASH.name()) {
+                self.of_clients.push(line.to_owned());
+            }
+        }
+    }
+}
 
 impl ServerArgs {
-    /// Adds the settings of the environment and of the file. Returns warnings.
+    /// Adds the settings of the environment and of the file.
     pub(super) fn gather(
         &mut self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<Vec<String>, ConfigError> {
+    ) -> Result<Ignored, ConfigError> {
         let of_command_line = self.clone();
         let environment = self.without_carriage_returns(Vec::from_iter(environment));
         self.fill_from(environment.clone())?;
@@ -42,7 +99,7 @@ impl ServerArgs {
             .text(&flags::HOLD_VERSION)
             .map(|text| (text.to_owned(), self.get(flags::HOLD_VERSION)));
         let mut warnings = Vec::new();
-        let mut file_reason = None;
+        let (mut file_reason, mut unknown_keys, mut dropped) = (None, Vec::new(), Vec::new());
         if let Some(path) = self.get(flags::CONFIG_FILE)? {
             let found = file::read(&path)?;
             *self = if found.folder.is_some() {
@@ -60,7 +117,7 @@ impl ServerArgs {
                 file_reason = Some("--config-file has another value; change it in that file");
             }
             self.given.insert(flags::CONFIG_FILE.name(), path);
-            warnings = found.warnings;
+            (warnings, unknown_keys, dropped) = (found.warnings, found.unknown, found.dropped);
         }
         let mut used = self.given.clone();
         if let Some((text, holds)) =
@@ -75,14 +132,28 @@ impl ServerArgs {
                 used.insert(flags::HOLD_VERSION.name(), text);
             }
         }
-        warnings.extend(ignored(&of_command_line.given, &environment, &used, file_reason));
+        let mut ignored = ignored(&of_command_line.given, &environment, &used, file_reason);
+        warnings.append(&mut ignored.warnings);
+        let known = flags_by_variable();
+        for (name, value) in dropped {
+            let flag = known[&*name.to_string_lossy()];
+            let line = format!(
+                "{flag} in --config-file is under a key that is repeated later, or after a `---`"
+            );
+            ignored.add_if_protecting(&line, Some(flag), &value.to_string_lossy(), &used);
+        }
+        for (key, value) in unknown_keys {
+            let line = format!("unrecognized setting in --config-file: {key}");
+            ignored.add(line, meant_flag(&variable(&key), &known), &value, &used);
+        }
+        ignored.warnings.extend(warnings);
         // As in etcd, an empty value of these counts as not given.
         for flag in
             [flags::DISCOVERY, flags::TLS].into_iter().flatten().chain([&flags::LOG_FORMAT.spec])
         {
             self.given.retain(|name, text| *name != flag.name || !text.is_empty());
         }
-        Ok(warnings)
+        Ok(ignored)
     }
 
     /// Removes what a shell leaves of the line ends of an env file with CRLF, except where a member may have run with
@@ -109,39 +180,48 @@ impl ServerArgs {
     }
 }
 
-/// A warning for each flag and variable whose value is not the one in `used`.
+/// Each flag and variable whose value is not the one in `used`.
 fn ignored(
     flags: &Values,
     environment: &[(OsString, OsString)],
     used: &Values,
     file_reason: Option<&str>,
-) -> Vec<String> {
+) -> Ignored {
     let known = flags_by_variable();
     let reason = file_reason.unwrap_or("the variable with its newer name has another value");
     let is_used = |flag: &str, value: &str| used.get(flag).is_some_and(|it| it == value);
-    let mut warnings = Vec::new();
-    for (flag, _) in flags.iter().filter(|(flag, value)| !is_used(flag, value)) {
-        warnings.push(format!("--{flag} is ignored: {reason}"));
+    let mut ignored = Ignored::default();
+    for (flag, value) in flags.iter().filter(|(flag, value)| !is_used(flag, value)) {
+        ignored.add(format!("--{flag} is ignored: {reason}"), Some(flag), value, used);
     }
+    let hash = flags::ROOT_PASSWORD_HASH.name();
     for (name, value) in environment.iter().filter(|(_, value)| !value.is_empty()) {
         let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
-        warnings.extend(match known.get(&*name).copied() {
-            None if is_for_others(&name, &value) => None,
-            None if asks_for_password(&name, &value)
-                && !used.contains_key(flags::ROOT_PASSWORD_HASH.name()) =>
-            {
-                Some(open_cluster(unrecognized(&name, known.keys())))
+        match known.get(&*name).copied() {
+            None if is_for_others(&name, &value) => {}
+            None if name == ALLOW_NO_PASSWORD => {
+                let allows = ["yes", "true", "1"].contains(&&*value.trim().to_ascii_lowercase());
+                if !allows && !used.contains_key(hash) {
+                    ignored.add(format!("{name} is ignored"), Some(hash), "true", used);
+                }
             }
-            None => unrecognized(&name, known.keys()),
-            Some(flag) if is_used(flag, &value) => None,
+            None => {
+                if let Some((line, meant)) = unrecognized(&name, &known) {
+                    ignored.add(line, meant, &value, used);
+                }
+            }
+            Some(flag) if is_used(flag, &value) => {}
+            // The operator has overridden it on purpose.
             Some(flag) if flags.get(flag).is_some_and(|given| is_used(flag, given)) => {
-                Some(format!("{name} is ignored: --{flag} has another value"))
+                ignored.warnings.push(format!("{name} is ignored: --{flag} has another value"));
             }
-            Some(_) => Some(format!("{name} is ignored: {reason}")),
-        });
+            Some(flag) => {
+                ignored.add(format!("{name} is ignored: {reason}"), Some(flag), &value, used)
+            }
+        }
     }
-    warnings.sort_unstable();
-    warnings
+    ignored.warnings.sort_unstable();
+    ignored
 }
 
 /// Whether the variable is for the commands or the image, or one that Kubernetes sets for a Service named etcd or holdfast.
@@ -151,46 +231,42 @@ fn is_for_others(name: &str, value: &str) -> bool {
     is_service || is_port || OF_COMMANDS.contains(&name) || name == ETCD_FOLDERS
 }
 
-/// Whether the user of this variable, which has no flag, probably expects that the cluster demands a password.
-fn asks_for_password(name: &str, value: &str) -> bool {
-    if name == ALLOW_NO_PASSWORD {
-        return !["yes", "true", "1"].contains(&value.trim().to_ascii_lowercase().as_str());
-    }
-    let name = name.to_ascii_uppercase();
-    let is_password = |word| ["PASSWORD", "PASSWD", "PASS", "PWD"].contains(&word);
-    without_prefix(&name) != name && name.split('_').any(is_password)
-}
-
-/// Adds the consequence to the warning for such a variable. Only the stored state shows whether logins are on.
-fn open_cluster(warning: Option<String>) -> String {
-    let warning = warning.unwrap_or_else(|| format!("{ALLOW_NO_PASSWORD} is ignored"));
-    format!(
-        "{warning}; it sets no password, so the cluster is open to every client until authentication is on: \
-         run `holdfast user add root` and `holdfast auth enable`, or make the cluster with `holdfast init`"
-    )
-}
-
-/// The warning for a variable without a flag, if it has one of our prefixes or resembles a known one.
-fn unrecognized<'a>(name: &str, known: impl Iterator<Item = &'a String>) -> Option<String> {
+/// The warning for a variable without a flag, if it has one of our prefixes or resembles a known one, and the flag that
+/// was probably meant.
+fn unrecognized(name: &str, known: &FlagsByVariable) -> Option<(String, Option<&'static str>)> {
     // After a mistake in an env file, the name can include a part of the value.
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "_-".contains(it);
     let word = name.split(|it| !is_plain(it)).find(|it| !["", "export"].contains(it))?;
     let usual = word.to_ascii_uppercase().replace('-', "_");
-    let is_ours = without_prefix(&usual) != usual;
-    let typos = |known: &str| match is_ours {
-        true => edit_distance(without_prefix(&usual), without_prefix(known)),
-        false => edit_distance(&usual, known),
-    };
-    // In a short name, two other letters make another word.
-    let allowed = if without_prefix(&usual).len() < 10 { 1 } else { MAX_TYPOS };
-    let nearest = known.map(|it| (typos(it), it)).min().filter(|(typos, _)| *typos <= allowed);
-    let advice = match nearest {
-        None if !is_ours => return None,
+    let advice = match nearest(&usual, known) {
+        None if without_prefix(&usual) == usual => return None,
         _ if word != name => ": remove the other characters around its name".to_owned(),
-        Some((_, meant)) => format!(": did you mean {meant}?"),
+        Some(meant) => format!(": did you mean {meant}?"),
         None => String::new(),
     };
-    Some(format!("unrecognized environment variable {word}{advice}"))
+    Some((format!("unrecognized environment variable {word}{advice}"), meant_flag(&usual, known)))
+}
+
+/// The flag that an unknown variable, in upper case, probably stands for.
+fn meant_flag(name: &str, known: &FlagsByVariable) -> Option<&'static str> {
+    let has = |words: &[&str]| name.split('_').any(|word| words.contains(&word));
+    // As Bitnami's ETCD_ROOT_PASSWORD. Without ROOT, it may be the password of a client.
+    if has(&["ROOT"]) && has(&["PASSWORD", "PASSWD", "PASS", "PWD"]) {
+        return Some(flags::ROOT_PASSWORD_HASH.name());
+    }
+    nearest(name, known).map(|variable| known[variable])
+}
+
+/// The known variable that `name`, in upper case, is a misspelling of.
+fn nearest<'a>(name: &str, known: &'a FlagsByVariable) -> Option<&'a String> {
+    let typos = |known: &str| match without_prefix(name) != name {
+        true => edit_distance(without_prefix(name), without_prefix(known)),
+        false => edit_distance(name, known),
+    };
+    // In a short name, two other letters make another word.
+    let allowed = if without_prefix(name).len() < 10 { 1 } else { MAX_TYPOS };
+    let (typos, nearest) = known.keys().map(|it| (typos(it), it)).min()?;
+    (typos <= allowed).then_some(nearest)
 }
 
 fn without_prefix(name: &str) -> &str {

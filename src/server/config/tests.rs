@@ -111,6 +111,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             compact_when_full: None,
             avoids_leading: false,
             root_password_hash: None,
+            error_without_logins: None,
             holds_version: false,
             lock_prefixes: Vec::new(),
             watched_jobs: Default::default(),

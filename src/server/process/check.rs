@@ -23,6 +23,15 @@ pub async fn examine(config: &Config) -> Findings {
         faults: [faults(config), drift.faults].concat(),
         warnings: [open_directories(config), config.warnings.clone(), drift.warnings].concat(),
     };
+    if let Some(error) = &config.error_without_logins {
+        match drift::has_logins(config) {
+            Some(true) => {}
+            Some(false) => findings.faults.push(error.to_string()),
+            None => findings
+                .warnings
+                .push(format!("the start fails unless logins are on in the data: {error}")),
+        }
+    }
     let is_new = matches!(DataDir::identity(&OsVfs, &config.data_dir), Ok(None));
     match etcd_data::check(config, is_new) {
         Ok(warnings) => findings.warnings.extend(warnings),

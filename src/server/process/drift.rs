@@ -146,6 +146,13 @@ pub(super) async fn find(config: &Config) -> Findings {
     found
 }
 
+/// Whether logins are on in the data of the member with `config`. `None` if only its start can show that.
+pub(super) fn has_logins(config: &Config) -> Option<bool> {
+    let Some(me) = DataDir::identity(&OsVfs, &config.data_dir).ok()? else { return Some(false) };
+    let facts = read_facts(&config.data_dir.join(FACTS_FILE), &me).ok()?;
+    (!facts.members.is_empty()).then_some(!facts.is_open)
+}
+
 /// Empty for data of an earlier release, and for those of a cluster that has not started yet.
 fn read_facts(file: &Path, me: &Identity) -> io::Result<ClusterFacts> {
     let facts: ClusterFacts = match std::fs::read(file) {

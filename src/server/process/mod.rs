@@ -134,6 +134,11 @@ async fn start(
     let started = on_another_thread(async move || bootstrap::start(&settings, platform).await);
     let started = started.await?;
     let node = started.0.node.clone();
+    if let Some(error) = config.error_without_logins.clone()
+        && !node.logins.auth_enabled()
+    {
+        return Err(ServerError::Flags(error));
+    }
     certificates.watch(node.clone(), hangups);
     drift::watch(config, node.clone(), dial.clone());
     node.memory_guard.client_budget().set_max_connections(connections_per_group(&listeners, limit));

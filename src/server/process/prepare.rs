@@ -43,8 +43,10 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
         tracing::warn!("{warning}");
     }
     if is_new {
-        if let Some(bootstrap_error) = &config.bootstrap_error {
-            return Err(ServerError::Flags(bootstrap_error.clone()));
+        if let Some(error) =
+            config.bootstrap_error.as_ref().or(config.error_without_logins.as_ref())
+        {
+            return Err(ServerError::Flags(error.clone()));
         }
         let default = PathBuf::from(format!("{}.holdfast", config.name));
         if default != config.data_dir && matches!(DataDir::identity(&OsVfs, &default), Ok(Some(_)))

@@ -175,3 +175,36 @@ async fn a_first_start_refuses_a_volume_of_etcd_as_its_data_directory() {
     "#;
     succeeds(script).await;
 }
+
+#[tokio::test]
+#[ignore = "needs namespaces"]
+async fn beside_the_password_of_bitnamis_image_a_member_starts_only_with_logins() {
+    let script = r#"
+        export ETCD_ROOT_PASSWORD=made-up
+        is_faulty() {
+            if "$holdfast" check --data-dir data > log; then exit 1; fi
+            grep '^fault: .*ETCD_ROOT_PASSWORD' log
+        }
+        refused 'has no effect, so this member would admit'
+        is_faulty
+
+        ETCD_ROOT_PASSWORD= start
+        "$holdfast" status | grep '^logins  *off'
+        until grep -qs '"is_open":true' data/cluster.json; do sleep 0.1; done
+        stop
+        is_faulty
+        if timeout 20 "$holdfast" --data-dir data 2> log; then exit 1; fi
+        grep 'has no effect, so this member would admit' log
+
+        ETCD_ROOT_PASSWORD= start
+        "$holdfast" user add root:made-up
+        "$holdfast" auth enable
+        until grep -qs '"is_open":false' data/cluster.json; do sleep 0.1; done
+        stop
+        "$holdfast" check --data-dir data
+        start
+        "$holdfast" status --json | grep '"authEnabled":true'
+        stop
+    "#;
+    succeeds(script).await;
+}

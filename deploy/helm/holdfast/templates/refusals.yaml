@@ -30,6 +30,9 @@
 {{- fail "tls.clients.requireCertificate needs tls.clients.secretName" }}
 {{- end }}
 
+{{- if not (kindIs "bool" (.Values.auth).enabled) }}
+{{- fail "choose auth.enabled: true requires logins, and with false every client that reaches a member has all rights. An installation that never set it has false" }}
+{{- end }}
 {{- if and (.Values.auth).secretName (not (.Values.auth).enabled) }}
 {{- fail "auth.secretName is set, but auth.enabled is false" }}
 {{- end }}

@@ -91,15 +91,34 @@ fn a_member_that_ran_with_carriage_returns_keeps_its_data_and_ids() {
 }
 
 #[test]
-fn a_variable_that_is_taken_for_a_password_warns_of_an_open_cluster() {
-    let names = "ETCD_ROOT_PASSWORD ETCD_ROOT_PASSWORD_FILE ETCD_PASS HOLDFAST_ROOT_PASSWORD \
-                 HOLDFAST_ROOT_PASSWORD_HSH ALLOW_NONE_AUTHENTICATION";
-    for name in names.split(' ') {
-        let warnings = check_in(&[], &[(name, "secret")]).unwrap().warnings;
-        let [warning] = &warnings[..] else { panic!("{name}: {warnings:?}") };
-        assert!(warning.contains(name) && warning.contains("the cluster is open"), "{warning}");
-        assert!(!warning.contains("secret"), "{warning}");
+fn an_ignored_protection_of_the_client_port_needs_logins() {
+    let error = |config: Config| config.error_without_logins.map(|it| it.to_string());
+    let names = "ETCD_ROOT_PASSWORD ETCD_ROOT_PASSWORD_FILE HOLDFAST_ROOT_PASSWORD HOLDFAST_ROOT_PASWORD_HASH \
+                 ALLOW_NONE_AUTHENTICATION ETCD_TRUSTED_CA_FLE ETCD_CLIENT_CERT_ALOWED_CN";
+    let mut cases =
+        Vec::from_iter(names.split(' ').map(|it| (it, check_in(&[], &[(it, "secret")]).unwrap())));
+    cases.extend([
+        ("password-hash", beside("", &["--holdfast-root-password-hash=secret"], &[])),
+        (
+            "ETCD_CLIENT_CERT_AUTH",
+            beside("client-cert-auth: false", &[], &[("ETCD_CLIENT_CERT_AUTH", "true")]),
+        ),
+        ("root-pasword-hash", beside("holdfast-root-pasword-hash: secret", &[], &[])),
+        ("password-hash", beside("name: a\n---\nholdfast-root-password-hash: secret", &[], &[])),
+        ("trusted-ca-file", beside("client-transport-security: {trusted-ca-file: secret}\nclient-transport-security: {}", &[], &[])),
+        ("root_password", beside("root_password: secret", &[], &[])),
+    ]);
+    for (name, config) in cases {
+        let error = error(config).expect(name);
+        assert!(error.contains(name) && !error.contains("secret"), "{error}");
     }
+    let others = [
+        ("ETCD_PASSWORD", "secret"),
+        ("ETCD_CLIENT_CERT_AUTH", "false"),
+        ("MYSQL_ROOT_PASSWORD", "secret"),
+    ];
+    assert_eq!(error(beside("root-password:", &[], &others)), None);
+
     let harmless = [
         ("ALLOW_NONE_AUTHENTICATION", "yes"),
         ("ETCDCTL_PASSWORD", "secret"),
@@ -111,4 +130,17 @@ fn a_variable_that_is_taken_for_a_password_warns_of_an_open_cluster() {
     let hash = format!("--holdfast-root-password-hash={}", bcrypt::hash("root", 4).unwrap());
     let secured = check_in(&[&hash], &[("ETCD_ROOT_PASSWORD", "secret")]).unwrap();
     assert_eq!(secured.warnings, ["unrecognized environment variable ETCD_ROOT_PASSWORD"]);
+    assert_eq!(error(secured), None);
+}
+
+#[test]
+fn an_ignored_protection_of_the_peer_port_is_refused() {
+    let hash = format!("--holdfast-root-password-hash={}", bcrypt::hash("root", 4).unwrap());
+    let error = check_in(&[&hash], &[("ETCD_PEER_TRUSTED_CA_FIL", "ca.crt")]).unwrap_err();
+    assert!(error.to_string().contains("did you mean ETCD_PEER_TRUSTED_CA_FILE?"), "{error}");
+
+    let secure = "listen-peer-urls: https://127.0.0.1:2380\ninitial-advertise-peer-urls: https://127.0.0.1:2380\n\
+                  peer-transport-security: {cert-file: a, key-file: b, trusted-ca-file: c}";
+    let stale = [("ETCD_PEER_TRUSTED_CA_FILE", "old"), ("ETCD_PEER_CLIENT_CERT_AUTH", "true")];
+    assert_eq!(beside(secure, &[], &stale).warnings.len(), 2);
 }

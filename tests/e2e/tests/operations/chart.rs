@@ -16,6 +16,7 @@ use super::pods::Pods;
 use super::{attempt, items, read, repository, run};
 
 const CHART: &str = "deploy/helm/holdfast";
+const OPEN: &str = "auth.enabled=false";
 const MANIFESTS: [&str; 2] = ["holdfast.yaml", "backup.yaml"];
 /// A release from before the chart and the latest one, each with its commit and a namespace.
 const RELEASES: [[&str; 3]; 1] = [["0.8.0", "998d824", "latest"]];
@@ -24,7 +25,9 @@ const ALL: [usize; 3] = [0, 1, 2];
 #[test]
 #[ignore = "needs kubernetes"]
 fn the_plain_manifests_are_those_of_the_chart_and_name_this_release() {
-    run(Command::new("helm").args(["lint", "--strict"]).arg(repository(CHART)));
+    run(Command::new("helm")
+        .args(["lint", "--strict", "--set", "auth.enabled=true"])
+        .arg(repository(CHART)));
     let fresh = TempDir::new().expect("a directory");
     run(Command::new(repository("deploy/kubernetes/generate")).arg(fresh.path()));
     let version = run(Command::new(program()).arg("--version"));
@@ -40,10 +43,13 @@ fn the_plain_manifests_are_those_of_the_chart_and_name_this_release() {
 #[test]
 #[ignore = "needs kubernetes"]
 fn memory_follows_the_quota_and_values_that_cannot_work_are_refused() {
-    let render = |values: &str| {
+    let render_only = |values: &str| {
         let mut helm = Command::new("helm");
         attempt(helm.args(["template", "locks"]).arg(repository(CHART)).args(["--set", values]))
     };
+    let undecided = render_only("members=3").expect_err("logins are not chosen");
+    assert!(undecided.contains("choose auth.enabled"), "{undecided}");
+    let render = |values: &str| render_only(&format!("{OPEN},{values}"));
     let large = render("quota=8Gi,storage.size=20Gi").expect("rendered");
     for part in ["\"8589934592\"", "memory: 10496Mi", "memory: 24576Mi"] {
         assert!(large.contains(part), "{part}: {large}");
@@ -111,7 +117,11 @@ fn upgrades_neither_add_nor_remove_the_default_ttl(namespace: Namespace) {
     const VARIABLE: &str = "HOLDFAST_DEFAULT_SESSION_TTL";
     const MEMBERS: &str = "statefulset/locks-holdfast";
     let ttl_after = |action: &str, flags: &[&str]| {
-        run(namespace.helm().args([action, "locks"]).arg(repository(CHART)).args(flags));
+        run(namespace
+            .helm()
+            .args([action, "locks", "--set", OPEN])
+            .arg(repository(CHART))
+            .args(flags));
         let members = namespace.get(MEMBERS);
         let variables = items(&members["spec"]["template"]["spec"]["containers"][0]["env"]);
         variables.iter().find(|it| it["name"] == VARIABLE).map(|it| it["value"].clone())
@@ -132,7 +142,7 @@ fn upgrades_neither_add_nor_remove_the_default_ttl(namespace: Namespace) {
 
 /// Returns a snapshot that the CronJob has saved.
 fn the_default_chart_is_upgraded_and_loses_a_volume(namespace: Namespace) -> Vec<u8> {
-    helm(namespace, "quota=2Gi").expect("installed");
+    helm(namespace, OPEN).expect("installed");
     let pods = Pods::new(namespace, "locks-holdfast");
     ALL.into_iter().for_each(|member| pods.start(member, program()));
     pods.wait_until_ready(&ALL);

@@ -129,6 +129,7 @@ impl Monitor for MonitorService {
         }
         let mut overview = overview(members, self.node.clock().wall_ms() / 1_000);
         let node = &self.node;
+        overview.auth_enabled = Some(node.logins.auth_enabled());
         let applied_index_of = |id| async move {
             Some(holdfast_node::report::ask(node, MemberId(id)).await.report?.applied_index)
         };

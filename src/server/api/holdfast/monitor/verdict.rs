@@ -114,6 +114,7 @@ pub fn overview(mut members: Vec<MemberOverview>, now_unix_seconds: u64) -> Over
     let warnings = Vec::from_iter(super::capacity::warning(&members));
     let notes = Vec::new();
     let judged = OverviewResponse {
+        auth_enabled: None,
         members,
         leader_id,
         failure_tolerance,

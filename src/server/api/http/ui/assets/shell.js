@@ -94,6 +94,7 @@ function freshness({ data, isStale }) {
 function account(rights, showsForm) {
   if (login.isNeeded) return !showsForm && h("a.button", { href: address("locks") }, "Log in");
   return [
+    rights && !rights.user && badge("warn", "Logins are off"),
     rights?.user && h("span.user", {}, words(rights.user)),
     login.hasToken && h("button", { type: "button", onclick: logOut }, "Log out"),
   ];
