@@ -58,7 +58,7 @@ const SAVE_HELP: &str = "\
 Examples:
   holdfast snapshot save backup.db
   holdfast snapshot save --keep 14 --no-history /var/backups/holdfast/
-  (set -o pipefail; holdfast snapshot save - | gzip > backup.part && mv backup.part backup.db.gz)
+  (set -o pipefail; holdfast snapshot save - | gzip > backup.part && mv backup.part backup-$(date -I).db.gz)
   holdfast snapshot save --data-dir /var/lib/holdfast last.db
 
 With authentication, the user needs the right from `holdfast user grant-backups`, or the role root.";
@@ -70,7 +70,7 @@ struct SaveOptions {
     data_dir: Option<PathBuf>,
 
     /// The file or pipe to write, or - for standard output. In a directory the file gets a timestamped name; a path
-    /// that ends with / is created
+    /// that ends with / is created. A file of another cluster is kept as FILE.earlier-N
     file: PathBuf,
 
     /// Keep only this many timestamped files of this cluster: remove the oldest once the new one is complete. If the

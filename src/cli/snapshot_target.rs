@@ -1,7 +1,7 @@
 //! Where `snapshot save` delivers its file.
 //!
 //! The file is prepared and checked in a [`ScratchDir`] first. So a target never receives a damaged snapshot, and an
-//! existing file is replaced only by a complete one.
+//! existing file is replaced only by a complete one of the same cluster.
 
 pub mod room;
 
@@ -108,7 +108,12 @@ impl Target {
         keep: Option<usize>,
     ) -> io::Result<Option<(PathBuf, io::Result<()>)>> {
         match self {
-            Target::File(file) => scratch.finish(&file)?,
+            Target::File(file) => {
+                let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+                let _lock = lock_directory(dir.unwrap_or(Path::new("."))).await?;
+                set_aside_if_foreign(&file, &scratch.draft())?;
+                scratch.finish(&file)?;
+            }
             Target::Stream { mut file, .. } => {
                 io::copy(&mut File::open(scratch.draft())?, &mut file)?;
                 match file.sync_all() {
@@ -138,6 +143,31 @@ impl Target {
         }
         Ok(None)
     }
+}
+
+/// Renames `file` unless it is empty, or known to be from the cluster of `draft`. A cluster that has lost all its data
+/// would otherwise replace its only good backup. Refusing instead would end the backups after each restore.
+fn set_aside_if_foreign(file: &Path, draft: &Path) -> io::Result<()> {
+    match fs::metadata(file) {
+        Ok(found) if found.len() > 0 => {}
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => return Ok(()),
+    }
+    let own = Archive::origin(draft).map_err(io::Error::other)?;
+    let reason = match Archive::origin(file) {
+        Ok(origin) if origin == own => return Ok(()),
+        Ok(_) => "is from another cluster, or from before a restore",
+        Err(_) => "is not a readable snapshot",
+    };
+    let mut names = (1..).map(|number: u64| file.with_added_extension(format!("earlier-{number}")));
+    let aside = names.find(|it| fs::symlink_metadata(it).is_err()).expect("a directory is finite");
+    fs::rename(file, &aside)?;
+    notice::print(format_args!(
+        "{} {reason}, so it is kept as {}",
+        file.display(),
+        aside.display()
+    ));
+    Ok(())
 }
 
 /// Creates `dir` and its missing parents, durably and only for this user.

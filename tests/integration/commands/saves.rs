@@ -73,6 +73,32 @@ async fn the_bytes_arrive_at_every_kind_of_target() {
 }
 
 #[tokio::test]
+async fn a_cluster_that_has_lost_its_data_keeps_the_backup_from_before() {
+    if is_etcd() {
+        return;
+    }
+    let (mut cluster, at) = filled().await;
+    let dir = TempDir::new().unwrap();
+    let saved_twice = async || {
+        for _ in 0..2 {
+            assert_eq!(code(&save(&at, dir.path(), &["backup.db"]).await), Some(0));
+        }
+        names(dir.path()).len()
+    };
+    assert_eq!(saved_twice().await, 1);
+    // Each new cluster has the same flags, and so the same id.
+    for files in [2, 3] {
+        cluster.kill(0);
+        fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+        cluster.restart(0).await;
+        assert_eq!(saved_twice().await, files);
+        assert_has_the_key(&dir.path().join("backup.db.earlier-1")).await;
+    }
+    fs::write(dir.path().join("backup.db"), "damaged").unwrap();
+    assert_eq!(saved_twice().await, 4);
+}
+
+#[tokio::test]
 async fn a_target_that_takes_no_bytes_is_a_failure() {
     let (_cluster, at) = filled().await;
     let mut command = holdfast(&at, &["snapshot", "save", "-"]);

@@ -99,7 +99,7 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
     let saved = set_color(&mut operator, "saved");
 
     operator.run(&page.take("Save"));
-    operator.run("gunzip --stdout backup.db.gz > piped.db");
+    operator.run("gunzip --stdout backup-*.db.gz > piped.db");
     for copy in ["piped.db", "/var/backups/holdfast/*"] {
         assert_equal(&operator.run(&format!("holdfast compare backup.db {copy}")));
     }
