@@ -160,6 +160,28 @@ impl Trust {
         path.map(drop).map_err(|error| refusal.take().unwrap_or_else(|| from_webpki(error)))
     }
 
+    /// Why clients of this crate would refuse a server's `chain` although others accept it, whichever root they trust.
+    /// Its authorities are looked for in the chain itself, and among the listed ones.
+    pub fn limit_in(mut self, chain: &[CertificateDer<'static>]) -> Option<&'static str> {
+        let (own, issuers) = chain.split_first()?;
+        let is_root = |it: &&CertificateDer| {
+            CertificateInfo::parse(it)
+                .is_some_and(|it| it.fields().issuer() == it.fields().subject())
+        };
+        // The extensions of a trusted certificate are not examined.
+        let mut examined = chain.iter().filter(|it| !is_root(it));
+        examined.find_map(|it| limit(&EndEntityCert::try_from(it).err()?)).or_else(|| {
+            let mut found = |top: Option<&CertificateDer<'static>>| {
+                top.map_or(Some(()), |top| self.add(top.clone()))?;
+                match self.verify(own, issuers, SERVER_AUTH, UnixTime::now()) {
+                    Err(CertificateError::Other(OtherError(cause))) => limit(cause.downcast_ref()?),
+                    _ => None,
+                }
+            };
+            found(None).or_else(|| found(issuers.last()))
+        })
+    }
+
     fn check_found(
         &self,
         path: &VerifiedPath,
@@ -331,7 +353,29 @@ pub fn with_remedy(error: io::Error) -> io::Error {
             "the presented certificate is of X.509 version 1; sign it again with an extension, for \
              example with `openssl x509 -req -extfile FILE`"
         }
+        (_, Some(other)) if let Some(limit) = limit(other) => limit,
         _ => return error,
     };
     io::Error::new(error.kind(), text)
+}
+
+/// The cause and remedy of an error for which webpki refuses chains that Go and OpenSSL accept.
+fn limit(error: &webpki::Error) -> Option<&'static str> {
+    Some(match error {
+        webpki::Error::UnsupportedCriticalExtension => {
+            "a certificate of the chain has a critical extension that Holdfast does not support, such as \
+             certificatePolicies; issue it without marking that as critical, or add that certificate to the \
+             trusted ones if it is an authority"
+        }
+        webpki::Error::NameConstraintViolation => {
+            "an authority's nameConstraints exclude a name of the certificate, or restrict subjects, URIs or e-mail \
+             addresses, which Holdfast cannot check; remove such names from the certificate, or use an authority \
+             that restricts only hosts and IP addresses"
+        }
+        webpki::Error::MalformedDnsIdentifier => {
+            "an authority has nameConstraints, and Holdfast cannot check a name of the certificate against them, \
+             such as a wildcard before a single label (*.etcd); list the hosts instead"
+        }
+        _ => return None,
+    })
 }

@@ -23,6 +23,7 @@ pub async fn examine(config: &Config) -> Findings {
         faults: [faults(config), drift.faults].concat(),
         warnings: [open_directories(config), config.warnings.clone(), drift.warnings].concat(),
     };
+    findings.warnings.extend(sides(config)[0].as_ref().and_then(Side::warning));
     if let Some(error) = &config.error_without_logins {
         match drift::has_logins(config) {
             Some(true) => {}

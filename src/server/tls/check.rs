@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_common::trust::{self, CLIENT_AUTH, CertificateInfo, Purpose, SERVER_AUTH};
+use holdfast_common::trust::{self, CLIENT_AUTH, CertificateInfo, Purpose, SERVER_AUTH, Trust};
 use tokio_rustls::rustls::CertificateError;
 use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
 
@@ -37,6 +37,18 @@ impl Side {
             );
         }
         errors.iter().map(TlsError::to_string).collect()
+    }
+
+    /// Names a limit of our own clients that the certificate meets. It is no fault, because other clients accept it.
+    pub fn warning(&self) -> Option<String> {
+        let ServerTls { identity, protocol, trusted_ca, .. } = self.incoming.as_ref()?;
+        let listed = trusted_ca.iter().flat_map(|path| files::certificates(path)).flatten();
+        let trust = Trust::new(listed.collect(), &protocol.provider()).ok()?;
+        let limit = trust.limit_in(&files::certificates(&identity.cert).ok()?)?;
+        Some(format!(
+            "{}: the CLI and the Rust library would refuse it: {limit}",
+            identity.cert.display()
+        ))
     }
 
     /// Whether the certificate lies beside a `ca.crt` from `holdfast init`, and none of its authorities has signed it.

@@ -249,3 +249,44 @@ fn a_file_may_have_16_mib() {
     assert_eq!(load(16 << 20), Ok(()));
     assert!(load((16 << 20) + 1).unwrap_err().contains("ca: it is larger than 16 MiB"));
 }
+
+#[tokio::test]
+async fn a_chain_that_only_webpki_refuses_is_explained_in_a_handshake_and_beforehand() {
+    use rcgen::{CustomExtension, GeneralSubtree, NameConstraints, SanType};
+
+    /// certificatePolicies with anyPolicy.
+    fn policies(is_critical: bool) -> CertificateParams {
+        let content = vec![0x30, 8, 0x30, 6, 6, 4, 0x55, 0x1d, 0x20, 0];
+        let mut extension = CustomExtension::from_oid_content(&[2, 5, 29, 32], content);
+        extension.set_criticality(is_critical);
+        with(authority("issuer"), |it| it.custom_extensions.push(extension))
+    }
+    let permitting = |subtree| {
+        let constraints =
+            NameConstraints { permitted_subtrees: vec![subtree], excluded_subtrees: vec![] };
+        with(authority("issuer"), |it| it.name_constraints = Some(constraints))
+    };
+    let named = |name| with(leaf("member"), |it| it.subject_alt_names.push(name));
+    let host = |name: &str| named(SanType::DnsName(name.try_into().unwrap()));
+    let mail = named(SanType::Rfc822Name("a@example.test".try_into().unwrap()));
+    for (issuer, member, cause) in [
+        (policies(false), leaf("member"), None),
+        (permitting(GeneralSubtree::DnsName("etcd".into())), host("a.etcd"), None),
+        (policies(true), leaf("member"), Some("critical extension")),
+        (permitting(GeneralSubtree::Rfc822Name("example.test".into())), mail, Some("e-mail")),
+        (permitting(GeneralSubtree::DnsName("etcd".into())), host("*.etcd"), Some("wildcard")),
+    ] {
+        let company = root(authority("company"));
+        let issuer = signed(issuer, &company);
+        let member = signed(member, &issuer);
+        let ours = Authority::new();
+        let tls = ServerTls { trusted_ca: None, ..ours.server_tls() };
+        std::fs::write(&tls.identity.cert, member.pem() + &issuer.pem()).unwrap();
+        let warning = Side { incoming: Some(tls), outgoing: None, urls: Vec::new() }.warning();
+        let refusal = verdict(&[&company], &[&member, &issuer], None).await.err();
+        for found in [warning, refusal] {
+            let is_named = found.as_ref().map(|it| cause.is_some_and(|cause| it.contains(cause)));
+            assert_eq!(is_named, cause.map(|_| true), "{cause:?}: {found:?}");
+        }
+    }
+}
