@@ -11,7 +11,7 @@ import pytest
 from cluster import Cluster
 from drivers import ROOT, environment
 from inbox import eventually
-from postgres import postgres, query
+from postgres import pgbouncer, postgres, query
 from test_manual import SOURCE, blocks
 
 pytestmark = pytest.mark.manual
@@ -78,3 +78,17 @@ def test_a_frozen_leader_writes_nothing_after_its_successor(
     await_writes(former)
     tokens = [int(it) for it in query(database, "SELECT token FROM tick ORDER BY id").split()]
     assert tokens == sorted(tokens)
+
+
+def test_leaders_follow_each_other_behind_pgbouncer(
+    single: Cluster, database: dict[str, str]
+) -> None:
+    # psycopg would prepare a statement at its sixth use, with a name that the next process repeats.
+    program = "rounds = list(range(20))\n" + PROGRAM.replace(
+        "term.sleep(1)  # It returns", "rounds.pop() or sys.exit()  #"
+    ).replace("term.sleep(1)  # Without", "sys.exit(1)  #")
+    with pgbouncer(database, database["PGUSER"]) as pooled:
+        for _ in range(2):
+            leader = single.spawn(sys.executable, "-c", program, **SOURCE, **pooled)
+            assert leader.wait() == 0
+    assert query(database, "SELECT count(*) FROM tick") == "40"

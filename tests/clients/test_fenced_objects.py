@@ -128,7 +128,7 @@ def test_a_paused_holder_neither_overwrites_nor_blocks_its_successor(
     assert not overwrites(single, url, RECIPE, number, within)
 
 
-@pytest.mark.parametrize("part", [", **condition", 'content["fence"] > token'])
+@pytest.mark.parametrize("part", [", **condition", 'content.get("fence", 0) > token'])
 def test_without_either_check_a_paused_holder_overwrites_its_successor(
     single: Cluster, url: str, part: str
 ) -> None:
@@ -136,3 +136,14 @@ def test_without_either_check_a_paused_holder_overwrites_its_successor(
     assert part in RECIPE
     unfenced = RECIPE.replace(part, "" if part.startswith(",") else "False")
     assert overwrites(single, url, unfenced, *PAUSES[-1])
+
+
+def test_an_object_from_before_the_fence_takes_fields_of_any_name(url: str) -> None:
+    code: dict[str, Any] = {}
+    exec(RECIPE, code)
+    s3 = connect(url)
+    s3.put_object(Bucket="bank", Key="manifest.json", Body='{"rows": 5}')
+    stored = code["store"](s3, "bank", "manifest.json", 7, key="reports/7-1.parquet")
+    assert stored == {"rows": 5, "key": "reports/7-1.parquet", "fence": 7}
+    with pytest.raises(PermissionError):
+        code["store"](s3, "bank", "manifest.json", 6)

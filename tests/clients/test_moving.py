@@ -175,8 +175,8 @@ def test_the_command_for_etcd_holds_both_locks(single: Cluster, tmp_path: Path) 
     (tmp_path / "report").write_text("#!/bin/sh\necho working\nexec sleep 600\n")
     (tmp_path / "report").chmod(0o755)
     with Cluster(members=1, flags=[], program=os.environ["ETCD"]) as old:
-        script = f"cd {tmp_path}; PATH=$PWD:$PATH; unset ETCDCTL_ENDPOINTS; {command}"
-        job = single.spawn("sh", "-c", script, OLD=old.endpoints[0], NEW=single.endpoints[0])
+        script = f"cd {tmp_path}; PATH=$PWD:$PATH; {command}"
+        job = single.spawn("bash", "-c", script, OLD=old.endpoints[0], NEW=single.endpoints[0])
         assert job.stdout
         assert job.stdout.readline() == "working\n"
         assert [len(cluster.places("report")) for cluster in (old, single)] == [1, 1]

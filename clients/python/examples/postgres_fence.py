@@ -19,7 +19,11 @@ SHOW_TOKEN = "SELECT set_config('application_name', md5(%s) || ':' || %s, true)"
 READ = "UPDATE doc SET fence = GREATEST(fence, %s) WHERE id = 'a' AND fence <= %s RETURNING body"
 WRITE = "UPDATE doc SET body = %s WHERE id = 'a' AND fence <= %s"
 
-with psycopg.connect(autocommit=True) as db, holdfast_client.connect(ttl=30) as hf:
+# PgBouncer may lose prepared statements.
+with (
+    psycopg.connect(autocommit=True, prepare_threshold=None) as db,
+    holdfast_client.connect(ttl=30) as hf,
+):
     db.execute(SETUP)
     with hf.lock(LOCK, wait=30) as held:
         # A former holder that is paused in its transaction would keep the row locked.
