@@ -44,6 +44,9 @@ var (
 // errAlarm is an ErrRefused that loops outlast.
 var errAlarm = fmt.Errorf("%w", ErrRefused)
 
+// errDismissed accompanies the ErrLost of a waiter that was removed by force, so that not even a Once queues again.
+var errDismissed = errors.New("the wait was ended by force")
+
 // A BusyError is an [ErrBusy] with details.
 type BusyError struct {
 	Name string

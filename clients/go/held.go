@@ -311,7 +311,11 @@ func (h *Held) fail(why any) {
 	case wire.Refused:
 		h.end(fromRefusal(h.lock.wants, why))
 	case wire.Lost:
-		h.end(fromLost(h.name(), why))
+		err := fromLost(h.name(), why)
+		if why.Cause == wire.CauseForced && !h.granted {
+			err = fmt.Errorf("%w: %w", err, errDismissed)
+		}
+		h.end(err)
 	default:
 		h.end(why.(error))
 	}

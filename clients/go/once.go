@@ -250,6 +250,8 @@ func (o onceCall) begin(ctx context.Context) (*recorder, error) {
 	for {
 		r, err := o.start(ctx)
 		switch {
+		case errors.Is(err, errDismissed):
+			return nil, err
 		case errors.Is(err, ErrLost), errors.Is(err, ErrStale):
 			err = fmt.Errorf("%w: the work has not begun within the wait: %v", ErrUnavailable, err)
 			refused.pause = 0

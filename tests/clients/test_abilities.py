@@ -1,5 +1,6 @@
 """Every client has the same abilities, on a healthy cluster."""
 
+from base64 import b64encode
 from collections.abc import Iterator
 
 import pytest
@@ -178,3 +179,36 @@ def test_a_revoked_session_is_replaced(cluster: Cluster, client: str, name: str)
     cluster.etcdctl("lease", "revoke", key.rpartition("/")[2].partition(".")[0])
     held.fails("lost")
     assert waiting.granted()["token"] > held.token
+
+
+def remove_waiter(cluster: Cluster, name: str) -> None:
+    """As an operator does, when one caller waits behind the holder."""
+    cluster.await_places(name, 2)
+    answer = cluster.post("/holdfast.v1.Locks/Get", {"name": b64encode(name.encode()).decode()})
+    (waiter,) = answer["lock"]["waiters"]
+    release = ["locks", "release", name, "--token", waiter["token"], "--reason", "superseded"]
+    cluster.holdfast(*release).check_returncode()
+
+
+@pytest.mark.parametrize("do", ["acquire", "once"])
+def test_a_waiter_that_is_removed_by_force_fails_with_the_reason(
+    cluster: Cluster, driver: Driver, other: Driver, name: str, do: str
+) -> None:
+    held = other.hold(lock(name))
+    waiter = driver.start(do, wants=[lock(name)], name=name, run="1", retry_pause=0.01)
+    remove_waiter(cluster, name)
+    assert "superseded" in waiter.fails("lost")["message"]
+    held.release().succeeds()
+    cluster.await_places(name, 0)
+    assert not waiter.seen("granted")
+
+
+def test_a_leader_loop_outlasts_the_removal_of_its_candidate(
+    cluster: Cluster, driver: Driver, other: Driver, name: str
+) -> None:
+    held = other.hold(lock(name))
+    loop = driver.start("lead", name=name, value="candidate")
+    remove_waiter(cluster, name)
+    held.release().succeeds()
+    loop.granted()
+    loop.release().succeeds()

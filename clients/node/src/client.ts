@@ -180,7 +180,7 @@ export class Client implements AsyncDisposable {
       try {
         hold = await this.#hold({ name, value }, Infinity, origin);
       } catch (error) {
-        // A term can be lost before it begins, if the event loop is blocked.
+        // A term can be lost before it begins, if the event loop is blocked or an operator removes it.
         const passes = [LockLost, Refused, Unavailable].some((it) => error instanceof it);
         if (!passes || signal?.aborted) throw error;
         await this.#pause(clock.now() + CAMPAIGN_PAUSE_MS, origin);

@@ -10,7 +10,7 @@ export class Busy extends HoldfastError {
   override readonly code = "busy";
 }
 
-/** The hold has ended. Stop the work. */
+/** The hold has ended, so stop the work. Or a waiter was removed by force. */
 export class LockLost extends HoldfastError {
   override readonly code: "lost" | "stale" = "lost";
 }

@@ -28,7 +28,7 @@ pub enum Error {
     /// A try found the lock taken, or a wait ran out. The request has left the queue.
     #[error("{0}")]
     Busy(Box<Busy>),
-    /// The lock is no longer held, and its work was cancelled.
+    /// The lock is no longer held, and its work was cancelled. Or a waiter was removed by force.
     #[error(transparent)]
     Lost(#[from] Loss),
     /// The cluster refused a fenced call, because its token is not a holder's.

@@ -16,7 +16,8 @@ use crate::work::Role;
 /// Describes the locks to take. [`run`](Request::run) or [`acquire`](Request::acquire) takes them.
 ///
 /// Requests are granted in the order of their arrival. A waiter keeps its place through outages, and queues again if
-/// its place or its lease is lost. Dropping the future of a waiter leaves the queue.
+/// its place or its lease is lost, unless an operator has removed it by force. Dropping the future of a waiter leaves the
+/// queue.
 ///
 /// After 30 s, a waiter logs the warning `holdfast_client::waiting`. That names the holder, the line that has made the
 /// request, and the locks of the enclosing calls of `run`, so two such warnings show a deadlock.
@@ -50,7 +51,7 @@ impl Request {
     }
 
     pub(crate) fn standby(mut self) -> Request {
-        self.wish.persistent = true;
+        (self.wish.persistent, self.wish.is_endless) = (true, true);
         Request { role: Role::Standby, ..self }
     }
 
@@ -116,7 +117,8 @@ impl Request {
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`] or [`Error::Unavailable`] after [`Request::wait`]; [`Error::Invalid`]; a refusal of the cluster.
+    /// [`Error::Busy`] or [`Error::Unavailable`] after [`Request::wait`]; [`Error::Lost`] if the waiter was removed by
+    /// force; [`Error::Invalid`]; a refusal of the cluster.
     pub async fn acquire(self) -> Result<Held, Error> {
         self.enter()?.granted().await
     }

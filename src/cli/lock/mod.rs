@@ -228,6 +228,11 @@ fn not_acquired(error: Error, wanted: &Wanted, options: &HoldOptions, has_waited
         } if has_waited && !matches!(wanted.mode, Mode::Once(_)) => {
             failed(format_args!("{} not acquired: {error}", wanted.text()), EXIT_NOT_ACQUIRED)
         }
+        // Neither `--quiet` nor `--busy-exit-code` hides what an operator has done.
+        Error::Lost(loss) => failed(
+            format_args!("{} not acquired: its place was {}", wanted.text(), loss.reason),
+            EXIT_NOT_ACQUIRED,
+        ),
         Error::Exhausted(_) => failed(error, EXIT_EXHAUSTED),
         Error::Unavailable(_) => failed(error, EXIT_UNREACHABLE),
         Error::Unauthenticated(_) if !options.cluster.login.has_user() => {

@@ -396,6 +396,31 @@ async fn a_waiter_whose_lease_ends_queues_again() {
 }
 
 #[tokio::test]
+async fn a_waiter_that_is_removed_by_force_ends_with_the_reason() {
+    let (cluster, at) = member().await;
+    let channel = cluster.channel(0);
+    let mut holding = Running::spawn(&at, &["lock", "jobs", "--", "sh", "-c", WAITS]);
+    let keys = [Bytes::from(holding.line().await.expect("the command prints its key"))];
+    for call in [
+        &["lock", "jobs", "--quiet", "--busy-exit-code=0", "--wait=1h"][..],
+        &["lock", "jobs", "--once=1", "--retry-pause=1s"],
+        &["elect", "jobs", "v"],
+    ] {
+        let arguments = [call, &["--", "echo", "mine"]].concat();
+        let remove = async {
+            queued(&channel, "jobs", &keys).await;
+            let token = lock(&channel, "jobs").await.waiters[0].token.to_string();
+            let release = ["locks", "release", "jobs", "--token", &token, "--reason=superseded"];
+            assert_eq!(code(&run(&at, &release).await), Some(0));
+        };
+        let (waiter, ()) = tokio::join!(run(&at, &arguments), remove);
+        assert_eq!(code(&waiter), Some(75), "{call:?}");
+        let said = String::from_utf8_lossy(&waiter.stderr);
+        assert!(said.contains("superseded") && waiter.stdout.is_empty(), "{waiter:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_waiter_keeps_its_place_when_its_member_dies() {
     let mut cluster = Cluster::start(3).await;
     let at = [0, 1].map(|member| format!("127.0.0.1:{}", cluster.client_port(member)));

@@ -159,6 +159,7 @@ type Cause uint32
 // The values of Cause that the client distinguishes.
 const (
 	CauseLeaseEnded Cause = 1
+	CauseForced     Cause = 3
 	CauseKeyDeleted Cause = 4
 	// CauseUnconfirmed also stands for the losses that the client derives from its clock.
 	CauseUnconfirmed Cause = 6

@@ -252,6 +252,8 @@ export class Locks {
       const cause = holder ? `: ${holder.owner} holds it with token ${holder.token}` : "";
       throw new Busy(`the lock ${terms.name} is busy${cause}`);
     }
+    if (answer.status === 410)
+      throw new LockLost(`the wait for ${terms.name} has ended: ${message}`);
     if (answer.status !== 200) throw new InvalidArgument(message);
 
     const grant = answer.body as Granted;

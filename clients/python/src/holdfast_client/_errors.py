@@ -35,7 +35,10 @@ class Cause(Enum):
 
 
 class LockLost(HoldfastError):
-    """The hold has ended, and the work must stop. This is final; `cause` has the reason."""
+    """The hold has ended, and the work must stop, or a waiter was removed from its queue.
+
+    This is final; `cause` has the reason.
+    """
 
     def __init__(self, message: str, cause: Cause = Cause.REMOVED) -> None:
         super().__init__(message)
@@ -92,6 +95,10 @@ class Exhausted(HoldfastError):
 
 class Unrecorded(HoldfastError):
     """The work of `once` has succeeded, but its record may not show that, so it may be repeated."""
+
+
+class Dismissed(LockLost):
+    """Internal: a waiter was removed by force, so not even `once` queues again."""
 
 
 class NotApplied(Unavailable):

@@ -593,7 +593,11 @@ class Machine:
         match message:
             case pb.Granted() if role is not Role.MEMBER:
                 self._stream.grants[request.id] = message
-            case pb.Lost(cause=cause) if role is Role.LOCK and cause not in tuple(pb.LossCause):
+            case pb.Lost(cause=pb.LossCause.FORCED) if role is Role.LOCK:
+                names = describe(request.asked_for.wants)
+                text = f"the wait for {names} was ended by force: {message.reason!r}"
+                self._fail_waiter(request, errors.Dismissed(text))
+            case pb.Lost(cause=cause) if role is Role.LOCK and cause != pb.LossCause.LEASE_ENDED:
                 self._fail_waiter(request, loss(request.asked_for.wants, Cause.REMOVED, message))
             case pb.Lost() | pb.Asked() if role is Role.LEADER or isinstance(message, pb.Lost):
                 self._leave(request)

@@ -40,7 +40,7 @@ class Command(IntEnum):
 
 class LossCause(IntEnum):
     LEASE_ENDED = 1
-    SILENT = 7
+    FORCED = 3
 
 
 # The Session stream, from proto/holdfast/v1/locks.proto.

@@ -292,6 +292,8 @@ class Call(Generic[A]):
                 refusals = refusals or Refusals(engine.events, self._terms.key, self._patient_until)
                 pause = refusals.tolerate(refusal)
                 failure: errors.HoldfastError = refusal
+            except errors.Dismissed:
+                raise
             except errors.LockLost as loss:
                 if loss.cause is errors.Cause.CLOSED:
                     raise errors.Closed("the client is closed") from None

@@ -79,6 +79,8 @@ pub struct Wish {
     pub plain_keys: bool,
     /// Whether it outlasts alarms from the start. Other requests do so once they have been queued.
     pub persistent: bool,
+    /// Whether it belongs to a loop, which enters again even after a forced release.
+    pub is_endless: bool,
     /// Whether it has no work whose progress the watchdog could expect.
     pub unwatched: bool,
 }

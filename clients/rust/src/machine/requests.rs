@@ -263,10 +263,14 @@ impl Machine {
         }
     }
 
-    /// A place of the request is gone. A holder is lost. A waiter leaves what remains, and enters again.
+    /// A place of the request is gone. A holder is lost. A waiter leaves what remains, and enters again unless
+    /// it was removed by force: it would then run after the requests for which the operator has removed it.
     fn displace(&mut self, ticket: Ticket, loss: Loss) {
         if !self.requests.is_waiting(ticket) {
             return self.lose(ticket, loss);
+        }
+        if loss.cause == Cause::Forced && !self.requests.entry(ticket).wish.is_endless {
+            return self.reject(ticket, Error::Lost(loss));
         }
         if let Some(places) = self.requests.take_id(ticket) {
             self.send_leave(places);

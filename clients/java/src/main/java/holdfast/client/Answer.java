@@ -83,12 +83,10 @@ record Answer(int status, String text, Json json, String cluster, boolean isFenc
       return new Refused(message);
     } else if ("STALE_TOKEN".equals(json.text("reason")) || says("stale fencing token")) {
       return new StaleToken(message);
+    } else if (status == 410) {
+      return new LockLost(message);
     }
-    return switch (json.text("error")) {
-      case "exhausted" -> new Exhausted(message);
-      case "lost" -> new LockLost(message);
-      default -> new InvalidArgument(message);
-    };
+    return is("exhausted") ? new Exhausted(message) : new InvalidArgument(message);
   }
 
   /** The exception for the error "busy", whose text does not name the lock. */

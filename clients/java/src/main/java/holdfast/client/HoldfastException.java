@@ -18,7 +18,8 @@ public abstract sealed class HoldfastException extends RuntimeException {
   }
 
   /**
-   * The hold has ended, so its work must stop. The cause is what the work has thrown, if anything.
+   * The hold has ended, so its work must stop, or a waiter was removed by force. The cause is what
+   * the work has thrown, if anything.
    */
   public static sealed class LockLost extends HoldfastException {
     public LockLost(String message) {
