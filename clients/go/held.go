@@ -35,6 +35,8 @@ type Held struct {
 	asks    chan Ask
 	// hasSucceeded is set after the work of a Once, so that a later loss has nothing to abort.
 	hasSucceeded atomic.Bool
+	// detail is the text of [Attempt.SetDetail].
+	detail atomic.Pointer[string]
 
 	// fencing is held shared by fenced calls, so that Downgrade waits for them. It guards shared.
 	fencing sync.RWMutex

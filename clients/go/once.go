@@ -56,6 +56,12 @@ type Attempt struct {
 	Number int
 }
 
+// SetDetail sets the text that is recorded if this attempt fails, instead of the error's type. holdfast runs shows its
+// first 256 bytes, and backups keep them.
+func (a *Attempt) SetDetail(text string) {
+	a.detail.Store(&text)
+}
+
 // Done describes work that has succeeded.
 type Done struct {
 	// Ran means that this call did the work. Otherwise an earlier call did, in any process.

@@ -129,7 +129,7 @@ func (r *recorder) attempt(ctx context.Context, wait time.Duration, work func() 
 
 func (r *recorder) finish(ctx context.Context, wait time.Duration, failure error) error {
 	firstLease := r.ledger.Lease
-	r.ledger.Finish(failure, time.Now())
+	r.ledger.Finish(r.describe(failure), time.Now())
 	r.hasResult = true
 	r.held.beginOffer(r.ledger.Key)
 	// However short the wait is, a result outlasts what a start does: an outage of a TTL, and then an alarm.
@@ -150,6 +150,26 @@ func (r *recorder) finish(ctx context.Context, wait time.Duration, failure error
 	r.held.endOffer(nil)
 	r.revoke(ctx, firstLease)
 	return nil
+}
+
+// describe returns what the record says of a failure. An error's text can have a password, so that is never stored.
+func (r *recorder) describe(failure error) string {
+	if failure == nil {
+		return ""
+	}
+	if detail := r.held.detail.Load(); detail != nil && *detail != "" {
+		return *detail
+	}
+	for _, stop := range []error{errPanicked, ErrClosed, context.Canceled, context.DeadlineExceeded} {
+		if errors.Is(failure, stop) {
+			return stop.Error()
+		}
+	}
+	// The type of a wrapper from fmt.Errorf says nothing.
+	for fmt.Sprintf("%T", failure) == "*fmt.wrapError" && errors.Unwrap(failure) != nil {
+		failure = errors.Unwrap(failure)
+	}
+	return fmt.Sprintf("%T", failure)
 }
 
 func (h *Held) beginOffer(key string) {

@@ -157,16 +157,28 @@ def test_one_caller_works_and_all_others_skip(shared: Cluster, drivers: list[Dri
 def test_failures_use_up_the_attempts_until_the_record_is_cleared(drivers: list[Driver]) -> None:
     for driver in drivers:
         for attempt in (1, 2, 3):
-            failed = working(once(driver, "fails", fail=True), attempt).release().fails("other")
-            assert failed["message"] == "the work has failed"
+            failed = working(once(driver, "fails", fail=True, detail="no rates"), attempt)
+            assert failed.release().fails("other")["message"] == "the work has failed"
             assert record(driver, "fails")["state"] == "failed"
         for other in drivers:
             call = once(other, "fails", f"app/{driver.client}")
-            assert "the work has failed" in refuses(call, "exhausted")
+            assert "no rates" in refuses(call, "exhausted")
         completes(working(once(driver, "fails", attempts=4), 4))
         skips(once(driver, "fails"), 4)
         driver.run("delete", key=key_of(driver, "fails"))
         completes(working(once(driver, "fails")))
+
+
+@on_shared_cluster
+def test_a_record_has_only_the_type_of_an_error(drivers: list[Driver]) -> None:
+    types = {"rust": "alloc::string::String", "go": "*errors.errorString", "node": "Error"}
+    types["java"] = "java.lang.IllegalStateException"
+    for driver in drivers:
+        failed = working(once(driver, "secret", fail=True)).release().fails("other")
+        assert failed["message"] == "the work has failed"
+        assert record(driver, "secret")["detail"] == types.get(driver.client, "RuntimeError")
+        completes(working(once(driver, "secret", detail="only for a failure"), 2))
+        assert not record(driver, "secret")["detail"]
 
 
 @on_shared_cluster

@@ -17,6 +17,7 @@ import {
   messageOf,
   Refused,
   StillHeld,
+  typeOf,
   Unavailable,
   Unrecorded,
 } from "./errors.js";
@@ -432,7 +433,8 @@ export class Client implements AsyncDisposable {
     if (hasFailed) {
       const cause = "error" in ending ? ending.error : hold.signal.reason;
       outcome.result = "failed";
-      outcome.detail = messageOf(cause)
+      // An error's text can have a password, so only the caller gets that.
+      outcome.detail = (hold.detail || typeOf(cause))
         .slice(0, MAX_DETAIL_CHARS)
         .replace(/\p{Cs}/gu, "");
     }

@@ -110,3 +110,9 @@ export function messageOf(error: unknown): string {
   if (error instanceof AggregateError && !error.message) return messageOf(error.errors[0]);
   return error instanceof Error ? error.message : String(error);
 }
+
+/** The class of a thrown value, which need not be an error. */
+export function typeOf(error: unknown): string {
+  const name: unknown = error?.constructor?.name;
+  return typeof name === "string" && name ? name : typeof error;
+}

@@ -52,6 +52,11 @@ export interface Attempt extends Guard {
   readonly id: string;
   /** It counts from 1, over all callers. */
   readonly attempt: number;
+  /**
+   * Sets the text that is recorded if this attempt fails, instead of the error's type.
+   * `holdfast runs` shows its first 256 bytes, and backups keep them.
+   */
+  setDetail(text: string): void;
 }
 
 export interface Parts {
@@ -74,6 +79,7 @@ export class Hold implements Held, Term, Attempt {
   readonly slot: number;
   readonly floor: number;
   readonly attempt: number;
+  detail = "";
   readonly #stop = newController();
   readonly signal = checking(this.#stop.signal, () => {
     this.check();
@@ -170,6 +176,10 @@ export class Hold implements Held, Term, Attempt {
   // These are properties, so that work can destructure its guard.
 
   progress = (): void => this.#parts.lease.progress(this.#parts.clock.now());
+
+  setDetail = (text: string): void => {
+    this.detail = String(text);
+  };
 
   get = async (key: string): Promise<Buffer | undefined> =>
     bufferOf(await this.#parts.bridge.call("get", key, this.number));

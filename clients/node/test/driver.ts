@@ -2,7 +2,14 @@
 
 import { createInterface } from "node:readline";
 import { deferred, onAbort } from "../src/clock.js";
-import { type Client, connect, type Guard, HoldfastError, type Term } from "../src/index.js";
+import {
+  type Attempt,
+  type Client,
+  connect,
+  type Guard,
+  HoldfastError,
+  type Term,
+} from "../src/index.js";
 
 interface Command {
   do: string;
@@ -12,6 +19,7 @@ interface Command {
   key: string;
   value: string;
   run: string;
+  detail?: string;
   owner: string;
   wants: [{ name: string; kind: string; limit?: number; weight?: number }];
   ttl?: number;
@@ -52,10 +60,11 @@ class Call {
 
   constructor(readonly command: Command) {}
 
-  work = async (guard: Guard & { id?: string; attempt?: number }): Promise<void> => {
+  work = async (guard: Guard & Partial<Attempt>): Promise<void> => {
     const { id, linger, then, then_once, fail, fail_until = 0 } = this.command;
     const { name, token, slot, floor, attempt = 0 } = guard;
     this.guard = guard;
+    if (this.command.detail) guard.setDetail?.(this.command.detail);
     emit(id, "granted", { token, places: [{ name, slot, floor }], run: guard.id, attempt });
     guard.asked.then((ask) => emit(id, "asked", ask));
     const cancelled = deferred<void>();

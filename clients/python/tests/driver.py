@@ -92,6 +92,8 @@ class Call:
         run = {"run": guard.id, "attempt": guard.number} if self.command["do"] == "once" else {}
         places = [{"name": n, "slot": p.slot, "floor": p.floor} for n, p in guard.places.items()]
         self.guard = guard
+        if "detail" in self.command:
+            guard.set_detail(self.command["detail"])
         self.wakers.add(wake)
         if self.command.get("abort"):
             guard.on_lost(self.abort)

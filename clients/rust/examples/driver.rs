@@ -33,6 +33,7 @@ struct Command {
     then: Option<String>,
     then_once: Option<String>,
     run: String,
+    detail: Option<String>,
     attempts: Option<u32>,
     retention: Option<f64>,
     unlimited: bool,
@@ -256,6 +257,9 @@ async fn once(hf: &Client, call: Arc<Call>) -> Result<Value, Error> {
     let pause = command.retry_pause.map(Duration::from_secs_f64);
     let attempt = async move |attempt: holdfast_client::Attempt| {
         *call.attempt.lock().unwrap() = Some((attempt.id().to_owned(), attempt.number()));
+        if let Some(detail) = &call.command.detail {
+            attempt.set_detail(detail);
+        }
         work(call.clone(), attempt.held(), None).await.map_err(|error| error.to_string())?;
         assert!(!call.command.panic, "the work has panicked");
         let fails = call.command.fail || attempt.number() < call.command.fail_until;

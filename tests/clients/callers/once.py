@@ -6,6 +6,7 @@ import logging.handlers
 import os
 import queue
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator
@@ -25,8 +26,9 @@ def with_threads(hf: Client) -> None:
     def detail(run: str) -> str:
         return str(json.loads(hf.get(f"{NAME}.once/{run}"))["detail"])
 
-    def fail(_: Any) -> None:
-        raise ValueError("\udcff" + "é" * 300)
+    def fail(attempt: Any) -> None:
+        attempt.set_detail("\udcff" + "é" * 300)
+        raise ValueError
 
     def fork(_: Any) -> int:
         return os.waitpid(os.fork() or sys.exit(0), 0)[1]
@@ -36,7 +38,10 @@ def with_threads(hf: Client) -> None:
     assert hf.once(NAME, "value", fail) == Done(False, 1, None)
     with pytest.raises(ValueError):
         hf.once(NAME, "long", fail)
-    assert detail("long") == "ValueError: ?" + "é" * 121
+    assert detail("long") == "?" + "é" * 127
+    with pytest.raises(subprocess.CalledProcessError, match="PASSWORD"):
+        hf.once(NAME, "secret", lambda _: subprocess.run(["false", "PASSWORD"], check=True))
+    assert detail("secret") == "subprocess.CalledProcessError"
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with pytest.raises(KeyboardInterrupt):
         hf.once(NAME, "signal", lambda _: signal.raise_signal(signal.SIGINT), retry_pause=PAUSE)

@@ -12,7 +12,7 @@ import (
 
 // onceFields are the fields that only the command once has.
 type onceFields struct {
-	Run                    string
+	Run, Detail            string
 	Attempts               *int
 	Retention              *float64
 	RetryPause             *float64 `json:"retry_pause"`
@@ -42,12 +42,15 @@ func (d *driver) once(ctx context.Context, hf *holdfast.Client, c *call, done ev
 	}
 	result, err := once.Do(ctx, func(ctx context.Context, a *holdfast.Attempt) error {
 		c.attempt = a
+		if c.Detail != "" {
+			a.SetDetail(c.Detail)
+		}
 		err := d.work(ctx, c, nil, a.Held)
 		if c.Panic {
 			panic("the work has panicked")
 		}
 		if c.Fail || a.Number < c.FailUntil {
-			return errors.New("the work has failed")
+			return fmt.Errorf("%w", errors.New("the work has failed"))
 		}
 		// Many programs end like this, which must not count as a success.
 		if ctx.Err() != nil {

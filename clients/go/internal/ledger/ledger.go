@@ -141,13 +141,13 @@ func (l *Ledger) LeaseEnded() {
 	l.unwritten = l.Record.encode()
 }
 
-// Finish reports the end of the work, with its error.
-func (l *Ledger) Finish(failure error, now time.Time) {
+// Finish reports the end of the work, with the text of its failure. That is empty after a success.
+func (l *Ledger) Finish(failure string, now time.Time) {
 	l.Record.State = Succeeded
 	l.Record.End = &End{EndedMs: now.UnixMilli()}
-	if failure != nil {
+	if failure != "" {
 		l.Record.State = Failed
-		l.Record.Detail = shorten(failure.Error())
+		l.Record.Detail = shorten(failure)
 	}
 	l.Lease = 0
 	l.unwritten = l.Record.encode()

@@ -63,7 +63,7 @@ func TestALeaseThatEndsBeforeItsWriteIsReplaced(t *testing.T) {
 func TestADetailIsCutBetweenCharacters(t *testing.T) {
 	l := starting(t, 0)
 	l.Written(9)
-	l.Finish(errors.New("e"+strings.Repeat("é", 300)), now)
+	l.Finish("e"+strings.Repeat("é", 300), now)
 	equal(t, l.Record.Detail, "e"+strings.Repeat("é", 127))
 }
 

@@ -11,7 +11,6 @@ import inspect
 import logging
 import math
 import threading
-import traceback
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -64,6 +63,14 @@ class Done(Generic[T]):
 class BaseAttempt(Guard):
     id: str
     number: int
+    _detail = ""
+
+    def set_detail(self, text: str) -> None:
+        """Sets the text that is recorded if this attempt fails, instead of the exception's type.
+
+        `holdfast runs` shows its first 256 bytes, and backups keep them.
+        """
+        self._detail = str(text)
 
 
 class _RecorderJob(Job[None]):
@@ -184,7 +191,7 @@ class Call(Generic[A]):
         ticket.has_returned, ticket.has_succeeded = True, error is None
         self._stop_starting()
         if error is not None:
-            failure = "".join(traceback.format_exception_only(error)).strip()
+            failure = self.attempt._detail or _type_name(error)
             # The exit of a child that the work has forked does not end the attempt.
             self._failure = error if self._engine.is_inherited() else _made_loud(error)
             self.was_stopped = was_cancelled or has_ended or not isinstance(error, Exception)
@@ -394,6 +401,11 @@ def check_returned(value: object) -> None:
     """A lambda can hide such a function, whose success must not be recorded."""
     if inspect.iscoroutine(value) or inspect.isgenerator(value) or inspect.isasyncgen(value):
         raise TypeError(f"the work has returned {value!r}: it must run that to its end itself")
+
+
+def _type_name(error: BaseException) -> str:
+    """Only this is stored, because the text can have a password, as that of a command line does."""
+    return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
 
 
 def _made_loud(error: BaseException) -> BaseException:

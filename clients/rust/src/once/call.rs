@@ -1,6 +1,8 @@
 //! One call of `once` in the library: its wait, and the result of work that is a future.
 
+use std::any::type_name;
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::once::{LOCK_VALUE, Plan};
@@ -11,7 +13,6 @@ use super::turn::{self, Started};
 use super::{Attempt, Done, Once};
 use crate::client::Client;
 use crate::error::{Cause, Error};
-use crate::held::Held;
 use crate::work::Enclosing;
 
 /// What remains of a wait that has run out. Zero would be a try, which has a longer time limit.
@@ -83,7 +84,8 @@ impl Call {
             match start::begin(&held, plan, &unused, &patience).await? {
                 Turn::Succeeded(record) => return Ok(Admission::Skip { attempt: record.attempt }),
                 Turn::Started(start) => {
-                    let attempt = Attempt { held, id: plan.id.clone(), number: start.attempt() };
+                    let (id, number) = (plan.id.clone(), start.attempt());
+                    let attempt = Attempt { held, id, number, detail: Arc::default() };
                     return Ok(Admission::Run(attempt, start));
                 }
                 Turn::Lost if self.has_time() => unused.push(held.token()),
@@ -92,15 +94,15 @@ impl Call {
         }
     }
 
-    /// Runs the `work` of `start` under `held`, and records its result.
+    /// Runs the `work` of `start` as `attempt`, and records its result.
     pub async fn run<T, E: Display>(
         &self,
-        held: Held,
+        attempt: Attempt,
         start: Start,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<Result<Done<T>, E>, Error> {
-        let attempt = start.attempt();
-        let mut running = Running { started: None, held: held.clone(), wait: self.wait };
+        let (held, number) = (attempt.held(), attempt.number);
+        let mut running = Running { started: None, attempt, wait: self.wait };
         // This is never polled if the hold has ended already.
         let work = async {
             running.started = Some(start.begin_work());
@@ -108,12 +110,19 @@ impl Call {
         };
         // Work that returns after the end of its hold may have given up half way, so its result does not count.
         let result = held.supervise(work).await?;
-        let failure = result.as_ref().err().map(E::to_string);
+        // An error's text can have a password, so only the caller gets that.
+        let failure = result.is_err().then(|| running.attempt.detail_or(type_name::<E>()));
+        let text = result.as_ref().err().map(E::to_string);
         let started = running.started.take().expect("the work has begun");
         // If this future is dropped with the last client, closing the session would cut the offer short.
-        let guards = Box::new((running.held.clone(), self.client.clone()));
-        started.finish(failure, self.wait, Some(guards)).await?;
-        Ok(result.map(|output| Done { attempt, output: Some(output) }))
+        let guards = Box::new((running.attempt.held(), self.client.clone()));
+        match (started.finish(failure, self.wait, Some(guards)).await, text) {
+            (Ok(()), _) => Ok(result.map(|output| Done { attempt: number, output: Some(output) })),
+            (Err(error), None) => Err(error),
+            (Err(error), Some(text)) => {
+                Err(Error::Unrecorded(format!("{error}; the work's error was: {text}")))
+            }
+        }
     }
 
     /// Pauses under the lock of a `failed` attempt if another is left. Returns whether to queue again.
@@ -135,23 +144,23 @@ impl Call {
 /// An attempt without a result. Dropping it records a failure, if its work has begun and the lock is not lost.
 struct Running {
     started: Option<Started>,
-    held: Held,
+    attempt: Attempt,
     wait: Duration,
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
         let Some(started) = self.started.take() else { return };
-        let failure = match self.held.check().map_err(|loss| loss.cause) {
+        let failure = match self.attempt.check().map_err(|loss| loss.cause) {
             Ok(()) | Err(Cause::Released) => "the work was cancelled, or has panicked",
             Err(Cause::Closed) => "the client was closed",
             Err(_) => return,
         };
         // No caller is left to wait for this, so its error is logged.
         drop(started.finish(
-            Some(failure.to_owned()),
+            Some(self.attempt.detail_or(failure)),
             self.wait,
-            Some(Box::new(self.held.clone())),
+            Some(Box::new(self.attempt.held())),
         ));
     }
 }

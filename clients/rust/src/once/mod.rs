@@ -17,6 +17,7 @@ pub(crate) mod turn;
 
 use std::fmt::Display;
 use std::ops::Deref;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use holdfast_common::once::{DEFAULT_ATTEMPTS, Plan};
@@ -24,6 +25,7 @@ use holdfast_common::once::{DEFAULT_ATTEMPTS, Plan};
 use self::call::{Admission, Call};
 use crate::client::Client;
 use crate::error::Error;
+use crate::flight::locked;
 use crate::held::{Grant, Held};
 
 impl Client {
@@ -94,8 +96,8 @@ impl Once {
         Retrying(self)
     }
 
-    /// Makes one attempt at `work`, unless the id has succeeded. The inner error is that of `work`, and the beginning
-    /// of its text is in the record.
+    /// Makes one attempt at `work`, unless the id has succeeded. The inner error is that of `work`. The record has only
+    /// its type, or the text of [`Attempt::set_detail`].
     ///
     /// A loss drops `work` where it waits. Its attempt then counts as crashed, as it does if `work` returns after a loss.
     /// It has failed if `work` panics, or if this future is dropped or the client closed before `work` returns. A result
@@ -116,7 +118,7 @@ impl Once {
         match call.admit().await? {
             Admission::Skip { attempt } => Ok(Ok(Done { attempt, output: None })),
             Admission::Run(attempt, start) => {
-                call.run(attempt.held(), start, async { work(attempt).await }).await
+                call.run(attempt.clone(), start, async { work(attempt).await }).await
             }
         }
     }
@@ -146,7 +148,7 @@ impl Retrying {
                 Admission::Run(attempt, start) => (attempt, start),
             };
             let kept = attempt.clone();
-            let running = call.run(kept.held(), start, async { work(attempt).await });
+            let running = call.run(kept.clone(), start, async { work(attempt).await });
             let failure = match running.await? {
                 Ok(done) => return Ok(Ok(done)),
                 Err(failure) => failure,
@@ -170,6 +172,7 @@ pub struct Attempt {
     held: Held,
     id: String,
     number: u32,
+    detail: Arc<Mutex<String>>,
 }
 
 impl Attempt {
@@ -181,6 +184,18 @@ impl Attempt {
     /// Counts from 1. An earlier attempt may have done any part of the work.
     pub fn number(&self) -> u32 {
         self.number
+    }
+
+    /// Sets the text that is recorded if this attempt fails, instead of the error's type. `holdfast runs` shows its
+    /// first 256 bytes, and backups keep them.
+    pub fn set_detail(&self, text: impl Into<String>) {
+        *locked(&self.detail) = text.into();
+    }
+
+    /// The text for the record of a failure.
+    fn detail_or(&self, usual: &str) -> String {
+        let detail = locked(&self.detail);
+        if detail.is_empty() { usual.to_owned() } else { detail.clone() }
     }
 
     /// A guard of the lock.

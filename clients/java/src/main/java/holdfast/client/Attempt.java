@@ -4,6 +4,7 @@ package holdfast.client;
 public final class Attempt extends Held {
   private final String id;
   private final long number;
+  private volatile String detail = "";
 
   Attempt(Hold hold, String id) {
     super(hold);
@@ -21,6 +22,19 @@ public final class Attempt extends Held {
   /** Counts the attempts of all callers for this id, from 1. */
   public long number() {
     return number;
+  }
+
+  /**
+   * Sets the text that is recorded if this attempt fails, instead of the exception's class. {@code
+   * holdfast runs} shows its first 256 bytes, and backups keep them.
+   */
+  public void setDetail(String text) {
+    detail = text == null ? "" : text;
+  }
+
+  /** An exception's message can have a password, so only the caller gets that. */
+  String describe(Throwable failure) {
+    return detail.isEmpty() ? failure.getClass().getName() : detail;
   }
 
   /** Does nothing. The call releases the lock when it has recorded the result. */

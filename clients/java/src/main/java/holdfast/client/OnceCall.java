@@ -10,6 +10,7 @@ import java.time.Duration;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.Callable;
 
 /**
  * One call of a {@link Once}. The members keep the record, so this only waits, works and reports.
@@ -72,8 +73,9 @@ final class OnceCall {
         throw refusal;
       }
       try {
-        Outcome<T> outcome = attempt(hold, work);
-        if (!report(hold, outcome.failure())) {
+        var attempt = new Attempt(hold, terms.id);
+        Outcome<T> outcome = perform(hold, () -> work.call(attempt));
+        if (!report(hold, attempt, outcome.failure())) {
           return new Once.Done<>(
               true, hold.grant.integer("attempt"), Optional.ofNullable(outcome.<E>get()));
         }
@@ -110,8 +112,8 @@ final class OnceCall {
     return new Wait(core, fields, endsAt, isPatient ? Clock.NEVER : ASSUMED_OUTAGE).run();
   }
 
-  private <T> Outcome<T> attempt(Hold hold, Work<Attempt, T, ?> work) {
-    Outcome<T> outcome = hold.perform(() -> work.call(new Attempt(hold, terms.id)));
+  private <T> Outcome<T> perform(Hold hold, Callable<T> work) {
+    Outcome<T> outcome = hold.perform(work);
     // Cancelled work may have given up half way.
     boolean isCancelled = outcome.failure() == null && Thread.interrupted();
     return isCancelled
@@ -123,7 +125,7 @@ final class OnceCall {
    * Records the result, unless the work has not begun or the lock was lost. Returns whether to
    * pause and try again.
    */
-  private boolean report(Hold hold, Throwable failure) {
+  private boolean report(Hold hold, Attempt attempt, Throwable failure) {
     if (hold.isUnused() || hold.lease.loss(clock.now()) != null) {
       return false;
     }
@@ -140,7 +142,7 @@ final class OnceCall {
     var fields = new HashMap<String, Object>(Map.of("handle", hold.handle, "keep_lock", retries));
     fields.put("result", failure == null ? "succeeded" : "failed");
     if (failure != null) {
-      fields.put("detail", detail(failure));
+      fields.put("detail", shortened(attempt.describe(failure)));
     }
     core.offers.add(this);
     try {
@@ -187,8 +189,7 @@ final class OnceCall {
         });
   }
 
-  private static String detail(Throwable failure) {
-    String text = failure.getMessage() == null ? failure.toString() : failure.getMessage();
+  private static String shortened(String text) {
     // The encoding replaces half a surrogate pair, for which a member would refuse the result.
     return new String(
         text.substring(0, Math.min(text.length(), MAX_DETAIL_CHARS)).getBytes(UTF_8), UTF_8);

@@ -119,7 +119,8 @@ class CallsTest extends Scene {
             () ->
                 once.run(
                     attempt -> {
-                      throw new IOException("\ud800");
+                      attempt.setDetail("\ud800");
+                      throw new IOException();
                     }));
     assertInstanceOf(Unrecorded.class, failure.getSuppressed()[0]);
     assertTrue(seen(Route.RELEASE).stream().anyMatch(it -> "?".equals(it.body().text("detail"))));

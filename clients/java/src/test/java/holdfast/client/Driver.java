@@ -182,6 +182,9 @@ final class Driver {
       Once.Done<Void> done =
           once.run(
               attempt -> {
+                if (command.has("detail")) {
+                  attempt.setDetail(text("detail"));
+                }
                 work(attempt, text("name"));
                 if (isSet("fail") || attempt.number() < command.integer("fail_until")) {
                   throw new IllegalStateException("the work has failed");
