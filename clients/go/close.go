@@ -13,32 +13,39 @@ import (
 	"holdfast.invalid/holdfast/internal/redirect"
 )
 
-// Close ends all waits and the contexts of all holds with [ErrClosed]. When all work has returned and every [Held]
-// is released, it revokes the lease. Call it before the process exits, so that no lock stays taken for a TTL.
-// Stopped work of a [Once] runs again elsewhere, so a service should call [Client.CloseAfter].
+// defaultDrain leaves 3 of the 10 s of docker stop to stop the remaining work and to revoke the lease.
+const defaultDrain = 7 * time.Second
+
+// Close lets running work of a [Once] finish for up to 7 s, and then ends the contexts of all holds with [ErrClosed].
+// When all work has returned and every [Held] is released, it revokes the lease. Call it before the process exits, so
+// that no lock stays taken for a TTL.
 //
-// It waits for at most [Config.Grace] plus [Config.Timeout]. If work still runs then, it returns [ErrStillHeld],
-// and the client keeps that lock until the work returns. Further calls return the same result.
+// Waits, leaders, shards and groups end at once with [ErrClosed], and so do new requests, unless their context derives
+// from that of running work. A failure of a Once begins no further attempt.
+//
+// It waits for stopped work for at most [Config.Grace] plus [Config.Timeout]. If work still runs then, it returns
+// [ErrStillHeld], and the client keeps that lock until the work returns. Further calls return the same result.
 func (c *Client) Close() error {
-	return c.close()
+	return c.closeAfter(defaultDrain, func(h *Held) bool { return h.isRunningJob() && h.lock.role == onceLock })
 }
 
-// CloseAfter is [Client.Close], but work that runs under a [Lock] or a [Once] first has the time drain to finish.
-// Waits, leaders, shards and groups end at once with [ErrClosed], and so do new requests, unless their context derives
-// from that of such work. A failure of a Once begins no further attempt.
-//
-// The close continues as soon as that work has returned, or Close is called. A negative drain is [ErrInvalid].
+// CloseAfter is [Client.Close], but all work that runs under a [Lock] or a [Once] has the time drain to finish. With 0,
+// it is stopped at once, even during the drain of another call. A negative drain is [ErrInvalid].
 func (c *Client) CloseAfter(drain time.Duration) error {
 	if drain < 0 {
 		return invalid("the drain is %v, but must not be negative", drain)
 	}
+	return c.closeAfter(drain, (*Held).isRunningJob)
+}
+
+func (c *Client) closeAfter(drain time.Duration, isAwaited func(*Held) bool) error {
 	if s := c.session; drain > 0 {
 		c.beginClosing()
 		s.beginDrain()
 		// Whatever ends this wait, the close follows.
-		_ = s.await(c.stopping, anyHandle, drain, func() bool { return !s.hasRunningJob() })
+		_ = s.await(c.stopping, anyHandle, drain, func() bool { return !s.hasHold(isAwaited) })
 	}
-	return c.Close()
+	return c.close()
 }
 
 // beginDrain ends all but the running jobs.
@@ -70,10 +77,10 @@ func (s *session) refuses(lock Lock, outer *Held) bool {
 	return true
 }
 
-// hasRunningJob needs mu.
-func (s *session) hasRunningJob() bool {
+// hasHold needs mu.
+func (s *session) hasHold(matches func(*Held) bool) bool {
 	for _, held := range s.holds {
-		if held.isRunningJob() {
+		if matches(held) {
 			return true
 		}
 	}

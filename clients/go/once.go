@@ -132,7 +132,7 @@ func (o Once) Retention(retention time.Duration) Once {
 // Do waits for the lock, and runs work unless the id has succeeded. It returns nil only if a success is recorded.
 //
 // An attempt fails if work returns an error or panics. It also fails if ctx ends, the lock is
-// lost or the client is closed before work returns, because work may then have given up half way. Do passes the failure
+// lost or a close stops it before work returns, because work may then have given up half way. Do passes the failure
 // on like [Lock.Do], and the next caller makes the next attempt. Do can also fail with [ErrExhausted], and with
 // [ErrBusy] or [ErrUnavailable] at the end of the wait. A call that is stopped before work begins uses no attempt.
 //

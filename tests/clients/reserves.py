@@ -137,7 +137,7 @@ class Caller:
         fails = self.fate == "fails"
         call = driver.start("once", name=self.name, run=self.id, wait=WAIT, fail=fails)
         # Only the end of its client stops a thread.
-        stop = partial(driver.start, "close") if self.kind == "threads" else call.cancel
+        stop = partial(driver.start, "close", drain=0) if self.kind == "threads" else call.cancel
         with self.stopping(stop):
             first = done = call.next("granted", "done")
             if first["event"] == "granted":

@@ -79,7 +79,7 @@ class Library:
             self._call.cancel()
 
     def close(self) -> None:
-        self._call.driver.start("close")
+        self._call.driver.start("close", drain=0)
 
     def end(self) -> str:
         done = self._call.next("granted", "done")

@@ -1,4 +1,4 @@
-"""With each guide's shutdown, a deployment repeats no job. With a plain close, it does.
+"""With each guide's shutdown, a deployment repeats no job. Without a drain, it does.
 
 The program is a block under the guide's heading "Shut down". Each instance calls `once` for the ids
 1, 2, 3 and so on. A row of `GUIDES` supplies the two placeholders of the block:
@@ -19,12 +19,10 @@ import pytest
 
 from cluster import Cluster
 from drivers import CLIENTS, ROOT, THIN_CLIENTS
-from inbox import eventually
+from inbox import PATIENCE, eventually
 from test_manual import go_module
 
 INSTANCES = 3
-# Seconds. Every guide's drain is longer, so an instance must not wait for its end.
-EXIT_LIMIT = 14
 
 Command = Sequence[str | Path]
 
@@ -34,9 +32,9 @@ class Guide:
     page: str
     # Completes the block in a folder, and returns what starts it.
     build: Callable[[str, Path], Command]
-    # The block's call with a drain, as a pattern, and the plain close.
-    drain: str
-    plain_close: str
+    # The block's close, and one that stops all work at once.
+    close: str
+    abrupt_close: str
     # Which block of the section it is.
     index: int = 0
     exit_code: int = 0
@@ -89,17 +87,16 @@ def python(jobs: str) -> Callable[[str, Path], Command]:
 
 def go(code: str, folder: Path) -> Command:
     go_module(folder)
-    # A plain close leaves that import unused.
-    (folder / "main.go").write_text(f"{code}var _ time.Time\n")
+    (folder / "main.go").write_text(code)
     (folder / "jobs.go").write_text(GO_JOBS)
     subprocess.run(["go", "build", "-o", "service"], cwd=folder, check=True)
     return [folder / "service"]
 
 
 GUIDES = {
-    "threads": Guide("python.md", python(THREADS_JOBS), r"close\(drain=20\)", "close()"),
-    "asyncio": Guide("python.md", python(ASYNCIO_JOBS), r"close\(drain=20\)", "close()", index=1),
-    "go": Guide("go.md", go, r"CloseAfter\(.*?\)", "Close()"),
+    "threads": Guide("python.md", python(THREADS_JOBS), ".close()", ".close(drain=0)"),
+    "asyncio": Guide("python.md", python(ASYNCIO_JOBS), ".close()", ".close(drain=0)", index=1),
+    "go": Guide("go.md", go, ".Close()", ".CloseAfter(0)"),
 }
 
 
@@ -140,8 +137,8 @@ def deploy(cluster: Cluster, folder: Path, guide: Guide, code: str) -> list[str]
         leaving = max(old, key=Instance.is_working)
         leaving.process.terminate()
         stopped_at_work += leaving.is_working()
-        code_of_exit = leaving.process.wait(EXIT_LIMIT)
-        # A plain close may make the program fail.
+        code_of_exit = leaving.process.wait(PATIENCE.get())
+        # An abrupt close may make the program fail.
         assert code_of_exit == guide.exit_code or code != guide.code()
         old.remove(leaving)
         start()
@@ -160,7 +157,7 @@ def test_a_deployment_repeats_no_job(single: Cluster, tmp_path: Path, guide: Gui
     assert not deploy(single, tmp_path, guide, guide.code())
 
 
-def test_a_plain_close_repeats_jobs(single: Cluster, tmp_path: Path, guide: Guide) -> None:
-    code, replaced = re.subn(guide.drain, guide.plain_close, guide.code())
-    assert replaced
+def test_an_abrupt_close_repeats_jobs(single: Cluster, tmp_path: Path, guide: Guide) -> None:
+    code = guide.code().replace(guide.close, guide.abrupt_close)
+    assert code != guide.code()
     assert deploy(single, tmp_path, guide, code)

@@ -1,4 +1,4 @@
-"""A close with a drain lets running jobs finish, and ends all else at once."""
+"""A close lets running jobs finish during its drain, and ends all else at once."""
 
 import json
 from collections.abc import Iterator
@@ -36,10 +36,10 @@ def name() -> str:
     return uuid4().hex
 
 
-def begin_drain(driver: Driver, held: str, seconds: float = LONG_DRAIN) -> Call:
-    """Returns the close when it has ended a wait for the lock `held`."""
+def begin_drain(driver: Driver, held: str, seconds: float | None = LONG_DRAIN) -> Call:
+    """Returns the close when it has ended a wait for the lock `held`. None is a plain close."""
     waiter = driver.acquire(lock(held))
-    closing = driver.start("close", drain=seconds)
+    closing = driver.start("close") if seconds is None else driver.start("close", drain=seconds)
     waiter.fails("closed")
     return closing
 
@@ -89,15 +89,32 @@ def test_a_job_is_renewed_for_longer_than_its_ttl(
     closing.succeeds()
 
 
-@pytest.mark.parametrize("end", ["time", "close"])
+def test_a_plain_close_waits_for_once_and_then_stops_other_work(
+    member: Cluster, rival: Driver, client: str, name: str
+) -> None:
+    driver = member.connect(client)
+    endless = driver.hold(lock(f"{name}-endless"))
+    job = working(once(driver, "1", name, then=f"{name}-inner"))
+    leader = driver.start("lead", name=f"{name}-election", value="first")
+    leader.granted()
+    closing = begin_drain(driver, name, None)
+    leader.next("cancelled")
+    completes(job)
+    # The job could have run inside that lock.
+    assert endless.next("cancelled")["at"] >= job.seen("stopped")[0]["at"]
+    closing.succeeds()
+    assert record(rival, name)["state"] == "succeeded"
+
+
+@pytest.mark.parametrize("end", ["time", "default", "close"])
 def test_the_end_of_a_drain_stops_the_work_which_is_no_success(
     member: Cluster, rival: Driver, client: str, name: str, end: str
 ) -> None:
     driver = member.connect(client)
     job = working(once(driver, "1", name))
-    closing = begin_drain(driver, name, SHORT_DRAIN if end == "time" else LONG_DRAIN)
+    closing = begin_drain(driver, name, {"time": SHORT_DRAIN, "close": LONG_DRAIN}.get(end))
     if end == "close":
-        driver.run("close")
+        driver.run("close", drain=0)
     job.next("cancelled")
     job.fails("closed", "lost")
     closing.succeeds()

@@ -555,7 +555,7 @@ def test_a_close_after_a_success_aborts_nothing(scene: Scene) -> None:
     scene.connect()
     call, result = reach_the_result(scene, abort=True)
     unfinished, _ = scene.hold("b", token=6, abort=True, linger=True)
-    scene.driver.start("close")
+    scene.driver.start("close", drain=0)
     unfinished.next("aborted")
     result.answer()
     call.succeeds()
@@ -632,7 +632,7 @@ def test_a_failure_is_returned_if_the_next_turn_is_refused(scene: Scene) -> None
 def test_closing_the_client_ends_the_offer(scene: Scene) -> None:
     scene.connect()
     call, _ = reach_the_result(scene, wait=1e9)
-    scene.driver.start("close")
+    scene.driver.start("close", drain=0)
     eventually("the call ends", lambda: call.seen("done") or scene.jump(GRACE))
     call.fails("unrecorded")
 

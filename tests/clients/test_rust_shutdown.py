@@ -25,7 +25,7 @@ async fn next_job() -> String {
 
 async fn work(id: &str) -> std::io::Result<()> {
     println!("begun {id}");
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     println!("ended {id}");
     Ok(())
 }
@@ -40,11 +40,11 @@ def build(code: str, folder: Path) -> Command:
 
 @pytest.fixture
 def guide() -> Guide:
-    return Guide("rust.md", build, r"close_after\(Duration::from_secs\(20\)\)", "close()")
+    return Guide("rust.md", build, ".close()", ".close_after(std::time::Duration::ZERO)")
 
 
 test_a_deployment_repeats_no_job = test_deployments.test_a_deployment_repeats_no_job
-test_a_plain_close_repeats_jobs = test_deployments.test_a_plain_close_repeats_jobs
+test_an_abrupt_close_repeats_jobs = test_deployments.test_an_abrupt_close_repeats_jobs
 
 
 def test_a_drain_takes_back_a_start_whose_work_has_not_begun(single: Cluster) -> None:

@@ -49,9 +49,10 @@ def node(code: str, folder: Path) -> Command:
     return [NODE, source]
 
 
+JAVA_ABRUPT_CLOSE = "() -> hf.closeAfter(java.time.Duration.ZERO)"
 GUIDES = {
-    "java": Guide("java.md", java, r"closeAfter\(.*?\)\)", "close()", exit_code=JAVA_EXIT_CODE),
-    "node": Guide("node.md", node, r"close\(\{.*?\}\)", "close()"),
+    "java": Guide("java.md", java, "hf::close", JAVA_ABRUPT_CLOSE, exit_code=JAVA_EXIT_CODE),
+    "node": Guide("node.md", node, ".close()", ".close({ drainMs: 0 })"),
 }
 
 
@@ -61,4 +62,4 @@ def guide(request: pytest.FixtureRequest) -> Guide:
 
 
 test_a_deployment_repeats_no_job = deployments.test_a_deployment_repeats_no_job
-test_a_plain_close_repeats_jobs = deployments.test_a_plain_close_repeats_jobs
+test_an_abrupt_close_repeats_jobs = deployments.test_an_abrupt_close_repeats_jobs

@@ -14,6 +14,7 @@ member, rival, name = drain.member, drain.rival, drain.name
 
 test_jobs_finish = drain.test_jobs_finish_while_waits_and_leaderships_end
 test_a_job_is_renewed = drain.test_a_job_is_renewed_for_longer_than_its_ttl
+test_a_plain_close = drain.test_a_plain_close_waits_for_once_and_then_stops_other_work
 test_the_end_of_a_drain = drain.test_the_end_of_a_drain_stops_the_work_which_is_no_success
 test_a_failure_in_a_drain = drain.test_a_failure_begins_no_further_attempt
 test_a_nested_failure = drain.test_a_failure_inside_a_job_begins_no_further_attempt

@@ -94,7 +94,7 @@ func (m *Member) Connect(config holdfast.Config) *holdfast.Client {
 	}
 	m.t.Cleanup(func() {
 		m.Resume()
-		if err := hf.Close(); err != nil {
+		if err := hf.CloseAfter(0); err != nil {
 			m.t.Error(err)
 		}
 	})

@@ -68,7 +68,10 @@ export interface OnceOptions extends CallOptions {
 }
 
 export interface CloseOptions {
-  /** Work that runs under `lock`, `acquire` or `once` gets this long to finish. Default 0. */
+  /**
+   * Work that runs under `lock`, `acquire` or `once` gets this long to finish, and 0 stops it at
+   * once. By default the close waits only for work of `once`, for up to 7 s.
+   */
   drainMs?: number;
 }
 
@@ -94,6 +97,8 @@ const DEFAULT_ATTEMPTS = 3;
 const ASSUMED_WORK_MS = 3_600_000;
 const ASSUMED_OUTAGE_MS = 60_000;
 const MAX_DETAIL_CHARS = 256;
+/** It leaves 3 of the 10 s of `docker stop` to stop the remaining work and to release its locks. */
+const DEFAULT_DRAIN_MS = 7_000;
 /** After the cluster has refused a candidate. */
 const CAMPAIGN_PAUSE_MS = 1_000;
 
@@ -264,14 +269,13 @@ export class Client implements AsyncDisposable {
     return bufferOf(await this.#bridge.call("get", key));
   }
 
-  /**
-   * Fails all waits and stops all leaders at once, but lets running jobs finish for up to `drainMs`,
-   * and then closes as `close()` does. Only the work of those jobs can take further locks.
-   */
+  /** As `close()`, but all running jobs have `drainMs` to finish. */
   close(options: CloseOptions): Promise<void>;
   // TypeScript gives `close.bind(client)` the last signature, which must suit any listener.
   /**
-   * Fails all waits, tells all work to stop, and returns when all locks are released.
+   * Lets running work of `once` finish for up to 7 s, tells all work to stop, and returns when all
+   * locks are released. Waits fail and leaders stop at once, and only running jobs can take further
+   * locks.
    *
    * Rejects with `StillHeld` if work outlasts the grace and the timeout. The client then keeps
    * renewing, and closes when the work has ended. Rejects with `Unavailable` if a lock is left to
@@ -279,9 +283,12 @@ export class Client implements AsyncDisposable {
    */
   close(): Promise<void>;
   async close(options?: CloseOptions): Promise<void> {
-    const drainMs = options?.drainMs ?? 0;
+    const drainMs = options?.drainMs ?? DEFAULT_DRAIN_MS;
     expectTime("drainMs", drainMs);
-    if (drainMs > 0) await this.#drain(clock.now() + drainMs);
+    const isAwaited = (hold: Hold) => hold.isOnce || options?.drainMs !== undefined;
+    if (drainMs > 0 && [...this.#holds.values()].some(isAwaited)) {
+      await this.#drain(clock.now() + drainMs, isAwaited);
+    }
     const { ttlMs, graceMs = ttlMs / 5, timeoutMs } = this.#settings;
     const endAt = clock.now() + graceMs + timeoutMs;
     this.#closed ??= this.#shutDown(graceMs + timeoutMs);
@@ -303,19 +310,19 @@ export class Client implements AsyncDisposable {
     return this.close();
   }
 
-  /** Returns when no work is left, at `endAt`, or when another call has closed the client. */
-  async #drain(endAt: number): Promise<void> {
+  /** Returns when no awaited work is left, at `endAt`, or when another call has closed the client. */
+  async #drain(endAt: number, isAwaited: (hold: Hold) => boolean): Promise<void> {
     this.#draining.abort(new Closed("the client is closed"));
     const idle = newController();
     const [over, forget] = anyOf(idle.signal, this.#closing.signal);
-    void this.#released().then(() => idle.abort());
+    void this.#released(isAwaited).then(() => idle.abort());
     await pauseUntil(clock, endAt, over);
     forget();
   }
 
   /** Work can take further locks meanwhile. */
-  async #released(): Promise<void> {
-    for (const hold of this.#holds.values()) await hold.left;
+  async #released(isAwaited: (hold: Hold) => boolean): Promise<void> {
+    for (const hold of this.#holds.values()) if (isAwaited(hold)) await hold.left;
   }
 
   #stopAll(reason: HoldfastError): void {

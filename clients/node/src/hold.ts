@@ -120,6 +120,10 @@ export class Hold implements Held, Term, Attempt {
     return this.#parts.terms.value === undefined;
   }
 
+  get isOnce(): boolean {
+    return this.#parts.terms.once !== undefined;
+  }
+
   /** Reads the clock, and stops the work if its time is over. */
   check(): void {
     const { clock, lease } = this.#parts;
@@ -158,7 +162,7 @@ export class Hold implements Held, Term, Attempt {
   /** Releases a hold that was stopped before the application has received it. */
   discard(): Promise<void> {
     this.end();
-    this.#parting = this.#parts.terms.once === undefined ? undefined : { unused: true };
+    this.#parting = this.isOnce ? { unused: true } : undefined;
     return this.release();
   }
 

@@ -49,7 +49,7 @@ struct Command {
     hold: String,
     key: String,
     seconds: f64,
-    drain: f64,
+    drain: Option<f64>,
     timeout: Option<f64>,
     expected: String,
     expect: BTreeMap<String, Option<String>>,
@@ -214,8 +214,10 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         "chdir" => std::env::set_current_dir(name).expect("the directory exists"),
         "jump" => _ = JUMPED_MS.fetch_add((command.seconds * 1e3) as u64, Ordering::SeqCst),
         "block" => std::thread::sleep(seconds(command.seconds)),
-        "close" if command.drain == 0.0 => _ = hf().close().await?,
-        "close" => _ = hf().close_after(seconds(command.drain)).await?,
+        "close" => match command.drain {
+            None => _ = hf().close().await?,
+            Some(drain) => _ = hf().close_after(seconds(drain)).await?,
+        },
         other => panic!("unknown command {other:?}"),
     }
     Ok(json!({}))

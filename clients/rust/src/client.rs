@@ -13,10 +13,13 @@ use crate::pb::holdfast::Lock;
 use crate::redirect::{self, Outsider};
 use crate::request::Request;
 use crate::session::{Session, Setup};
+use crate::work::Role;
 
 /// How long dropping the last handle waits for the session to close. Without that, a program that ends would keep its
 /// locks until their lease expires.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+/// It leaves 3 of the 10 s of `docker stop` to cancel the remaining work and to end the session.
+const DEFAULT_DRAIN: Duration = Duration::from_secs(7);
 /// How long closing waits for guards after their grace.
 pub(crate) const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// More than a session has holds, so that callbacks which block delay neither other callbacks nor a new connection.
@@ -127,7 +130,7 @@ impl Client {
     }
 
     /// Whether a member has confirmed the session in time, for a readiness probe. A client that has no session begins
-    /// to open one. It is false from the start of a [drain](Client::close_after).
+    /// to open one. It is false from the start of a [close](Client::close).
     pub fn is_connected(&self) -> bool {
         self.session().is_ok_and(|session| {
             session.handle(Event::Start);
@@ -180,15 +183,42 @@ impl Client {
         self.session().map(|session| session.set_login(user.into(), password.into()))
     }
 
-    /// Ends all waits and cancels all work. When all guards are dropped, it ends the session.
-    /// [`Client::close_after`] lets running jobs finish first.
+    /// Lets running work of [`Client::once`] finish for up to 7 s, and then cancels all work. When all guards are
+    /// dropped, it ends the session.
+    ///
+    /// Waits, retry pauses, leader loops, shards and groups end at once, and new requests fail with [`Error::Closed`].
+    /// Until the work is cancelled, a job that holds its locks continues as usual, and so do reads, writes and watches.
+    /// The work of `run` may also take further locks and call `once`, but only in its own task, because the library
+    /// cannot attribute other requests. Dropping this future does not stop the close.
     ///
     /// # Errors
     ///
-    /// [`Error::StillHeld`] if a guard lives for [`Config::grace`] and five more seconds. [`Error::Unavailable`] if no
-    /// member answers within 5 s; the locks then end with their lease.
+    /// [`Error::StillHeld`] if a guard outlives its cancellation by [`Config::grace`] and five more seconds.
+    /// [`Error::Unavailable`] if no member answers within 5 s; the locks then end with their lease.
     pub async fn close(&self) -> Result<Closed, Error> {
+        self.drain_and_close(DEFAULT_DRAIN, |role| role == Role::Once).await
+    }
+
+    /// As [`Client::close`], but all work that runs under a lock or `once` has the time `drain` to finish. With zero, it
+    /// is cancelled at once, even during the drain of another call.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::close`].
+    pub async fn close_after(&self, drain: Duration) -> Result<Closed, Error> {
+        self.drain_and_close(drain, |_| true).await
+    }
+
+    async fn drain_and_close(
+        &self,
+        drain: Duration,
+        is_awaited: fn(Role) -> bool,
+    ) -> Result<Closed, Error> {
         let session = self.session()?;
+        if !drain.is_zero() && !session.running_jobs(is_awaited).is_empty() {
+            session.drain(drain, is_awaited);
+            session.closing().await;
+        }
         session.close();
         if let Some(owner) = &self.owner {
             owner.outsider.forget();
@@ -205,28 +235,6 @@ impl Client {
         };
         session.reported().await;
         closed
-    }
-
-    /// Closes the client when its running jobs have returned, but after `drain` at the latest. Use this at a shutdown,
-    /// so that no job is repeated which could have finished.
-    ///
-    /// Waits, retry pauses, leader loops, shards and groups end at once, and new requests fail with [`Error::Closed`].
-    /// A job that holds its locks continues as usual, and so do reads, writes and watches. The work of `run` may also
-    /// take further locks and call `once`, but only in its own task, because the library cannot attribute other requests.
-    ///
-    /// When `drain` is over, or at a call of [`Client::close`], the remaining work is cancelled, and counts as failed.
-    /// Dropping this future does not stop the drain.
-    ///
-    /// # Errors
-    ///
-    /// As [`Client::close`].
-    pub async fn close_after(&self, drain: Duration) -> Result<Closed, Error> {
-        if !drain.is_zero() {
-            let session = self.session()?;
-            session.drain(drain);
-            session.closing().await;
-        }
-        self.close().await
     }
 
     /// The session of this process.

@@ -23,8 +23,10 @@ pub(crate) enum Role {
     /// A drain lets its work finish, and a long wait is logged.
     #[default]
     Job,
-    /// A job that is expected to wait long, as a call of `once` does for another's run.
+    /// A job that is expected to wait long, as a command does.
     PatientJob,
+    /// A call of `once`. It waits long for another's run, and even a plain close lets its work finish.
+    Once,
     /// A leader loop, a shard or a membership. It waits for as long as another has it, and its work has no end.
     Standby,
 }

@@ -32,8 +32,8 @@ type command struct {
 	Then                            string
 	ThenOnce                        string `json:"then_once"`
 	TTL, Grace, Watchdog, Seconds   float64
-	Wait                            *float64
-	Timeout, Drain                  float64
+	Wait, Drain                     *float64
+	Timeout                         float64
 	Expected                        string
 	Expect, Changes                 map[string]*string
 	Linger, Quiet, Abort, Blocks    bool
@@ -218,7 +218,10 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 	case "block":
 		time.Sleep(seconds(c.Seconds))
 	case "close":
-		err = hf.CloseAfter(seconds(c.Drain))
+		if c.Drain == nil {
+			return hf.Close()
+		}
+		err = hf.CloseAfter(seconds(*c.Drain))
 	default:
 		err = fmt.Errorf("unknown command %q", c.Do)
 	}

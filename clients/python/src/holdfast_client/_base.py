@@ -26,6 +26,9 @@ from ._waits import Wait
 
 T = TypeVar("T")
 
+#: It leaves 3 of the 10 s of `docker stop` to stop the remaining work and to end the session.
+_DEFAULT_DRAIN_SECONDS = 7
+
 
 @dataclass(frozen=True)
 class Status:
@@ -188,22 +191,27 @@ class BaseClient(KeyJobs, Generic[L]):
     def _connect(self) -> Job[int]:
         return Job(self._engine(), self._engine().session.attached)
 
-    def _close(self, caller: object, drain: float) -> Iterator[Wait]:
-        """Yields what to wait for. Raises if work then keeps the session open."""
-        engine, drain = self._engine(), seconds("drain", drain)
+    def _close(self, caller: object, drain: float | None) -> Iterator[Wait]:
+        """Begins to close. The result yields what to wait for, and raises if work remains."""
+        engine = self._engine()
+        limit = _DEFAULT_DRAIN_SECONDS if drain is None else seconds("drain", drain)
         for ticket in _tickets(engine):
             if ticket.keeper is caller:
                 ticket.is_keeper_closing = True
-        engine.drain(drain)
-        yield Wait(engine.stopped.changes, engine.stopped.is_settled, drain)
-        limit = engine.grace() + CLOSE_SECONDS
-        yield Wait(engine.finished.changes, engine.finished.is_settled, limit)
-        if not engine.finished.is_done:
-            # The process may end before the recorders give these results up.
-            for ticket in _tickets(engine):
-                ticket.report_unrecorded("the close has waited in vain")
-            yield Wait(engine.events.changes, engine.events.has_logged_all, FLUSH_SECONDS)
-        _check_closed(engine)
+        engine.drain(limit, only_once=drain is None)
+        return _await_close(engine, limit)
+
+
+def _await_close(engine: Engine, drain: float) -> Iterator[Wait]:
+    yield Wait(engine.stopped.changes, engine.stopped.is_settled, drain)
+    limit = engine.grace() + CLOSE_SECONDS
+    yield Wait(engine.finished.changes, engine.finished.is_settled, limit)
+    if not engine.finished.is_done:
+        # The process may end before the recorders give these results up.
+        for ticket in _tickets(engine):
+            ticket.report_unrecorded("the close has waited in vain")
+        yield Wait(engine.events.changes, engine.events.has_logged_all, FLUSH_SECONDS)
+    _check_closed(engine)
 
 
 def candidacy(name: str, value: str | bytes) -> Spec:

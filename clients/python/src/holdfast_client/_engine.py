@@ -59,6 +59,9 @@ engines: set["Engine"] = set()
 class Pending:
     """Something that the application has asked of the engine."""
 
+    #: Whether it is a request of `once`, for whose work even a plain close waits.
+    is_once = False
+
     def __init__(self, engine: "Engine", changes: Changes | None = None) -> None:
         self.engine = engine
         self.handle = next(_handles)
@@ -214,13 +217,17 @@ class Engine:
             login.passwords = Passwords(settings)
         self.post(partial(self.session.step, steps.Reconfigure(settings)))
 
-    def drain(self, seconds: float) -> None:
-        """Ends all but the running jobs, and shuts down after those or after `seconds`."""
-        if not seconds or self.stopped.is_done or not self._running.locked():
-            self.shut_down()
-            return
+    def drain(self, seconds: float, *, only_once: bool) -> None:
+        """Ends all but the running jobs, and shuts down after those or after `seconds`.
+
+        With `only_once`, the other jobs last only as long as those of `once`.
+        """
         self.is_closing, deadline = True, _clock.now() + seconds
-        self.post(lambda: Task(self.loop, self._drain(deadline)))
+        is_running = self._running.locked() and not self.stopped.is_done
+        if seconds and is_running and (not only_once or self._has_running_job(only_once)):
+            self.post(lambda: Task(self.loop, self._drain(deadline, only_once)))
+        else:
+            self.shut_down()
 
     def shut_down(self) -> None:
         """Tells all work to stop, and begins to close. `finished` is resolved at the end."""
@@ -291,15 +298,16 @@ class Engine:
             for pending in self.pending.copy().values():
                 pending.sweep()
 
-    async def _drain(self, deadline: float) -> None:
+    async def _drain(self, deadline: float, only_once: bool) -> None:
         for pending in self.pending.copy().values():
             pending.meet_close()
-        while _clock.now() < deadline and self._has_running_job():
+        while _clock.now() < deadline and self._has_running_job(only_once):
             await self.loop.sleep(_DRAIN_CHECK_SECONDS)
         self.shut_down()
 
-    def _has_running_job(self) -> bool:
-        return any(pending.is_running_job() for pending in self.pending.copy().values())
+    def _has_running_job(self, only_once: bool) -> bool:
+        jobs = (pending for pending in self.pending.copy().values() if pending.is_running_job())
+        return any(job.is_once or not only_once for job in jobs)
 
     def _give_up(self) -> None:
         self.session.step(steps.Replaced())

@@ -325,7 +325,7 @@ class Call(Generic[A]):
     def _acquire(self, wait: float) -> Iterator[Wait]:
         ticket = Ticket(self._engine, replace(self._request, wait=wait))
         ticket.statement, ticket.enclosing = self._statement, self._enclosing
-        ticket.is_starting = True
+        ticket.is_once = ticket.is_starting = True
         self.attempt = self._guard(ticket)
         self._ticket = ticket
         yield from await_grant(ticket, is_standby=True)

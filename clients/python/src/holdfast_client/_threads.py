@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial, wraps
+from traceback import walk_stack
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
@@ -635,21 +636,29 @@ class Client(BaseClient[Lock], _Keys):
         """
         return Shards(self, group, whole("count", count, MOST_SHARDS), member)
 
-    def close(self, *, drain: float = 0) -> None:
-        """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
+    def close(self, *, drain: float | None = None) -> None:
+        """Lets running work of `once` finish for up to 7 s, stops all work, and ends the session.
 
-        With `drain`, work that runs under a lock or `once` first has so many seconds to finish,
-        and can still take locks. Waits, terms, shards and groups end at once, and other requests
-        raise `Closed`. A further `close()` ends the drain. Call it from a thread without such
-        work, which could not continue meanwhile. A signal handler must start one.
+        With `drain`, all work that runs under a lock or `once` has so many seconds instead, and 0
+        stops it at once. Such work can still take locks meanwhile. Waits, terms, shards and groups
+        end at once, and other requests raise `Closed`.
 
-        After the drain, it releases what this thread has from `acquire()`. Other holds stay until
-        their work has returned, for which this waits `grace` and five seconds. Then it raises
-        `StillHeld`, and the rest happens in the background. The end of the interpreter closes a
-        client too.
+        After the drain, all holds end with `LockLost`. This releases what this thread has from
+        `acquire()`. Other holds stay until their work has returned, for which this waits `grace`
+        and five seconds. Then it raises `StillHeld`, and the rest happens in the background.
+
+        Inside a call of `once`, as in a signal handler on its thread, this returns at once, so
+        that the call can continue. The end of the interpreter closes a client without a drain.
         """
-        for step in self._close(threading.current_thread(), drain):
-            block(*step)
+        steps = self._close(threading.current_thread(), drain)
+        if not self._is_inside_once():
+            for step in steps:
+                block(*step)
+
+    def _is_inside_once(self) -> bool:
+        # Unlike a flag, the stack is right wherever a signal has interrupted the call.
+        frames = (frame for frame, _ in walk_stack(inspect.currentframe()))
+        return any(it.f_code is Client.once.__code__ and it.f_locals["self"] is self for it in frames)
 
 
 def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]) -> Client:

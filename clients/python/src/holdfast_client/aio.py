@@ -624,16 +624,17 @@ class Client(BaseClient[Lock], _Keys):
                 ticket.release()
         raise failure
 
-    async def close(self, *, drain: float = 0) -> None:
-        """Ends all waits with `Closed` and all holds with `LockLost`, and then the session.
+    async def close(self, *, drain: float | None = None) -> None:
+        """Lets running work of `once` finish for up to 7 s, stops all work, and ends the session.
 
-        With `drain`, work that runs under a lock or `once` first has so many seconds to finish,
-        and can still take locks. Waits, terms, shards and groups end at once, and other requests
-        raise `Closed`. A further `close()` ends the drain. Call it outside such work.
+        With `drain`, all work that runs under a lock or `once` has so many seconds instead, and 0
+        stops it at once. Such work can still take locks meanwhile. Waits, terms, shards and groups
+        end at once, and other requests raise `Closed`. Call it outside such work.
 
-        After the drain, it releases what this task has from `acquire()`. Other holds stay until
-        their work has returned, for which this waits `grace` and five seconds. Then it raises
-        `StillHeld`, and the rest happens in the background, as it does if this is cancelled.
+        After the drain, all holds end with `LockLost`. This releases what this task has from
+        `acquire()`. Other holds stay until their work has returned, for which this waits `grace`
+        and five seconds. Then it raises `StillHeld`, and the rest happens in the background, as it
+        does if this is cancelled.
         """
         for step in self._close(_current_task(), drain):
             await _wait(*step)

@@ -113,14 +113,14 @@ class Member:
         if self._clients and self._process.poll() is None:
             self.resume()
         while self._clients:
-            self._clients.pop().close()
+            self._clients.pop().close(drain=0)
 
     def _end_sessions(self, redirect: _redirect.Redirect) -> None:
         try:
             if self._process.poll() is None:
                 self.resume()
             for client in self._clients:
-                client.close()
+                client.close(drain=0)
         finally:
             for engine in redirect.engines:
                 engine.shut_down()

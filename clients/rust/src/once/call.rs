@@ -13,7 +13,8 @@ use super::turn::{self, Started};
 use super::{Attempt, Done, Once};
 use crate::client::Client;
 use crate::error::{Cause, Error};
-use crate::work::Enclosing;
+use crate::request::Request;
+use crate::work::{Enclosing, Role};
 
 /// What remains of a wait that has run out. Zero would be a try, which has a longer time limit.
 const LAST_MOMENT: Duration = Duration::from_millis(1);
@@ -76,7 +77,8 @@ impl Call {
         let mut patience = Patience::new(client, plan, left, self.has_chosen_wait);
         // The guard must not keep the client open. A program that drops this call and its client during the work then
         // waits for the record and the release before it ends.
-        let request = client.unowned()?.lock(&plan.name).value(LOCK_VALUE).patient();
+        let request = client.unowned()?.lock(&plan.name).value(LOCK_VALUE);
+        let request = Request { role: Role::Once, ..request };
         let acquire = || request.clone().wait(self.wait_left()).acquire();
         let mut unused = Vec::new();
         loop {

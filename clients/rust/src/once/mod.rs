@@ -100,9 +100,9 @@ impl Once {
     /// its type, or the text of [`Attempt::set_detail`].
     ///
     /// A loss drops `work` where it waits. Its attempt then counts as crashed, as it does if `work` returns after a loss.
-    /// It has failed if `work` panics, or if this future is dropped or the client closed before `work` returns. A result
+    /// It has failed if `work` panics, or if this future is dropped or a close stops `work`. A result
     /// is recorded even if this future is dropped, and [`Client::close`] waits for that as for a guard. A call that is
-    /// dropped or closed before `work` begins uses no attempt. [`Client::close_after`] lets the work finish.
+    /// dropped or closed before `work` begins uses no attempt.
     ///
     /// # Errors
     ///

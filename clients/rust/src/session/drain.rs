@@ -17,9 +17,9 @@ use crate::state::{SharedState, State};
 use crate::work::Role;
 
 impl Session {
-    /// Ends all requests but running jobs and their own requests. Closes the session when those have returned, or after
-    /// `limit`.
-    pub fn drain(self: &Arc<Self>, limit: Duration) {
+    /// Ends all requests but running jobs and their own requests. Closes the session when the jobs whose role
+    /// `is_awaited` have returned, or after `limit`.
+    pub fn drain(self: &Arc<Self>, limit: Duration, is_awaited: fn(Role) -> bool) {
         let mut core = self.core();
         self.is_draining.send_replace(true);
         let ending = core.requests.iter().filter(|(_, state)| !outlasts_drain(&state.borrow()));
@@ -32,7 +32,7 @@ impl Session {
             tokio::select! {
                 biased;
                 () = session.closing() => {}
-                _ = timeout(limit, session.jobs_returned()) => session.close(),
+                _ = timeout(limit, session.jobs_returned(is_awaited)) => session.close(),
             }
         });
     }
@@ -46,18 +46,18 @@ impl Session {
         _ = self.is_draining.subscribe().wait_for(|it| *it).await;
     }
 
-    async fn jobs_returned(&self) {
+    async fn jobs_returned(&self, is_awaited: fn(Role) -> bool) {
         // A job may make further requests meanwhile.
-        while let jobs @ [_, ..] = &self.running_jobs()[..] {
+        while let jobs @ [_, ..] = &self.running_jobs(is_awaited)[..] {
             for job in jobs {
                 job.wait_for(|state| (!is_running_job(state)).then_some(())).await;
             }
         }
     }
 
-    fn running_jobs(&self) -> Vec<SharedState> {
-        let core = self.core();
-        core.requests.values().filter(|state| is_running_job(&state.borrow())).cloned().collect()
+    pub fn running_jobs(&self, is_awaited: fn(Role) -> bool) -> Vec<SharedState> {
+        let (core, counts) = (self.core(), |it: &State| is_running_job(it) && is_awaited(it.role));
+        core.requests.values().filter(|state| counts(&state.borrow())).cloned().collect()
     }
 }
 

@@ -6,6 +6,7 @@ import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
+import java.util.function.Predicate;
 
 /**
  * The inside of one client, from its start to its close.
@@ -123,16 +124,16 @@ final class Core {
   }
 
   /**
-   * Begins a close that lets jobs finish. Returns when no work is left, at that time, or when
-   * another thread has closed the client.
+   * Begins a close that lets jobs finish. Returns when no awaited hold is left, at that time, or
+   * when another thread has closed the client.
    */
-  void drain(double until) {
+  void drain(double until, Predicate<Hold> isAwaited) {
     holds.drain();
     // First, or a member would grant the locks that become free to this client's own waiters.
     waits.forEach(Wait::hangUpIfRefused);
     while (true) {
       CountDownLatch change = holds.changed.next();
-      if (holds.isClosing() || holds.all().isEmpty() || clock.now() >= until) {
+      if (holds.isClosing() || holds.all().stream().noneMatch(isAwaited) || clock.now() >= until) {
         return;
       }
       // A thread has one interrupt, so stopping a leader would also stop the job that it has begun.

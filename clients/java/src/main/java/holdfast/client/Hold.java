@@ -26,7 +26,7 @@ final class Hold {
   final Lease lease;
   final boolean isShared;
   final boolean isLeader;
-  private final boolean isOnce;
+  final boolean isOnce;
   private final CompletableFuture<Supplier<HoldfastException>> stopped = new CompletableFuture<>();
   private final CompletableFuture<Held.Ask> asked = new CompletableFuture<>();
   private final AtomicBoolean isLossReported = new AtomicBoolean();

@@ -18,6 +18,9 @@ import java.util.concurrent.ThreadLocalRandom;
 public final class Holdfast implements AutoCloseable {
   private static final double PAUSE_AFTER_REFUSAL = 1;
 
+  /** It leaves 3 of the 10 s of docker stop to stop the remaining work and to release its locks. */
+  private static final double DEFAULT_DRAIN = 7;
+
   /** The holder of an election's lock, with its token as the term. */
   public record Leader(String value, long term, String owner) {}
 
@@ -122,30 +125,30 @@ public final class Holdfast implements AutoCloseable {
   }
 
   /**
-   * Fails all waits, stops all work, and waits up to the grace and the timeout until the locks are
-   * released. An interrupt does not end that wait.
+   * Lets running work of {@link #once} finish for up to 7 s, stops all work, and waits up to the
+   * grace and the timeout until the locks are released. An interrupt does not end these waits.
+   *
+   * <p>Waits fail and leaders stop at once, and only the threads of running jobs can take further
+   * locks. A leader whose thread is inside such a job is stopped when the job has ended.
    *
    * @throws HoldfastException.StillHeld if work still runs. The client ends when that returns.
    * @throws HoldfastException.Unavailable if releases are unanswered. The client keeps trying.
    */
   @Override
   public void close() {
+    core.drain(core.clock.now() + DEFAULT_DRAIN, hold -> hold.isOnce);
     core.close();
   }
 
   /**
-   * Fails all waits and stops all leaders at once, but lets work that runs under a lock or {@link
-   * #once} finish for up to {@code drain}, and then does what {@link #close} does. Call this when
-   * the process shuts down, so that no job is repeated that could have finished.
-   *
-   * <p>Only the threads of those jobs can take further locks. A leader whose thread is inside such
-   * a job is stopped when the job has ended. {@link #close} on another thread ends the drain.
+   * Like {@link #close}, but all work that runs under a lock or {@link #once} has the time {@code
+   * drain} to finish. With zero, it is stopped at once, even during the drain of another call.
    */
   // An overload of close would make `executor.submit(client::close)` ambiguous.
   public void closeAfter(Duration drain) {
     Settings.require(!drain.isNegative(), "the drain must be 0 seconds or more");
     if (!drain.isZero()) {
-      core.drain(core.clock.now() + Clock.seconds(drain));
+      core.drain(core.clock.now() + Clock.seconds(drain), hold -> true);
     }
     core.close();
   }
