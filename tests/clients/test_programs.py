@@ -54,6 +54,8 @@ class Program:
     has_outage: bool = False
     # A text that must reach its file `log`.
     logs: str = ""
+    # Whether the latest release gets it wrong.
+    is_new: bool = False
 
 
 def stopped(file: str, **fields: str) -> Program:
@@ -87,11 +89,13 @@ PROGRAMS = [
     Program("FinishedFuture.java", attempts=2, calls=2),
     stopped("ShutdownHook.java"),
     Program("Service.java"),
+    Program("ReturnedProcess.java", attempts=2, is_new=True),
     Program("listener.mjs"),
     Program("timeouts.mjs", attempts=3),
     stopped("shutdown.mjs"),
     Program("service.mjs"),
     Program("time_limit.mjs", attempts=2),
+    Program("returned_child.mjs", attempts=3, is_new=True),
 ]
 
 
@@ -103,7 +107,7 @@ def cases() -> Iterator[Any]:
             marks.append(pytest.mark.long)
         if release != TODAY and "HOLDFAST_RELEASES" not in os.environ:
             marks.append(pytest.mark.skip(reason="needs the released programs"))
-        for program in PROGRAMS:
+        for program in (it for it in PROGRAMS if release == TODAY or not it.is_new):
             if (language := LANGUAGE_OF[Path(program.file).suffix]) in languages:
                 for age in ("old", "current") if language == "python" else ("current",):
                     name = f"{program.file}-{release}-{age}"

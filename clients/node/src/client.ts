@@ -25,6 +25,7 @@ import { type Attempt, bufferOf, type Guard, type Held, Hold, type Term } from "
 import { Lease } from "./lease.js";
 import { LongWait } from "./long-wait.js";
 import type { Grant, Leader, Log, Notice, Outcome, Terms, Wish } from "./messages.js";
+import { completed } from "./returned.js";
 import { describeNumber } from "./secrets.js";
 import {
   duration,
@@ -203,7 +204,8 @@ export class Client implements AsyncDisposable {
    * Runs `work` under the lock `name`, unless it has succeeded for `id` before, in any process.
    *
    * Work that throws, or ends after it was told to stop, has failed. Rejects with the error of the
-   * work, or with `Exhausted`, `Unrecorded`, `LockLost` or `Busy`.
+   * work, or with `Exhausted`, `Unrecorded`, `LockLost` or `Busy`. If the work returns a child
+   * process, or an array of promises or processes, the call waits for those, and fails with them.
    *
    * It waits for room in a full store: for the whole wait if `waitMs` or `retryPauseMs` is set, and
    * otherwise for a minute.
@@ -235,7 +237,7 @@ export class Client implements AsyncDisposable {
     let turn = await enter(waitMs, { signal, outer: enclosingHolds() });
     while (turn instanceof Hold) {
       const hold = turn;
-      const ending = await run(hold, work);
+      const ending = await run(hold, async (attempt) => completed(await work(attempt)));
       const hasFailed = "error" in ending;
       const mayRetry = !ending.isStopped && this.#admits(retry) && hold.attempt < attempts;
       const keeps = hasFailed && pauseMs > 0 && mayRetry;

@@ -2,13 +2,13 @@
 
 import asyncio
 import json
-import logging.handlers
+import multiprocessing
 import os
-import queue
 import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
@@ -82,10 +82,60 @@ async def with_asyncio(hf: aio.Client) -> None:
     assert await hf.once(NAME, "plain", lambda _: "v") == Done(True, 1, "v")
     with pytest.raises(SystemExit, match="must return"):
         await hf.once(NAME, "exit-of-task", lambda _: sys.exit(0))
+    async with hf.lock(f"{NAME}-outer"):
+        for name in (NAME, f"{NAME}-outer"):
+            with pytest.raises(RuntimeError, match="not reentrant"):
+                await hf.once(NAME, "nested", lambda _, name=name: hf.lock(name).acquire())
+
+
+def slowly(code: int) -> None:
+    time.sleep(10 * PAUSE)
+    if code:
+        raise ValueError
+
+
+def started(worker: Any) -> Any:
+    worker.start()
+    return worker
+
+
+def with_returned_work(hf: Client, tasks: aio.Client) -> None:
+    """What the work leaves running decides the result."""
+    pool, processes = ThreadPoolExecutor(), multiprocessing.get_context("fork")
+
+    def shell(code: int) -> tuple[str, ...]:
+        return "sh", "-c", f"sleep 0.1; exit {code}"
+
+    async def start_task(code: int) -> Any:
+        return asyncio.create_task(asyncio.to_thread(slowly, code))
+
+    blocking = {
+        "future": lambda code: pool.submit(slowly, code),
+        "futures": lambda code: [pool.submit(slowly, it) for it in (0, code)],
+        "popen": lambda code: subprocess.Popen(shell(code)),
+        "process": lambda code: started(processes.Process(target=os._exit, args=[code])),
+    }
+    of_asyncio = {
+        "task": start_task,
+        "child": lambda code: asyncio.create_subprocess_exec(*shell(code)),
+    }
+    for once, works in (
+        (lambda run, work: hf.once(NAME, f"returned-{run}", work), blocking),
+        (
+            lambda run, work: asyncio.run(tasks.once(NAME, f"aio-{run}", work)),
+            blocking | of_asyncio,
+        ),
+    ):
+        for run, start in works.items():
+            with pytest.raises((ValueError, subprocess.CalledProcessError)):
+                once(run, lambda _, start=start: start(1))
+            assert once(run, lambda _, start=start: start(0)).attempt == 2, run
+        thread = threading.Thread(target=slowly, args=[0])
+        assert not once("thread", lambda _, thread=thread: started(thread)).value.is_alive()
 
 
 async def with_cancellations(hf: aio.Client) -> None:
-    """Only a cancellation that ends the work is a stop."""
+    """Each cancellation of the caller is a stop, and none inside the work is."""
 
     async def fail() -> None:
         raise ValueError
@@ -115,49 +165,53 @@ async def with_cancellations(hf: aio.Client) -> None:
 
     assert await hf.once(NAME, "wrapped", handle_failure) == Done(True, 1)
 
-    async def swallow(_: aio.Attempt) -> None:
-        asyncio.current_task().cancel()
+    async def swallow() -> None:
         with suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
 
-    log: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
-    logging.getLogger("holdfast_client").addHandler(logging.handlers.QueueHandler(log))
-    assert await hf.once(NAME, "swallow", swallow) == Done(True, 1)
-    warning = next(it for it in iter(log.get, None) if ".once/swallow" in it.message)
-    assert (warning.levelname, warning.holdfast_event) == ("WARNING", "swallowed")
+    async def exceed_the_limit_of_a_clean_up() -> None:
+        await swallow()
+        await asyncio.wait_for(asyncio.Event().wait(), PAUSE)
 
-    async def exceed_the_limit_of_a_clean_up(attempt: aio.Attempt) -> None:
-        if attempt.number == 1:
-            asyncio.current_task().cancel()
-            try:
-                await asyncio.Event().wait()
-            finally:
-                await asyncio.wait_for(asyncio.Event().wait(), PAUSE)
+    async def fail_in_a_group() -> None:
+        await swallow()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
 
-    done = await hf.once(NAME, "hidden", exceed_the_limit_of_a_clean_up, retry_pause=PAUSE)
-    warning = next(it for it in iter(log.get, None) if ".once/hidden" in it.message)
-    assert (done.attempt, warning.holdfast_event) == (2, "swallowed")
-    assert "tried again" in warning.message
+    async def cancel(run: str, ending: Any, *, all_tasks: bool = False) -> None:
+        async def work(_: aio.Attempt) -> None:
+            for task in asyncio.all_tasks() - {main} if all_tasks else [call]:
+                asyncio.get_running_loop().call_soon(task.cancel)
+            await ending()
 
-    async def fail_in_clean_up(_: aio.Attempt) -> None:
-        asyncio.current_task().cancel()
-        try:
-            await asyncio.Event().wait()
-        finally:
-            await fail()
+        main = asyncio.current_task()
+        call = asyncio.create_task(hf.once(NAME, run, work, retry_pause=PAUSE))
+        await call
 
-    with pytest.raises(ValueError):
-        await hf.once(NAME, "replaced", fail_in_clean_up, retry_pause=PAUSE)
-    assert await hf.once(NAME, "replaced", handle_failure) == Done(True, 2)
+    for ending, error in (
+        (swallow, asyncio.CancelledError),
+        (exceed_the_limit_of_a_clean_up, TimeoutError),
+        (fail_in_a_group, ExceptionGroup),
+    ):
+        for all_tasks in (False, True):
+            run = f"{ending.__name__}-{all_tasks}"
+            with pytest.raises(error):
+                await cancel(run, ending, all_tasks=all_tasks)
+            assert await hf.once(NAME, run, handle_failure) == Done(True, 2), run
+
+    async def finish(_: aio.Attempt) -> None:
+        asyncio.get_running_loop().call_soon(late.cancel)
+
+    late = asyncio.create_task(hf.once(NAME, "finished", finish))
+    with pytest.raises(asyncio.CancelledError):
+        await late
+    assert await hf.once(NAME, "finished", handle_failure) == Done(False, 1)
 
     async def give_up(_: aio.Attempt) -> None:
         limit.reschedule(0)
         async with asyncio.TaskGroup() as group:
             group.create_task(asyncio.Event().wait())
 
-    # Before Python 3.11.3, a timeout works only in a task without earlier cancellations.
-    while asyncio.current_task().uncancel():
-        pass
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as limit:
             await hf.once(NAME, "late", give_up, retry_pause=PAUSE)
@@ -169,5 +223,6 @@ async def with_cancellations(hf: aio.Client) -> None:
 
 
 with_threads(Client())
+with_returned_work(Client(), aio.Client())
 asyncio.run(with_asyncio(aio.Client()))
 asyncio.run(with_cancellations(aio.Client()))

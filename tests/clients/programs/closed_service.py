@@ -1,4 +1,4 @@
-"""TERM closes the client. A clean-up in a group then fails, which hides the cancellation."""
+"""TERM closes the client. A clean-up in a group then fails, and replaces the cancellation."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""The work commits what its caller has prepared, in a session that belongs to their task."""
+"""The work commits in a session that belongs to its task."""
 
 import asyncio
 
@@ -13,16 +13,18 @@ session = async_scoped_session(sessionmaker(engine, class_=AsyncSession), asynci
 
 
 async def pay(_: aio.Attempt) -> None:
-    await session.commit()
+    try:
+        await session.execute(text("INSERT INTO payments VALUES (900)"))
+        await session.commit()
+    finally:
+        await session.remove()
 
 
 async def main() -> None:
     async with aio.connect() as hf:
         try:
-            await session.execute(text("INSERT INTO payments VALUES (900)"))
             await hf.once(JOB, "1", pay)
         finally:
-            await session.remove()
             await engine.dispose()
 
 

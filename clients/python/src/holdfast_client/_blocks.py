@@ -50,6 +50,11 @@ def note_entered(user: object, ticket: Ticket) -> None:
     _enclosing.set((*(it for it in _open() if it.ticket is not ticket), _Enclosing(user, ticket)))
 
 
+def take_over(caller: object, task: object) -> None:
+    """For a task that works in the place of `caller`, and has a copy of its context."""
+    _enclosing.set(tuple(_Enclosing(task if by is caller else by, it) for by, it in _open()))
+
+
 def note_acquired(ticket: Ticket) -> None:
     kept = [it for it in _acquired.get() if not it.is_over()]
     _acquired.set((*kept, ticket)[-_MOST_ACQUIRED:])

@@ -1,19 +1,11 @@
-"""Tells a cancellation of work from those that libraries use inside it.
+"""Tells the cancellation of a lost lock from others that the task in its block has received.
 
 `Task.cancelling()` alone cannot. Older versions of anyio, aiohttp and `TaskGroup` cancel the task
-that calls them, catch that, and leave the count raised. So the exception of the work decides.
+that calls them, catch that, and leave the count raised.
 """
 
 from asyncio import CancelledError
 from collections.abc import Iterator
-
-
-def has_replaced_cancellation(error: BaseException) -> bool:
-    """Whether `error` was raised during a cancellation that no timeout or group has claimed."""
-    for link in _chain(error):
-        if isinstance(link, TimeoutError | BaseExceptionGroup | CancelledError):
-            return isinstance(link, CancelledError)
-    return False
 
 
 def was_cancelled_only_for(reason: object, error: CancelledError) -> bool:

@@ -14,7 +14,6 @@ _MOST_UNLOGGED = 16_384
 FLUSH_SECONDS = 0.5
 
 log = logging.getLogger("holdfast_client")
-log.addHandler(logging.NullHandler())
 
 
 class Events:

@@ -8,7 +8,6 @@ The caller owns the lock, except while the job runs that records a result or tak
 """
 
 import inspect
-import logging
 import math
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -207,22 +206,6 @@ class Call(Generic[A]):
 
         return self._conclude(record)
 
-    def report_swallowed_cancellation(self) -> None:
-        """After `finish`, warns if a cancellation will not end the call as a failure."""
-        if self._failure is None:
-            what = "has returned after a cancellation, and counts as a success"
-        elif self._will_pause and not self._engine.is_closing:
-            what = "has raised an error of its own after a cancellation, and is tried again"
-        else:
-            return
-        key = to_text(self._terms.key)
-        text = (
-            f"the work for {key!r} {what}: work that gives up must raise the CancelledError, and a "
-            "service stops with close() (older versions of anyio, aiohttp and TaskGroup also cause "
-            "this warning, which is then harmless)"
-        )
-        self._engine.events.emit(logging.WARNING, "swallowed", text, key=key)
-
     def _conclude(self, write: Callable[[], Routine[None]]) -> Wait:
         """Passes the lock to a job, which continues even if the caller does not wait."""
         ticket = self.attempt._ticket
@@ -395,12 +378,6 @@ def check_work(work: object, *, may_be_async: bool) -> None:
         raise TypeError("work must be a function that takes the attempt, and no generator")
     if inspect.iscoroutinefunction(work) and not may_be_async:
         raise TypeError("an async function needs the client in holdfast_client.aio")
-
-
-def check_returned(value: object) -> None:
-    """A lambda can hide such a function, whose success must not be recorded."""
-    if inspect.iscoroutine(value) or inspect.isgenerator(value) or inspect.isasyncgen(value):
-        raise TypeError(f"the work has returned {value!r}: it must run that to its end itself")
 
 
 def _type_name(error: BaseException) -> str:

@@ -13,7 +13,7 @@ from traceback import walk_stack
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
-from . import _blocks, _jobs, _once
+from . import _blocks, _jobs, _once, _returned
 from . import _machine as machine
 from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
@@ -568,6 +568,8 @@ class Client(BaseClient[Lock], _Keys):
         This returns only if a success is recorded, in the key `NAME.once/ID`. An attempt fails if
         the work raises or exits, or the hold ends before the work returns. The exception is passed
         on, and the next caller makes the next attempt. `sys.exit(0)` becomes an exit with an error.
+        If the work returns a future, a process or a thread, or a list of them, the call waits for
+        those, and their failure is that of the work.
 
         The result is offered until the cluster accepts or fences it, also after an interruption of
         the caller. After `Unrecorded`, or a crash at that moment, the work can run again.
@@ -689,7 +691,7 @@ def _make_attempts(call: _once.Call[Attempt], work: Callable[[Attempt], T]) -> _
         try:
             _blocks.note_entered(thread, call.attempt._ticket)
             value = work(call.enter_work())
-            _once.check_returned(value)
+            _returned.complete(value)
             call.attempt.check()
         except BaseException as error:
             recording = call.finish(error)

@@ -29,10 +29,10 @@ from math import inf
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack, cast
 
-from . import _blocks, _jobs, _loop, _once
+from . import _blocks, _jobs, _loop, _once, _returned
 from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
-from ._cancellation import has_replaced_cancellation, was_cancelled_only_for
+from ._cancellation import was_cancelled_only_for
 from ._engine import Job, Pending
 from ._errors import Busy, Closed, LockLost, StillHeld
 from ._groups import MOST_SHARDS, RESTART_SECONDS, Membership, Sharing
@@ -42,7 +42,7 @@ from ._keys import Values
 from ._settings import Options, seconds, to_bytes, to_name, whole
 from ._view import LOAD_SECONDS, BaseView, Snapshot
 from ._waiting import Changes
-from ._waits import await_grant
+from ._waits import Wait, await_grant
 from ._watch import Follower, Update
 
 __all__ = ["Attempt", "Client", "Connecting", "Group", "Held", "Lock", "Shard", "View", "connect"]
@@ -481,9 +481,9 @@ class Client(BaseClient[Lock], _Keys):
     ) -> _once.Done[T]:
         """Like `holdfast_client.Client.once`, for an async function.
 
-        The work runs in the caller's task. A loss or a close cancels it, and it is then no success,
-        even if it returns. Work that swallows any other cancellation and returns has succeeded. If
-        it raises an error of its own instead, a call with `retry_pause` may try again.
+        The work runs in a task of its own, with a copy of the caller's context. A loss, the end of
+        a drain, or a cancellation of the caller cancels it. It is then no success even if it
+        returns, and this call makes no further attempt.
 
         A cancellation after the work has ended is raised when the result is recorded. A second one
         is raised at once, and the client continues to record in the background.
@@ -493,47 +493,12 @@ class Client(BaseClient[Lock], _Keys):
         options = attempts, wait, retention, retry_pause
         with _once.Call(self._engine(), guard, name, id, *options) as call:
             try:
-                return await self._make_attempts(call, work)
+                return await _make_attempts(self, call, work)
             except BaseException as error:
                 taking_back = call.take_back()
                 if not isinstance(error, GeneratorExit):
                     await _wait(*taking_back)
                 raise
-
-    async def _make_attempts(
-        self, call: _once.Call[Attempt], work: Callable[[Attempt], Awaitable[T]]
-    ) -> _once.Done[T]:
-        task = _current_task()
-        while True:
-            for step in call.begin(task):
-                await _wait(*step)
-            if not call.must_work:
-                return call.done()
-            value, cancelling = None, task.cancelling()
-            try:
-                async with _WorkScope(call.attempt._ticket, self):
-                    returned = work(call.enter_work())
-                    # A plain function has done its work already, and an error here would repeat it.
-                    value = await returned if inspect.isawaitable(returned) else cast(T, returned)
-                _once.check_returned(value)
-            except BaseException as error:
-                was_cancelled = task.cancelling() > cancelling and has_replaced_cancellation(error)
-                recording = call.finish(error, was_cancelled=was_cancelled)
-                # A coroutine that is being closed must not suspend.
-                if isinstance(error, GeneratorExit):
-                    raise
-            else:
-                recording = call.finish(None)
-            if task.cancelling() > cancelling:
-                call.report_swallowed_cancellation()
-            try:
-                await _wait(*recording)
-            except asyncio.CancelledError:
-                if not call.was_stopped:
-                    await _wait(*recording)
-                raise
-            if not call.tries_again():
-                return call.done(value)
 
     async def lead(
         self, name: str, work: Callable[[Held], Awaitable[T]], *, value: str | bytes = b""
@@ -664,6 +629,51 @@ class Connecting:
 def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]) -> Connecting:
     """Like `holdfast_client.connect`, for `async with connect() as hf` or `await connect()`."""
     return Connecting(Client(endpoints, **options))
+
+
+async def _make_attempts(
+    client: Client, call: _once.Call[Attempt], work: Callable[[Attempt], Awaitable[T]]
+) -> _once.Done[T]:
+    caller = _current_task()
+    value: T | None = None
+    recording: Wait | None = None
+
+    async def attempt(cancelling: int) -> None:
+        """Timeouts and groups in the work cancel this task, so each cancellation of the caller is
+        a stop. The caller waits for this, and so passes it on.
+        """
+        nonlocal value, recording
+        _blocks.take_over(caller, _current_task())
+        try:
+            async with _WorkScope(call.attempt._ticket, client):
+                returned = work(call.enter_work())
+                # A plain function has done its work already, and an error here would repeat it.
+                value = await returned if inspect.isawaitable(returned) else cast(T, returned)
+                await _returned.complete_async(value, call.attempt.to_thread)
+            if caller.cancelling() > cancelling:
+                raise asyncio.CancelledError
+        # The caller raises it, because an exit of this task would end the whole loop.
+        except BaseException as error:
+            recording = call.finish(error, was_cancelled=caller.cancelling() > cancelling)
+        else:
+            recording = call.finish(None)
+
+    while True:
+        for step in call.begin(caller):
+            await _wait(*step)
+        if not call.must_work:
+            return call.done()
+        value = recording = None
+        try:
+            await asyncio.create_task(attempt(caller.cancelling()), name=caller.get_name())
+            assert recording
+            await _wait(*recording)
+        except asyncio.CancelledError:
+            if recording and not call.was_stopped:
+                await _wait(*recording)
+            raise
+        if not call.tries_again():
+            return call.done(value)
 
 
 async def _acquire(client: Client, request: Spec) -> Held:
