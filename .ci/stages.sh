@@ -189,7 +189,7 @@ stage_members() {
 
 stage_clients() {
     needs program
-    in_tier gate || needs postgres postgres_drivers proxies node curl namespaces latest_release wrapped_programs
+    in_tier gate || needs postgres postgres_drivers proxies node curl namespaces latest_release wrapped_programs uwsgi
     if in_tier search; then
         conformance -m alone --numprocesses 2
         .ci/clients -m long

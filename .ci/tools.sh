@@ -182,6 +182,7 @@ tool_sshd() {
 }
 # The static build is all that an image needs.
 tool_busybox() { debian /usr/share/doc/busybox-static busybox-static; }
+tool_uwsgi() { debian uwsgi_python3 uwsgi-core uwsgi-plugin-python3; }
 tool_grpcurl() { conda grpcurl grpcurl=1.9; }
 tool_node() { debian node nodejs; }
 tool_java() { debian javac default-jdk-headless; }

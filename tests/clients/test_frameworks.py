@@ -2,8 +2,10 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
+import sysconfig
 import textwrap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -77,6 +79,54 @@ def test_gunicorn(secure: Cluster, tmp_path: Path, flags: str) -> None:
         command=f"-m gunicorn -w 2 -b 127.0.0.1:{port} {flags} app:app",
     )
     assert answers(port) == list(range(40))
+
+
+def start_uwsgi(cluster: Cluster, folder: Path, at_import: str, *flags: str) -> int:
+    """Starts Debian's uWSGI, and returns its port. The file `log` has its output."""
+    if not shutil.which("uwsgi_python3"):
+        pytest.skip("needs uWSGI")
+    app = """
+    def application(_, respond):
+        body = b"%d" % count()
+        respond("200 OK", [("Content-Length", str(len(body)))])
+        return [body]
+    """
+    (folder / "app.py").write_text(COUNT + at_import + textwrap.dedent(app))
+    port, path = free_port(), f"{SOURCE}:{sysconfig.get_path('purelib')}"
+    server = ["uwsgi_python3", "--master", "--processes=2", "--need-app", f"--logto={folder}/log"]
+    server += [f"--http-socket=127.0.0.1:{port}", f"--wsgi-file={folder}/app.py", *flags]
+    (folder / "log").touch()
+    # Python looks for its own files beside the first `python3` on the path.
+    cluster.spawn(*server, PYTHONPATH=path, PATH="/usr/bin:/bin")
+    return port
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_uwsgi_forks_no_thread_of_the_client(
+    single: Cluster, tmp_path: Path, is_lazy: bool
+) -> None:
+    at_import = """
+import os, uwsgi
+assert uwsgi.worker_id() or len(os.listdir("/proc/self/task")) == 1, "a worker could hang"
+"""
+    port = start_uwsgi(single, tmp_path, at_import, "--enable-threads", *["--lazy-apps"] * is_lazy)
+    assert answers(port) == list(range(40))
+    single.await_places("counter", 0)
+
+
+@pytest.mark.parametrize(
+    ("flags", "at_import", "cure"),
+    [([], "", "--enable-threads"), (["--enable-threads"], "count()", "--lazy-apps")],
+)
+def test_uwsgi_is_refused_with_the_cure(
+    single: Cluster, tmp_path: Path, flags: list[str], at_import: str, cure: str
+) -> None:
+    start_uwsgi(single, tmp_path, at_import, *flags)
+    log, ending = tmp_path / "log", r"Unsupported: .*\n|WSGI app 0"
+    eventually("the import has ended", lambda: re.search(ending, log.read_text()))
+    if not flags and "threads support enabled" in log.read_text():
+        pytest.skip("from 2.0.27 on, uWSGI always runs threads")
+    assert cure in re.findall(ending, log.read_text())[0]
 
 
 def test_fastapi_keeps_a_permit_for_each_request(single: Cluster, tmp_path: Path) -> None:

@@ -200,3 +200,12 @@ def test_an_idle_client_lets_the_process_exit(single: Cluster, traps: Traps) -> 
     held = traps.hold("idle", ttl=600)
     held.succeeds()
     assert (held.driver.process.wait(PATIENCE.get()), single.places("idle")) == (0, [])
+
+
+def test_the_text_of_an_object_is_no_name_and_no_id(single: Cluster) -> None:
+    driver = single.connect("node")
+    for call in (
+        driver.acquire(lock("invoice/[object Object]")),
+        driver.start("once", name="invoices", run="[object Promise]"),
+    ):
+        assert "field of the object" in call.fails("invalid")["message"]

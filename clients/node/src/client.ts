@@ -379,6 +379,11 @@ export class Client implements AsyncDisposable {
 
   async #enter(wanted: Wanted, origin: Origin): Promise<Hold | { done: number }> {
     expectTime("waitMs", wanted.waitMs);
+    for (const text of [wanted.terms.name, wanted.terms.once]) {
+      // All objects would share one lock or record, and `once` would skip all but the first.
+      const cure = "use a field of the object, or await the promise";
+      expect(!/\[object [A-Z]\w*\]/.test(`${text}`), `${text} identifies no object: ${cure}`);
+    }
     const [stop, forget] = this.#endOfWait(origin);
     const entered = this.#wait(wanted, origin, stop).finally(forget);
     const left = entered.then((it) => (it instanceof Hold ? it.left : undefined));

@@ -321,3 +321,18 @@ def test_close_keeps_a_guard_that_another_thread_watches(hf: holdfast.Client) ->
         assert has_read.wait(PATIENCE)
         hf.close()
         watching.result()
+
+
+def test_a_name_that_would_differ_between_processes_is_refused(hf: holdfast.Client) -> None:
+    @hf.locked("invoice/{invoice}")
+    def pay(invoice: object) -> str:
+        return hf.current().name
+
+    assert pay("0x42") == "invoice/0x42"
+    for invoice, cause in ((object(), "address"), ([pay], "address"), ({"a", "b"}, "a set")):
+        with pytest.raises(holdfast.InvalidArgument, match=cause):
+            pay(invoice)
+    with pytest.raises(holdfast.InvalidArgument, match="address"):
+        hf.lock(f"invoice/{object()}")
+    with pytest.raises(holdfast.InvalidArgument, match="address"):
+        hf.once("invoices", str(object()), print)

@@ -4,6 +4,7 @@ import atexit
 import inspect
 import multiprocessing.util
 import os
+import string
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +14,7 @@ from typing import Any, Generic, TypeVar, Unpack
 
 from . import _clock, _jobs, _redirect
 from ._engine import Engine, Job, engines
-from ._errors import Closed, StillHeld
+from ._errors import Closed, InvalidArgument, StillHeld
 from ._events import FLUSH_SECONDS
 from ._holds import SHARED, KeyJobs, Spec, Ticket, spec, want
 from ._keys import Fences, Keys
@@ -218,6 +219,16 @@ def candidacy(name: str, value: str | bytes) -> Spec:
     return Spec((want(name, value=value),), role=Role.LEADER)
 
 
+class _Names(string.Formatter):
+    def convert_field(self, value: Any, conversion: str | None) -> Any:
+        if isinstance(value, set | frozenset):
+            raise InvalidArgument(
+                "the name of a lock must not show a set, whose order differs between processes: "
+                "pass a sorted list"
+            )
+        return super().convert_field(value, conversion)
+
+
 def namer(template: str, function: Callable[..., object]) -> Callable[..., str]:
     """Returns what fills the name of a lock in with the arguments of a call of `function`."""
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -227,7 +238,7 @@ def namer(template: str, function: Callable[..., object]) -> Callable[..., str]:
     def name(*args: object, **kwargs: object) -> str:
         bound = signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        return template.format_map(bound.arguments)
+        return _Names().vformat(template, (), bound.arguments)
 
     return name
 

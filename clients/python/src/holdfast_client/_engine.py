@@ -20,7 +20,7 @@ from functools import partial
 from math import inf
 from typing import Any, Generic, TypeVar
 
-from . import _clock
+from . import _clock, _hosts
 from . import _errors as errors
 from . import _machine as machine
 from . import _messages as pb
@@ -36,7 +36,7 @@ from ._passwords import Passwords
 from ._route import Route
 from ._session import Session
 from ._settings import Settings
-from ._waiting import Changes, native, refuse_eventlet, start_native_thread
+from ._waiting import Changes, native, start_native_thread
 
 T = TypeVar("T")
 
@@ -142,7 +142,7 @@ class Engine:
     """The session and the calls of one client in one process."""
 
     def __init__(self, settings: Settings) -> None:
-        refuse_eventlet()
+        _hosts.refuse_unfit()
         self.settings = settings
         self.pid = os.getpid()
         #: A close first drains, then has `stopped` all work, and at last has `finished`.
@@ -192,6 +192,9 @@ class Engine:
         self.start()
 
     def start(self) -> None:
+        if not self._running.locked() and (refusal := _hosts.refusal_of_threads()):
+            self._fail_all(refusal)
+            return
         self.events.start()
         if not self._running.locked():
             try:

@@ -82,7 +82,11 @@ class InvalidArgument(HoldfastError, ValueError):
 
 
 class Unsupported(HoldfastError):
-    """The endpoint is etcd or a proxy that removes metadata, or the cluster is too old."""
+    """The client cannot keep its promises here.
+
+    The endpoint is etcd or a proxy that removes metadata, the cluster is too old, or this process
+    cannot run the client's threads.
+    """
 
 
 class Refused(HoldfastError):

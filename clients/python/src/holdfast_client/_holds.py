@@ -20,7 +20,7 @@ from ._events import log
 from ._http2 import Metadata
 from ._keys import Fences, Keys, Values, transaction
 from ._loop import Routine
-from ._settings import seconds, to_bytes, to_name, to_text, whole
+from ._settings import refuse_address, seconds, to_bytes, to_name, to_text, whole
 from ._steps import Role
 from ._waiting import Changes, block
 
@@ -77,7 +77,8 @@ class Spec:
 def want(name: str, limit: int = 1, weight: int = 1, value: str | bytes = b"") -> pb.Want:
     """Checks the arguments for one place."""
     whole("weight", weight, whole("limit", limit, SHARED))
-    return pb.Want(to_name("name", name), weight, limit, to_bytes("value", value))
+    lock = refuse_address("name", to_name("name", name))
+    return pb.Want(lock, weight, limit, to_bytes("value", value))
 
 
 class Ticket(Pending):

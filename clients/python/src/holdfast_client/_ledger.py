@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 
 from ._errors import Exhausted, InvalidArgument
-from ._settings import to_name, to_text
+from ._settings import refuse_address, to_name, to_text
 
 #: All libraries and the command have these limits, which keep a record small.
 _LONGEST_ID_BYTES = _LONGEST_DETAIL_BYTES = 256
@@ -226,4 +226,4 @@ def record_key(name: str, id: str) -> bytes:
         raise InvalidArgument(f"id must have 1 to {_LONGEST_ID_BYTES} bytes")
     if any(unicodedata.category(character) in ("Cc", "Cs") for character in id):
         raise InvalidArgument(f"id must be valid text without control characters: {id!r}")
-    return lock + b".once/" + id.encode()
+    return lock + b".once/" + refuse_address("id", id.encode())

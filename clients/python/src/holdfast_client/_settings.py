@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import ssl
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -280,6 +281,16 @@ def to_name(what: str, value: str | bytes) -> bytes:
     """Like `to_bytes`, for what must not be empty."""
     if not (name := to_bytes(what, value)):
         raise InvalidArgument(f"{what} must not be empty")
+    return name
+
+
+def refuse_address(what: str, name: bytes) -> bytes:
+    """Returns the name of a lock or the id of a job, unless it would differ between processes."""
+    if re.search(rb" at 0x[0-9A-Fa-f]+>", name):
+        raise InvalidArgument(
+            f"the {what} {to_text(name)!r} has an object's address, so each process would use "
+            "another one: format a field of the object, as in {invoice.number}"
+        )
     return name
 
 

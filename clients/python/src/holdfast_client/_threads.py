@@ -13,7 +13,7 @@ from traceback import walk_stack
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, Unpack
 
-from . import _blocks, _jobs, _once, _returned
+from . import _blocks, _hosts, _jobs, _once, _returned
 from . import _machine as machine
 from ._base import BaseClient, BaseLock, candidacy, namer
 from ._blocks import Blocks
@@ -667,11 +667,15 @@ def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Opti
     """Returns a client that has a session. See `Options` for the keyword arguments.
 
     `endpoints` is a list of `HOST:PORT` or URLs, or one string with commas. The default is
-    `ETCDCTL_ENDPOINTS`, or else `127.0.0.1:2379`.
+    `ETCDCTL_ENDPOINTS`, or else `127.0.0.1:2379`. Before uWSGI has forked its workers, this opens
+    no session, and each worker connects on first use.
 
     Raises `InvalidArgument`, `Unavailable`, `Unauthenticated` or `Unsupported`.
     """
     client = Client(endpoints, **options)
+    _hosts.refuse_unfit()
+    if _hosts.refusal_of_threads():
+        return client
     try:
         _run(client._connect())
     except BaseException:

@@ -13,8 +13,6 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from ._errors import Unsupported
-
 #: CPython handles a signal that arrives just before a thread blocks only when it wakes.
 _LONGEST_WAIT_SECONDS = 1.0
 
@@ -40,12 +38,6 @@ def native(module: str, name: str) -> Any:
 def start_native_thread(task: Callable[[], object]) -> None:
     """Starts a thread that does not keep the process alive, or raises `RuntimeError`."""
     native("_thread", "start_new_thread")(task, ())
-
-
-def refuse_eventlet() -> None:
-    patcher = sys.modules.get("eventlet.patcher")
-    if patcher and any(map(patcher.is_monkey_patched, ("thread", "socket", "select"))):
-        raise Unsupported("eventlet has patched this process: use gevent, threads or asyncio")
 
 
 def block(changes: Changes, is_ready: Callable[[], bool], timeout: float = inf) -> None:

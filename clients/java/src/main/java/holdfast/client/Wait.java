@@ -56,6 +56,7 @@ final class Wait implements Calls.Call {
     this.terms.put("owner", core.settings.owner);
     this.terms.put("request_id", UUID.randomUUID().toString());
     name = (String) terms.get("name");
+    Names.requireStable(name + " " + terms.get("once"));
     isCandidate = terms.containsKey("value");
     longWait = new LongWait(core, name, endsAt, isCandidate || terms.containsKey("once"));
   }

@@ -127,6 +127,17 @@ class CallsTest extends Scene {
   }
 
   @Test
+  void aNameThatWouldDifferBetweenProcessesIsRefused() throws Exception {
+    Holdfast client = connect();
+    for (Class<?> type : List.of(Object.class, Scene.class, byte[].class, String[].class)) {
+      String text = "invoice/" + type.getName() + "@1b6d3586";
+      assertThrows(InvalidArgument.class, client.lock(text)::acquire);
+      assertThrows(InvalidArgument.class, () -> client.once("a", text).run(Held::check));
+    }
+    client.lock("deploy/shop@1b6d3586").run(Held::check);
+  }
+
+  @Test
   void aPauseRepeatsAnExceptionButNoError() throws Exception {
     Once once = connect().once("a", "1").retryPause(Duration.ofMillis(1));
     assertThrows(
