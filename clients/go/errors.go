@@ -142,7 +142,7 @@ func fromCall(err error) error {
 		kind = ErrDenied
 	case failure.Code == rpc.InvalidArgument || failure.Code == rpc.OutOfRange:
 		kind = ErrInvalid
-	case failure.Code == rpc.Unimplemented:
+	case failure.Code == rpc.Unimplemented || failure.Reason == "CLUSTER_VERSION":
 		kind = ErrUnsupported
 	case failure.Stale():
 		kind = ErrStale

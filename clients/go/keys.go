@@ -60,13 +60,32 @@ func (c *Client) Delete(ctx context.Context, key string) (existed bool, err erro
 	return c.delete(ctx, c.call, key)
 }
 
-// DeletePrefix deletes all keys with this prefix, which must not be empty. It fails like [Client.Put].
+// DeletePrefix deletes all keys with this prefix, which must not be empty. It fails with [ErrRefused] if they include
+// a lock or a record of a [Once], with [ErrUnsupported] if the cluster is too old to check that, and like [Client.Put].
 func (c *Client) DeletePrefix(ctx context.Context, prefix string) (deleted int, err error) {
+	deleted, err = c.deletePrefix(ctx, wire.GuardedDeleteMethod, prefix)
+	const cure = "ForceDeletePrefix deletes without that check"
+	var failure *rpc.Error
+	if errors.Is(err, ErrUnsupported) {
+		err = fmt.Errorf("%w: the cluster is too old to check for locks and records of jobs; %s", err, cure)
+	} else if errors.As(err, &failure) && failure.Code == rpc.FailedPrecondition {
+		err = fmt.Errorf("%w; %s", err, cure)
+	}
+	return deleted, err
+}
+
+// ForceDeletePrefix is [Client.DeletePrefix] without its check. Locks with this prefix are lost, and such jobs can run
+// again.
+func (c *Client) ForceDeletePrefix(ctx context.Context, prefix string) (deleted int, err error) {
+	return c.deletePrefix(ctx, wire.DeleteMethod, prefix)
+}
+
+func (c *Client) deletePrefix(ctx context.Context, method, prefix string) (deleted int, err error) {
 	if prefix == "" {
 		return 0, invalid("the prefix must not be empty")
 	}
 	_, err = c.published.overwrite(ctx, c.published.keysUnder(prefix), func() (bool, error) {
-		response, err := c.call(ctx, rpc.Call{Method: wire.DeleteMethod, Request: wire.EncodeDeletePrefix(prefix)})
+		response, err := c.call(ctx, rpc.Call{Method: method, Request: wire.EncodeDeletePrefix(prefix)})
 		if err == nil {
 			deleted, err = wire.DecodeDeletePrefix(response)
 		}

@@ -199,3 +199,22 @@ def test_a_delayed_python_thread_finishes_large_writes(
         for number in range(3):
             hf.put(f"large/{number}", bytes(1_400_000))
         assert hf.get("large/2") == bytes(1_400_000)
+
+
+def test_a_prefix_with_a_lock_or_a_record_is_deleted_only_by_force(
+    single: Cluster, client: str
+) -> None:
+    driver = single.connect(client)
+    held = driver.hold(lock("locks/a"))
+    job = driver.start("once", name="jobs/a", run="1")
+    job.granted()
+    job.release().succeeds()
+    single.await_places("jobs/a", 0)
+    for prefix in ("locks/", "jobs/"):
+        driver.run("put", key=f"{prefix}setting", value="v")
+        assert (
+            "force" in driver.start("delete_prefix", key=prefix).fails("other")["message"].lower()
+        )
+        assert driver.result("delete_prefix", key=f"{prefix}set") == 1
+        assert driver.result("delete_prefix", key=prefix, force=True) == 1
+    held.fails("lost")

@@ -13,7 +13,7 @@ from urllib.request import urlopen
 import pytest
 
 from cluster import Cluster
-from drivers import CLIENTS, LISTED_ORDER, ROOT, Driver, lock
+from drivers import CLIENTS, LISTED_ORDER, PROGRAM, ROOT, Driver, lock
 from inbox import eventually
 from judge import judge
 from test_together import SHARDS, contention, owner, ownerships, work_once
@@ -110,3 +110,22 @@ def test_todays_libraries_work_on_its_server(release: str) -> None:
             held.driver.log.next("stray_endpoint")
             held.guard("transact", changes={f"data/{held.driver.client}": "v"}).succeeds()
         assert len(cluster.places("data")) == len(CLIENTS) + 1
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_its_cluster_cannot_guard_a_delete_so_that_needs_force(
+    release: str, tmp_path: Path, is_upgraded: bool
+) -> None:
+    member = tmp_path / "holdfast"
+    member.write_text(f'#!/bin/sh\nexec "{PROGRAMS / release}" "$@"\n')
+    member.chmod(0o755)
+    with Cluster(members=1, program=str(member)) as cluster:
+        if is_upgraded:
+            member.write_text(f'#!/bin/sh\nHOLDFAST_HOLD_VERSION=true exec "{PROGRAM}" "$@"\n')
+            cluster.do("restart", member=0)
+        for driver in cluster.connect_all():
+            driver.run("put", key="config/a", value="v")
+            message = driver.start("delete_prefix", key="config/").fails("other")["message"]
+            assert "too old" in message
+            assert "force" in message.lower()
+            assert driver.result("delete_prefix", key="config/", force=True) == 1

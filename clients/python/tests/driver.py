@@ -233,7 +233,7 @@ class Driver:
         target = self.calls[command["hold"]].guard if "hold" in command else self.client
         names = ("name", "key", "expected", "value", "changes")
         arguments = [command[name] for name in names if name in command]
-        options = {"expect": command["expect"]} if "expect" in command else {}
+        options = {name: command[name] for name in ("expect", "force") if name in command}
         return getattr(target, command["do"])(*arguments, **options)
 
     def fork(self, command: Command, child: Callable[[Call, str], int]) -> Result:

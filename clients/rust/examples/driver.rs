@@ -55,6 +55,7 @@ struct Command {
     expect: BTreeMap<String, Option<String>>,
     changes: BTreeMap<String, Option<String>>,
     quiet: bool,
+    force: bool,
     abort: bool,
     blocks: bool,
 }
@@ -165,6 +166,7 @@ async fn perform(call: Arc<Call>, grant: Option<Grant>) -> Result<Value, Error> 
         }
         "valid" => return Ok(json!({"valid": grant().valid()})),
         "view" => return follow_view(hf(), &call).await,
+        "delete_prefix" if command.force => return hf().force_delete_prefix(key).await.map(result),
         "delete_prefix" => return hf().delete_prefix(key).await.map(result),
         "watch" => {
             let (mut watch, mut pause) = (hf().watch(key)?, seconds(command.seconds));

@@ -271,9 +271,12 @@ pub(crate) fn is_grpc(headers: &http::HeaderMap) -> bool {
     headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Whether this is how a proxy that speaks gRPC answers a call for which it has no route.
+/// Whether this is how a proxy that speaks gRPC answers a call for which it has no route. A member of the previous
+/// release lacks only the service Keys.
 pub(crate) fn has_no_route(status: &Status) -> bool {
-    status.code() == Code::Unimplemented && !status.metadata().contains_key("holdfast-reason")
+    status.code() == Code::Unimplemented
+        && !status.metadata().contains_key("holdfast-reason")
+        && status.message() != "unknown service holdfast.v1.Keys"
 }
 
 pub(crate) fn from_proxy() -> Status {

@@ -37,6 +37,7 @@ type command struct {
 	Expected                        string
 	Expect, Changes                 map[string]*string
 	Linger, Quiet, Abort, Blocks    bool
+	Force                           bool
 	Count                           int
 	Wants                           []struct {
 		Name, Kind string
@@ -155,7 +156,11 @@ func (d *driver) run(ctx context.Context, hf *holdfast.Client, c *call, held *ho
 	case "view":
 		err = d.view(ctx, hf, c)
 	case "delete_prefix":
-		done["result"], err = hf.DeletePrefix(ctx, c.Key)
+		if c.Force {
+			done["result"], err = hf.ForceDeletePrefix(ctx, c.Key)
+		} else {
+			done["result"], err = hf.DeletePrefix(ctx, c.Key)
+		}
 	case "watch":
 		for update, err := range hf.Watch(ctx, c.Key) {
 			if err != nil {

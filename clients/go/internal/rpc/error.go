@@ -147,9 +147,9 @@ func status(endpoint string, trailers http.Header) *Error {
 }
 
 // fromProxy reports whether this refusal cannot be that of a member. A member serves all calls of this package, or names
-// a reason.
+// a reason. Only one of the previous release lacks the service Keys.
 func (e *Error) fromProxy() bool {
-	return e.Cause != nil || e.Code == Unimplemented && e.Reason == ""
+	return e.Cause != nil || e.Code == Unimplemented && e.Reason == "" && e.Message != "unknown service holdfast.v1.Keys"
 }
 
 // notGRPC returns the error for the answer of a proxy.

@@ -2,16 +2,17 @@ package wire
 
 // The paths of the calls other than Session.
 const (
-	WatchMethod        = "/holdfast.v1.Locks/Watch"
-	GetLockMethod      = "/holdfast.v1.Locks/Get"
-	ProclaimMethod     = "/holdfast.v1.Elections/Proclaim"
-	ObserveMethod      = "/holdfast.v1.Elections/Observe"
-	TxnMethod          = "/etcdserverpb.KV/Txn"
-	RangeMethod        = "/etcdserverpb.KV/Range"
-	WatchKeysMethod    = "/etcdserverpb.Watch/Watch"
-	PutMethod          = "/etcdserverpb.KV/Put"
-	DeleteMethod       = "/etcdserverpb.KV/DeleteRange"
-	AuthenticateMethod = "/etcdserverpb.Auth/Authenticate"
+	WatchMethod         = "/holdfast.v1.Locks/Watch"
+	GetLockMethod       = "/holdfast.v1.Locks/Get"
+	ProclaimMethod      = "/holdfast.v1.Elections/Proclaim"
+	ObserveMethod       = "/holdfast.v1.Elections/Observe"
+	TxnMethod           = "/etcdserverpb.KV/Txn"
+	RangeMethod         = "/etcdserverpb.KV/Range"
+	WatchKeysMethod     = "/etcdserverpb.Watch/Watch"
+	PutMethod           = "/etcdserverpb.KV/Put"
+	DeleteMethod        = "/etcdserverpb.KV/DeleteRange"
+	GuardedDeleteMethod = "/holdfast.v1.Keys/DeleteRange"
+	AuthenticateMethod  = "/etcdserverpb.Auth/Authenticate"
 )
 
 // EncodeWatch returns the WatchRequest or GetRequest for one lock.

@@ -178,9 +178,9 @@ class BaseClient(KeyJobs, Generic[L]):
         start = to_bytes("prefix", prefix)
         return self._job(lambda keys, _: keys.list(start))
 
-    def _delete_prefix(self, prefix: str | bytes) -> Job[int]:
+    def _delete_prefix(self, prefix: str | bytes, force: bool) -> Job[int]:
         start = to_name("prefix", prefix)
-        return self._job(lambda keys, fences: keys.delete_prefix(start, fences))
+        return self._job(lambda keys, fences: keys.delete_prefix(start, force, fences))
 
     def _publish(self, key: str | bytes, value: str | bytes) -> Job[None]:
         name, data = to_name("key", key), to_bytes("value", value)

@@ -31,6 +31,8 @@ _MOST_LISTINGS = 8
 #: An error names at most so many keys.
 _MOST_NAMED_KEYS = 8
 _DELETE = "/etcdserverpb.KV/DeleteRange"
+#: It refuses a range that has a place of a lock, or a record of `once`.
+_GUARDED_DELETE = "/holdfast.v1.Keys/DeleteRange"
 
 
 def span(prefix: bytes) -> tuple[bytes, bytes]:
@@ -94,10 +96,19 @@ class Keys:
             answer = await self._write(_DELETE, request, pb.DeleteRangeResponse, [key], fences)
         return answer.deleted > 0
 
-    async def delete_prefix(self, prefix: bytes, fences: Fences) -> int:
+    async def delete_prefix(self, prefix: bytes, force: bool, fences: Fences) -> int:
         request, keys = pb.DeleteRangeRequest(*span(prefix)), self.publisher.keys_under(prefix)
-        with needing("write on the prefix", [prefix]):
-            answer = await self._write(_DELETE, request, pb.DeleteRangeResponse, keys, fences)
+        method = _DELETE if force else _GUARDED_DELETE
+        try:
+            with needing("write on the prefix", [prefix]):
+                answer = await self._write(method, request, pb.DeleteRangeResponse, keys, fences)
+        except (errors.Refused, errors.Unsupported) as refusal:
+            if force or type(refusal) not in (errors.Refused, errors.Unsupported):
+                raise
+            is_old = isinstance(refusal, errors.Unsupported)
+            cause = "the cluster is too old to check for locks and records of jobs: " * is_old
+            cure = "force=True deletes without that check"
+            raise type(refusal)(f"nothing was deleted: {cause}{refusal}; {cure}") from None
         return answer.deleted
 
     async def transact(self, request: pb.TxnRequest, fences: Fences) -> bool:

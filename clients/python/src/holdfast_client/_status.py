@@ -31,6 +31,7 @@ _BY_REASON: dict[str, type[HoldfastError]] = {
     Reason.SUPERSEDED.name: errors.Superseded,
     Reason.TOO_MANY_REQUESTS.name: errors.Overloaded,
     Reason.NO_SPACE.name: errors.Passing,
+    Reason.CLUSTER_VERSION.name: errors.Unsupported,
 }
 #: etcd's API has no reasons, so its errors are recognized by the ends of their texts.
 _BY_TEXT: dict[str, type[HoldfastError]] = {
@@ -82,7 +83,8 @@ def error(metadata: Mapping[str, str], has_member: bool = False) -> HoldfastErro
     if cluster := metadata.get("holdfast-cluster"):
         return errors.OtherCluster(text, cluster)
     if code == _Code.UNIMPLEMENTED:
-        if "holdfast-reason" in metadata:
+        # A member of the previous release lacks this service.
+        if "holdfast-reason" in metadata or text == "unknown service holdfast.v1.Keys":
             return errors.Unsupported(text)
         if has_member:
             return errors.Unavailable(f"a proxy has no route to a member: {text}")

@@ -490,9 +490,14 @@ class Client(BaseClient[Lock], _Keys):
         """Returns all keys with this prefix in order, with their values at one revision."""
         return _run(self._list(prefix))[1]
 
-    def delete_prefix(self, prefix: str | bytes) -> int:
-        """Deletes all keys with this prefix, which must not be empty, and returns their number."""
-        return _run(self._delete_prefix(prefix))
+    def delete_prefix(self, prefix: str | bytes, *, force: bool = False) -> int:
+        """Deletes all keys with this prefix, which must not be empty, and returns their number.
+
+        Raises `Refused` if they include a lock or a record of `once`, and `Unsupported` if the
+        cluster is too old to check that. With `force`, such locks are lost and such jobs can run
+        again.
+        """
+        return _run(self._delete_prefix(prefix, force))
 
     def publish(self, key: str | bytes, value: str | bytes) -> None:
         """Writes a key that lives as long as this client, such as the address of a service.
@@ -660,7 +665,9 @@ class Client(BaseClient[Lock], _Keys):
     def _is_inside_once(self) -> bool:
         # Unlike a flag, the stack is right wherever a signal has interrupted the call.
         frames = (frame for frame, _ in walk_stack(inspect.currentframe()))
-        return any(it.f_code is Client.once.__code__ and it.f_locals["self"] is self for it in frames)
+        return any(
+            it.f_code is Client.once.__code__ and it.f_locals["self"] is self for it in frames
+        )
 
 
 def connect(endpoints: str | Sequence[str] | None = None, **options: Unpack[Options]) -> Client:

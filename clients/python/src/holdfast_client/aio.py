@@ -402,9 +402,14 @@ class Client(BaseClient[Lock], _Keys):
         """Returns all keys with this prefix in order, with their values at one revision."""
         return (await _run(self._list(prefix)))[1]
 
-    async def delete_prefix(self, prefix: str | bytes) -> int:
-        """Deletes all keys with this prefix, which must not be empty, and returns their number."""
-        return await _run(self._delete_prefix(prefix))
+    async def delete_prefix(self, prefix: str | bytes, *, force: bool = False) -> int:
+        """Deletes all keys with this prefix, which must not be empty, and returns their number.
+
+        Raises `Refused` if they include a lock or a record of `once`, and `Unsupported` if the
+        cluster is too old to check that. With `force`, such locks are lost and such jobs can run
+        again.
+        """
+        return await _run(self._delete_prefix(prefix, force))
 
     async def publish(self, key: str | bytes, value: str | bytes) -> None:
         """Writes a key that lives as long as this client, such as the address of a service.

@@ -33,6 +33,8 @@ use crate::session::Session;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
+/// It refuses a range that has a place of a lock, or a record of `once`.
+const GUARDED_DELETE: &str = "/holdfast.v1.Keys/DeleteRange";
 /// An error names at most so many keys.
 const MAX_NAMED_KEYS: usize = 8;
 
@@ -55,8 +57,32 @@ impl Client {
     }
 
     /// Deletes all keys with this prefix, which must not be empty, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Refused`] if they include a lock or a record of [`Client::once`], or if the cluster is too old to check
+    /// that.
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64, Error> {
-        let (session, prefix) = (self.session()?.clone(), copied(prefix));
+        self.delete_span(GUARDED_DELETE, copied(prefix)).await.map_err(|error| match error {
+            Error::Refused { reason, mut message } if !error.is_alarm() => {
+                if reason == Reason::ClusterVersion {
+                    message =
+                        "the cluster is too old to check for locks and records of jobs".into();
+                }
+                message += "; `force_delete_prefix` deletes without that check";
+                Error::Refused { reason, message }
+            }
+            other => other,
+        })
+    }
+
+    /// As [`Client::delete_prefix`], without its check. Locks with this prefix are lost, and such jobs can run again.
+    pub async fn force_delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64, Error> {
+        self.delete_span(DELETE, copied(prefix)).await
+    }
+
+    async fn delete_span(&self, method: &'static str, prefix: Bytes) -> Result<u64, Error> {
+        let session = self.session()?.clone();
         if prefix.is_empty() {
             return Err(Error::Invalid("the prefix must not be empty".to_owned()));
         }
@@ -65,7 +91,7 @@ impl Client {
         let published = self.session()?.spawn_on_worker(search).join().await?;
         let request =
             DeleteRangeRequest { key: range.key, range_end: range.range_end, prev_kv: false };
-        let write = self.keys()?.call::<_, DeleteRangeResponse>(DELETE, Effect::Writes, request);
+        let write = self.keys()?.call::<_, DeleteRangeResponse>(method, Effect::Writes, request);
         let answer = self.keys()?.overwrite(&published, write, |_| true).await;
         Ok(answer.map_err(needing("write on the prefix", &[prefix]))?.deleted.unsigned_abs())
     }
