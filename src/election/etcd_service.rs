@@ -175,12 +175,13 @@ impl Election for ElectionService {
         &self,
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
-        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
         let (metadata, _, request) = request.into_parts();
         holdfast_lock::etcd_service::check_size(&self.node, &request)?;
         let leader = leader_key(request.leader)?;
-        let caller = self.caller(&metadata).await?;
-        self.queues.server_leases.give_up(&caller, &leader.key);
+        let login = self.caller(&metadata);
+        let caller = self.queues.server_leases.give_up(&leader.key, &connection, login).await?;
         let leave = EndingCall::Leave { key: leader.key, create_revision: leader.rev };
         let left = self.node.logins.propose_for(caller, leave.by(client)).await;
         let revision = left.map_err(as_unknown)?.revision;

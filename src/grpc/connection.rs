@@ -7,6 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -25,8 +26,7 @@ pub struct Connection {
     pub peer: Option<SocketAddr>,
     /// `peer` as text, which many calls store.
     pub peer_text: Arc<str>,
-    /// Closes when the connection does.
-    pub lifetime: Option<watch::Receiver<()>>,
+    pub lifetime: Option<Lifetime>,
     /// The round-trip time of the connection.
     pub round_trip: RoundTrip,
     /// Tracks grants that may not have reached the client.
@@ -55,6 +55,36 @@ impl Connection {
     }
 }
 
+/// Lasts as long as a connection, and counts the locks that end with it.
+#[derive(Debug, Clone)]
+pub struct Lifetime(watch::Receiver<AtomicUsize>);
+
+impl Lifetime {
+    /// Returns when the connection has closed. Until then, or until this is dropped, the connection has a lock.
+    pub async fn carry_lock(mut self) {
+        struct Carried(Lifetime);
+        impl Drop for Carried {
+            fn drop(&mut self) {
+                self.0.0.borrow().fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+        self.0.borrow().fetch_add(1, Ordering::Relaxed);
+        let _carried = Carried(self.clone());
+        // Nothing is ever sent on it.
+        _ = self.0.changed().await;
+    }
+
+    pub fn has_locks(&self) -> bool {
+        self.0.borrow().load(Ordering::Relaxed) > 0
+    }
+}
+
+impl PartialEq for Lifetime {
+    fn eq(&self, other: &Lifetime) -> bool {
+        self.0.same_channel(&other.0)
+    }
+}
+
 /// The round-trip time at the beginning of a connection, as soon as it is measured.
 #[derive(Debug, Clone, Default)]
 pub struct RoundTrip(Arc<OnceLock<Duration>>);
@@ -75,7 +105,7 @@ pub struct Tracked<S = TcpStream> {
     stream: S,
     connection: Connection,
     /// Dropped together with the stream.
-    _alive: watch::Sender<()>,
+    _alive: watch::Sender<AtomicUsize>,
     _permit: Option<OwnedSemaphorePermit>,
     eviction: Option<Arc<CancellationToken>>,
     backlog: Arc<Backlog>,
@@ -91,10 +121,14 @@ impl Tracked {
 impl<S> Tracked<S> {
     /// Wraps a stream of any type from `peer`.
     pub fn from_peer(stream: S, peer: Option<SocketAddr>) -> Tracked<S> {
-        let (alive, lifetime) = watch::channel(());
+        let (alive, lifetime) = watch::channel(AtomicUsize::new(0));
         let peer_text = peer.map(|peer| peer.to_string().into()).unwrap_or_default();
-        let connection =
-            Connection { peer, peer_text, lifetime: Some(lifetime), ..Connection::default() };
+        let connection = Connection {
+            peer,
+            peer_text,
+            lifetime: Some(Lifetime(lifetime)),
+            ..Connection::default()
+        };
         let backlog = Arc::default();
         Tracked { stream, connection, _alive: alive, _permit: None, eviction: None, backlog }
     }
@@ -200,7 +234,7 @@ mod tests {
         extensions.insert(tracked.connection());
         let connection = Connection::from_extensions(&extensions);
         assert_eq!(connection.peer_address(), client.local_addr().unwrap().to_string());
-        let mut lifetime = connection.lifetime.unwrap();
+        let mut lifetime = connection.lifetime.unwrap().0;
         drop(extensions);
         assert!(futures::poll!(Box::pin(lifetime.changed())).is_pending());
         drop(tracked);

@@ -35,7 +35,7 @@ use holdfast_raft::frame;
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
     Command, EndingCall, Fenced, JoinWithClaim, KvWrite, Principal, Proclaim, Rejection, Reply,
-    WriteFrom, has_rw_mutex_before, queue_name,
+    SessionRejection, WriteFrom, has_rw_mutex_before, queue_name,
 };
 
 /// The pause between two attempts to reach a leader, unless leadership changes earlier.
@@ -239,12 +239,18 @@ impl Task {
                 Ok(joined) => joined,
                 Err(failure) => return Some(Err(failure)),
             };
+        let is_behind_rw_mutex = self.is_behind_rw_mutex(&place);
+        // Its caller could learn of its turn in the queue from another call.
+        if is_behind_rw_mutex && !request.kind.is_etcd() {
+            let refusal = Rejection::from(SessionRejection::BesideRwMutex);
+            return Some(Err(EnterFailure::Failed(refusal.into())));
+        }
         // A call that has ended before its entry was applied keeps nothing: its client may be done with the lock.
         let may_keep_place = self.session.is_none() && !response.is_closed();
         if may_keep_place && request.kind.keeps_place() {
             self.keep_place(&place);
         }
-        let has_turn = has_turn && !self.is_behind_rw_mutex(&place);
+        let has_turn = has_turn && !is_behind_rw_mutex;
         let granted_on_join = has_turn.then_some(joined_revision);
         match request.kind.replace_if_taken(IfTaken::Wait) {
             IfTaken::GiveUp if !has_turn => return Some(Err(EnterFailure::Busy)),
@@ -607,7 +613,6 @@ pub async fn unlock(
     client: String,
 ) -> Result<bool, Failure> {
     let node = &queues.node;
-    queues.server_leases.give_up(&caller, &key);
     let command = match queues.unlock_rule {
         UnlockRule::Strict => EndingCall::Unlock { key }.by(client),
         UnlockRule::Etcd => {

@@ -26,7 +26,7 @@ static LEASE_ID: HeaderName = HeaderName::from_static("holdfast-lease-id");
 static LEASE_TTL: HeaderName = HeaderName::from_static("holdfast-lease-ttl");
 static FENCE: HeaderName = HeaderName::from_static("holdfast-fence");
 /// Request metadata: who asks, for listings and the history.
-static OWNER: HeaderName = HeaderName::from_static("holdfast-owner");
+pub const OWNER: &str = "holdfast-owner";
 /// Whether an Unlock has deleted a key.
 static RELEASED: HeaderName = HeaderName::from_static("holdfast-released");
 
@@ -70,14 +70,17 @@ impl Lock for LockService {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let connection = Connection::from_extensions(request.extensions());
+        let client = connection.peer_address();
         let (metadata, _, request) = request.into_parts();
         check_size(&self.queues.node, &request)?;
         let key = request.key;
         if key.is_empty() {
             return Err(as_unknown(Refusal::EmptyKey));
         }
-        let caller = callers::caller(&self.queues.node, &metadata).await.map_err(as_unknown)?;
+        let login = callers::caller(&self.queues.node, &metadata);
+        let caller = self.queues.server_leases.give_up(&key, &connection, login).await;
+        let caller = caller.map_err(as_unknown)?;
         let released = call::unlock(&self.queues, caller.clone(), key.clone(), client).await;
         let released = released.map_err(as_unknown)?;
         if !released && is_name_of_held_lock(&self.queues.node, &caller, &key) {
@@ -122,8 +125,8 @@ pub fn enter_error(failure: EnterFailure) -> Status {
 
 /// Reads what Lock and Campaign take from outside their messages.
 pub fn etcd_call(metadata: &MetadataMap, connection: &Connection) -> Result<EtcdCall, Status> {
-    let owner = metadata.as_ref().get(&OWNER).map(|it| String::from_utf8_lossy(it.as_bytes()));
-    let owner = checked_text("holdfast-owner", owner.unwrap_or_default().into_owned())?;
+    let owner = metadata.as_ref().get(OWNER).map(|it| String::from_utf8_lossy(it.as_bytes()));
+    let owner = checked_text(OWNER, owner.unwrap_or_default().into_owned())?;
     Ok(EtcdCall { owner, lifetime: connection.lifetime.clone() })
 }
 

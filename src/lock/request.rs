@@ -6,14 +6,12 @@ use tokio::time::Instant;
 
 use holdfast_base::types::LeaseId;
 use holdfast_fairness::budget::CallMemory;
+use holdfast_grpc::connection::Lifetime;
 use holdfast_node::Caller;
 use holdfast_state_machine::{Enqueue, Join, JoinKind};
 
 /// The TTL of a lease that the server creates for a call without one. The same as for sessions in etcd.
 pub const SESSION_TTL_SECONDS: i64 = 60;
-
-/// Closed when the client's connection ends.
-pub type ConnectionLifetime = tokio::sync::watch::Receiver<()>;
 
 /// The request of a client to enter a queue.
 #[derive(Debug)]
@@ -59,8 +57,8 @@ pub enum Kind {
 pub struct EtcdCall {
     /// Empty if the caller names none.
     pub owner: String,
-    /// A lease that the server has created is renewed until this is closed.
-    pub lifetime: Option<ConnectionLifetime>,
+    /// A lease that the server has created is renewed for this long.
+    pub lifetime: Option<Lifetime>,
 }
 
 /// What all calls of `holdfast.v1` have, and etcd's do not.

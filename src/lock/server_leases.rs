@@ -1,7 +1,7 @@
 //! The leases that a member creates for calls without one.
 //!
 //! A caller of etcd's Lock or Campaign may not know of such a lease. So the member renews it after the grant too, until the caller
-//! disconnects or asks for the release. Then it is left to expire, because the holder may still be working.
+//! disconnects, asks for the release, or loses its right to the key. Then it is left to expire, because the holder may still be working.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,19 +12,24 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::call::{Granted, RETRY_DELAY};
-use super::request::ConnectionLifetime;
 use holdfast_base::sync::until_true;
-use holdfast_base::types::LeaseId;
+use holdfast_base::types::{KeyRange, LeaseId};
+use holdfast_grpc::connection::{Connection, Lifetime};
 use holdfast_node::{Caller, Node};
+use holdfast_state_machine::{Principal, Right};
 
-/// The key of a place, and the user that holds it. Another user's call, which the cluster refuses, must not end the renewals.
-type Held = (Bytes, Option<String>);
+struct Holder {
+    user: Option<String>,
+    connection: Lifetime,
+    /// Dropping it ends the renewals.
+    _renewing: oneshot::Sender<()>,
+}
 
 #[derive(Default)]
 pub struct ServerLeases {
     created: AtomicU64,
-    /// Dropping a sender ends the renewals.
-    renewed: Mutex<HashMap<Held, oneshot::Sender<()>>>,
+    /// By the keys of their places.
+    renewed: Mutex<HashMap<Bytes, Holder>>,
 }
 
 impl ServerLeases {
@@ -43,41 +48,65 @@ impl ServerLeases {
         node: &Arc<Node>,
         holder: &Caller,
         granted: &Granted,
-        mut lifetime: ConnectionLifetime,
+        connection: Lifetime,
     ) {
-        let held = (granted.key.clone(), holder.user().map(str::to_owned));
-        let (sender, given_up) = oneshot::channel();
-        self.renewed().insert(held.clone(), sender);
+        let user = holder.user().map(str::to_owned);
+        let (_renewing, given_up) = oneshot::channel();
+        let holder = Holder { user: user.clone(), connection: connection.clone(), _renewing };
+        self.renewed().insert(granted.key.clone(), holder);
         let (leases, renewer, granted) = (self.clone(), node.clone(), granted.clone());
         node.replica.spawn(async move {
             let mut stopping = renewer.replica.stopping();
             let is_held = || {
                 let record = renewer.replica.view().get(&granted.key);
                 record.is_some_and(|it| it.create_revision() == granted.create_revision)
+                    && may_write(&renewer, user.as_deref(), &granted.key)
             };
             tokio::select! {
                 biased;
                 _ = given_up => {}
-                // Nothing is ever sent on it. It closes with the connection.
-                _ = lifetime.changed() => {}
+                () = connection.carry_lock() => {}
                 () = until_true(&mut stopping) => {}
                 () = renew_while(&renewer, granted.lease, granted.lease_ttl_seconds, is_held) => {}
             }
-            leases.renewed().remove(&held);
+            leases.renewed().remove(&granted.key);
         });
     }
 
-    /// Ends the renewals for `key`, before its release is proposed. If that fails, the lock then ends with its lease.
-    pub fn give_up(&self, caller: &Caller, key: &Bytes) {
+    /// Authenticates a call that releases `key`, by `login`. If it comes from the holder's connection or user, the renewals end, so that
+    /// the lock ends with its lease even if the login or the release fails.
+    pub async fn give_up<E>(
+        &self,
+        key: &[u8],
+        connection: &Connection,
+        login: impl Future<Output = Result<Caller, E>>,
+    ) -> Result<Caller, E> {
+        self.end_renewals(key, |holder| connection.lifetime.as_ref() == Some(&holder.connection));
+        let caller = login.await?;
+        self.end_renewals(key, |holder| holder.user.as_deref() == caller.user());
+        Ok(caller)
+    }
+
+    fn end_renewals(&self, key: &[u8], is_caller: impl Fn(&Holder) -> bool) {
         let mut renewed = self.renewed();
-        if !renewed.is_empty() {
-            renewed.remove(&(key.clone(), caller.user().map(str::to_owned)));
+        if renewed.get(key).is_some_and(is_caller) {
+            renewed.remove(key);
         }
     }
 
-    fn renewed(&self) -> MutexGuard<'_, HashMap<Held, oneshot::Sender<()>>> {
+    fn renewed(&self) -> MutexGuard<'_, HashMap<Bytes, Holder>> {
         self.renewed.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Whether `user` has that right now, whatever has become of its login.
+fn may_write(node: &Node, user: Option<&str>, key: &Bytes) -> bool {
+    let machine = node.replica.machine();
+    let auth = machine.auth();
+    let user =
+        user.map(|name| Principal::User { name: name.to_owned(), auth_revision: auth.revision() });
+    let key = KeyRange::One(key.clone());
+    auth.access(user.as_ref()).is_ok_and(|access| access.range(Right::Write, &key).is_ok())
 }
 
 /// Renews `lease` after each third of its TTL, and returns when it is no longer needed.

@@ -265,8 +265,9 @@ impl<'m> Edit<'m> {
         let mut is_data = true;
         self.writer.snapshot().scan(&delete.range, |record| {
             let key = record.key();
-            is_data =
-                !self.places.is_place(key) && !key.windows(RECORD.len()).any(|it| it == RECORD);
+            is_data = !self.places.is_place(key)
+                && super::rw_mutex_of(key, record.lease()).is_none()
+                && !key.windows(RECORD.len()).any(|it| it == RECORD);
             is_data
         });
         if !is_data {

@@ -72,7 +72,7 @@ pub use locks::{
     PlaceInfo, PlaceRole, QueueKey, QueueSize, Registration, Relax, ReleaseHold, ReleaseRequest,
     Releaser, RequestStanding, RequestState, RequestSummary, SESSIONS_SINCE, Session,
     SessionAction, SessionCommand, SessionRejection, Share, Taker, Want, has_rw_mutex_before,
-    names_lease, names_request, queue_key, queue_name, queue_range,
+    names_lease, names_request, queue_key, queue_name, queue_range, rw_mutex_of,
 };
 pub use notes::{NOTES_SINCE, Note};
 pub use outcome::*;

@@ -6,7 +6,7 @@ use super::{Caller, Result};
 use holdfast_base::types::LeaseId;
 use holdfast_messages::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use holdfast_messages::pb::mvccpb::KeyValue;
-use holdfast_state_machine::{names_lease, names_request, queue_name};
+use holdfast_state_machine::{names_lease, names_request, queue_name, rw_mutex_of};
 
 /// A member counts the whole rest of the range for each page, so pages without values are large.
 const PAGE_KEYS: i64 = 10_000;
@@ -42,7 +42,7 @@ impl Scan {
 /// The lock that `key` holds or waits for, if it is attached to `lease`.
 pub(super) fn lock_of(key: &[u8], lease: i64) -> Option<&[u8]> {
     let is_place = names_lease(key, LeaseId(lease)) || names_request(key, LeaseId(lease));
-    queue_name(key).filter(|_| is_place)
+    queue_name(key).filter(|_| is_place).or_else(|| rw_mutex_of(key, LeaseId(lease)))
 }
 
 /// False if [`lock_of`] finds no lock for `key`, whatever its lease is.

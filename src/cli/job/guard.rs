@@ -140,6 +140,7 @@ pub fn run(
                     group: Some(command),
                     status: None,
                     sentinel,
+                    lent,
                     stop: Stop::new(policy, deadlines),
                     ending_signal: None,
                     exit: None,
@@ -147,9 +148,6 @@ pub fn run(
                     has_reported_protected: false,
                 };
                 guard.run()?;
-                if let Some(tty) = lent.filter(|_| guard.wrapper.is_gone) {
-                    tty.take_back(Some(command));
-                }
                 if guard.exit == Some(Exit::Detaches) {
                     break;
                 }
@@ -191,6 +189,8 @@ struct Guard<'a> {
     /// The command's wait status, once it has ended.
     status: Option<i32>,
     sentinel: Option<Sentinel>,
+    /// The terminal, if the job has begun in its foreground.
+    lent: Option<Arc<Tty>>,
     stop: Stop,
     /// The latest signal to end that this process has received itself, as in a shutdown.
     ending_signal: Option<i32>,
@@ -208,6 +208,10 @@ impl Guard<'_> {
         let [mut kill_pause, longest_kill_pause] = KILL_PAUSES;
         loop {
             self.handle_orders();
+            // The wrapper's caller continues now, and would be suspended for using the terminal.
+            if let Some(tty) = self.lent.take_if(|_| self.wrapper.is_gone) {
+                tty.take_back(Some(self.command));
+            }
             self.handle_signals();
             let now = BootTime::now();
             // Before the command's end is handled: after a deadline it has not ended in time.

@@ -10,7 +10,7 @@
 //! | [`test_member`] | a member without files, for the tests of applications |
 //! | [`check`], [`certificates`] | the faults of files, their reload, and when the certificates in use expire |
 //! | [`drift`] | whether the settings still fit the cluster |
-//! | [`transport`], [`coalesce`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
+//! | [`transport`], [`coalesce`], [`idle`], [`peer_routes`], [`metrics_ports`] | HTTP/2 on these connections, the services for other members, and probes |
 
 mod certificates;
 pub mod check;
@@ -19,6 +19,7 @@ mod discovery;
 mod drift;
 mod error;
 mod etcd_data;
+mod idle;
 mod incoming;
 mod lifecycle;
 pub mod listeners;

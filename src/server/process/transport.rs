@@ -26,6 +26,7 @@ use tower::Service;
 
 use crate::config::Config;
 use crate::process::coalesce::CoalescedWrites;
+use crate::process::idle::IdleTimer;
 use crate::process::metered::{ConnectionMeter, MeteredRequest, MeteredResponse, head_bytes};
 use holdfast_fairness::budget::{Account, Budget, CallMemory};
 use holdfast_fairness::fair::{self, ACCEPTS_PER_TURN, Purpose, Scheduler};
@@ -128,7 +129,6 @@ impl Transport {
 
     fn new() -> Transport {
         let mut builder = Builder::new(Executor);
-        builder.http1().timer(TokioTimer::new());
         builder
             .http2()
             .timer(TokioTimer::new())
@@ -238,7 +238,7 @@ impl Transport {
 /// Serves one connection until it ends. After `closing` it accepts no more calls. Drops it if the
 /// budget closes its `account`.
 async fn serve_connection<S, T, B>(
-    builder: Builder<Executor>,
+    mut builder: Builder<Executor>,
     stream: Tracked<S>,
     services: T,
     closing: CancellationToken,
@@ -251,6 +251,7 @@ async fn serve_connection<S, T, B>(
     B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Default + Send + Unpin + 'static,
 {
     let connection = stream.connection();
+    builder.http1().timer(IdleTimer(connection.lifetime.clone()));
     let backlog = account.is_some().then(|| stream.backlog());
     let mut meter =
         account.as_ref().map(|it| ConnectionMeter::new(it, stream.backlog(), connection.is_secure));

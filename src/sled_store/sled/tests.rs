@@ -335,7 +335,7 @@ const VICTIM_DIRECTORY: &str = "HOLDFAST_TEST_SLED_VICTIM";
 fn victim_of_the_kill_test() {
     let Some(directory) = std::env::var_os(VICTIM_DIRECTORY) else { return };
     let mut sled = Sled::open(Path::new(&directory), CACHE_BYTES).unwrap();
-    for round in 0_u64.. {
+    for round in 0..u64::MAX {
         let mut batch = Batch::default();
         (0..300_u64).for_each(|slot| {
             batch.put((slot * 7919 % 3000).to_be_bytes(), round.to_be_bytes());

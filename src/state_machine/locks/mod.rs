@@ -46,7 +46,7 @@ pub use places::{ForcedRelease, PlaceChange, PlaceInfo, ReleaseRequest, Releaser
 pub use queries::{QueueKey, QueueSize};
 pub use registration::Registration;
 pub use requests::{Candidacy, HeldPlace, RequestStanding, RequestState, RequestSummary};
-pub use rw_mutex::has_rw_mutex_before;
+pub use rw_mutex::{has_rw_mutex_before, rw_mutex_of};
 pub use sessions::{
     Enter, LASTING_SESSIONS_SINCE, MAX_SESSION_PLACES, Relax, SESSIONS_SINCE, Session,
     SessionAction, SessionCommand, SessionRejection, Want,

@@ -1,14 +1,15 @@
 //! The keys of `RWMutex` in the recipes of etcd's Go client: `NAME/read/TIME` and `NAME/write/TIME`, on the client's lease.
 //!
-//! They are no places, but in etcd they block the lock NAME like any key below it. So a call waits for them, and a session, which
-//! only a queue can wake, is refused.
+//! They are no places, but in etcd they block the lock NAME like any key below it. So etcd's calls wait for them. Our own API, in
+//! which the queue alone says who holds, refuses the name meanwhile.
 
 use super::key::names_lease;
-use holdfast_base::types::KeyRange;
+use holdfast_base::types::{KeyRange, LeaseId};
 use holdfast_mvcc::{Record, Snapshot, View};
 
 /// The first cluster version in which a session cannot enter beside such a key.
 pub(super) const REFUSED_SINCE: u32 = 6;
+const FOLDERS: [&[u8]; 2] = [b"/read/", b"/write/"];
 /// TIME is in Unix nanoseconds.
 const TIME_DIGITS: usize = 19;
 /// For each of the two folders. The oldest keys come first, and other data there must not make a lock slow.
@@ -33,18 +34,21 @@ fn any_folder(
     revision: i64,
     search: impl Fn(&KeyRange, &dyn Fn(&Record) -> bool) -> bool,
 ) -> bool {
-    [&b"/read/"[..], b"/write/"].into_iter().any(|folder| {
+    FOLDERS.into_iter().any(|folder| {
         let prefix = [name, folder].concat();
-        let matches = |it: &Record| it.create_revision() < revision && is_user(it, prefix.len());
+        let matches = |it: &Record| {
+            it.create_revision() < revision && rw_mutex_of(it.key(), it.lease()) == Some(name)
+        };
         search(&KeyRange::prefix(&prefix), &matches)
     })
 }
 
-/// A place of the lock `NAME/read` can have this form too, if it names its lease in decimal.
-fn is_user(record: &Record, prefix_bytes: usize) -> bool {
-    let time = &record.key()[prefix_bytes..];
-    time.len() == TIME_DIGITS
-        && time.iter().all(u8::is_ascii_digit)
-        && !record.lease().is_none()
-        && !names_lease(record.key(), record.lease())
+/// The name of the mutex, if `key` on `lease` is such a key.
+pub fn rw_mutex_of(key: &[u8], lease: LeaseId) -> Option<&[u8]> {
+    let (folder, time) = key.split_last_chunk::<TIME_DIGITS>()?;
+    let name = FOLDERS.iter().find_map(|it| folder.strip_suffix(*it))?;
+    // A place of the lock `NAME/read` can have this form too, if it names its lease in decimal.
+    let is_user =
+        time.iter().all(u8::is_ascii_digit) && !lease.is_none() && !names_lease(key, lease);
+    is_user.then_some(name)
 }

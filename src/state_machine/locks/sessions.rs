@@ -131,7 +131,7 @@ pub enum SessionRejection {
     )]
     NotRelaxed,
     #[error(
-        "etcd's recipe RWMutex uses this name, and sessions cannot wait for it: choose another name"
+        "etcd's recipe RWMutex uses this name, and only etcd's calls can wait for it: choose another name"
     )]
     BesideRwMutex,
 }

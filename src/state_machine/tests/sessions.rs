@@ -225,6 +225,7 @@ fn a_session_cannot_enter_beside_a_user_of_rw_mutex() {
 fn a_delete_of_data_is_refused_whole_for_a_place_or_a_record() {
     let mut member = with_sessions();
     member.ok(enter(1, 1, &[("a/lock", READ)]));
+    member.ok(Command::Put(put_on("d/write/1800000000000000001", "", 2)));
     for name in ["a/config", "b/config", "b/job.once/monday", "c/config", "c/job.once"] {
         member.ok(Command::Put(put(name, "")));
     }
@@ -232,12 +233,12 @@ fn a_delete_of_data_is_refused_whole_for_a_place_or_a_record() {
         let write = KvWrite::DeleteData(delete(KeyRange::prefix(prefix)));
         Command::Fenced(Fenced { fences: Vec::new(), write })
     };
-    for prefix in [b"a/", b"b/"] {
+    for prefix in [b"a/", b"b/", b"d/"] {
         assert_eq!(member.rejected(clear(prefix)), Rejection::NotOnlyData);
     }
-    assert_eq!(member.machine.live_keys(), 6);
+    assert_eq!(member.machine.live_keys(), 7);
     member.ok(clear(b"c/"));
-    assert_eq!((member.machine.live_keys(), clear(b"c/").since()), (4, 6));
+    assert_eq!((member.machine.live_keys(), clear(b"c/").since()), (5, 6));
 }
 
 #[test]

@@ -149,6 +149,17 @@ async fn a_command_has_the_terminal_from_its_start_and_its_caller_afterwards() {
 }
 
 #[tokio::test]
+async fn the_caller_of_a_killed_wrapper_has_the_terminal_while_the_job_ends() {
+    let (_cluster, at) = member().await;
+    // The job's parent is the guard. It ignores SIGTERM, and so lasts as long as the script.
+    let job = "sh -c 'trap \"\" TERM; kill -KILL $(cut -d \" \" -f 4 /proc/$PPID/stat); tail --pid $0 -f /dev/null' $$";
+    let script = format!(
+        "lock a --ttl 600 --grace 300s -- {job}; until {PLACE} | grep foreground; do sleep 0.1; done"
+    );
+    Terminal::script(&at, &script).shows("in the foreground").await;
+}
+
+#[tokio::test]
 async fn the_terminal_goes_to_the_part_of_a_pipeline_that_reads_it() {
     let (_cluster, at) = member().await;
     let asks = "read -r name < /dev/tty; echo hello $name";

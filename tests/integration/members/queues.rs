@@ -13,6 +13,8 @@ use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
 };
+use holdfast_messages::pb::holdfastpb::AcquireRequest;
+use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::v3electionpb::election_client::ElectionClient;
 use holdfast_messages::pb::v3electionpb::{CampaignRequest, LeaderKey, ProclaimRequest};
 use holdfast_messages::pb::v3lockpb::lock_client::LockClient;
@@ -257,6 +259,9 @@ async fn a_lock_waits_for_the_users_of_rw_mutex_that_came_before() {
     let call =
         tokio::spawn(async move { locks.lock(LockRequest { name: "m".into(), lease: 0 }).await });
     eventually(node, "the call is queued", || node.first_in_queue(b"m")).await;
+    let acquire = AcquireRequest { name: "m".into(), ..Default::default() };
+    let refused = LocksClient::new(channel.clone()).acquire(acquire).await.unwrap_err();
+    assert!(refused.message().contains("RWMutex"), "{refused}");
     // This one waits for the call.
     put("m/write/1800000000000000003", later).await;
     for id in [reader, writer] {
