@@ -32,7 +32,7 @@ impl From<Rejection> for Status {
             }
             Rejection::NotOnlyData => (
                 Code::FailedPrecondition,
-                "holdfast: nothing was deleted, because the range has holders or waiters of locks, or records of jobs",
+                "holdfast: nothing was deleted, because the range has holders or waiters of locks, or records of jobs, which `holdfast del --spare-locks` keeps",
             ),
             Rejection::NoSpace => {
                 (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded")

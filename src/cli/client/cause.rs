@@ -53,7 +53,7 @@ const TEXT_ENDINGS: [(&str, Cause); 16] = [
     ("too many operations in txn request", Cause::TooLarge),
     ("request is too large", Cause::TooLarge),
     ("and check `holdfast version`", Cause::ClusterVersion),
-    ("of locks, or records of jobs", Cause::NotOnlyData),
+    ("which `holdfast del --spare-locks` keeps", Cause::NotOnlyData),
 ];
 
 impl Cause {

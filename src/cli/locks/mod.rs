@@ -99,14 +99,14 @@ enum Action {
         #[command(flatten)]
         common: CommonOptions,
     },
-    /// Release a lock by force. Its holder may still be working, and only fencing prevents its writes
+    /// Release a lock by force, or remove a waiter. A holder may still be working, and only fencing prevents its writes
     Release {
         /// Name of the lock
         name: String,
-        /// Token of the holder, so that no other client loses the lock
+        /// Token of the holder or waiter, as `locks show` prints it. No other client is affected
         #[arg(long)]
         token: i64,
-        /// Reason, which is recorded and sent to the holder
+        /// Reason, which is recorded and sent to that client
         #[arg(long)]
         reason: String,
         /// Name of the person or program that releases the lock, also recorded [default: HOST:PID]

@@ -108,7 +108,7 @@ class Keys:
             is_old = isinstance(refusal, errors.Unsupported)
             cause = "the cluster is too old to check for locks and records of jobs: " * is_old
             cure = "force=True deletes without that check"
-            raise type(refusal)(f"nothing was deleted: {cause}{refusal}; {cure}") from None
+            raise type(refusal)(f"{cause}{refusal}; {cure}") from None
         return answer.deleted
 
     async def transact(self, request: pb.TxnRequest, fences: Fences) -> bool:
