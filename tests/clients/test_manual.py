@@ -247,7 +247,8 @@ def test_the_readme_and_then_the_tutorial(single: Cluster, tmp_path: Path) -> No
         "report +bob .*waits": 2,
         "'config/color': b'green'": 1,
         "bob works with token": 1,
-        "stale fencing token\nrefused\nalice has stopped": 1,
+        # The library logs the loss from its own thread, before or after this.
+        "stale fencing token\nrefused\n(?:lost .*\n?)?alice has stopped": 1,
     }.items():
         assert len(re.findall(expected, output)) == times, output
 
