@@ -70,7 +70,7 @@ pub enum EnterFailure {
     LeaseNotFound,
     /// The key was deleted or its lease ended while the call waited.
     Expired,
-    /// An operator has removed the place of a call of our own API, for this reason.
+    /// Another client has released the place of a call of our own API, for this reason.
     Removed(String),
     /// The lock is not free, and the call does not wait.
     Busy,
@@ -240,7 +240,7 @@ impl Task {
                 Err(failure) => return Some(Err(failure)),
             };
         let is_behind_rw_mutex = self.is_behind_rw_mutex(&place);
-        // Its caller could learn of its turn in the queue from another call.
+        // Check and Watch would report its caller as the holder while the call still waits.
         if is_behind_rw_mutex && !request.kind.is_etcd() {
             let refusal = Rejection::from(SessionRejection::BesideRwMutex);
             return Some(Err(EnterFailure::Failed(refusal.into())));

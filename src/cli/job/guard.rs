@@ -288,7 +288,7 @@ impl Guard<'_> {
         !self.system.has_leftovers(self.group) || self.spares_daemons() && has_only_daemons()
     }
 
-    /// After a signal or a loss, a daemon cannot be told from a worker whose parent was just ended.
+    /// After a signal or a loss, a daemon looks the same as a worker whose parent has just ended.
     fn spares_daemons(&self) -> bool {
         self.kind == Kind::Plain && self.exit == Some(Exit::Fails)
     }

@@ -105,7 +105,7 @@ impl Job {
     }
 
     /// Runs the job with `variables` added or removed, and stops it when `state` requires that. On return no process
-    /// of the job runs, except what a successful command has left, or as [`Kind`] says, a failed one.
+    /// of the job runs, except those that outlive a successful command. [`Kind`] decides which outlive a failed one.
     pub async fn run(
         &mut self,
         variables: Vec<(String, Option<String>)>,
