@@ -19,16 +19,16 @@ mod input;
 mod linux;
 #[cfg(any(not(target_os = "linux"), debug_assertions))]
 mod portable;
-mod processes;
+pub(super) mod processes;
 mod sentinel;
-mod signals;
+pub(super) mod signals;
 mod spawn;
 mod state;
 mod stop;
 mod system;
 mod terminal;
 #[cfg(target_os = "linux")]
-mod tree;
+pub(super) mod tree;
 mod wrapper;
 
 use std::os::unix::process::ExitStatusExt;
