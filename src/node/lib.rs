@@ -89,6 +89,7 @@ pub use lifecycle::bootstrap::{
 pub use lifecycle::data_dir::DataDir;
 pub use lifecycle::{bootstrap, log_dir, restore, stopped_member};
 pub use membership::false_founder::refuse_false_founder;
+pub use membership::replacement::is_replaced;
 pub use membership::service::{IntroductionService, MembersService};
 pub use membership::{Change, ChangeFailure, ChangeRefusal, ChangeRules, Changed};
 pub use metrics::certificates::CertificateExpiry;

@@ -43,7 +43,7 @@ pub use work::DiskActivity;
 
 /// Advice for damaged or missing files, the same for all of them.
 pub const REPLACE_MEMBER: &str = "keep the directory for examination, and replace the member: \
-    run `holdfast member replace NAME`, and start it with an empty data dir and the settings that this prints; \
+    run `holdfast member replace NAME`, and start it as this prints; \
     do not delete or edit single files, nor put back an earlier copy or a backup: acknowledged writes would be lost";
 
 /// Advice for a member whose data is missing. Only its most recent data is safe: with older data it could

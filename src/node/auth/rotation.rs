@@ -11,7 +11,7 @@ use holdfast_base::types::CHANGE;
 use holdfast_base::types::text::escaped;
 use holdfast_fairness::fair::{self, Resource};
 use holdfast_raft::replica::Failure;
-use holdfast_state_machine::{AuthChange, Command, Principal};
+use holdfast_state_machine::{AuthChange, Command, PasswordHash, Principal};
 
 impl Caller {
     pub(super) fn has_used_old_password(&self) -> bool {
@@ -26,6 +26,43 @@ impl Logins {
     /// The deadline of a password that is kept for at least `seconds` from now, in seconds since the Unix epoch.
     pub fn password_deadline(&self, seconds: u64) -> u64 {
         self.replica.clock.wall_ms().div_ceil(1_000) + seconds
+    }
+
+    /// Sets a password in the member's own name, for a caller that has proved its access to the data directory.
+    ///
+    /// # Errors
+    ///
+    /// A text for the operator.
+    pub async fn set_password(
+        &self,
+        name: String,
+        password_hash: PasswordHash,
+        keep_old_seconds: Option<u64>,
+    ) -> Result<(), String> {
+        let account = escaped(name.as_bytes());
+        let change = match keep_old_seconds.map(|seconds| self.password_deadline(seconds)) {
+            Some(old_ends_unix_seconds) => {
+                AuthChange::UserRotatePassword { name, password_hash, old_ends_unix_seconds }
+            }
+            None => AuthChange::UserChangePassword { name, password_hash },
+        };
+        // Without a quorum the change could otherwise wait in a log, and take effect long after its caller gave up.
+        let confirmed = self.reader.read_barrier().await;
+        confirmed.map_err(|failure| {
+            format!("nothing was changed, because this member has no quorum: {failure}")
+        })?;
+        let applied = self.proposer.propose(Some(Principal::Server), Command::Auth(change)).await;
+        let outcome = match &applied {
+            Ok(_) => "made",
+            Err(Failure::Rejected(rejection)) => {
+                return Err(format!("nothing was changed: {rejection}"));
+            }
+            Err(_) => "unknown",
+        };
+        tracing::info!(target: CHANGE, account, keep_old_seconds, outcome, "a new password was requested through the data directory");
+        applied
+            .map(drop)
+            .map_err(|failure| format!("the password may or may not have changed: {failure}"))
     }
 
     /// Ends the old passwords whose deadline has passed. The leader calls this regularly.

@@ -25,6 +25,8 @@ pub struct Expectations {
     pub own_urls: Option<Vec<String>>,
     /// The URLs of all members in `--initial-cluster`.
     pub listed_urls: Option<Vec<String>>,
+    /// Whether the member can join with a list that has other members too, or lacks some.
+    pub accepts_outdated_list: bool,
     pub wants_logins: bool,
 }
 
@@ -50,7 +52,7 @@ impl Expectations {
     }
 
     fn list_drift(&self, members: &[Member]) -> Option<Drift> {
-        let listed = self.listed_urls.as_ref()?;
+        let listed = self.listed_urls.as_ref().filter(|_| !self.accepts_outdated_list)?;
         if members.len() == 1 && listed.len() == members[0].peer_urls.len() {
             return None;
         }
@@ -90,8 +92,11 @@ mod tests {
         });
         let facts =
             ClusterFacts { members: members.collect(), is_open: true, ..Default::default() };
-        let expected =
-            Expectations { own_urls: urls(own), listed_urls: urls(listed), wants_logins: false };
+        let expected = Expectations {
+            own_urls: urls(own),
+            listed_urls: urls(listed),
+            ..Expectations::default()
+        };
         expected.compare(MemberId(1), &facts).iter().map(Drift::kind).collect()
     }
 

@@ -33,8 +33,8 @@ pub enum Drift {
     )]
     Unreachable { name: String, reason: String },
     #[error(
-        "initial-cluster does not list the present members, so a replacement may fail to join: correct it, or run \
-         `holdfast init --update`, and restart the member"
+        "initial-cluster does not list the present members, so a replacement may fail to join: correct it, and \
+         restart the member"
     )]
     InitialCluster { present: String },
     #[error(

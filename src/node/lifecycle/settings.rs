@@ -33,6 +33,8 @@ pub struct Settings {
     /// This member was added to an existing cluster. `identity` is provisional until the other members, or
     /// the data directory, provide the real one.
     pub joins: bool,
+    /// Whether it may join although `initial_members` are not the present ones.
+    pub accepts_outdated_list: bool,
     /// How long a majority of founders without data waits for the missing ones before it begins the cluster. `None`: for ever.
     pub founders_wait: Option<Duration>,
     /// An inconsistency in the bootstrap flags. It is an error only on a first start, because a member with

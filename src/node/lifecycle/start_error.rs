@@ -24,12 +24,12 @@ pub enum StartError {
     #[error(
         "data dir {data_dir} is empty, but the cluster knows this member: it has lost its data and \
          must not vote as if it were new; {RESTORE_DIRECTORY}, or replace the member with \
-         `holdfast member replace NAME`, and start it with the settings that this prints"
+         `holdfast member replace NAME`, and start it as this prints"
     )]
     LostMember { data_dir: PathBuf },
     #[error(
         "the member has been permanently removed from the cluster: add it again with \
-         `holdfast member add`, then start it with an empty data dir and the settings that this prints"
+         `holdfast member add`, and start it as this prints"
     )]
     Removed,
     #[error(
@@ -38,8 +38,9 @@ pub enum StartError {
     )]
     ReplacementUnconfirmed,
     #[error(
-        "--initial-cluster-state=existing, but none of the members in --initial-cluster answers: \
-         start them first, or correct their URLs. If no member has its data, restore a backup"
+        "this member has no data and must join its existing cluster, but none of the members in --initial-cluster \
+         answers: start them first, or correct their URLs. If no member has its data, restore a backup, or begin \
+         again with `holdfast restore --empty`"
     )]
     NoMemberAnswers,
     #[error("{0}")]
@@ -49,13 +50,12 @@ pub enum StartError {
     #[error("--initial-cluster lists members of several clusters: correct their URLs")]
     SeveralClusters,
     #[error(
-        "--initial-cluster-state=existing, but no member of the cluster has the peer URLs {peer_urls}: \
+        "this member must join its existing cluster, but no member of the cluster has the peer URLs {peer_urls}: \
          add it first with `holdfast member add`"
     )]
     NotAdded { peer_urls: String },
     #[error(
-        "--initial-cluster lists {listed}, but the members of the cluster are at {members}: make \
-         them equal, for a folder from `holdfast init` with `holdfast init --update`"
+        "--initial-cluster lists {listed}, but the members of the cluster are at {members}: make them equal"
     )]
     OtherMembers { listed: String, members: String },
 }

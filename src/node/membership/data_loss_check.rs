@@ -271,8 +271,11 @@ impl DataLossCheck {
                 return Ok(Participation::Replaced);
             }
             self.check(&others)?;
-            self.report_refusals(&others, &mut absent);
             let now = self.clock.monotonic();
+            // The name of a container resolves only once it runs.
+            if now.saturating_sub(started_at) >= REPORT_AFTER {
+                self.report_refusals(&others, &mut absent);
+            }
             // This member may be about to be added to that cluster, so its absence must not begin a second one.
             has_met_other |=
                 others.values().any(|it| *it == ProbeResult::Missing(Absence::OtherCluster));
@@ -392,7 +395,7 @@ impl DataLossCheck {
         }
     }
 
-    /// Logs unusual errors and cluster mismatches immediately, and again when they change. `known` holds the
+    /// Logs unusual errors and cluster mismatches, and again when they change. `known` holds the
     /// results of the previous round.
     fn report_refusals(
         &self,

@@ -147,6 +147,12 @@ pub(crate) async fn fetch_identity(
     };
     let known: BTreeSet<&String> = newest.members.iter().flat_map(|it| &it.peer_urls).collect();
     if listed.clone().collect::<BTreeSet<_>>() != known {
+        // This check also asks the members that the list omits.
+        if settings.accepts_outdated_list
+            && let Some(added) = ReplacementCheck::new(settings, dial).identity().await?
+        {
+            return Ok(added);
+        }
         let text = |urls: BTreeSet<&String>| {
             urls.into_iter().map(String::as_str).collect::<Vec<_>>().join(",")
         };

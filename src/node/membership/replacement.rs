@@ -15,7 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 
 use super::joining::{Introduction, fetch_introduction};
 use crate::lifecycle::bootstrap::{Settings, StartError};
@@ -23,6 +25,32 @@ use holdfast_base::types::MemberId;
 use holdfast_raft::dial::Dial;
 use holdfast_raft::replica::{Identity, Member};
 use holdfast_raft::types::PeerNode;
+
+/// Whether the cluster expects a new member at the peer URLs of `settings`, in place of the member `stored`, whose
+/// data are here. `None`: their id cannot be read.
+///
+/// Every start with data asks this, so the first response that still lists `stored` ends the question.
+pub async fn is_replaced(
+    settings: &Settings,
+    stored: Option<MemberId>,
+    dial: &Arc<dyn Dial>,
+) -> bool {
+    let others =
+        settings.initial_members.iter().filter(|(id, _)| **id != settings.identity.member_id.0);
+    let mut responses = FuturesUnordered::from_iter(
+        others.map(|(_, node)| fetch_introduction(&node.peer_urls, dial)),
+    );
+    while let Some(response) = responses.next().await {
+        let Ok(response) = response else { continue };
+        if response.members.iter().any(|member| Some(member.id) == stored) {
+            return false;
+        }
+        // After an error the start continues with the data, and reports what is wrong with them.
+        let added = ReplacementCheck::new(settings, dial).identity().await;
+        return matches!(added, Ok(Some(added)) if Some(added.member_id) != stored);
+    }
+    false
+}
 
 /// Asks the cluster whether it has replaced a founder.
 pub(crate) struct ReplacementCheck {

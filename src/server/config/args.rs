@@ -28,6 +28,8 @@ pub(super) fn all() -> impl Iterator<Item = &'static Spec> {
 pub struct ServerArgs {
     /// The text of each flag that was given, by its name.
     pub(super) given: BTreeMap<&'static str, String>,
+    /// The folder of a portable `--config-file`, once that is read.
+    pub(super) folder: Option<std::path::PathBuf>,
 }
 
 impl clap::Args for ServerArgs {
@@ -44,7 +46,7 @@ impl FromArgMatches for ServerArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ServerArgs, clap::Error> {
         let given = all()
             .filter_map(|flag| Some((flag.name, matches.get_one::<String>(flag.name)?.clone())));
-        Ok(ServerArgs { given: given.collect() })
+        Ok(ServerArgs { given: given.collect(), folder: None })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -9,8 +9,8 @@ use super::flag::Spec;
 use super::sources::Ignored;
 use super::value::{duration, number, whole_number};
 use super::{
-    Config, ConfigError, ListenUrl, Retention, ServerArgs, auth_token, cluster, discovery,
-    etcd_flags, flags, log, own_urls, tls, urls,
+    Config, ConfigError, InitialClusterState, ListenUrl, Retention, ServerArgs, auth_token,
+    cluster, discovery, etcd_flags, flags, log, own_urls, tls, urls,
 };
 use holdfast_base::types::text::escaped;
 use holdfast_node::{AuthSettings, AutoCompaction, ChangeRules};
@@ -114,7 +114,14 @@ impl ServerArgs {
             }
         }
 
-        let initial_cluster_state = self.get(flags::INITIAL_CLUSTER_STATE)?;
+        let token = self.get(flags::INITIAL_CLUSTER_TOKEN)?;
+        let founded_mark = self.folder.as_ref().map(|it| cluster::founded_mark(it, &token));
+        // A mark that cannot be examined may exist.
+        let is_founded = founded_mark.as_ref().is_some_and(|it| it.try_exists().unwrap_or(true));
+        let initial_cluster_state = match self.get(flags::INITIAL_CLUSTER_STATE)? {
+            _ if is_founded => InitialClusterState::Existing,
+            state => state,
+        };
         let change_rules = ChangeRules {
             strict: self.get(flags::STRICT_RECONFIG_CHECK)?,
             max_learners: self.get(flags::MAX_LEARNERS)?,
@@ -237,6 +244,7 @@ impl ServerArgs {
             holds_version: self.get(flags::HOLD_VERSION)?,
             avoids_leading: self.get(flags::AVOID_LEADING)?,
             root_password_hash: self.if_given(flags::ROOT_PASSWORD_HASH)?,
+            founded_mark,
             founders_wait: self.if_given(flags::WAIT_FOR_FOUNDERS)?,
             default_session_ttl_seconds: self.get(flags::DEFAULT_SESSION_TTL)?,
             json: self.get(flags::ENABLE_GRPC_GATEWAY)?,

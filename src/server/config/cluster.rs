@@ -4,6 +4,7 @@
 //! with the data and never change, so this derivation is part of the stored format.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use holdfast_common::secrets::shown_address;
 use sha2::{Digest, Sha256};
@@ -29,6 +30,12 @@ pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     sorted.sort_unstable();
     let bytes: Vec<u8> = sorted.iter().flat_map(|MemberId(id)| id.to_be_bytes()).collect();
     ClusterId(hash_to_id(&bytes))
+}
+
+/// The path of [`Config::founded_mark`](super::Config::founded_mark). It depends on the token, so that the files of a new
+/// `init` can be copied over the old ones. `holdfast.service` relies on its prefix.
+pub(super) fn founded_mark(folder: &Path, token: &str) -> PathBuf {
+    folder.join(format!("founded-{:016x}", hash_to_id(token.as_bytes())))
 }
 
 fn hash_to_id(bytes: &[u8]) -> u64 {

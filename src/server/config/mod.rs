@@ -1,7 +1,7 @@
 //! The configuration of a member: converts flags and environment variables into a checked [`Config`].
 //!
 //! The flags, their defaults and their rules are those of etcd. An error is one line that says what to do. The
-//! checks use neither network nor disk, except for the file in `--config-file`. Errors that need I/O to detect,
+//! checks use neither network nor disk, except for the folder of `--config-file`. Errors that need I/O to detect,
 //! such as a port in use or the data directory of another cluster, are reported when the port or the directory is
 //! opened. [`own_urls`] resolves host names afterwards, if the text of the flags leaves a doubt.
 //!
@@ -120,6 +120,9 @@ pub struct Config {
     pub lock_prefixes: Vec<String>,
     /// The jobs that have metrics.
     pub watched_jobs: WatchedJobs,
+    /// Set for a folder from `holdfast init`: the file that records that its cluster has begun. While that exists,
+    /// `initial_cluster_state` is `Existing`.
+    pub founded_mark: Option<PathBuf>,
     /// How long founders without data wait for missing founders before a majority bootstraps the cluster. `None`: for ever.
     pub founders_wait: Option<Duration>,
     /// The TTL of sessions whose application has chosen none.

@@ -114,6 +114,7 @@ impl ServerArgs {
                 self.fill_from(environment.clone())?;
                 let data_dir = self.given.entry(flags::DATA_DIR.name());
                 data_dir.or_insert_with(|| folder.join("data").display().to_string());
+                self.folder = Some(folder);
                 file_reason = Some("--config-file has another value; change it in that file");
             }
             self.given.insert(flags::CONFIG_FILE.name(), path);

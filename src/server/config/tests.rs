@@ -115,6 +115,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             holds_version: false,
             lock_prefixes: Vec::new(),
             watched_jobs: Default::default(),
+            founded_mark: None,
             founders_wait: None,
             default_session_ttl_seconds: 10,
             auth: AuthSettings::default(),

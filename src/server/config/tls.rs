@@ -305,7 +305,7 @@ mod tests {
         let mut warnings = Vec::new();
         let mut suites = |list: &str| {
             let given = [(flags::CIPHER_SUITES.name(), list.to_owned())].into();
-            let protocol = protocol(&ServerArgs { given }, &mut warnings);
+            let protocol = protocol(&ServerArgs { given, folder: None }, &mut warnings);
             protocol.map(|it| it.cipher_suites.len()).map_err(|error| error.to_string())
         };
         let (weak, good) = (WEAK_CIPHER_SUITES.join(","), "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256");

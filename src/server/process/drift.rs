@@ -37,6 +37,7 @@ fn expectations(config: &Config) -> Expectations {
     Expectations {
         own_urls: has_own.then(|| own.clone()),
         listed_urls: (uses_list && (lists_others || founds_alone)).then(|| listed.collect()),
+        accepts_outdated_list: config.founded_mark.is_some(),
         wants_logins: config.root_password_hash.is_some(),
     }
 }

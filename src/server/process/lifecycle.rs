@@ -7,18 +7,19 @@
 //! shut down  transfer leadership, move sessions, dismiss clients, finish background work, stop serving peers, flush
 //! ```
 
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::service::Routes;
 
-use super::ServerError;
 use super::metrics_ports::MetricsPorts;
 use super::peer_routes::peer_routes;
 use super::service_manager::{self, State};
 use super::settings::api_options;
 use super::transport::{Incoming, Transport};
+use super::{ServerError, founded};
 use crate::api::Api;
 use crate::config::Config;
 use holdfast_base::sync::until_true;
@@ -91,6 +92,7 @@ impl<S: Stream + 'static> Server<S> {
             )
             .with_scheduler(member.node.replica.scheduler().clone())
             .with_audience(member.node.replica.traffic().audience.clone()),
+            founded_mark: founded::missing_mark(config),
             is_ready: false,
         };
         Server { member, faults, clients, peers, metrics }
@@ -182,6 +184,7 @@ pub(super) struct ClientSide<S> {
     grpc_ports: Vec<Incoming<S>>,
     http_ports: Vec<Incoming<S>>,
     transport: Transport,
+    founded_mark: Option<PathBuf>,
     is_ready: bool,
 }
 
@@ -193,9 +196,12 @@ impl<S: Stream + 'static> ClientSide<S> {
     ///
     /// If Raft stops before that.
     pub async fn wait_until_ready(&mut self) -> Result<(), Failure> {
-        let node = self.node.clone();
+        let (node, founded_mark) = (self.node.clone(), self.founded_mark.clone());
         let mut recovered = pin!(async {
             node.recovered().await?;
+            if let Some(mark) = founded_mark {
+                founded::write(mark, &node).await;
+            }
             node.divergence.wait_until_compared().await;
             Ok::<(), Failure>(())
         });

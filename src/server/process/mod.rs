@@ -4,6 +4,8 @@
 //! | --- | --- |
 //! | [`lifecycle`] | the order of start, serving and shutdown |
 //! | [`prepare`], [`discovery`], [`registry`], [`srv`], [`wal_dir`] | what some flags require before the start |
+//! | [`founded`], [`replaced`] | why a folder of `init` founds only one cluster, and where a replaced member's data go |
+//! | [`password_request`] | a new password without credentials, through the data directory |
 //! | [`etcd_data`] | the refusal to start empty beside data of etcd |
 //! | [`listeners`], [`incoming`] | sockets, and how connections are accepted |
 //! | [`metered`] | what connections occupy of the client budget |
@@ -19,15 +21,18 @@ mod discovery;
 mod drift;
 mod error;
 mod etcd_data;
+mod founded;
 mod idle;
 mod incoming;
 mod lifecycle;
 pub mod listeners;
 mod metered;
 mod metrics_ports;
+pub mod password_request;
 mod peer_routes;
 mod prepare;
 mod registry;
+mod replaced;
 mod service_manager;
 pub mod settings;
 mod srv;
@@ -142,6 +147,7 @@ async fn start(
     }
     certificates.watch(node.clone(), hangups);
     drift::watch(config, node.clone(), dial.clone());
+    password_request::watch(&config.data_dir, node.clone());
     node.memory_guard.client_budget().set_max_connections(connections_per_group(&listeners, limit));
     let mut server = Server::new(config, started, ports(listeners, limit), metrics);
     let is_restored = DataDir::is_restored(&OsVfs, &config.data_dir);

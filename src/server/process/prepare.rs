@@ -8,7 +8,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::getuid;
 
-use super::{ServerError, discovery, etcd_data, settings, srv, wal_dir};
+use super::{ServerError, discovery, etcd_data, replaced, settings, srv, wal_dir};
 use crate::config::{Config, Discovery, InitialClusterState, RESOLUTION_WAIT};
 use holdfast_backup::force_new_cluster as forced;
 use holdfast_backup::new_cluster::NewMember;
@@ -31,6 +31,7 @@ pub async fn prepare(config: &mut Config) -> Result<(), ServerError> {
         tracing::warn!("{warning}");
     }
     forced::complete(&config.data_dir)?;
+    replaced::set_data_aside(config).await?;
     // A damaged directory is refused with the reason when it is opened.
     let is_new = matches!(DataDir::identity(&OsVfs, &config.data_dir), Ok(None));
     if config.unmatched_cluster.is_some() {
@@ -103,7 +104,7 @@ pub async fn discover_members(config: &mut Config) -> Result<(), ServerError> {
 
 /// Returns whether the cluster of this member was bootstrapped. A member may have stopped while it waited for
 /// the others.
-fn has_raft_state(data_dir: &Path) -> Result<bool, StartError> {
+pub(super) fn has_raft_state(data_dir: &Path) -> Result<bool, StartError> {
     // The directory is locked, because opening the log truncates a torn end.
     let data_dir = DataDir::open_stopped(Arc::new(OsVfs), data_dir)?;
     let log = LogStore::open(Arc::new(OsVfs), data_dir.log(), LogOptions::default());

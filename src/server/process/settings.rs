@@ -30,6 +30,7 @@ pub fn settings(config: &Config) -> Settings {
             move |peer_urls| member_id(peer_urls, &token)
         }),
         joins: config.initial_cluster_state == InitialClusterState::Existing,
+        accepts_outdated_list: config.founded_mark.is_some(),
         founders_wait: config.founders_wait,
         bootstrap_error: config.bootstrap_error.as_ref().map(ToString::to_string),
         change_rules: config.change_rules,

@@ -85,6 +85,13 @@ pub fn link(data_dir: &Path, wal_dir: &Path, origin: DataOrigin) -> Result<(), W
     dirs.finish().map_err(failed)
 }
 
+/// Moves the log of `data_dir` out of the way of a new one, if it is in a directory of its own.
+pub(super) fn set_aside(data_dir: &Path) -> io::Result<()> {
+    let Ok(wal) = fs::read_link(data_dir.join(LOG)) else { return Ok(()) };
+    let dirs = Dirs { data: data_dir, wal: &wal };
+    if dirs.is_paired()? { dirs.set_aside(&dirs.content()?) } else { Ok(()) }
+}
+
 fn lock(dir: &Path, name: &str) -> Result<Box<dyn Lock>, WalDirError> {
     let path = dir.join(name);
     let lock = OsVfs.lock(&path).map_err(|source| WalDirError::Io { path, source })?;

@@ -51,7 +51,7 @@ pub struct Founding {
     /// The other members in `--initial-cluster`.
     listed: Vec<PeerNode>,
     /// Whether the flags make this member a founder if it has no data.
-    has_founder_flags: bool,
+    has_founder_flags: AtomicBool,
     started_empty: bool,
     started_at: Duration,
     /// When this process, which had no data, began to participate.
@@ -90,7 +90,9 @@ impl Founding {
         Ok(Founding {
             founder: founders.contains_key(&id.0).then_some(Founder { id, cluster, founders }),
             listed: listed.into_values().collect(),
-            has_founder_flags: !settings.joins && settings.bootstrap_error.is_none(),
+            has_founder_flags: AtomicBool::new(
+                !settings.joins && settings.bootstrap_error.is_none(),
+            ),
             started_empty: !is_initialized,
             started_at: now,
             founded_at: OnceLock::new(),
@@ -133,8 +135,8 @@ fn reason(witness: &str) -> String {
         "it has founded a second cluster: {witness} reports an older one with the same founders, so one lock could \
          have two holders. Nothing was deleted. Decide which cluster to keep. If the older one is obsolete, stop that \
          member and all its peers for good, wait for the longest TTL of their clients, delete the file {MARK_FILE} in \
-         this data dir, and start again. If the older one is in use, set this data dir aside, run \
-         `holdfast member replace NAME` there, and start with the settings that it prints. See \
+         this data dir, and start again. If the older one is in use, run \
+         `holdfast member replace NAME` there, and start this member as that prints. See \
          \"Two clusters with the same flags\" in docs/recovery.md"
     )
 }
@@ -256,6 +258,11 @@ impl Members {
         }
     }
 
+    /// Records that the settings of this member's next start will not let it found a cluster.
+    pub fn record_founding_forbidden(&self) {
+        self.founding.has_founder_flags.store(false, Ordering::Relaxed);
+    }
+
     /// Whether this member's flags could found a second cluster if it lost its data: a majority of those that they list
     /// needs none of the other members.
     pub fn could_found_second_cluster(&self) -> bool {
@@ -263,6 +270,6 @@ impl Members {
         let has_peers = self.replica.shared.membership.borrow().nodes().count() > 1;
         let (without_data, all) =
             (1 + self.pinger.listed_non_members().len(), 1 + founding.listed.len());
-        founding.has_founder_flags && has_peers && without_data > all / 2
+        founding.has_founder_flags.load(Ordering::Relaxed) && has_peers && without_data > all / 2
     }
 }

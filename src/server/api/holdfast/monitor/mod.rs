@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 pub use catch_up::add_members_behind;
-pub use verdict::{label, overview, usage};
+pub use verdict::{is_sound_voter, label, overview, usage};
 
 use self::notes::SEE_USAGE;
 use holdfast_base::types::MemberId;

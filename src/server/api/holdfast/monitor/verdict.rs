@@ -23,7 +23,7 @@ pub fn label(member: &MemberOverview) -> String {
 }
 
 /// Whether the cluster can count on its vote and its disk.
-pub(super) fn is_sound_voter(member: &MemberOverview) -> bool {
+pub fn is_sound_voter(member: &MemberOverview) -> bool {
     let is_sound = |report: &MemberReport| report.leader_id != 0 && !report.is_disk_low;
     member.is_voter && member.answers && member.report.as_ref().is_none_or(is_sound)
 }
