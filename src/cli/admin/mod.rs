@@ -1,4 +1,4 @@
-//! The commands that take etcdctl's everyday arguments: [`keys`], [`watch`], [`members`], [`accounts`] and [`upkeep`].
+//! The commands that take etcdctl's everyday arguments: [`keys`], [`watch`], [`members`] with [`membership`], [`accounts`] and [`upkeep`].
 //!
 //! Each is a few calls of etcd's API through a [`Caller`]. Those that can cost clients their locks warn with [`danger`].
 //! [`usage`] has no counterpart in etcdctl.
@@ -10,6 +10,7 @@ mod guarded;
 mod json;
 mod keys;
 mod members;
+mod membership;
 mod print;
 mod scan;
 mod spare;
@@ -110,6 +111,12 @@ type Result<T = ()> = std::result::Result<T, Error>;
 impl From<String> for Error {
     fn from(text: String) -> Error {
         Error::new(text, 1)
+    }
+}
+
+impl From<Box<dyn std::error::Error>> for Error {
+    fn from(error: Box<dyn std::error::Error>) -> Error {
+        error.to_string().into()
     }
 }
 

@@ -29,7 +29,7 @@ esac
 
 /// The new text of the file in `out`. It keeps the administrator's own lines, and the login unless `password` is given.
 pub fn text(out: &Path, plan: &Plan, password: Option<&str>) -> Result<String> {
-    let endpoints = Vec::from_iter(plan.members.iter().map(Member::client_url));
+    let endpoints = Vec::from_iter(plan.members.iter().map(Member::endpoint));
     let ca = out.canonicalize().map_err(at(out))?.join(CA_FILE);
     let mut text = read_if_present(&out.join(ADMIN_FILE))?.unwrap_or_else(|| NEW_FILE.to_owned());
     text = with_variable(&text, "ETCDCTL_ENDPOINTS", &endpoints.join(","));

@@ -1,11 +1,12 @@
 //! Reads and writes the files of `init`, most of which are secret.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use super::Result;
+use super::plan::Plan;
 use holdfast_base::vfs::read_key_file;
 use holdfast_common::text::decode;
 
@@ -22,20 +23,32 @@ pub fn create_folder(folder: &Path) -> Result {
     Ok(DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(at(folder))?)
 }
 
+/// Writes into the folder of a member of `plan`.
 pub fn write_files(
+    plan: &Plan,
     folder: &Path,
     files: impl IntoIterator<Item = (&'static str, String)>,
 ) -> Result {
     create_folder(folder)?;
-    files.into_iter().try_for_each(|(name, text)| write(&folder.join(name), &text))
+    if !plan.is_compose {
+        return files.into_iter().try_for_each(|(name, text)| write(&folder.join(name), &text));
+    }
+    // The container can add its mark of a founded cluster, but cannot replace these files. See `compose.rs`.
+    fs::set_permissions(folder, Permissions::from_mode(0o1777)).map_err(at(folder))?;
+    files.into_iter().try_for_each(|(name, text)| write_with_mode(&folder.join(name), &text, 0o644))
 }
 
 /// Replaces a file in one step, because a member may be reading it. Only certificates are readable by others.
 pub fn write(path: &Path, text: &str) -> Result {
-    let (draft, mode) = (
-        path.with_extension("new"),
+    write_with_mode(
+        path,
+        text,
         if path.extension() == Some("crt".as_ref()) { 0o644 } else { 0o600 },
-    );
+    )
+}
+
+fn write_with_mode(path: &Path, text: &str, mode: u32) -> Result {
+    let draft = path.with_extension("new");
     // An interrupted run may have left it. It is created anew, so that it has the right mode and is no link.
     if draft.symlink_metadata().is_ok() {
         fs::remove_file(&draft).map_err(at(&draft))?;
@@ -47,6 +60,8 @@ pub fn write(path: &Path, text: &str) -> Result {
             before.map_or(Ok(()), |it| {
                 std::os::unix::fs::fchown(&file, Some(it.uid()), Some(it.gid()))
             })?;
+            // Whatever the umask is.
+            file.set_permissions(Permissions::from_mode(mode))?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&draft, path)
@@ -59,7 +74,7 @@ pub fn lock(folder: &Path) -> Result<File> {
     let file = File::open(folder).map_err(at(folder))?;
     match file.try_lock() {
         Err(fs::TryLockError::WouldBlock) => {
-            Err(format!("another `holdfast init` is writing {}", folder.display()).into())
+            Err(format!("another `holdfast` command is writing {}", folder.display()).into())
         }
         // Some network file systems cannot lock a directory.
         _ => Ok(file),

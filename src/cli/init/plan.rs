@@ -1,6 +1,7 @@
 //! What `init` knows about a cluster, and the files of a member that follow from it.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::str::FromStr;
 
@@ -22,6 +23,8 @@ const DEFAULT_SESSION_TTL: &str = "30s";
 const DEFAULT_PORT: u16 = 2379;
 /// The limit of a certificate's common name.
 const MAX_NAME_BYTES: usize = 64;
+/// bcrypt ignores the rest.
+const MAX_PASSWORD_BYTES: usize = 72;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Plan {
@@ -30,6 +33,9 @@ pub struct Plan {
     /// Whether the cluster was seen running. From then on, no folder gets the settings of a founder.
     #[serde(default)]
     pub is_founded: bool,
+    /// Whether the folder is a project of Docker Compose, with a service for each member.
+    #[serde(default)]
+    pub is_compose: bool,
     pub token: String,
     pub root_password_hash: String,
     /// For the folders that are made. A cluster from before release 0.6.0 has none until its operator sets one.
@@ -46,6 +52,9 @@ pub struct Member {
     pub name: String,
     pub host: String,
     port: u16,
+    /// Under Compose, where the host reaches the client port. `host` is then the name of the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published: Option<SocketAddr>,
 }
 
 impl Plan {
@@ -55,6 +64,7 @@ impl Plan {
             members: Vec::new(),
             client_hosts,
             is_founded: false,
+            is_compose: false,
             token,
             root_password_hash: hash(password)?,
             default_session_ttl: Some(DEFAULT_SESSION_TTL.to_owned()),
@@ -105,12 +115,39 @@ impl Plan {
         Ok(())
     }
 
+    /// The member that the operator means by `given`. Under Compose its address is the one that Docker publishes.
+    pub fn place(&self, given: Member) -> Result<Member> {
+        if !self.is_compose {
+            return Ok(given);
+        }
+        let Member { name, port, .. } = given;
+        let address = if given.host == "localhost" {
+            Ok(Ipv4Addr::LOCALHOST.into())
+        } else {
+            given.host.parse()
+        };
+        let address: IpAddr = address.map_err(|_| {
+            format!("under Compose, give the IP address and port that the host publishes, as in {name}=127.0.0.1:42379")
+        })?;
+        if host(&name).as_ref() != Ok(&name) || name == "localhost" {
+            return Err(format!("under Compose, {name} is also a host name: choose one in lower case, such as member4").into());
+        }
+        Ok(Member {
+            host: name.clone(),
+            name,
+            port: DEFAULT_PORT,
+            published: Some((address, port).into()),
+        })
+    }
+
     pub fn add(&mut self, new: Member) -> Result {
         for known in &self.members {
             let problem = if known.name.eq_ignore_ascii_case(&new.name) {
                 "have the same name"
             } else if known.host == new.host && known.port.abs_diff(new.port) <= 1 {
                 "would share a port: give other hosts, or HOST:PORT with ports that are at least 2 apart"
+            } else if known.published.is_some() && known.published == new.published {
+                "would share a port: give each its own HOST:PORT"
             } else if known.is_local() != new.is_local() {
                 "cannot reach each other, because only one has a loopback address"
             } else {
@@ -124,7 +161,9 @@ impl Plan {
 
     pub fn certificates(&self, member: &Member, days: u16) -> Result<[(&'static str, String); 2]> {
         let own = vec![member.host.clone()];
-        let all = [&own[..], &self.client_hosts, &LOCAL_HOSTS.map(str::to_owned)].concat();
+        let mut all = [&own[..], &self.client_hosts, &LOCAL_HOSTS.map(str::to_owned)].concat();
+        let published = member.published.map(|address| address.ip().to_string());
+        all.extend(published.filter(|host| !all.contains(host)));
         Ok([
             ("peer.pem", self.peers.issue(&member.name, own, &[ServerAuth, ClientAuth], days)?),
             ("server.pem", self.clients.issue(&member.name, all, &[ServerAuth], days)?),
@@ -152,6 +191,7 @@ impl Plan {
             "\
 # The settings of one member. `holdfast server --help` lists more, and `holdfast check --config-file` checks them.
 # Paths are relative to this file. The data are in data/, unless --data-dir or ETCD_DATA_DIR is set.
+# Once the cluster runs, the member adds a file founded-ID here, which keeps it from beginning a second cluster.
 holdfast-portable: true
 name: '{}'
 {urls}
@@ -203,6 +243,11 @@ impl Member {
         self.url(self.port)
     }
 
+    /// The client URL for the administrator's machine.
+    pub fn endpoint(&self) -> String {
+        self.published.map_or_else(|| self.client_url(), |address| format!("https://{address}"))
+    }
+
     pub fn peer_url(&self) -> String {
         self.url(self.port + 1)
     }
@@ -218,6 +263,13 @@ impl Member {
     fn is_local(&self) -> bool {
         self.host == "localhost"
             || self.host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    }
+}
+
+/// As the command line has it.
+impl fmt::Display for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}={}", self.name, self.endpoint().trim_start_matches("https://"))
     }
 }
 
@@ -249,7 +301,7 @@ impl FromStr for Member {
             ),
             None => (address, DEFAULT_PORT),
         };
-        Ok(Member { name: name.to_owned(), host: host(given)?, port })
+        Ok(Member { name: name.to_owned(), host: host(given)?, port, published: None })
     }
 }
 
@@ -264,7 +316,11 @@ pub fn host(text: &str) -> std::result::Result<String, String> {
     }
 }
 
-fn hash(password: &str) -> Result<String> {
+/// As a member with default settings makes it.
+pub fn hash(password: &str) -> Result<String> {
+    if password.len() > MAX_PASSWORD_BYTES {
+        return Err(format!("a password has at most {MAX_PASSWORD_BYTES} bytes").into());
+    }
     let hash = bcrypt::hash_with_salt(password, AuthSettings::default().bcrypt_cost, random()?)?;
     Ok(hash.format_for_version(bcrypt::Version::TwoA))
 }

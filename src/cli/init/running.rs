@@ -30,7 +30,7 @@ impl RunningCluster {
     ) -> Result<RunningCluster> {
         let mut urls = options.given();
         if urls.is_empty() {
-            urls = known.iter().map(Member::client_url).collect();
+            urls = known.iter().map(Member::endpoint).collect();
         }
         if let Some(url) = urls.iter().find(|url| url.starts_with("http://")) {
             return Err(format!(
@@ -75,7 +75,7 @@ impl RunningCluster {
         let ask =
             |channel| async move { MonitorClient::new(channel).overview(OverviewRequest {}).await };
         for member in &plan.members {
-            let mut endpoint = options.open_without_login(&[member.client_url()])?;
+            let mut endpoint = options.open_without_login(&[member.endpoint()])?;
             endpoint.call_with_retry(options.time_limit(), ask).await.map_err(|error| {
                 format!(
                     "{} may still need the old authorities: it must run with its new peer.pem and server.pem ({error})",
@@ -94,7 +94,12 @@ fn trusting(options: &ClusterOptions, ca: &Path) -> ClusterOptions {
     options
 }
 
-fn identify_all(listed: &[pb::Member], given: &[Member], known: &[Member]) -> Result<Vec<Member>> {
+/// The members that the cluster has `listed`, sorted by name.
+pub fn identify_all(
+    listed: &[pb::Member],
+    given: &[Member],
+    known: &[Member],
+) -> Result<Vec<Member>> {
     if let Some(absent) = given.iter().find(|it| !listed.iter().any(|listed| is_same(it, listed))) {
         return Err(format!(
             "the cluster has no member {} at {}: see `holdfast member list`, and announce it first with \
@@ -118,7 +123,7 @@ fn identify(listed: &pb::Member, candidates: &[Member]) -> Result<Member> {
     candidates.find(|it| is_same(it, listed)).ok_or_else(|| {
         let name = if listed.name.is_empty() { "NAME" } else { &listed.name };
         format!(
-            "the member at {} is new or has moved: add {name}=HOST[:PORT] to this command. Its one peer URL must \
+            "the member at {} is new or has moved: run `holdfast init --update {name}=HOST[:PORT]`. Its one peer URL must \
              have https, HOST and the port after PORT, or else correct that with `holdfast member update`",
             listed.peer_ur_ls.join(",")
         )
@@ -166,9 +171,9 @@ mod tests {
     #[test]
     fn an_unconfirmed_address_or_a_path_as_a_name_gets_no_folder() {
         for (name, peer_url, given, expected) in [
-            ("a", "https://h:2379", "", "add a=HOST"),
+            ("a", "https://h:2379", "", "--update a=HOST"),
             ("a", "http://h:2380", "", "must have https"),
-            ("", "https://new:2380", "", "add NAME=HOST"),
+            ("", "https://new:2380", "", "--update NAME=HOST"),
             ("../a", "https://h:2380", "", "is new or has moved"),
             ("a", "https://h:2380", "b=h", "no member b"),
         ] {

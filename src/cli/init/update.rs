@@ -1,4 +1,4 @@
-//! `init --update`: rewrites the folders for the present members of the running cluster.
+//! Rewrites the folders for the present members of the running cluster, in `init --update` and in `member`.
 //!
 //! Invariants:
 //!
@@ -15,7 +15,8 @@ use super::files::{lock, read_if_present, write, write_files};
 use super::plan::{Member, Plan};
 use super::running::RunningCluster;
 use super::settings::{ROOT_PASSWORD_HASH, Settings};
-use super::{ADMIN_FILE, CA_FILE, Options, Result, SETTINGS_FILE, admin_env};
+use super::{ADMIN_FILE, CA_FILE, Options, Result, SETTINGS_FILE, admin_env, compose};
+use crate::cli::notice;
 
 /// The files to write into one folder, and what the operator must do about them.
 struct Change {
@@ -24,50 +25,102 @@ struct Change {
     advice: String,
 }
 
+/// What an update does besides following the members.
+pub struct Wishes<'a> {
+    /// Root's password, for `admin.env`.
+    pub password: Option<&'a str>,
+    pub drops_old_authorities: bool,
+    /// How long new certificates are valid.
+    pub days: u16,
+}
+
+/// The new files of a cluster's folder, not written yet.
+pub struct Update {
+    out: PathBuf,
+    before: Vec<Member>,
+    plan: Plan,
+    changes: Vec<Change>,
+    admin_env: String,
+}
+
 pub async fn run(options: &Options) -> Result<String> {
     let out = &options.out;
     let _lock = lock(out)?;
-    let mut plan = Plan::read(out)?;
-    let known = plan.members.clone();
-    let was_founded = plan.is_founded;
-    let mut cluster = RunningCluster::open(&options.cluster, &out.join(CA_FILE), &known).await?;
-    plan.follow(cluster.members(&options.members, &known).await?)?;
+    let before = Plan::read(out)?;
+    let (mut plan, given) = (before.clone(), options.members_in(&before)?);
+    let mut cluster =
+        RunningCluster::open(&options.cluster, &out.join(CA_FILE), &before.members).await?;
+    plan.follow(cluster.members(&given, &before.members).await?)?;
     let password = if options.save_password { Some(cluster.root_password().await?) } else { None };
     if let Some(password) = &password {
         plan.set_root_password(password)?;
     }
-    if options.drop_old_authorities {
+    let drops_old_authorities = options.drop_old_authorities;
+    if drops_old_authorities {
         cluster.require_new_certificates(&plan).await?;
         plan.peers.predecessors.clear();
         plan.clients.predecessors.clear();
     }
-
-    let has_new_list = !was_founded || plan.members != known;
-    let mut changes = Vec::new();
-    for member in &plan.members {
-        let before = known.iter().find(|it| it.name == member.name);
-        changes.push(of_present(&plan, member, before, has_new_list, options)?);
+    let wishes =
+        Wishes { password: password.as_deref(), drops_old_authorities, days: options.days };
+    let update = Update::prepare(out, &before, plan, &wishes)?;
+    if drops_old_authorities {
+        write(&out.join(CA_FILE), &update.plan.clients.trusted())?;
     }
-    for member in known.iter().filter(|it| plan.members.iter().all(|now| now.name != it.name)) {
-        changes.push(of_removed(&plan, member, out)?);
-    }
-    let admin_env = admin_env::text(out, &plan, password.as_deref())?;
+    update.write()?;
 
     let mut report = String::new();
-    for Change { folder, files, advice } in changes {
-        if !files.is_empty() {
-            write_files(&folder, files)?;
+    // Compose mounts the folders, and a password concerns no running member.
+    if !update.plan.is_compose
+        && (!options.save_password || update.before != update.plan.members || drops_old_authorities)
+    {
+        for Change { folder, advice, .. } in &update.changes {
+            report += &format!("{}: {advice}\n", folder.display());
         }
-        report += &format!("{}: {advice}\n", folder.display());
+        report.push('\n');
     }
-    write(&out.join(ADMIN_FILE), &admin_env)?;
-    if options.drop_old_authorities {
-        write(&out.join(CA_FILE), &plan.clients.trusted())?;
-        report += "\nTo end the trust at once, reload each member after the copy, and give ca.crt to all clients.\n";
+    if drops_old_authorities {
+        report += "To end the trust at once, reload each member after the copy, and give ca.crt to all clients.\n\n";
     }
-    plan.write(out)?;
-    let admin_file = quoted(&out.join(ADMIN_FILE).display().to_string());
-    Ok(format!("{report}\nNone of these folders can found a cluster. Now run:\n\n  . {admin_file}"))
+    Ok(format!("{report}Now run:\n\n  . {}", quoted(&out.join(ADMIN_FILE).display().to_string())))
+}
+
+impl Update {
+    /// Compares the files in `out`, which follow from `before`, with those of `plan`.
+    pub fn prepare(out: &Path, before: &Plan, plan: Plan, wishes: &Wishes<'_>) -> Result<Update> {
+        let has_new_list = !before.is_founded || plan.members != before.members;
+        let mut changes = Vec::new();
+        for member in &plan.members {
+            let known = before.members.iter().find(|it| it.name == member.name);
+            changes.push(of_present(&plan, member, known, has_new_list, out, wishes)?);
+        }
+        for member in &before.members {
+            if plan.members.iter().all(|now| now.name != member.name) {
+                changes.push(of_removed(&plan, member, out)?);
+            }
+        }
+        let admin_env = admin_env::text(out, &plan, wishes.password)?;
+        Ok(Update { out: out.to_owned(), before: before.members.clone(), plan, changes, admin_env })
+    }
+
+    /// The member at `peer_url`.
+    pub fn member_at(&self, peer_url: &str) -> Option<&Member> {
+        self.plan.members.iter().find(|member| member.peer_url() == peer_url)
+    }
+
+    pub fn write(&self) -> Result {
+        let Update { out, before, plan, changes, admin_env } = self;
+        for Change { folder, files, .. } in changes.iter().filter(|it| !it.files.is_empty()) {
+            write_files(plan, folder, files.clone())?;
+        }
+        if plan.is_compose
+            && let Some(text) = compose::update(out, before, &plan.members)?
+        {
+            notice::print(text);
+        }
+        write(&out.join(ADMIN_FILE), admin_env)?;
+        plan.write(out)
+    }
 }
 
 fn of_present(
@@ -75,25 +128,26 @@ fn of_present(
     member: &Member,
     before: Option<&Member>,
     has_new_list: bool,
-    options: &Options,
+    out: &Path,
+    wishes: &Wishes<'_>,
 ) -> Result<Change> {
-    let folder = options.out.join(&member.name);
+    let folder = out.join(&member.name);
     let is_missing = |name: &str| !folder.join(name).exists();
     let has_new_address = before != Some(member);
 
     let mut files = Vec::from(plan.settings(member));
     // The folder of a returning name may trust an authority that was dropped meanwhile.
-    let has_new_trust = options.drop_old_authorities || before.is_none();
+    let has_new_trust = wishes.drops_old_authorities || before.is_none();
     files.retain(|(name, _)| is_missing(name) || has_new_trust && name.ends_with(".crt"));
     // Only members may reach a peer port, so it is unknown whether the machine has a peer.pem of the remaining authority.
     let needs_certificates = has_new_address || has_new_trust;
-    let certificates = plan.certificates(member, options.days)?.into_iter();
+    let certificates = plan.certificates(member, wishes.days)?.into_iter();
     files.extend(certificates.filter(|(name, _)| needs_certificates || is_missing(name)));
     if let Some(mut settings) = read_settings(&folder)? {
         let old_text = settings.text();
         settings.replace("initial-cluster", &plan.initial_cluster());
         settings.forbid_founding();
-        if options.save_password {
+        if wishes.password.is_some() {
             settings.replace(ROOT_PASSWORD_HASH, &plan.root_password_hash);
         }
         if has_new_address {

@@ -28,6 +28,8 @@ use holdfast_server::api::holdfast::monitor::add_members_behind;
 
 /// Longer than a member waits for the others.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two attempts of `--wait`.
+const WAIT_PAUSE: Duration = Duration::from_millis(500);
 
 /// The command line of `status`.
 #[derive(Debug, Clone, Args)]
@@ -44,6 +46,10 @@ pub struct Options {
     #[arg(long, value_parser = duration::parse)]
     timeout: Option<Duration>,
 
+    /// Wait up to this long for a cluster without problems, as after a start, and print only the last state
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    wait: Option<Duration>,
+
     #[command(flatten)]
     output: OutputOptions,
 }
@@ -51,13 +57,22 @@ pub struct Options {
 pub async fn run(options: Options) -> ExitCode {
     let cluster = &options.cluster;
     let limit = options.timeout.or(cluster.command_timeout).unwrap_or(DEFAULT_TIMEOUT);
-    let now_unix_seconds = SystemClock::new().wall_ms() / 1_000;
-    let overview = match collect(cluster, limit, now_unix_seconds).await {
-        Ok(overview) => overview,
-        Err(error) => {
-            notice::print(error);
-            return ExitCode::from(2);
+    let clock = SystemClock::new();
+    let began = clock.monotonic();
+    let (overview, now_unix_seconds) = loop {
+        let now_unix_seconds = clock.wall_ms() / 1_000;
+        let overview = match collect(cluster, limit, now_unix_seconds).await {
+            Ok(overview) => overview,
+            Err(error) => {
+                notice::print(error);
+                return ExitCode::from(2);
+            }
+        };
+        let waited = clock.monotonic().saturating_sub(began);
+        if overview.problems.is_empty() || options.wait.is_none_or(|wait| waited >= wait) {
+            break (overview, now_unix_seconds);
         }
+        tokio::time::sleep(WAIT_PAUSE).await;
     };
     let text = match options.output.is_json() {
         true => json_line(&print::json(&overview, now_unix_seconds)),

@@ -9,10 +9,13 @@ use super::calls::{accounts, allow_backups, grant_role, require_accounts};
 use super::{Name, Shown, add, leases, show};
 use crate::cli::admin::danger::{Danger, Narrowing, Risky};
 use crate::cli::admin::print::{Listing, line};
-use crate::cli::admin::{Connected, Result, wrong};
+use crate::cli::admin::{Caller, Connected, Result, wrong};
+use crate::cli::init::{self, Folder};
 use crate::cli::{duration, notice, password};
 use holdfast_messages::pb::etcdserverpb as pb;
 use holdfast_messages::pb::holdfastpb::{Account, RotatePasswordRequest};
+use holdfast_server::process::password_request::{self, Request};
+use holdfast_state_machine::{PasswordHash, ROOT};
 
 /// The limit of RotatePassword.
 const MAX_KEEP_OLD: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -29,7 +32,8 @@ pub enum User {
     /// List the users
     List(Connected<Listing>),
     /// Change the password of a user. Without --keep-old, the old one ends at once, also for running jobs
-    #[command(after_help = "Example:\n  holdfast user passwd billing --keep-old 1d")]
+    #[command(after_help = "Examples:\n  holdfast user passwd billing --keep-old 1d\n  \
+        holdfast user passwd root --data-dir /var/lib/holdfast    on a member's machine")]
     Passwd(Connected<Risky<Passwd>>),
     /// Give a role to a user
     GrantRole(Connected<Pairing>),
@@ -74,6 +78,9 @@ pub struct Passwd {
     /// Keep the old password valid for this long, as in 30m or 7d, so that running jobs can change over
     #[arg(long, value_name = "DURATION", value_parser = keep_old)]
     keep_old: Option<Duration>,
+    /// Use no credentials, but ask the member that runs in this data directory. For a lost password of root
+    #[arg(long, value_name = "PATH", conflicts_with = "dry_run")]
+    data_dir: Option<PathBuf>,
 }
 
 fn keep_old(text: &str) -> std::result::Result<Duration, String> {
@@ -157,7 +164,17 @@ pub(in crate::cli::admin) async fn user(action: User) -> Result {
 }
 
 async fn passwd(command: Connected<Risky<Passwd>>) -> Result {
-    let (Risky { own: Passwd { login, keep_old }, caution }, mut caller) = command.open().await?;
+    let keep_old_seconds =
+        command.own.own.keep_old.map(|it| it.as_secs() + u64::from(it.subsec_nanos() > 0));
+    if let Passwd { login, data_dir: Some(data_dir), .. } = &command.own.own {
+        let (user, password) = login.read()?;
+        let hash = PasswordHash(init::hash_password(&password)?);
+        password_request::send(data_dir, &Request { user, hash, keep_old_seconds }).await?;
+        return line("Password updated");
+    }
+    let options = command.cluster.clone();
+    let (Risky { own: Passwd { login, keep_old, .. }, caution }, mut caller) =
+        command.open().await?;
     let danger = if keep_old.is_some() {
         require_accounts(&mut caller, "--keep-old").await?;
         Danger::Rotation(login.user())
@@ -169,13 +186,42 @@ async fn passwd(command: Connected<Risky<Passwd>>) -> Result {
         return Ok(());
     }
     let (name, password) = login.read()?;
-    let Some(keep_old) = keep_old else {
-        let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-        caller.change("Auth/UserChangePassword", request).await?;
-        return line("Password updated");
-    };
-    let keep_old_seconds = keep_old.as_secs() + u64::from(keep_old.subsec_nanos() > 0);
-    let before = accounts(&mut caller, &name).await?.unwrap_or_default();
+    let is_root = name == ROOT;
+    match keep_old_seconds {
+        Some(seconds) => rotate(&mut caller, name, password.clone(), seconds).await?,
+        None => {
+            let request = pb::AuthUserChangePasswordRequest {
+                name,
+                password: password.clone(),
+                ..Default::default()
+            };
+            caller.change("Auth/UserChangePassword", request).await?;
+            line("Password updated")?;
+        }
+    }
+    if !is_root {
+        return Ok(());
+    }
+    match Folder::of(&options)
+        .and_then(|folder| folder.map_or(Ok(None), |it| it.save_password(&password)))
+    {
+        Ok(advice) => advice.map_or(Ok(()), line),
+        Err(error) => {
+            notice::print(format_args!(
+                "admin.env still has the old password: {error}; then run `holdfast init --update --save-password --user root`"
+            ));
+            Ok(())
+        }
+    }
+}
+
+async fn rotate(
+    caller: &mut Caller,
+    name: String,
+    password: String,
+    keep_old_seconds: u64,
+) -> Result {
+    let before = accounts(caller, &name).await?.unwrap_or_default();
     let request = RotatePasswordRequest { name, password, keep_old_seconds };
     let account: Account =
         caller.write("/holdfast.v1.Accounts/RotatePassword", request, &[]).await?;
