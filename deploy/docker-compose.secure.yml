@@ -1,4 +1,5 @@
-# Adds TLS and passwords to docker-compose.yml, from the folders of `holdfast init`: see docs/operate/compose.md.
+# Adds TLS and passwords to docker-compose.yml, for a cluster that is run with compose.env. For a new cluster, use
+# `holdfast init --compose`, which needs neither file.
 version: "3.4"
 
 x-secure: &secure
@@ -20,10 +21,10 @@ x-secure: &secure
 services:
   member1:
     environment: *secure
-    volumes: ["../cluster/member1:/member:ro"]
+    volumes: ["../cluster/member1:/member"]
   member2:
     environment: *secure
-    volumes: ["../cluster/member2:/member:ro"]
+    volumes: ["../cluster/member2:/member"]
   member3:
     environment: *secure
-    volumes: ["../cluster/member3:/member:ro"]
+    volumes: ["../cluster/member3:/member"]

@@ -95,13 +95,12 @@ fn wrong_urls_and_a_stale_list_are_named_while_the_cluster_works() {
         is_alone && text.contains("problem: m2: it does not answer (")
     });
     members[0].eventually("the removal", || site.run("holdfast member remove m2").0);
-    members.pop().unwrap().stop();
-    let joining = "--config-file cluster/m1/holdfast.yaml --initial-cluster-state existing";
-    members.push(site.fixture.start(Path::new(HOLDFAST), joining));
-    // m0 has only the note that it could found a second cluster.
-    let stale = "note: m1: initial-cluster does not list";
-    members[0].eventually(stale, || site.run("holdfast status").1.contains(stale));
-    assert!(site.check(0).contains("(present: m0=https://"));
+    members[0].eventually("no note of a folder's list", || site.is_well());
+    let stale = "sed -i 's/^holdfast-portable: .*/data-dir: data/; /^initial-cluster:/s|.$|,m9=https://127.0.0.1:1&|'";
+    let own = site.must(&format!(
+        "cd cluster/m0; cp holdfast.yaml own.yaml; {stale} own.yaml; holdfast check --config-file own.yaml"
+    ));
+    assert!(own.contains("initial-cluster does not list") && own.contains("(present: m0=https://"));
 
     drop(members);
     let url = peer.url();

@@ -29,6 +29,7 @@ mod migration;
 mod moving;
 mod operations;
 mod private_files;
+mod replacement;
 mod restore_steps;
 mod rust_client;
 mod stalled_disk;

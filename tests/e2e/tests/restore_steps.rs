@@ -13,8 +13,6 @@ fn every_runbook_for_a_restore_waits_for_the_longest_ttl() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     for (page, beginning) in [
         ("docs/operate/backup.md", "## Restore"),
-        ("docs/operate/compose.md", "## Restore"),
-        ("docs/operate/production.md", "## Restore"),
         ("docs/operate/migrate.md", "## Switch"),
         ("docs/operate/migrate.md", "## Return"),
         ("docs/operate/kubernetes.md", "## Restore"),

@@ -1,14 +1,14 @@
 //! The administrator loses root's password or the whole folder, and regains control while jobs run.
 
-use super::operator::{Operator, production};
+use super::operator::{Operator, production, security};
 
 /// Leaves the new password, which a shell must quote, in the administrator's `root.password`.
 fn set_root_password(operator: &mut Operator) {
-    let [rescue] = production("A lost root password");
+    let [rescue, _] = security("A lost root password");
     let machine = operator.hosts.on('a');
-    machine.run(r#"echo "it's \$new: #1" > root.password; cp -r /etc/holdfast/member before"#);
-    machine.run(&rescue);
-    machine.run("diff -r before /run/holdfast; mv root.password ../admin");
+    machine.run(r#"echo "it's \$new: #1" > root.password"#);
+    machine.run(&format!("{rescue} < root.password; mv root.password ../admin"));
+    machine.run("grep 'requested through the data directory' member.log");
     operator.hosts.admin.fail("holdfast user list", "authentication failed");
 }
 
@@ -28,7 +28,20 @@ fn a_single_member_gets_a_new_root_password_under_running_jobs() {
     let places = operator.start_jobs();
     set_root_password(&mut operator);
     operator.save_password();
+
+    let [rescue, _] = security("A lost root password");
+    let machine = operator.hosts.on('a');
+    machine.run(&format!("echo third | {rescue} --keep-old 1h"));
+    machine.fail(&format!("echo x | {}", rescue.replace("root", "nobody")), "nothing was changed");
+    machine.fail(&format!("echo x | {rescue}/log"), "is not the data directory");
+    machine.fail(&format!("printf %073d 0 | {rescue}"), "at most 72 bytes");
+    operator.run("holdfast user list; holdfast user list --user root:third");
     operator.assert_jobs_continue(&places);
+
+    let machine = operator.hosts.on('a');
+    machine.fail(&format!("systemctl stop holdfast; echo x | {rescue}"), "no member runs");
+    machine.run("systemctl enable --now holdfast");
+    operator.run("holdfast user list --user root:third");
 }
 
 #[test]

@@ -15,6 +15,16 @@ pub fn production<const N: usize>(heading: &str) -> [String; N] {
     Page::read("docs/operate/production.md").section(heading)
 }
 
+#[track_caller]
+pub fn members<const N: usize>(heading: &str) -> [String; N] {
+    Page::read("docs/operate/members.md").section(heading)
+}
+
+#[track_caller]
+pub fn security<const N: usize>(heading: &str) -> [String; N] {
+    Page::read("docs/operate/security.md").section(heading)
+}
+
 pub struct Operator {
     pub hosts: Hosts,
     /// The machine of each member, by its name.
@@ -59,12 +69,48 @@ impl Operator {
 
     /// Copies the `files` of each member's folder to its machine.
     pub fn copy(&mut self, files: &str) {
-        for (name, machine) in &self.members {
-            let copy = format!(
-                "install -D -m 600 -t /etc/holdfast/member ../admin/cluster/{name}/{files}"
-            );
-            self.hosts.on(*machine).run(&copy);
+        for name in self.members.clone().into_keys() {
+            self.copy_to(name, files);
         }
+    }
+
+    fn copy_to(&mut self, name: char, files: &str) {
+        let copy =
+            format!("install -D -m 600 -t /etc/holdfast/member ../admin/cluster/{name}/{files}");
+        self.hosts.on(self.members[&name]).run(&copy);
+    }
+
+    pub fn install(&mut self, name: char, machine: char) {
+        self.start_with_folder(name, machine);
+        self.settle();
+    }
+
+    /// Copies the folder of a member that joins or has moved, and starts it. The other machines keep their files.
+    fn start_with_folder(&mut self, name: char, machine: char) {
+        let [start] = members("Under systemd");
+        self.members.insert(name, machine);
+        self.copy_to(name, "*");
+        self.hosts.on(machine).run(&start);
+    }
+
+    pub fn add(&mut self, name: char) {
+        let [add] = members("Add a member");
+        self.run(&add.replace("d=10.0.0.4", &format!("{name}={}", address(name))));
+        self.install(name, name);
+    }
+
+    /// Replaces a member that has stopped by one on `machine`.
+    pub fn replace(&mut self, name: char, machine: char) {
+        let [replace, wait] = members("Replace a member");
+        let moved = if self.members[&name] == machine {
+            String::new()
+        } else {
+            format!("={}", address(machine))
+        };
+        self.run(&replace.replace("replace c", &format!("replace {name}{moved}")));
+        self.start_with_folder(name, machine);
+        self.run(&wait);
+        self.settle();
     }
 
     pub fn start(&mut self, machine: char) {
@@ -73,7 +119,7 @@ impl Operator {
     }
 
     pub fn restart_all(&mut self) {
-        let [_, restart] = production("Update the folders");
+        let [restart] = production("Change a setting");
         for machine in self.members.clone().into_values() {
             self.hosts.on(machine).run(&restart);
             self.settle();
@@ -149,7 +195,8 @@ impl Operator {
 
     /// Writes the password in `root.password` into `admin.env`.
     pub fn save_password(&mut self) {
-        let [_, _, save] = production("Restore");
-        self.run(&save);
+        let [_, save] = security("A lost root password");
+        // The file stands in for the terminal. `admin.env` unsets its variable.
+        self.run(&format!("export HOLDFAST_PASSWORD_FILE=root.password; {save}"));
     }
 }

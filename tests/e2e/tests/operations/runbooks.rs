@@ -1,7 +1,8 @@
 //! The manual's lines for Kubernetes run as printed, and change nothing while a member is down.
 
 use std::fs;
-use std::process::Command;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
 use holdfast_harness::program::program;
 
@@ -36,7 +37,7 @@ async fn the_printed_lines_work_and_spare_a_cluster_with_a_member_down() {
     let follow = |page: &str, heading: &str| -> Command {
         let mut bash = namespace.bash(&format!("{KUBECTL}{}", printed(page, heading)));
         bash.env("CONTAINERS", pods.container(""));
-        bash.env("VALUES", "env.HOLDFAST_HOLD_VERSION=true").env("MEMBER", "holdfast-2");
+        bash.env("VALUES", "env.HOLDFAST_HOLD_VERSION=true");
         bash
     };
     let settings = || namespace.get("statefulset/holdfast")["spec"].clone();
@@ -51,15 +52,13 @@ async fn the_printed_lines_work_and_spare_a_cluster_with_a_member_down() {
 
     pods.stop(1);
     pods.back_up(program());
-    for (page, heading) in [
-        ("upgrade", "Under Kubernetes"),
-        ("kubernetes", "Replace a member"),
-        ("kubernetes", "Grow to five"),
-    ] {
+    for (page, heading) in [("upgrade", "Under Kubernetes"), ("kubernetes", "Grow to five")] {
         let refusal = attempt(&mut follow(page, heading)).expect_err(heading);
         assert!(refusal.contains("holdfast-1") && steps(&refusal).is_empty(), "{refusal}");
         assert_eq!(settings(), installed, "{heading}");
     }
+    let refusal = attempt(&mut follow("members", "Under Kubernetes")).expect_err("it runs");
+    assert!(refusal.contains("stop it first") && steps(&refusal).is_empty(), "{refusal}");
     pods.start(1, program());
     pods.eventually(0, &["holdfast", "status"]);
 
@@ -69,11 +68,15 @@ async fn the_printed_lines_work_and_spare_a_cluster_with_a_member_down() {
 
     pods.stop(2);
     pods.wait_until_ready(&[0, 1]);
-    let replaced = run(&mut follow("kubernetes", "Replace a member"));
-    assert_eq!(steps(&replaced), ["delete pvc/data-holdfast-2 pod/holdfast-2"]);
-    fs::remove_dir_all(pods.volume("data-holdfast-2")).expect("removed");
+    let data = pods.volume("data-holdfast-2").join("data");
+    fs::write(data.join("state/CURRENT"), "damage").expect("written");
+    let mut replace = follow("members", "Under Kubernetes");
+    let mut replace = replace.stdout(Stdio::piped()).spawn().expect("bash runs");
+    let mut printed = BufReader::new(replace.stdout.take().expect("piped")).lines();
+    assert!(printed.any(|line| line.expect("text") == "step: delete pod holdfast-2"));
     pods.start(2, program());
-    pods.eventually(0, &["holdfast", "status"]);
+    assert!(replace.wait().expect("it ends").success());
+    assert!(data.join("before-replace-1/state").exists());
 
     let partition = || settings()["updateStrategy"]["rollingUpdate"]["partition"].as_u64();
     run(&mut follow("kubernetes", "Grow to five"));
