@@ -129,13 +129,22 @@ fn grouped_commands(line: &clap::Command) -> String {
 }
 
 fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
+    let mut matches = match_words(words)?;
+    // SAFETY: no other threads exist yet.
+    let loaded = unsafe { cli::load_env_files(&matches) };
+    if loaded.map_err(|reason| clap::Error::raw(clap::error::ErrorKind::Io, reason))? {
+        matches = match_words(words)?;
+    }
+    Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut command_line()))
+}
+
+fn match_words(words: &[OsString]) -> Result<clap::ArgMatches, clap::Error> {
     let mut line = command_line();
     if is_offline_init(words) {
         // All its variables are for connecting, so a malformed one must not stop it.
         line = line.mut_subcommand("init", |init| init.mut_args(|flag| flag.env(None)));
     }
-    let matches = line.try_get_matches_from(words)?;
-    Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut command_line()))
+    line.try_get_matches_from(words)
 }
 
 /// Whether `words` run `init` without a connection. Its help does not count, because that lists the variables.

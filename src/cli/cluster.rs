@@ -1,6 +1,7 @@
 //! Options for the connection to a cluster. The environment variables are those of etcdctl, so its settings
 //! work here, too.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -25,6 +26,11 @@ enum EndpointOrder {
 /// The options of all commands that connect to members.
 #[derive(Debug, Clone, Args)]
 pub struct ClusterOptions {
+    /// File with lines NAME=VALUE, such as ETCDCTL_ENDPOINTS. They replace the variables of this command and its job,
+    /// and flags override them. Repeatable
+    #[arg(long, value_name = "PATH")]
+    env_file: Vec<PathBuf>,
+
     /// Client URLs of the members, comma-separated [default: 127.0.0.1:2379]
     #[arg(long, env = "ETCDCTL_ENDPOINTS", value_delimiter = ',')]
     endpoints: Vec<String>,

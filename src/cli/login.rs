@@ -13,7 +13,7 @@ use crate::cli::client::ClientError;
 use holdfast_server::tls::TlsOptions;
 
 /// etcdctl's variables, so its settings work here, too.
-const USER: &str = "ETCDCTL_USER";
+pub const USER: &str = "ETCDCTL_USER";
 const PASSWORD: &str = "ETCDCTL_PASSWORD";
 /// etcdctl would warn of a further variable with its prefix.
 const PASSWORD_FILE: &str = "HOLDFAST_PASSWORD_FILE";

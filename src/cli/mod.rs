@@ -16,6 +16,7 @@ mod compare;
 mod demo;
 mod download;
 mod duration;
+mod env_file;
 mod flags_first;
 mod health;
 mod init;
@@ -40,6 +41,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
+pub use env_file::load_env_files;
 pub use flags_first::move_flags_behind_command;
 
 /// The subcommands.
@@ -49,7 +51,7 @@ pub enum Command {
     Lock(lock::LockOptions),
     /// Run a command while leading an election
     Elect(lock::ElectOptions),
-    /// Show who holds locks and who waits for them, or release a lock by force
+    /// Show who holds locks and who waits for them, or acquire and release one by separate commands
     Locks(locks::Options),
     /// Show the jobs and runs of lock --once, check the age of the last success, or let an id run again
     Runs(locks::runs::Options),
