@@ -1,6 +1,7 @@
 //! `lock` and `elect`: run a command while holding a lock or leading an election.
 
 mod fence;
+pub mod handle;
 mod once;
 mod options;
 mod place;
