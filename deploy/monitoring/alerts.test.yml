@@ -25,6 +25,11 @@ tests:
       - {series: 'holdfast_job_max_age_seconds{job="holdfast", instance="a", name="missed"}', values: 1800x60}
       - {series: 'holdfast_job_last_success_timestamp_seconds{job="holdfast", instance="a", name="ahead"}', values: 99999x60}
       - {series: 'holdfast_job_max_age_seconds{job="holdfast", instance="a", name="ahead"}', values: 1800x60}
+      - {series: 'holdfast_job_last_success_timestamp_seconds{job="holdfast", instance="a", name="new"}', values: 0x70}
+      - {series: 'holdfast_job_expected_since_timestamp_seconds{job="holdfast", instance="a", name="new"}', values: 900x70}
+      - {series: 'holdfast_job_max_age_seconds{job="holdfast", instance="a", name="new"}', values: 1800x70}
+      - {series: 'holdfast_job_expected_since_timestamp_seconds{job="holdfast", instance="a", name="retried"}', values: 0x60}
+      - {series: 'holdfast_jobs_unwatched{job="holdfast", instance="a"}', values: 2x60}
     promql_expr_test:
       - expr: count by (alertname, name) (ALERTS{alertstate="firing", name!=""})
         eval_time: 20m
@@ -34,6 +39,11 @@ tests:
       - expr: count by (name) (ALERTS{alertstate="firing", alertname="HoldfastJobMissed"})
         eval_time: 50m
         exp_samples: [{labels: '{name="missed"}', value: 1}, {labels: '{name="ahead"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing", name="new"} or ALERTS{alertname="HoldfastJobsUnwatched"})
+        eval_time: 62m
+        exp_samples:
+          - {labels: '{alertname="HoldfastJobMissed"}', value: 1}
+          - {labels: '{alertname="HoldfastJobsUnwatched"}', value: 1}
 
   - name: each fault is reported for its member or cluster alone
     interval: 1m

@@ -218,7 +218,7 @@ groups:
           summary: No snapshot of {{ $labels.job }} was saved in the last 25 hours.
           runbook: docs/recovery.md#missing-backups
 
-  # For the jobs in --holdfast-metrics-jobs. A member without a leader may have old records.
+  # For the jobs that have a maximum age, as from `holdfast lock --max-age`. A member without a leader may have old records.
   - name: holdfast-jobs
     rules:
       # The waiting period should exceed the retry pause.
@@ -233,17 +233,32 @@ groups:
           summary: The latest run of {{ $labels.name }} has failed, and no attempt has followed.
           runbook: docs/recovery.md#failed-and-missed-jobs
 
-      # A success that is dated far ahead would otherwise hide every missed run until then.
+      # Until its first success, a job's age counts from when it stated the maximum. Without `abs`, a success that is
+      # dated far ahead would hide every missed run until then.
       - alert: HoldfastJobMissed
         expr: |
           min by (job, namespace, name) (
-            abs(time() - holdfast_job_last_success_timestamp_seconds) - holdfast_job_max_age_seconds
+            abs(time() - (
+              holdfast_job_last_success_timestamp_seconds > 0
+              or holdfast_job_expected_since_timestamp_seconds
+              or holdfast_job_last_success_timestamp_seconds
+            )) - holdfast_job_max_age_seconds
             and on (job, namespace, instance) etcd_server_has_leader == 1
           ) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: The job {{ $labels.name }} has no recent success.
+          runbook: docs/recovery.md#failed-and-missed-jobs
+
+      - alert: HoldfastJobsUnwatched
+        expr: min by (job, namespace) (holdfast_jobs_unwatched) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $value }} jobs of {{ $labels.job }} have no alerts, because over 1,000 state a maximum age or theirs is
+            unreadable. Retire old ones with `holdfast runs NAME --set-max-age none`.
           runbook: docs/recovery.md#failed-and-missed-jobs
 
   - name: holdfast-certificates

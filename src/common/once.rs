@@ -59,11 +59,8 @@ impl Plan {
     /// The error says which argument is wrong.
     pub fn check(&self) -> Result<(), String> {
         check_name(&self.name)?;
-        let problem = if !(1..=MAX_ID_BYTES).contains(&self.id.len()) {
-            format!("an id must have 1 to {MAX_ID_BYTES} bytes, not {}", self.id.len())
-        } else if self.id.contains(char::is_control) {
-            format!("the id {:?} must not have control characters", self.id)
-        } else if self.attempts == Some(0) {
+        check_id(&self.id)?;
+        let problem = if self.attempts == Some(0) {
             "the number of attempts must be at least 1".to_owned()
         } else if self.retry_pause.is_some_and(|it| it.is_zero() || it > MAX_DURATION) {
             format!("a retry pause must be above 0 and at most {MAX_DURATION:?}")
@@ -150,6 +147,17 @@ pub fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Refuses an id that no run can have.
+pub fn check_id(id: &str) -> Result<(), String> {
+    if !(1..=MAX_ID_BYTES).contains(&id.len()) {
+        Err(format!("an id must have 1 to {MAX_ID_BYTES} bytes, not {}", id.len()))
+    } else if id.contains(char::is_control) {
+        Err(format!("the id {id:?} must not have control characters"))
+    } else {
+        Ok(())
+    }
+}
+
 /// The name of the job, if `key` is that of a record.
 pub fn job_of(key: &[u8]) -> Option<&[u8]> {
     let end = key.windows(SEPARATOR.len()).position(|part| part == SEPARATOR.as_bytes())?;
@@ -205,6 +213,61 @@ impl Record {
         let state = if failure.is_some() { State::Failed } else { State::Succeeded };
         let detail = shortened(failure.unwrap_or_default());
         Record { state, ended_ms: Some(now_ms), detail: Some(detail), ..self }
+    }
+}
+
+/// How often a job must succeed. It has a key of its own, [`Expectation::key`], so it outlasts records that expire or are
+/// cleared, and no writer of records needs to know it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expectation {
+    /// The age that the last success may reach.
+    pub max_age_seconds: u64,
+    /// When it was first stated, in Unix milliseconds. The age of a job without a success counts from then.
+    #[serde(default)]
+    pub since_ms: i64,
+}
+
+impl Expectation {
+    /// The name becomes a label of metrics.
+    pub const MAX_NAME_BYTES: usize = 256;
+
+    /// Rounds up to whole seconds.
+    pub fn new(max_age: Duration, since_ms: i64) -> Expectation {
+        Expectation { max_age_seconds: max_age.as_secs_f64().ceil() as u64, since_ms }
+    }
+
+    /// The key of the job's record with an empty id, which no run can have.
+    pub fn key(name: &str) -> String {
+        format!("{name}{SEPARATOR}")
+    }
+
+    /// The name of the job, if `key` is that of an expectation.
+    pub fn job_of(key: &[u8]) -> Option<&[u8]> {
+        key.strip_suffix(SEPARATOR.as_bytes()).filter(|name| job_of(key) == Some(name))
+    }
+
+    /// The error says why the job `name` cannot have this `max_age`.
+    pub fn check(name: &str, max_age: Duration) -> Result<(), String> {
+        if name.len() > Expectation::MAX_NAME_BYTES {
+            Err(format!("the job's name must have at most {} bytes", Expectation::MAX_NAME_BYTES))
+        } else if max_age.is_zero() || max_age > MAX_DURATION {
+            Err(format!("it must be above 0 and at most {MAX_DURATION:?}"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// `None` if `value` is no expectation.
+    pub fn parse(value: &[u8]) -> Option<Expectation> {
+        const MAX_VALUE_BYTES: usize = 1 << 10;
+        serde_json::from_slice(Some(value).filter(|it| it.len() <= MAX_VALUE_BYTES)?).ok()
+    }
+
+    /// The value that must replace the `stored` one, or `None` if that has the same age.
+    pub fn replacing(self, stored: Option<&[u8]>) -> Option<Vec<u8>> {
+        let stored = stored.and_then(Expectation::parse);
+        let new = Expectation { since_ms: stored.unwrap_or(self).since_ms, ..self };
+        (stored != Some(new)).then(|| serde_json::to_vec(&new).expect("it has only numbers"))
     }
 }
 
@@ -290,6 +353,18 @@ mod tests {
         let started = Record::parse(value).unwrap();
         assert_eq!(started.to_bytes(), value);
         assert_eq!(started.ended(Some("鍵".repeat(100)), 6).detail, Some("鍵".repeat(85)));
+    }
+
+    #[test]
+    fn a_new_age_keeps_the_time_of_the_first_and_the_same_age_needs_no_write() {
+        let stated = |seconds, at_ms| Expectation::new(Duration::from_secs(seconds), at_ms);
+        let first = stated(60, 1).replacing(Some(b"unreadable")).unwrap();
+        assert_eq!(first, br#"{"max_age_seconds":60,"since_ms":1}"#);
+        assert_eq!(stated(60, 2).replacing(Some(&first)), None);
+        let changed = stated(90, 2).replacing(Some(&first)).unwrap();
+        assert_eq!(Expectation::parse(&changed), Some(stated(90, 1)));
+        assert_eq!(Expectation::job_of(b"a.once/"), Some(&b"a"[..]));
+        assert_eq!(Expectation::job_of(b"a.once/b.once/"), None);
     }
 
     #[test]

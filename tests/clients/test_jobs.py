@@ -1,14 +1,16 @@
-"""The list of all jobs in `holdfast runs`, and the metrics of selected ones."""
+"""The list of all jobs in `holdfast runs`, and the metrics of those with a maximum age."""
 
 import json
 import re
+import time
+from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
 from cluster import Cluster, urlopen
 from drivers import ROOT
 from inbox import eventually
-from test_runs import put_records, says, working
+from test_runs import put_records, runs, says, working
 
 
 def put(cluster: Cluster, name: str, run: str, state: str) -> None:
@@ -79,36 +81,79 @@ def test_a_user_sees_only_the_records_that_it_may_read() -> None:
 
 
 def test_the_ages_in_the_manual_report_a_single_missed_period() -> None:
-    manual = (ROOT / "docs/guide/run-once.md").read_text()
+    crontab = (ROOT / "deploy/jobs/crontab").read_text()
     rules = (ROOT / "deploy/monitoring/alerts.yml").read_text()
     (delay,) = re.findall(r"alert: HoldfastJobMissed.*?for: (\d+)m", rules, re.S)
     for name, period in {"nightly": 24 * 60, "export": 60}.items():
-        ((count, unit),) = re.findall(rf"billing/{name}=(\d+)([hm])", manual)
+        count, unit = re.findall(rf"billing/{name} .* --max-age (\d+)([hm])", crontab)[0]
         minutes = int(count) * {"h": 60, "m": 1}[unit]
         assert period < minutes < 2 * period - int(delay)
 
 
-def test_only_selected_jobs_have_metrics(tmp_path: Path) -> None:
-    manual = (ROOT / "docs/guide/run-once.md").read_text()
-    (selected,) = re.findall("^holdfast-metrics-jobs: (.*)", manual, re.M)
-    with Cluster(f"--holdfast-metrics-jobs={selected}", members=1) as cluster:
+def metrics(cluster: Cluster, metric: str) -> dict[str, float]:
+    """The samples of `holdfast_METRIC` by the name of their job."""
+    with urlopen(f"{cluster.endpoints[0]}/metrics") as page:
+        sample = rf'^holdfast_{metric}(?:{{name="(.*)"}})? (\S+)'
+        return {name: float(it) for name, it in re.findall(sample, page.read().decode(), re.M)}
 
-        def series() -> dict[str, float]:
-            with urlopen(f"{cluster.endpoints[0]}/metrics") as page:
-                samples = re.findall(r"^(holdfast_job_\S+) (\S+)", page.read().decode(), re.M)
-            return {name: float(value) for name, value in samples}
 
-        put(cluster, "billing/nightly/other", "1", "failed")
-        put(cluster, "billing/nightly", "1", "succeeded")
-        says(cluster, "lock billing/nightly --once 2 -- false", 1)
-        rules = (ROOT / "deploy/monitoring/alerts.yml").read_text()
-        jobs = {"nightly": (1, 1896058860, 26 * 3600), "export": (0, 0, 80 * 60)}
-        expected = {
-            f'{metric}{{name="billing/{name}"}}': value
-            for name, values in jobs.items()
-            for metric, value in zip(re.findall(r"holdfast_job_\w+", rules), values, strict=True)
-        }
-        eventually("the failure is reported", lambda: series() == expected)
+def await_metrics(cluster: Cluster, metric: str, expected: dict[str, float]) -> None:
+    eventually(f"{metric} is {expected}", lambda: metrics(cluster, metric) == expected)
+
+
+def test_a_stated_age_outlasts_the_records_until_it_is_removed(single: Cluster) -> None:
+    began = time.time() // 1
+    says(single, "lock job --once 1 --max-age 1h -- false", 1)
+    says(single, "lock other --once 1 -- false", 1)
+    await_metrics(single, "job_failing", {"job": 1})
+    since = metrics(single, "job_expected_since_timestamp_seconds")
+    assert began <= since["job"] <= time.time()
+
+    says(single, "runs job 1 --clear")
+    says(single, "lock job --once 2 -- true")
+    await_metrics(single, "job_failing", {"job": 0})
+    # This call skips the work, so the age is the job's latest key.
+    says(single, "lock job --once 2 --max-age 2h -- false")
+    says(single, """runs 'new "job"' --set-max-age 1d""")
+    await_metrics(single, "job_max_age_seconds", {"job": 7200, r"new \"job\"": 86_400})
+    assert metrics(single, "job_expected_since_timestamp_seconds")["job"] == since["job"]
+    assert [(it["name"], it["state"]) for it in jobs(single, "--prefix=job")] == [
+        ("job", "succeeded")
+    ]
+    assert [it["id"] for it in runs(single)] == ["2"]
+    assert "after 2h00m without a success" in says(single, "runs job")
+
+    says(single, "runs job --set-max-age none")
+    await_metrics(single, "job_max_age_seconds", {r"new \"job\"": 86_400})
+    assert "no maximum age" in says(single, "runs job --set-max-age none", 1)
+    assert "above 0" in says(single, "lock job --once 3 --max-age 0 -- true", 2)
+    assert "longer than" in says(single, "lock job --once 3 --max-age 1h --retention 1h -- true", 2)
+
+
+def test_jobs_beyond_the_limit_are_counted_and_displace_none(single: Cluster) -> None:
+    says(single, "runs z --set-max-age 1h")
+    value = b64encode(b'{"max_age_seconds":60}').decode()
+    for start in range(0, 1_000, 100):
+        keys = [b64encode(f"a{start + it}.once/".encode()).decode() for it in range(100)]
+        puts = [{"request_put": {"key": key, "value": value}} for key in keys]
+        single.post("/v3/kv/txn", {"success": puts})
+    single.etcdctl("put", "odd.once/", "26h")
+    await_metrics(single, "jobs_unwatched", {"": 2})
+    ages = metrics(single, "job_max_age_seconds")
+    assert (len(ages), ages["z"]) == (1_000, 3600)
+
+
+def test_a_flag_of_the_member_also_selects_jobs(tmp_path: Path) -> None:
+    with Cluster("--holdfast-metrics-jobs=nightly=26h,export=80m", members=1) as cluster:
+        put(cluster, "nightly/other", "1", "failed")
+        put(cluster, "nightly", "1", "succeeded")
+        says(cluster, "lock nightly --once 2 --max-age 25h -- false", 1)
+        for metric, nightly, export in (
+            ("job_failing", 1, 0),
+            ("job_last_success_timestamp_seconds", 1896058860, 0),
+            ("job_max_age_seconds", 25 * 3600, 80 * 60),
+        ):
+            await_metrics(cluster, metric, {"nightly": nightly, "export": export})
         # With this address, a member that accepts the flag ends too.
         urls = [f"--{it}-client-urls={cluster.endpoints[0]}" for it in ("listen", "advertise")]
         server = ["server", f"--data-dir={tmp_path}", *urls]

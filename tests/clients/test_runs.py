@@ -248,6 +248,23 @@ def test_only_records_with_a_retention_expire_or_are_dropped(
     assert "job: 2 ids, from a to b\n" in says(single, f"{restore}/some --forget-leases")
 
 
+def test_an_id_that_is_marked_as_done_is_skipped(single: Cluster) -> None:
+    says(single, "lock job --once failed --attempts 1 -- false", 1)
+    working(single, "--once running")
+    assert "is running" in says(single, "runs job running --mark-done", 1)
+    # It needs no lock, which the worker holds.
+    for run in ("failed", "absent", "absent"):
+        says(single, f"runs job {run} --mark-done")
+        says(single, f"lock job --once {run} -- false")
+    assert [(it["id"], it["state"], it["detail"]) for it in runs(single)] == [
+        ("absent", "succeeded", "marked as done"),
+        ("failed", "succeeded", "marked as done"),
+        ("running", "running", None),
+    ]
+    for wrong in ("job", "job ''", "job 1 --clear"):
+        says(single, f"runs {wrong} --mark-done", 2)
+
+
 def test_the_manuals_statement_charges_each_day_once() -> None:
     page = (ROOT / "docs/reference/once.md").read_text()
     (statement,) = re.findall("```sql\n(.*?)```", page, re.S)

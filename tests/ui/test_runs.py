@@ -56,6 +56,7 @@ def test_many_and_malformed_records_are_found_without_a_history(
     record = {"state": "failed", "attempt": 1}
     cluster.put_all([f"odd.once/{it}" for it in range(30)], json.dumps(record))
     cluster.put("odd.once/null", "null")
+    cluster.put("odd.once/", json.dumps({"max_age_seconds": 60}))
     odd = {"detail": "<img src=x> größer", "started_ms": 10**18}
     cluster.put("odd.once/<b>", json.dumps(record | odd, ensure_ascii=False))
     page.goto(cluster.page("locks?prefix=odd"))

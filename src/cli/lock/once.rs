@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use holdfast_client::internal::once::{self, Patience, Start, Started, Turn};
 use holdfast_client::{Client, Error, Grant, Held};
-use holdfast_common::once::{DEFAULT_ATTEMPTS, Plan, Record};
+use holdfast_common::once::{DEFAULT_ATTEMPTS, Expectation, Plan, Record};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::options::Mode;
@@ -38,6 +38,11 @@ pub struct OnceOptions {
     /// With --once: forget the ID this long after its last attempt, as in 720h [default: never]
     #[arg(long, value_name = "DURATION", requires = "once", value_parser = duration::parse)]
     retention: Option<Duration>,
+
+    /// With --once: raise the alert HoldfastJobMissed if the job has no success for this long, as in 26h for a nightly
+    /// job. The cluster keeps it until `holdfast runs NAME --set-max-age none`
+    #[arg(long, value_name = "DURATION", requires = "once", value_parser = duration::parse)]
+    max_age: Option<Duration>,
 }
 
 impl OnceOptions {
@@ -50,6 +55,16 @@ impl OnceOptions {
             retry_pause: self.retry_pause,
             retention: self.retention,
         })
+    }
+
+    /// The error says why `--max-age` does not fit `plan`.
+    pub fn max_age(&self, plan: &Plan) -> Result<Option<Duration>, String> {
+        let Some(max_age) = self.max_age else { return Ok(None) };
+        Expectation::check(&plan.name, max_age).map_err(|error| format!("--max-age: {error}"))?;
+        if plan.retention.is_some_and(|retention| retention <= max_age) {
+            return Err("--retention must be longer than --max-age, or the last success is forgotten too early".to_owned());
+        }
+        Ok(Some(max_age))
     }
 }
 
@@ -101,7 +116,14 @@ pub(super) async fn admit(
     };
     // This opens the session, whose state reports and limits an outage during the read too.
     client.is_connected();
-    if let Some(record) = once::find_success(client, plan, time_left(deadline)).await? {
+    let success = once::find_success(client, plan, time_left(deadline)).await?;
+    // The work matters more than its alert, and the next call tries again.
+    if let Some(max_age) = wanted.max_age
+        && let Err(error) = store_max_age(client, &plan.name, max_age).await
+    {
+        notice::print(format_args!("warning: --max-age was not stored: {error}"));
+    }
+    if let Some(record) = success {
         return Ok(skip(plan, &record));
     }
     let mut patience = Patience::new(client, plan, time_left(deadline), options.has_chosen_wait());
@@ -125,6 +147,15 @@ pub(super) async fn admit(
             Turn::Lost if !time_left(deadline).is_zero() => unused.push(held.token()),
             Turn::Lost => return Err(once::lost_after_wait()),
         }
+    }
+}
+
+async fn store_max_age(client: &Client, name: &str, max_age: Duration) -> Result<(), Error> {
+    let key = Expectation::key(name);
+    let stored = client.get(&key).await?;
+    match Expectation::new(max_age, once::unix_ms()).replacing(stored.as_deref()) {
+        Some(value) => client.put(key, value).await.map(drop),
+        None => Ok(()),
     }
 }
 

@@ -30,17 +30,8 @@ pub struct LockOptions {
     #[arg(long, value_name = "NAME")]
     and: Vec<String>,
 
-    /// Share the lock with others that give this flag, as readers do
-    #[arg(long, conflicts_with_all = ["limit", "weight"])]
-    shared: bool,
-
-    /// Share the lock with others while the weights of all holders add up to at most N
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
-    limit: Option<u32>,
-
-    /// How much of --limit this command takes [default: 1]
-    #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u32).range(1..))]
-    weight: Option<u32>,
+    #[command(flatten)]
+    share: ShareOptions,
 
     /// After SIGTERM, let a running command finish for this long before it is stopped. A wait still ends at once
     /// [default: stop it at once]
@@ -52,6 +43,38 @@ pub struct LockOptions {
 
     #[command(flatten)]
     pub(super) hold_options: HoldOptions,
+}
+
+/// The options that let a lock have several holders.
+#[derive(Debug, Clone, Args)]
+pub struct ShareOptions {
+    /// Share the lock with others that give this flag, as readers do
+    #[arg(long, conflicts_with_all = ["limit", "weight"])]
+    shared: bool,
+
+    /// Share the lock with others while the weights of all holders add up to at most N
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    limit: Option<u32>,
+
+    /// How much of --limit this command takes [default: 1]
+    #[arg(long, value_name = "N", requires = "limit", value_parser = value_parser!(u32).range(1..))]
+    weight: Option<u32>,
+}
+
+impl ShareOptions {
+    /// # Errors
+    ///
+    /// If the request can never be granted.
+    pub fn mode(&self) -> Result<Mode, String> {
+        match (self.limit, self.weight.unwrap_or(1)) {
+            (Some(limit), weight) if weight > limit => Err(format!(
+                "--weight {weight} is above --limit {limit}, so it can never be granted"
+            )),
+            (Some(limit), weight) => Ok(Mode::Semaphore { weight, limit }),
+            (None, _) if self.shared => Ok(Mode::Shared),
+            (None, _) => Ok(Mode::Exclusive),
+        }
+    }
 }
 
 /// The command line of `elect`.
@@ -72,6 +95,8 @@ pub struct Wanted {
     /// NAME, and then those of `--and`.
     pub names: Vec<String>,
     pub mode: Mode,
+    /// With `--once`: how often the job must succeed.
+    pub max_age: Option<Duration>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,7 +136,8 @@ impl LockOptions {
             self.check_flags_for_once()?;
             plan.check().map_err(|error| format!("--once: {error}"))?;
             once::check_expanded(&plan.id)?;
-            return Ok(Wanted { names, mode: Mode::Once(plan) });
+            let max_age = self.once.max_age(&plan)?;
+            return Ok(Wanted { names, mode: Mode::Once(plan), max_age });
         }
         if names.len() > MAX_NAMES {
             return Err(format!(
@@ -124,17 +150,7 @@ impl LockOptions {
         {
             return Err(format!("the name {} is given twice", escaped(name.as_bytes())));
         }
-        let mode = match (self.limit, self.weight.unwrap_or(1)) {
-            (Some(limit), weight) if weight > limit => {
-                return Err(format!(
-                    "--weight {weight} is above --limit {limit}, so it can never be granted"
-                ));
-            }
-            (Some(limit), weight) => Mode::Semaphore { weight, limit },
-            (None, _) if self.shared => Mode::Shared,
-            (None, _) => Mode::Exclusive,
-        };
-        Ok(Wanted { names, mode })
+        Ok(Wanted { names, mode: self.share.mode()?, max_age: None })
     }
 
     fn check_flags_for_once(&self) -> Result<(), String> {
@@ -142,8 +158,8 @@ impl LockOptions {
         let exclusive = "attempts must not overlap, so the lock is exclusive";
         let loud = "a run that is done is skipped silently with 0, and a wait that runs out must be noticed";
         let conflicts = [
-            ("--shared", self.shared, exclusive),
-            ("--limit", self.limit.is_some(), exclusive),
+            ("--shared", self.share.shared, exclusive),
+            ("--limit", self.share.limit.is_some(), exclusive),
             ("--and", !self.and.is_empty(), "a run has one name; let the command take other locks"),
             ("--try", hold.only_try, "each machine waits as a reserve; --wait limits that"),
             (
@@ -163,7 +179,11 @@ impl LockOptions {
 
 impl ElectOptions {
     pub fn wanted(&self) -> Wanted {
-        Wanted { names: vec![self.name.clone()], mode: Mode::Leader { value: self.value.clone() } }
+        Wanted {
+            names: vec![self.name.clone()],
+            mode: Mode::Leader { value: self.value.clone() },
+            max_age: None,
+        }
     }
 }
 
@@ -190,10 +210,20 @@ The command receives these variables:
 The names of --and have HOLDFAST_FENCE_2, HOLDFAST_FLOOR_2, HOLDFAST_SLOT_2, and so on.
 ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE are removed, unless --keep-login is given.
 
-Signals are passed on to the command. After SIGTERM it may stop its own workers: they get SIGTERM
-when it ends, or shortly before --grace is over, and then all get SIGKILL. lock --drain delays that.
-In a systemd unit set KillMode=mixed, or all get SIGTERM from systemd. If the lock is lost, every
-process gets SIGTERM at once. Work on another server, as by docker, ssh or psql, gets no signal.
+Signals are passed on to the command. To stop a process means SIGTERM, and SIGKILL after --grace.
+  The command succeeds         The lock is released, and processes that it has left continue.
+  The command fails            Its other processes get --grace to finish, and are then stopped.
+                               A daemon that has left by setsid continues, except with --once.
+  A signal ends the command    All other processes are stopped.
+  SIGTERM, --max-time, yield   The command gets SIGTERM, and may stop its own workers. They get SIGTERM
+                               when it ends, or shortly before --grace is over. lock --drain delays that.
+  The lock is lost             All processes are stopped at once, as when holdfast is killed or paused.
+Start a server with exec in a script, and set KillMode=mixed in a systemd unit. Work on another server,
+as by docker, ssh or psql, gets no signal.
+
+The command has the terminal, and Ctrl-Z does not suspend it. If its input or output is redirected, it
+gets the terminal only when it uses it. Ansible then skips its questions, so put a pipe inside the job:
+-- bash -o pipefail -c 'ansible-playbook site.yml | tee log'
 
 Exit codes: the command's own (128 + N if signal N killed it), 74 lost or transferred,
 75 not acquired, 76 cluster out of reach, 124 stopped by --max-time, 126 and 127 the command
@@ -213,7 +243,7 @@ pub struct HoldOptions {
     only_try: bool,
 
     /// Time after which others can take over if this process or its network fails, in whole seconds
-    /// [default: the cluster's, which is 10s unless it sets another; 60s for lock --once]
+    /// [default: the cluster's, which is 30s unless it sets another; 60s for lock --once]
     #[arg(long, value_parser = whole_ttl)]
     ttl: Option<Duration>,
 
@@ -286,7 +316,7 @@ impl HoldOptions {
     }
 }
 
-fn whole_ttl(text: &str) -> Result<Duration, String> {
+pub fn whole_ttl(text: &str) -> Result<Duration, String> {
     let ttl = duration::parse(text)?;
     let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
     match seconds {

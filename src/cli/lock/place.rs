@@ -67,7 +67,7 @@ pub async fn acquire(
     request(client, wanted).wait(Duration::ZERO).acquire().await
 }
 
-fn request(client: &Client, Wanted { names, mode }: &Wanted) -> Request {
+fn request(client: &Client, Wanted { names, mode, .. }: &Wanted) -> Request {
     let (weight, limit) = mode.share();
     let each = names.iter().map(|name| client.semaphore(name, limit).weight(weight));
     let request = patient(each.reduce(Request::and).expect("the command line has a name"));

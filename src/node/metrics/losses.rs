@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use holdfast_base::types::text::escaped;
-use holdfast_common::once::job_of;
+use holdfast_common::once::{Expectation, job_of};
 use holdfast_mvcc::Record;
 use holdfast_state_machine::{
     Command, CommandEntry, End, Ender, GiveUpCause, Machine, Outcome, PackedPlace, Release,
@@ -243,6 +243,6 @@ impl<'a> AppliedEntry<'a> {
             && fences.iter().any(|fence| fence.name == job && fence.token < pair.create_revision());
         let is_place =
             names_lease(pair.key(), pair.lease()) || names_request(pair.key(), pair.lease());
-        !is_own_start && !is_place
+        !is_own_start && !is_place && Expectation::job_of(pair.key()).is_none()
     }
 }

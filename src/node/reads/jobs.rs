@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use holdfast_common::once::{self, SEPARATOR, State};
+use holdfast_common::once::{self, Expectation, SEPARATOR, State};
 
 use crate::Node;
 use holdfast_base::types::KeyRange;
@@ -54,27 +54,63 @@ impl Node {
         mut found: impl FnMut(Job),
     ) -> Result<usize, Failure> {
         let (mut current, mut visited) = (None, 0);
-        for mut rest in ranges {
-            loop {
-                let query = Range { limit: KEYS_PER_STEP, ..Range::all(rest.clone()) };
-                let (mut page, _) = self.replica.long_range(self.replica.view(), query).await?;
-                visited += page.records.len();
-                let last = page.records.last().filter(|_| page.more);
-                let next = last.map(|last| Bytes::from([last.key(), b"\0"].concat()));
-                page.records.retain(|record| record.key().len() <= MAX_KEY_BYTES);
-                gather(&mut page.records, &mut current, |job| found(self.with_crash(job)));
-                tokio::task::yield_now().await;
-                rest = match (next, rest) {
-                    (None, _) => break,
-                    (Some(start), KeyRange::Span { end, .. }) => KeyRange::Span { start, end },
-                    (Some(start), _) => KeyRange::From(start),
-                };
-            }
+        for range in ranges {
+            let add = |mut keys: Vec<Record>| {
+                keys.retain(|it| {
+                    it.key().len() <= MAX_KEY_BYTES && Expectation::job_of(it.key()).is_none()
+                });
+                gather(&mut keys, &mut current, |job| found(self.with_crash(job)));
+            };
+            visited += self.walk_keys(range, add).await?;
         }
         if let Some(job) = current {
             found(self.with_crash(job));
         }
         Ok(visited)
+    }
+
+    /// Searches all keys for expectations, and passes on the job's name, the create revision and the value of each.
+    /// Returns the number of visited keys.
+    pub async fn walk_expectations(
+        &self,
+        mut found: impl FnMut(&[u8], i64, &[u8]),
+    ) -> Result<usize, Failure> {
+        let step = |keys: Vec<Record>| {
+            for pair in keys {
+                if let Some(name) = Expectation::job_of(pair.key()) {
+                    found(name, pair.create_revision(), pair.value());
+                }
+            }
+        };
+        self.walk_keys(KeyRange::prefix(b""), step).await
+    }
+
+    /// What the job `name` has stated, in the state of this member.
+    pub fn expectation(&self, name: &str) -> Option<Expectation> {
+        Expectation::parse(self.replica.view().get(Expectation::key(name).as_bytes())?.value())
+    }
+
+    /// Passes on the keys of the range `rest` in order, a step at a time. Returns their number.
+    async fn walk_keys(
+        &self,
+        mut rest: KeyRange,
+        mut step: impl FnMut(Vec<Record>),
+    ) -> Result<usize, Failure> {
+        let mut visited = 0;
+        loop {
+            let query = Range { limit: KEYS_PER_STEP, ..Range::all(rest.clone()) };
+            let (page, _) = self.replica.long_range(self.replica.view(), query).await?;
+            visited += page.records.len();
+            let last = page.records.last().filter(|_| page.more);
+            let next = last.map(|last| Bytes::from([last.key(), b"\0"].concat()));
+            step(page.records);
+            tokio::task::yield_now().await;
+            rest = match (next, rest) {
+                (None, _) => return Ok(visited),
+                (Some(start), KeyRange::Span { end, .. }) => KeyRange::Span { start, end },
+                (Some(start), _) => KeyRange::From(start),
+            };
+        }
     }
 
     /// An attempt has crashed if its record is the same before and after a moment in which it did not hold the lock.

@@ -121,12 +121,10 @@ impl Api {
         }
     }
 
-    /// Adds these jobs to `/metrics`.
+    /// Adds these jobs to `/metrics`, and those that state a maximum age themselves.
     pub(crate) fn with_jobs(mut self, jobs: metrics::jobs::WatchedJobs) -> Api {
-        if !jobs.is_empty() {
-            let text = self.job_metrics.clone();
-            self.job_reader.spawn(metrics::jobs::follow(self.node.clone(), jobs, text));
-        }
+        let text = self.job_metrics.clone();
+        self.job_reader.spawn(metrics::jobs::follow(self.node.clone(), jobs, text));
         self
     }
 

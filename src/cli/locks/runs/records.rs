@@ -1,9 +1,9 @@
-//! Reads and removes the records of one name. No answer grows with the number of its ids.
+//! Reads and changes the records of one name. No answer grows with the number of its ids.
 //!
 //! "Latest" is the order of the records' revisions, which depends neither on the form of the ids nor on any clock.
 
 use bytes::Bytes;
-use holdfast_common::once::{Record, SEPARATOR, State};
+use holdfast_common::once::{Expectation, Record, SEPARATOR, State};
 
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
@@ -13,7 +13,7 @@ use holdfast_messages::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast_messages::pb::etcdserverpb::request_op::Request;
 use holdfast_messages::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
 use holdfast_messages::pb::mvccpb::KeyValue;
 
@@ -88,24 +88,53 @@ impl Records {
         }
     }
 
-    /// Removes the record of `run` unless it has changed. Returns whether it is gone.
-    pub async fn clear(&mut self, run: &Run) -> Result<bool, ClientError> {
-        let key = self.key(&run.id);
+    /// Replaces the record of `id` by `new`, unless it has changed since it was `seen`. Returns whether it is `new` now.
+    pub async fn replace(
+        &mut self,
+        id: &str,
+        seen: Option<&Run>,
+        new: Option<Record>,
+    ) -> Result<bool, ClientError> {
         let unchanged = Compare {
-            key: key.clone(),
+            key: self.key(id),
             target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(run.revision)),
+            target_union: Some(TargetUnion::ModRevision(seen.map_or(0, |run| run.revision))),
             ..Compare::default()
         };
-        let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-        let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
-        let request = TxnRequest { compare: vec![unchanged], success, ..TxnRequest::default() };
+        let value = new.as_ref().map(Record::to_bytes);
+        // The comparison also fails if an earlier copy of the request has arrived.
+        Ok(self.write(self.key(id), value, vec![unchanged]).await?
+            || self.one(id).await?.map(|run| run.record) == new.map(Ok))
+    }
+
+    pub async fn expectation(&mut self) -> Result<Option<Bytes>, ClientError> {
+        let key = Expectation::key(&self.name).into();
+        let mut found = self.range(&RangeRequest { key, ..RangeRequest::default() }).await?;
+        Ok(found.kvs.pop().map(|pair| pair.value))
+    }
+
+    pub async fn set_expectation(&mut self, value: Option<Vec<u8>>) -> Result<(), ClientError> {
+        self.write(Expectation::key(&self.name).into(), value, Vec::new()).await.map(drop)
+    }
+
+    /// Deletes `key` if there is no `value`. Returns whether `compare` has passed.
+    async fn write(
+        &mut self,
+        key: Bytes,
+        value: Option<Vec<u8>>,
+        compare: Vec<Compare>,
+    ) -> Result<bool, ClientError> {
+        let write = match value.map(Bytes::from) {
+            Some(value) => Request::RequestPut(PutRequest { key, value, ..Default::default() }),
+            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
+        };
+        let success = vec![RequestOp { request: Some(write) }];
+        let request = TxnRequest { compare, success, ..TxnRequest::default() };
         let answer = self.endpoints.call_with_retry(self.endpoints.time_limit(), |channel| {
             let request = request.clone();
             async move { kv_client(channel).txn(request).await }
         });
-        // The comparison also fails if an earlier copy of the request has removed it.
-        Ok(answer.await?.succeeded || self.one(&run.id).await?.is_none())
+        Ok(answer.await?.succeeded)
     }
 
     /// An attempt has crashed if its record is the same before and after a moment in which it did not hold the lock.
@@ -161,6 +190,7 @@ impl Records {
 
     fn all(&self) -> RangeRequest {
         let range_end = prefix_end(self.prefix.as_bytes());
-        RangeRequest { key: self.key(""), range_end, ..RangeRequest::default() }
+        // The empty id is the key of the expectation.
+        RangeRequest { key: self.key("\0"), range_end, ..RangeRequest::default() }
     }
 }

@@ -94,7 +94,8 @@ async function withCrashes(name, before) {
 async function readLatest(name) {
   const { start, end = "\0" } = prefixSpan(`${name}.once/`);
   const order = { sort_target: "MOD", sort_order: "DESCEND" };
-  const request = { key: btoa(start), range_end: btoa(end), limit: PAGE_RUNS, ...order };
+  // The key with the empty id has the job's maximum age, and is no run.
+  const request = { key: btoa(`${start}\0`), range_end: btoa(end), limit: PAGE_RUNS, ...order };
   const { kvs = [], count = "0" } =
     /** @type {{ kvs?: WireKey[], count?: string }} */
     (await read("v3/kv/range", request));
