@@ -1,7 +1,7 @@
 //! `demo`: a cluster with workers to watch on the page, and commands that make things fail.
 //!
 //! - [`cluster`]: the members;
-//! - [`worker`]: the clients that compete for a lock, a semaphore and an election;
+//! - [`worker`]: the clients that compete for a lock, a semaphore, an election and a job;
 //! - [`processes`]: how all of them end with the demo.
 
 mod cluster;
@@ -130,11 +130,12 @@ impl Demo {
         }
         let url = &demo.cluster.page_member().url;
         say(format_args!(
-            "Workers compete for the lock {}, the semaphore {} and the election {}.\n\n\
+            "Workers compete for the lock {}, the semaphore {}, the election {} and the job {}.\n\n\
              Open {url}/ui/\n  or run: holdfast locks --endpoints {url}\n\n{COMMANDS}",
             worker::LOCK,
             worker::SEMAPHORE,
             worker::ELECTION,
+            worker::JOB,
         ));
         Ok(demo)
     }

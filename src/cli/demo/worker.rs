@@ -3,19 +3,25 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use holdfast_client::{Client, Config, Error, Held};
+use holdfast_base::clock::Rfc3339;
+use holdfast_client::internal::once::unix_ms;
+use holdfast_client::{Attempt, Client, Config, Error, Held};
 
 use super::say;
 
 pub const LOCK: &str = "billing";
 pub const SEMAPHORE: &str = "exports";
 pub const ELECTION: &str = "scheduler";
+pub const JOB: &str = "report";
 /// Short, so that the user does not wait long for the lease of a paused holder.
 pub const TTL: Duration = Duration::from_secs(5);
 
 /// How many workers compete for each name.
-const WORKERS: [(&str, usize); 3] = [(LOCK, 3), (SEMAPHORE, 4), (ELECTION, 2)];
+const WORKERS: [(&str, usize); 4] = [(LOCK, 3), (SEMAPHORE, 4), (ELECTION, 2), (JOB, 2)];
 const PERMITS: u32 = 2;
+/// The job runs once in each period, and an attempt fails with this probability.
+const PERIOD_MS: u64 = 20_000;
+const FAILURE_RATE: f64 = 0.3;
 /// How long a job, a term as leader, and the rest between them take.
 const JOB_MS: Range<u64> = 3_000..8_000;
 const TERM_MS: Range<u64> = 15_000..30_000;
@@ -49,12 +55,33 @@ async fn take_turn(client: &Client, worker: &str, name: &str) -> Result<(), Erro
     let job = async |held: Held| work(held, worker, name, JOB_MS).await;
     match name {
         SEMAPHORE => client.semaphore(name, PERMITS).run(job).await?,
+        JOB => run_once(client).await,
         ELECTION => {
             let term = async |held| work(held, worker, name, TERM_MS).await;
             client.election(name).value(worker).lead(term).await?
         }
         _ => client.lock(name).run(job).await?,
     }
+}
+
+/// Calls the job for the present period, as cron would on each machine, and waits for the next period.
+async fn run_once(client: &Client) -> Result<(), Error> {
+    let now_ms = || unix_ms().unsigned_abs();
+    let start_ms = now_ms() / PERIOD_MS * PERIOD_MS;
+    let id = format!("{:.19}Z", Rfc3339(start_ms).to_string());
+    let attempt = async |attempt: Attempt| {
+        pause(JOB_MS).await;
+        attempt.set_detail("the demo lets some attempts fail");
+        if rand::random_bool(FAILURE_RATE) { Err("failed") } else { Ok(()) }
+    };
+    // The web UI shows the failures.
+    match client.once(JOB, id).run(attempt).await {
+        Ok(_) | Err(Error::Exhausted(_)) => {}
+        Err(error) => return Err(error),
+    }
+    let left_ms = (start_ms + PERIOD_MS).saturating_sub(now_ms());
+    tokio::time::sleep(Duration::from_millis(left_ms)).await;
+    Ok(())
 }
 
 /// Writes a key under the fence of the lock, and holds the lock for a while or until another client asks for it.

@@ -55,7 +55,7 @@ fn remains(parent: &Path) -> usize {
 async fn a_demo_survives_its_leader_shows_a_paused_holder_expire_and_leaves_nothing() {
     let parent = tempfile::tempdir().unwrap();
     let (mut demo, url) = start(parent.path()).await;
-    assert_eq!(remains(parent.path()), 1 + 3 + 9);
+    assert_eq!(remains(parent.path()), 1 + 3 + 11);
     let story = async {
         order(&mut demo, "k", "Killed the leader").await;
         // A holder may release just before it is paused.
@@ -72,7 +72,7 @@ async fn a_demo_survives_its_leader_shows_a_paused_holder_expire_and_leaves_noth
         assert!(restored.contains("billing-"), "{restored}");
     };
     tokio::time::timeout(3 * LIMIT, story).await.expect("the paused holder expires");
-    assert_eq!(remains(parent.path()), 1 + 3 + 9);
+    assert_eq!(remains(parent.path()), 1 + 3 + 11);
     kill_process(Pid::from_raw(demo.child.id().unwrap() as i32).unwrap(), Signal::INT).unwrap();
     line_with(&mut demo, "The demo has ended").await;
     assert_eq!((demo.code().await, remains(parent.path())), (Some(0), 0));
