@@ -10,7 +10,7 @@ from scene import Scene
 
 # The names of the files whose tests read the manual.
 MANUAL = {"configuration", "cron", "http_examples", "jobs", "manual", "on_call", "recipes", "runs"}
-MANUAL |= {"remote_work"}
+MANUAL |= {"pipelines", "remote_work"}
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:

@@ -6,11 +6,15 @@ Only paths, addresses and the login differ from the manual, unless a test names 
 import json
 import re
 import signal
+import ssl
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -46,7 +50,9 @@ class Machines:
         addresses = {f"https://10.0.0.{n}:2379": it for n, it in enumerate(cluster.endpoints, 1)}
         login = {"billing:PASSWORD": cluster.variables["ETCDCTL_USER"]}
         authority = {"/path/to/ca.crt": cluster.variables["ETCDCTL_CACERT"]}
-        (folder / "env").write_text(replaced(variables, addresses | login | authority))
+        # As Notepad saves it.
+        text = replaced(variables, addresses | login | authority)
+        (folder / "env").write_text(text, encoding="utf-8-sig", newline="\r\n")
         (folder / "starts").touch()
         job = 'run=$HOLDFAST_ONCE_ID.$HOLDFAST_ONCE_ATTEMPT; echo "$run" >> starts\n'
         job += 'until [ -e "$run" ]; do sleep 0.2; done'
@@ -60,10 +66,6 @@ class Machines:
         assert "%" not in line
         changes = {"/opt/billing/report": f"{self._folder}/report", FLAGS: flags, NAME: name}
         return self._start(replaced(line, changes), day)
-
-    def check_age(self) -> Process:
-        (line,) = re.findall(r"^30 \* \* \* \* (.*)$", PAGE, re.M)
-        return self._start(line, TODAY)
 
     def monitor(self, age: str = "26h", name: str = NAME) -> Process:
         (line,) = re.findall(r"```sh\n(.* --max-age .*)\n```", PAGE)
@@ -112,13 +114,18 @@ def test_the_readme_has_the_line_of_the_guide() -> None:
     assert CRON_LINE.findall(GUIDE) == [line]
 
 
-def test_the_check_sends_mail_until_the_job_has_succeeded(machines: Machines) -> None:
-    code, text = mail(machines.check_age())
-    assert code == 1
-    assert NAME in text
+def test_the_line_gives_the_alerts_their_metrics_at_every_member(machines: Machines) -> None:
     machines.let_finish()
     assert mail(machines.tick()) == SILENT_SUCCESS
-    assert mail(machines.check_age()) == SILENT_SUCCESS
+    trust = ssl.create_default_context(cafile=machines.cluster.variables["ETCDCTL_CACERT"])
+    expected = f'holdfast_job_max_age_seconds{{name="{NAME}"}} {26 * 3600}\n'.encode()
+
+    def has_metrics(endpoint: str) -> bool:
+        with closing(HTTPSConnection(urlsplit(endpoint).netloc, context=trust)) as member:
+            member.request("GET", "/metrics")
+            return expected in member.getresponse().read()
+
+    eventually("all export it", lambda: all(map(has_metrics, machines.cluster.endpoints)))
 
 
 def test_the_check_for_monitoring_works_with_the_login_of_the_job(machines: Machines) -> None:

@@ -174,13 +174,14 @@ def test_the_lines_for_curl_fail_unless_the_work_is_done(single: Cluster) -> Non
 
 
 def test_worker_ids_differ(single: Cluster, tmp_path: Path) -> None:
-    worker = blocks("sh", ROOT / "docs/guide/recipes.md")[0]
+    worker, *_ = blocks("sh", ROOT / "docs/guide/recipes.md")
     beside_another = f"{worker.split(' -- ')[0]} -- {worker}"
     assert run(single, tmp_path, "sh", "-c", beside_another) == "worker 1\n"
 
 
 def test_a_freeze_stops_the_deployments_that_wait(single: Cluster, tmp_path: Path) -> None:
-    _, freeze, deploy, end = blocks("sh", ROOT / "docs/guide/recipes.md")
+    *_, freeze, deploy = blocks("sh", page := ROOT / "docs/guide/recipes.md")
+    (end,) = re.findall("`(holdfast del .*?)`", page.read_text())
     running = single.post("/v1/locks/acquire", {"name": "deploy"})
     path = f"{tmp_path}:{os.environ['PATH']}"
     assert run(single, tmp_path, "sh", "-c", "holdfast get deploy/frozen") == ""

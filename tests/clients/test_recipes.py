@@ -16,7 +16,6 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,10 +25,10 @@ import celery
 import pytest
 
 from cluster import DEFAULT_TIMEOUTS, Cluster, await_listener, free_port, urlopen
-from drivers import LANGUAGES, PROGRAM, ROOT
+from drivers import PROGRAM, ROOT
 from inbox import PATIENCE, now
 from postgres import postgres, query
-from test_manual import SOURCE, go_module, run, rustc_flags
+from test_manual import SOURCE
 
 # Seconds. The manual promises this outage.
 OUTAGE = 30
@@ -38,6 +37,12 @@ LONGEST_RUN = 360
 RETRY_PAUSE = 60
 # More than the default number of attempts.
 MANY_FAILURES = 4
+SCHEDULERS = {
+    "cron": "docs/guide/run-once.md",
+    "pipeline": "deploy/jobs/crontab",
+    "systemd": "deploy/jobs/nightly.service",
+    "kubernetes": "deploy/jobs/cronjob.yaml",
+}
 
 PYTHON = """
 import os, socket, holdfast_client
@@ -49,35 +54,13 @@ def charge(number, *, idempotency_key):
     work(idempotency_key)
 RECIPE
 """
-GO = """package main
-import ("context"; "fmt"; "io"; "log"; "net"; "os"; "time"; "holdfast.invalid/holdfast")
-func work(_ context.Context, id string) error {
-    test, err := net.Dial("tcp", "127.0.0.1:" + os.Getenv("WORK_PORT"))
-    if err != nil { return err }
-    fmt.Fprintln(test, os.Getpid(), id)
-    answer, err := io.ReadAll(test)
-    if len(answer) > 0 { return io.ErrUnexpectedEOF }
-    return err
-}
-func recipe(ctx context.Context) error { RECIPE }
-func main() { if err := recipe(context.Background()); err != nil { log.Fatal(err) } }
-"""
-RUST = """use std::{io::{Read, Write}, net::TcpStream, time::Duration};
-async fn work(id: &str) -> std::io::Result<()> {
-    let port = std::env::var("WORK_PORT").unwrap();
-    let mut test = TcpStream::connect(format!("127.0.0.1:{port}"))?;
-    writeln!(test, "{} {id}", std::process::id())?;
-    if test.read(&mut [0])? == 0 { Ok(()) } else { Err(std::io::Error::other("away")) }
-}
-#[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { RECIPE Ok(()) }
-"""
 
 # Waits for the end of a call, and returns whether it has succeeded.
 Result = Callable[[], bool]
 
 
 class Site(Cluster):
-    """Each language has a cluster of its own, because their recipes use the same names."""
+    """A secure member behind a proxy that can cut it off."""
 
     def __init__(self) -> None:
         super().__init__(members=1, init=["billing/", "invoice/"])
@@ -91,38 +74,28 @@ class Site(Cluster):
 class Recipe:
     """Unless a subclass has a framework, each call is a new process."""
 
-    page = "recipes"
     # How often its work fails first.
     failures = 1
 
-    def __init__(self, site: Site, folder: Path, language: str, heading: str, name: str) -> None:
+    def __init__(self, site: Site, folder: Path, heading: str, name: str) -> None:
         self.site, self.name = site, name
-        self.folder = folder / f"{language}-{name.replace('/', '-')}"
+        self.folder = folder / name.replace("/", "-")
         self.folder.mkdir()
         self.results: list[Result] = []
         # The last argument of each work.
         self.arguments: list[str] = []
         self._listener = site.enter_context(socket.create_server(("127.0.0.1", 0)))
         self._listener.settimeout(RETRY_PAUSE + PATIENCE.get())
-        section = (ROOT / f"docs/guide/{self.page}.md").read_text().split(f"## {heading}\n")[1]
-        blocks = re.findall(f"```{language}\n(.*?)```", section.split("\n## ")[0], re.S)
-        self._command = self._build(language, "".join(blocks))
+        self._command = self._build(heading)
 
     def __repr__(self) -> str:
         return self.folder.name
 
-    def _build(self, language: str, code: str) -> list[Any]:
-        if language == "python":
-            (self.folder / "app.py").write_text(PYTHON.replace("RECIPE", code))
-            return [sys.executable, "-m", "app"]
-        if language == "go":
-            go_module(self.folder)
-            (self.folder / "app.go").write_text(GO.replace("RECIPE", code))
-            run(self.site, self.folder, "go", "build", "app.go")
-        else:
-            (self.folder / "app.rs").write_text(RUST.replace("RECIPE", code))
-            run(self.site, self.folder, "rustc", *rustc_flags(), "app.rs")
-        return [self.folder / "app"]
+    def _build(self, heading: str) -> list[Any]:
+        section = (ROOT / "docs/guide/recipes.md").read_text().split(f"## {heading}\n")[1]
+        (code,) = re.findall("```python\n(.*?)```", section.split("\n## ")[0], re.S)
+        (self.folder / "app.py").write_text(PYTHON.replace("RECIPE", code))
+        return [sys.executable, "-m", "app"]
 
     def spawn(self, *command: Any, **variables: str) -> Any:
         variables |= DEFAULT_TIMEOUTS | {
@@ -165,7 +138,7 @@ class Recipe:
         self._listener.setblocking(False)
         with pytest.raises(BlockingIOError):
             self._listener.accept()
-        key, value = self._get(f"{self.name}.once/").splitlines()
+        key, value = self._get(f"{self.name}.once/").splitlines()[-2:]
         record = json.loads(value)
         assert (record["state"], record["attempt"]) == ("succeeded", attempts), self
         assert len(self.arguments) == attempts, self
@@ -189,16 +162,18 @@ def cron_command(line: str) -> list[str]:
     return ["sh", "-c", line.replace("\\%", "%")]
 
 
+def daily(site: Site, folder: Path) -> Recipe:
+    return Recipe(site, folder, "A cron job on many machines", "billing/nightly")
+
+
 class Scheduled(Recipe):
     """The command, with the words and signals of its scheduler. Only paths and the name differ."""
 
-    page = "run-once"
+    def __init__(self, site: Site, folder: Path, scheduler: str) -> None:
+        super().__init__(site, folder, scheduler, f"billing/{scheduler}")
 
-    def __init__(self, site: Site, folder: Path, language: str, heading: str) -> None:
-        name = f"billing/{heading.split()[-1].lower()}"
-        super().__init__(site, folder, language, heading, name)
-
-    def _build(self, language: str, code: str) -> list[Any]:
+    def _build(self, scheduler: str) -> list[Any]:
+        code = (ROOT / SCHEDULERS[scheduler]).read_text()
         job = PYTHON.replace("RECIPE", 'work(os.environ["HOLDFAST_ONCE_ID"])')
         # All calls must be in one period.
         date = f'#!/bin/sh\ncat "$0.first" 2>&- || /bin/date "$@" | tee {self.folder}/date.first'
@@ -210,20 +185,21 @@ class Scheduled(Recipe):
             "/etc/billing.env": f"{self.folder}/env",
             "/srv/billing": str(self.folder),
             "billing/(nightly|export)": self.name,
-            "; /usr/bin/holdfast": f"; exec {PROGRAM}",
+            r"(?<=\* )/usr/bin/holdfast": f"exec {PROGRAM}",
             "/usr(/local)?/bin/holdfast": PROGRAM,
         }.items():
             code = re.sub(pattern, replacement, code)
-        return ["env", f"PATH={self.folder}:/usr/bin:/bin", *self._words(language, code)]
+        return ["env", f"PATH={self.folder}:/usr/bin:/bin", *self._words(scheduler, code)]
 
-    def _words(self, language: str, code: str) -> list[str]:
-        if language == "ini":
+    def _words(self, scheduler: str, code: str) -> list[str]:
+        if scheduler == "systemd":
             return unit_command(code, "ExecStart")
-        if language == "yaml":
+        if scheduler == "kubernetes":
             (variable,) = re.findall(r"name: (\w+)\s+valueFrom: .*/job-name", code)
             (words,) = re.findall(r"command: (\[.*?\])", code, re.S)
             return list(json.loads(words.replace(f"$({variable})", "nightly-31600980")))
-        (line,) = re.findall(r"^0 \S+ \* \* \* (.*)", code, re.M)
+        hour = r"\*" if scheduler == "pipeline" else "3"
+        (line,) = re.findall(rf"^0 {hour} \* \* \* (.*)", code, re.M)
         return cron_command(line)
 
     def kill_worker(self) -> None:
@@ -234,7 +210,7 @@ class CeleryTask(Recipe):
     failures = MANY_FAILURES
 
     def __init__(self, site: Site, folder: Path) -> None:
-        super().__init__(site, folder, "python", "A task under Celery", "invoice/1")
+        super().__init__(site, folder, "A task under Celery", "invoice/1")
         self._database = site.enter_context(postgres())
         query(self._database, "CREATE TABLE billed (id text PRIMARY KEY)")
         (queue := self.folder / "queue").mkdir()
@@ -270,7 +246,7 @@ class FastApiHandler(Recipe):
     failures = MANY_FAILURES
 
     def __init__(self, site: Site, folder: Path) -> None:
-        super().__init__(site, folder, "python", "A payment under FastAPI", "invoice/2")
+        super().__init__(site, folder, "A payment under FastAPI", "invoice/2")
         self._browsers = site.enter_context(ThreadPoolExecutor(4))
         self._answers: list[Any] = []
         self._serve()
@@ -316,23 +292,9 @@ def avoid_midnight() -> None:
 
 
 def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        sites = {language: stack.enter_context(Site()) for language in LANGUAGES}
-        recipes = [
-            Recipe(site, tmp_path, language, "A cron job on many machines", "billing/nightly")
-            for language, site in sites.items()
-        ]
-        recipes += [
-            Scheduled(recipes[0].site, tmp_path, *where)
-            for where in (
-                ("text", "Schedule it with cron"),
-                ("text", "Cron with a pipeline"),
-                ("ini", "A systemd timer"),
-                ("yaml", "A Kubernetes CronJob"),
-            )
-        ]
-        if python := sites.get("python"):
-            recipes += [CeleryTask(python, tmp_path), FastApiHandler(python, tmp_path)]
+    with Site() as site:
+        recipes = [daily(site, tmp_path), *(Scheduled(site, tmp_path, it) for it in SCHEDULERS)]
+        recipes += [CeleryTask(site, tmp_path), FastApiHandler(site, tmp_path)]
         avoid_midnight()
 
         first_calls = [(it, it.call()) for it in recipes]
@@ -351,29 +313,22 @@ def test_each_recipe_succeeds_once(tmp_path: Path) -> None:
 
         # During the outage the work ends, and a further caller starts.
         outage_ends = now() + OUTAGE
-        for site in sites.values():
-            site.link.refuses = True
-            site.link.lead_to(site.endpoints[0])
+        site.link.refuses = True
+        site.link.lead_to(site.endpoints[0])
         for recipe in recipes:
             recipe.work.close()
             recipe.results.append(recipe.call())
         time.sleep(max(outage_ends - now(), 0))
-        for site in sites.values():
-            site.link.refuses = False
+        site.link.refuses = False
 
         for recipe in recipes:
             recipe.check(attempts=recipe.failures + 2)
 
 
-@pytest.mark.parametrize("language", [*LANGUAGES, "ini", "yaml"])
-def test_a_job_outlasts_a_restart_of_every_caller(tmp_path: Path, language: str) -> None:
-    schedulers = {"ini": "A systemd timer", "yaml": "A Kubernetes CronJob"}
+@pytest.mark.parametrize("scheduler", [None, "systemd", "kubernetes"])
+def test_a_job_outlasts_a_restart_of_every_caller(tmp_path: Path, scheduler: str | None) -> None:
     with Site() as site:
-        recipe = (
-            Scheduled(site, tmp_path, language, schedulers[language])
-            if language in schedulers
-            else Recipe(site, tmp_path, language, "A cron job on many machines", "billing/nightly")
-        )
+        recipe = Scheduled(site, tmp_path, scheduler) if scheduler else daily(site, tmp_path)
         avoid_midnight()
         callers = []
         for count in range(1, MANY_FAILURES + 1):
@@ -392,7 +347,7 @@ def test_a_job_outlasts_a_restart_of_every_caller(tmp_path: Path, language: str)
 
 def test_a_failed_dump_keeps_the_last_good_one(tmp_path: Path) -> None:
     with Site() as site:
-        recipe = Scheduled(site, tmp_path, "text", "Cron with a pipeline")
+        recipe = Scheduled(site, tmp_path, "pipeline")
         (dump := recipe.folder / "dump.gz").write_bytes(b"good")
         stopped = recipe.call()
         recipe.await_work()
@@ -407,7 +362,7 @@ def test_a_failed_dump_keeps_the_last_good_one(tmp_path: Path) -> None:
 
 def test_a_service_starts_however_many_migrations_have_failed(tmp_path: Path) -> None:
     with Site() as site:
-        recipe = Recipe(site, tmp_path, "python", "A migration at start-up", "billing/schema")
+        recipe = Recipe(site, tmp_path, "A migration at start-up", "billing/schema")
         for _ in range(MANY_FAILURES):
             starts = recipe.call()
             recipe.fail_work()
@@ -425,7 +380,7 @@ def test_a_service_starts_however_many_migrations_have_failed(tmp_path: Path) ->
 
 def test_a_migration_that_ends_in_an_outage_releases_its_lock_after_it(tmp_path: Path) -> None:
     with Site() as site:
-        recipe = Recipe(site, tmp_path, "python", "A migration at start-up", "billing/schema")
+        recipe = Recipe(site, tmp_path, "A migration at start-up", "billing/schema")
         with (recipe.folder / "app.py").open("a") as service:
             service.write('work("serving")\n')
         recipe.call()
@@ -445,7 +400,8 @@ def test_a_migration_that_ends_in_an_outage_releases_its_lock_after_it(tmp_path:
 def test_a_boot_repeats_the_call_only_after_its_time(
     tmp_path: Path, hour: int, calls: bool
 ) -> None:
-    page = (ROOT / "docs/guide/run-once.md").read_text().split("## Cron through reboots\n")[1]
+    page = (ROOT / "deploy/jobs/crontab").read_text()
+    unit = (ROOT / "deploy/jobs/nightly.service").read_text()
     (tick,) = re.findall(r"^0 3 \* \* \* (.*)", page, re.M)
     (boot,) = re.findall("^@reboot (.*)", page, re.M)
     (tmp_path / "date").write_text(f'#!/bin/sh\nexec /bin/date -d "2030-01-31 {hour}:30" "$@"')
@@ -453,8 +409,8 @@ def test_a_boot_repeats_the_call_only_after_its_time(
     env = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
 
     def arguments(line: str) -> bytes:
-        line = line.replace("/etc/billing.env", "/dev/null").replace("/usr/bin/holdfast", "echo")
+        line = line.replace("/usr/bin/holdfast", "echo")
         return subprocess.check_output(cron_command(line), env=env)
 
     assert arguments(boot) == (arguments(tick) if calls else b"")
-    assert subprocess.call(unit_command(page, "ExecCondition"), env=env) == (0 if calls else 1)
+    assert subprocess.call(unit_command(unit, "ExecCondition"), env=env) == (0 if calls else 1)
