@@ -10,7 +10,7 @@ use holdfast_forwarding::proposals::Router;
 use holdfast_forwarding::proposals::calls::Answer;
 use holdfast_forwarding::proposals::write_limit::{Permit, WriteLimit};
 use holdfast_raft::replica::{Failure, Replica};
-use holdfast_state_machine::{Command, CommandEntry, Cost, Origin, Principal};
+use holdfast_state_machine::{Command, Cost, Principal};
 
 /// The next proposal waits until this is dropped.
 pub(crate) type Turn = Option<futures::channel::oneshot::Sender<()>>;
@@ -108,24 +108,34 @@ impl Proposer {
         commands: Vec<Command>,
         turn: Turn,
     ) -> Result<Vec<Result<Applied, Failure>>, Failure> {
-        let costs = commands.iter().map(|it| self.write_limit.cost(principal.as_ref(), it));
-        let cost = costs.fold(Cost::default(), |sum, cost| sum + cost);
-        let permit = self.write_limit.admit(&commands, cost, true).await?;
-        let origin =
-            Origin { member: self.replica.identity.member_id, call: self.router.next_call() };
-        let principal = self.router.auth.refreshed(principal);
-        let payload =
-            CommandEntry::series(self.router.time_in(term)?, origin, principal, &commands);
-        let mut call = self.router.append_in_term(
-            term,
-            origin.call,
-            payload.ok_or(Failure::RequestTooLarge)?,
-            permit,
-        )?;
+        let permit = self.admit_series(principal.as_ref(), &commands, true).await?;
+        let (id, payload) =
+            self.router.encode_series(principal, &commands, self.router.time_in(term)?)?;
+        let mut call = self.router.append_in_term(term, id, payload, permit)?;
         drop((commands, turn));
-        let Answer { revision, reply, further } = call.answer().await?;
-        let all = std::iter::once((revision, reply)).chain(further);
-        Ok(all.map(|(revision, reply)| Ok(Applied { revision, reply: reply? })).collect())
+        call.answer().await.map(each_result)
+    }
+
+    /// As [`Proposer::propose_untimed`], for commands of one session that are accepted as a series. It works on any member,
+    /// from [`FORWARDED_SERIES_SINCE`](holdfast_state_machine::FORWARDED_SERIES_SINCE) on.
+    pub async fn propose_series_untimed(
+        &self,
+        principal: Option<Principal>,
+        commands: &[Command],
+    ) -> Result<Vec<Result<Applied, Failure>>, Failure> {
+        let permit = self.admit_series(principal.as_ref(), commands, false).await?;
+        self.router.submit_series(principal, commands, permit).await.map(each_result)
+    }
+
+    async fn admit_series(
+        &self,
+        principal: Option<&Principal>,
+        commands: &[Command],
+        is_patient: bool,
+    ) -> Result<Option<Permit>, Failure> {
+        let costs = commands.iter().map(|it| self.write_limit.cost(principal, it));
+        let cost = costs.fold(Cost::default(), |sum, cost| sum + cost);
+        self.write_limit.admit(commands, cost, is_patient).await
     }
 
     /// Checks that the store has space for `command`, and waits for room in the log. Returns its cost at that moment.
@@ -181,4 +191,9 @@ impl Proposer {
         self.memory_guard.check_memory(&command, cost)?;
         self.router.submit(principal, command, permit).await
     }
+}
+
+fn each_result(Answer { revision, reply, further }: Answer) -> Vec<Result<Applied, Failure>> {
+    let all = std::iter::once((revision, reply)).chain(further);
+    all.map(|(revision, reply)| Ok(Applied { revision, reply: reply? })).collect()
 }

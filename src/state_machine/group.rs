@@ -26,6 +26,9 @@ use super::{Command, CommandEntry, Fault, Origin, Principal, SessionAction, Sess
 use holdfast_base::encoding;
 use holdfast_base::types::{LeaseId, Timestamp};
 
+/// The first cluster version in which every leader accepts a series from a follower.
+pub const FORWARDED_SERIES_SINCE: u32 = 6;
+
 const FORMAT: u8 = 4;
 const FORMAT_OF_SERIES: u8 = 5;
 const LENGTH_BYTES: usize = 4;
@@ -71,6 +74,16 @@ impl CommandEntry {
             group.extend_from_slice(entry);
         }
         group.into()
+    }
+
+    /// Decodes what may stand in a group: a single [`CommandEntry`], or a series.
+    ///
+    /// # Errors
+    ///
+    /// As [`CommandEntry::decode`].
+    pub fn decode_proposal(bytes: &[u8]) -> Result<Vec<CommandEntry>, Fault> {
+        let mut entries = Vec::with_capacity(CommandEntry::count(bytes));
+        decode_into(&mut entries, 0, bytes).map(|()| entries)
     }
 
     /// Decodes an entry of the log: a single [`CommandEntry`], or those of a group or series.

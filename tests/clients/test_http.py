@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import time
 from base64 import b64decode, b64encode
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -63,7 +64,8 @@ def test_a_handle_works_on_every_member_and_through_a_failover(cluster: Cluster)
     assert cluster.holdfast("lock", "déploy", "--try", "--", "true").returncode == 75
     busy = call(cluster, "acquire", name="déploy", owner="ci").expect(409)
     assert (busy["holder"]["owner"], busy["holder"]["token"]) == ("ci", held["token"])
-    sent_at, waiter = now(), call(cluster, "acquire", others[0], name="déploy", wait_seconds=600)
+    sent_at = now()
+    waiter = call(cluster, "acquire", others[0], name="déploy", wait_seconds=600, ttl_seconds=40)
     cluster.await_places("déploy", 2)
     queued_at = now()
     cluster.do("kill", member=leader)
@@ -73,10 +75,12 @@ def test_a_handle_works_on_every_member_and_through_a_failover(cluster: Cluster)
             call(cluster, "renew", member, handle=held["handle"]).expect(200)["token"]
             == held["token"]
         )
+    # After a twentieth of its TTL, a grant comes with a renewal.
+    time.sleep(2)
     waited = now() - queued_at
     call(cluster, "release", others[1], handle=held["handle"]).expect(200)
     successor = waiter.expect(200)
-    assert waited < successor["valid_seconds"] - 57 < now() - sent_at
+    assert waited < successor["valid_seconds"] - 38 < now() - sent_at
     for verb in ("renew", "release"):
         call(cluster, verb, others[0], handle=held["handle"]).expect(410)
     cluster.do("kill", member=others[1])

@@ -325,7 +325,7 @@ impl Router {
             let term = proposals.term;
             let mut payloads = Vec::with_capacity(proposals.payloads.len());
             for payload in &proposals.payloads {
-                if let Err(fault) = CommandEntry::decode(0, payload) {
+                if let Err(fault) = CommandEntry::decode_proposal(payload) {
                     tracing::error!(
                         %fault,
                         "cannot decode a proposal from another member; dropping it, because in the log it would stop \
@@ -355,8 +355,8 @@ impl Router {
         let bytes = proposals.payloads.iter().map(|payload| payload.len() as u64).sum();
         let share = self.write_limit.window.try_enter(bytes);
         let waits = |payload: &ByteBuf| {
-            CommandEntry::decode(0, payload)
-                .is_ok_and(|it| must_wait(&it.command, || self.replica.view()))
+            let entries = CommandEntry::decode_proposal(payload).unwrap_or_default();
+            entries.iter().any(|it| must_wait(&it.command, || self.replica.view()))
         };
         if share.is_some() || !proposals.payloads.iter().any(waits) {
             return Ok(share);

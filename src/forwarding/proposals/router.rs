@@ -86,6 +86,34 @@ impl Router {
         call.answer().await
     }
 
+    /// As [`Router::submit`], for the commands of one session, which are applied in their order.
+    pub async fn submit_series(
+        &self,
+        principal: Option<Principal>,
+        commands: &[Command],
+        permit: Option<Permit>,
+    ) -> Result<Answer, Failure> {
+        let (id, payload) = self.encode_series(principal, commands, Timestamp(0))?;
+        let receiver = self.calls.open(id, payload, None, permit)?;
+        let mut call = OpenCall { calls: &self.calls, id, receiver };
+        if !self.send(id).await {
+            self.unsent.notify_one();
+        }
+        call.answer().await
+    }
+
+    /// The number of a new call, and its series.
+    pub fn encode_series(
+        &self,
+        principal: Option<Principal>,
+        commands: &[Command],
+        at: Timestamp,
+    ) -> Result<(u64, Bytes), Failure> {
+        let origin = Origin { member: self.replica.identity.member_id, call: self.next_call() };
+        let payload = CommandEntry::series(at, origin, self.auth.refreshed(principal), commands);
+        Ok((origin.call, payload.ok_or(Failure::RequestTooLarge)?))
+    }
+
     /// Proposes a command of the server that takes no space and deletes no keys. Has no timeout.
     pub async fn call_as_server(&self, command: Command) -> Result<Reply, Failure> {
         debug_assert!(command.growth_bytes() == 0 && command.bulk_deletes().is_empty());

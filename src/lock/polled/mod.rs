@@ -11,9 +11,10 @@
 //! 2. An attempt that finds the lock granted never closes the session, because an earlier one may have reported that
 //!    grant. The exception is a verdict of [`once`], which shows that none has.
 //!
-//! [`renewal`] extends any number of holds together.
+//! [`opening`] gets an attempt its epoch. [`renewal`] extends any number of holds together.
 
 mod once;
+mod opening;
 mod renewal;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub use self::once::{Recorded, Run, Start, Verdict};
+use self::opening::Opened;
 pub use self::renewal::{Pacing, Renewed, renew};
 use super::locks::NotGranted;
 use super::session::loss::loss_from_release;
@@ -35,7 +37,7 @@ use holdfast_node::{Caller, Credentials, Node};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
     AuthRejection, Command, Enter, ForcedRelease, GiveUpCause, GivenUpHold, HeldPlace, Rejection,
-    ReleaseRequest, Reply, RequestStanding, RequestState, Right, SessionAction, SessionCommand,
+    ReleaseRequest, Reply, RequestStanding, RequestState, SessionAction, SessionCommand,
     SessionRejection, Want, queue_name,
 };
 
@@ -44,12 +46,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member tries to remove an abandoned place during an outage. Afterwards it ends with its lease.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(300);
 const CLOSE_PAUSE: Duration = Duration::from_millis(200);
-/// How often an attempt tries to open or attach, if the session ends between these two steps.
-const MAX_OPENS: usize = 3;
 /// The epochs of streams are below this.
 const FIRST_EPOCH: u64 = 1 << 63;
-/// The random part of an epoch, which leaves 45 bits for the log index.
-const EPOCH_RANDOM_BITS: u32 = 18;
+/// A grant needs no renewal if less than this part of the TTL has passed since the last one.
+const FRESH_PART_OF_TTL: u32 = 20;
 
 /// Whether a session with this epoch has no stream. Streams count their epochs from 1.
 pub(super) fn is_polled_epoch(epoch: u64) -> bool {
@@ -179,21 +179,27 @@ impl Polled {
 
     async fn serve(&self, wish: &Wish, mut answer: Answer) {
         let deadline = Instant::now() + wish.wait;
-        let epoch = match self.open(wish, &mut answer).await {
-            Ok(epoch) => epoch,
+        let opened = match self.open(wish, &mut answer).await {
+            Ok(opened) => opened,
             Err(failure) => {
                 answer.send(Err(failure));
                 return;
             }
         };
         // How long the place stays unless the caller receives a grant. With `None`, this attempt must not remove it.
-        let mut keep = self.granted().is_none().then_some(wish.keep);
+        let mut keep = match opened.entered {
+            // A caller that has gone before its place existed may have cancelled it in vain.
+            Some(_) if !answer.is_awaited() => Some(Duration::ZERO),
+            Some(_) => Some(wish.keep),
+            None => self.granted().is_none().then_some(wish.keep),
+        };
+        let epoch = opened.epoch;
         let mut stopping = self.node.replica.stopping();
         let waited = tokio::select! {
             biased;
             () = until_true(&mut stopping) => Err(Failure::Stopping),
             () = answer.closed() => Err(Failure::Unknown),
-            waited = self.wait(wish, epoch, deadline) => waited,
+            waited = self.wait(wish, opened, deadline) => waited,
         };
         let acquired = match (waited, &wish.once) {
             (Ok(Acquired::Granted(grant)), Some(plan)) if answer.is_awaited() => {
@@ -215,81 +221,27 @@ impl Polled {
         }
     }
 
-    /// Opens the session, or takes it over from an earlier attempt. Returns the epoch that this attempt owns.
-    async fn open(&self, wish: &Wish, answer: &mut Answer) -> Result<u64, Failure> {
-        let ttl_seconds = wish.ttl_seconds.max(self.node.limits().min_lease_ttl_seconds);
-        let (owner, client) = (wish.owner.clone(), wish.client.clone());
-        let open = SessionAction::Open { ttl_seconds, owner, client };
-        let ended = Failure::Rejected(SessionRejection::Ended.into());
-        for _ in 0..MAX_OPENS {
-            let epoch = self.new_epoch();
-            let refusal = match self.propose(epoch, open.clone()).await {
-                Err(Failure::Rejected(refusal)) => refusal,
-                opened => return opened.map(|_| epoch),
-            };
-            // A caller that has hung up may have repeated its request, and must not be superseded by this one.
-            if !answer.is_awaited() {
-                break;
-            }
-            match self.node.session_epoch(self.lease) {
-                Some(stored) => match self.attach(wish, stored, answer).await {
-                    Err(failure) if failure == ended && answer.is_awaited() => {}
-                    attached => return attached,
-                },
-                None if matches!(refusal, Rejection::LeaseExists(_)) => {}
-                None => return Err(refusal.into()),
-            }
-        }
-        Err(ended)
-    }
-
-    /// Takes over the session, whose epoch is `stored`.
-    ///
-    /// During an outage this answers the caller in time, and continues to wait for the outcome. If the Attach succeeds
-    /// after all, the earlier attempt can no longer remove the place, so this one has to.
-    async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<u64, Failure> {
-        self.node.logins.check_lease(&self.caller, Right::Write, self.lease)?;
-        let mut epoch = self.new_epoch().max(stored.saturating_add(1));
-        if mutant::is("lost-attach-owns-epoch") {
-            epoch = stored + 1;
-        }
-        let attach = self.command(epoch, SessionAction::Attach { client: wish.client.clone() });
-        let mut attaching = Box::pin(self.node.logins.propose_untimed_for(&self.caller, attach));
-        tokio::select! {
-            biased;
-            attached = &mut attaching => return attached.map(|_| epoch),
-            () = self.node.replica.call_timeout() => answer.send(Err(Failure::TimedOut)),
-        };
-        let attached = timeout(CLOSE_TIMEOUT, attaching).await.map_err(|_| Failure::TimedOut)?;
-        if mutant::is("lost-attach-owns-epoch") {
-            return Ok(epoch);
-        }
-        attached.map(|_| epoch)
-    }
-
-    /// Epochs grow with the log, also from one session of a secret to the next. So the state machine refuses a delayed
-    /// Attach once the caller has repeated its request.
-    fn new_epoch(&self) -> u64 {
-        let random = self.node.new_claim() >> (u64::BITS - EPOCH_RANDOM_BITS);
-        FIRST_EPOCH | self.node.replica.applied_index() << EPOCH_RANDOM_BITS | random
-    }
-
-    async fn wait(&self, wish: &Wish, epoch: u64, deadline: Instant) -> Result<Acquired, Failure> {
+    async fn wait(
+        &self,
+        wish: &Wish,
+        opened: Opened,
+        deadline: Instant,
+    ) -> Result<Acquired, Failure> {
+        let Opened { epoch, mut renewed_at, mut entered } = opened;
         let (node, changes) = (&self.node, self.node.changed_requests(self.lease));
         let busy = |token, asked| {
             let queue = NotGranted::read_local(node, &wish.want.name, token);
             Ok(Acquired::Busy(Box::new(queue), asked))
         };
-        if self.state().is_none() {
-            let (wants, only_if_free) =
-                (vec![wish.want.clone()], (wish.wait + wish.keep).is_zero());
-            let enter = Enter { id: self.id, wants, only_if_free, plain_keys: false };
+        if entered.is_none() && self.state().is_none() {
+            let enter = self.enter(wish);
             if let Some(forced) = self.earlier_removal(&enter) {
                 return Ok(removed(&forced));
             }
-            if let Reply::Busy = self.propose(epoch, SessionAction::Enter(enter)).await? {
-                return busy(None, None);
-            }
+            entered = Some(self.propose(epoch, SessionAction::Enter(enter)).await);
+        }
+        if let Some(Reply::Busy) = entered.transpose()? {
+            return busy(None, None);
         }
         self.remember_login(epoch).await?;
         let interval = Duration::from_secs(wish.ttl_seconds.unsigned_abs()) / 3;
@@ -303,12 +255,16 @@ impl Polled {
         loop {
             let is_over = Instant::now() >= deadline;
             if is_over || Instant::now() >= renew_at {
-                renew_at = Instant::now() + interval;
-                self.renew_lease().await?;
+                let now = Instant::now();
+                renew_at = now + interval;
+                // A try that is granted at once has no time to wait, and needs no renewal.
+                if self.granted().is_none() {
+                    renewed_at = self.renew_lease().await?.map(|_| now);
+                }
             }
             let Some(state) = self.state() else { return gone(token) };
             if state.standing != RequestStanding::Waiting {
-                let grant = self.confirm(state.token).await?;
+                let grant = self.confirm(state.token, renewed_at).await?;
                 self.check_epoch(epoch)?;
                 return grant.map_or_else(|| gone(token), |it| Ok(Acquired::Granted(it)));
             }
@@ -326,6 +282,11 @@ impl Polled {
                 () = sleep_until(deadline.min(renew_at).min(Instant::now() + POLL_INTERVAL)) => {}
             }
         }
+    }
+
+    fn enter(&self, wish: &Wish) -> Enter {
+        let only_if_free = (wish.wait + wish.keep).is_zero();
+        Enter { id: self.id, wants: vec![wish.want.clone()], only_if_free, plain_keys: false }
     }
 
     /// The forced removal of the place that an earlier attempt has made, as between two polls.
@@ -411,14 +372,18 @@ impl Polled {
 
     /// Lets the caller's token renew and release at any member, even after it has expired there.
     async fn remember_login(&self, epoch: u64) -> Result<(), Failure> {
-        if mutant::is("hold-forgets-token") {
-            return Ok(());
-        }
-        let credentials = Credentials { token: self.login_token.as_deref(), certified: None };
-        if let Some(action) = self.node.logins.new_login(credentials.into(), self.lease) {
+        if let Some(action) = self.new_login() {
             self.propose(epoch, action).await?;
         }
         Ok(())
+    }
+
+    fn new_login(&self) -> Option<SessionAction> {
+        if mutant::is("hold-forgets-token") {
+            return None;
+        }
+        let credentials = Credentials { token: self.login_token.as_deref(), certified: None };
+        self.node.logins.new_login(credentials.into(), self.lease)
     }
 
     fn holds_here(&self, token: i64) -> Result<bool, Failure> {
@@ -431,8 +396,19 @@ impl Polled {
         Ok(has_session && self.granted().is_some_and(|(state, _)| state.token == token))
     }
 
-    /// Renews the lease, and returns the grant if the place still holds after that.
-    async fn confirm(&self, token: i64) -> Result<Option<Grant>, Failure> {
+    /// Returns the grant if the place still holds. First it renews the lease, unless this attempt has just done so.
+    async fn confirm(
+        &self,
+        token: i64,
+        renewed_at: Option<Instant>,
+    ) -> Result<Option<Grant>, Failure> {
+        if let Some((renewed_at, ttl_seconds)) =
+            renewed_at.zip(self.node.granted_ttl_seconds(self.lease))
+            && renewed_at.elapsed()
+                < Duration::from_secs(ttl_seconds.unsigned_abs()) / FRESH_PART_OF_TTL
+        {
+            return Ok(self.grant(token, ttl_seconds, renewed_at));
+        }
         let renewed_at = Instant::now();
         let Some(ttl_seconds) = self.renew_lease().await? else { return Ok(None) };
         Ok(self.grant(token, ttl_seconds, renewed_at))

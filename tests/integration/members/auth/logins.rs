@@ -199,3 +199,27 @@ async fn renewals_over_http_keep_their_token_valid_for_other_calls() {
     }
     post(member, "acquire", &login, &json!({"name": "rw2"})).await.unwrap();
 }
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_free_lock_over_http_and_its_release_take_two_entries_at_any_member() {
+    let cluster = cluster(3, &FLAGS).await;
+    guard(&cluster[0].connect().await).await;
+    for member in &cluster {
+        latest(member).await;
+        member.node().reader.read_barrier().await.unwrap();
+        let login =
+            format!("Bearer {}", token(&member.connect().await, "u", PASSWORD).await.unwrap());
+        let mut entries = Vec::new();
+        // The leader's own entries may fall into some rounds.
+        for _ in 0..10 {
+            let before = member.node().replica.applied_index();
+            let held = post(member, "acquire", &login, &json!({"name": "rw"})).await.unwrap();
+            post(member, "release", &login, &held).await.unwrap();
+            entries.push(member.node().replica.applied_index() - before);
+        }
+        assert_eq!(entries.iter().min(), Some(&2), "{entries:?}");
+        let denied = post(member, "acquire", &login, &json!({"name": "rd"})).await;
+        assert_eq!(denied, Err("denied".to_owned()));
+    }
+}
