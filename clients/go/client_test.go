@@ -340,3 +340,13 @@ func TestAShardMovesOnlyToANewMember(t *testing.T) {
 		t.Errorf("the owners are %s, want %s", owners, want)
 	}
 }
+
+// shardOwner joins the ids of all members that claim the shard.
+func shardOwner(members []string, shard int) (owners string) {
+	for _, member := range members {
+		if ownsShard(member, members, shard) {
+			owners += member
+		}
+	}
+	return owners
+}

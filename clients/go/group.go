@@ -8,6 +8,7 @@ import (
 	"errors"
 	"iter"
 	"log/slog"
+	"maps"
 	"slices"
 	"strconv"
 	"sync"
@@ -75,17 +76,24 @@ func (g Group) Join(ctx context.Context) iter.Seq2[[]string, error] {
 func (g Group) watch(ctx context.Context, changed func(members []string) bool) error {
 	c, own := g.membership.client, g.membership.wants[0]
 	return c.follow(ctx, func(ctx context.Context, generation int) (mismatch error) {
-		err := c.cluster.Stream(ctx, generation, wire.WatchMethod, wire.EncodeWatch(own.Name), func(message []byte) bool {
-			lock, hasLock, err := wire.DecodeLock(message)
-			if err != nil || !hasLock {
+		byKey := map[string]wire.Place{}
+		err := c.cluster.Stream(ctx, generation, wire.WatchMethod, wire.EncodeWatchOfHolders(own.Name), func(message []byte) bool {
+			hasNews, err := wire.UpdateHolders(byKey, message)
+			if err != nil || !hasNews {
 				return err == nil
 			}
-			at := slices.IndexFunc(lock.Holders, func(place wire.Place) bool { return place.Weight > 1 })
-			if own.Weight > 1 && at >= 0 && lock.Holders[at].Weight != own.Weight {
-				const text = "the member %q of the group %q has %d shards, not %d: stop all members to change that"
-				mismatch = invalid(text, lock.Holders[at].Value, g.name, lock.Holders[at].Weight-1, own.Weight-1)
+			holders := slices.Collect(maps.Values(byKey))
+			var senior wire.Place
+			for _, place := range holders {
+				if place.Weight > 1 && (senior.Token == 0 || place.Token < senior.Token) {
+					senior = place
+				}
 			}
-			return mismatch == nil && changed(memberIDs(lock.Holders))
+			if own.Weight > 1 && senior.Token != 0 && senior.Weight != own.Weight {
+				const text = "the member %q of the group %q has %d shards, not %d: stop all members to change that"
+				mismatch = invalid(text, senior.Value, g.name, senior.Weight-1, own.Weight-1)
+			}
+			return mismatch == nil && changed(memberIDs(holders))
 		})
 		return cmp.Or(mismatch, err)
 	})
@@ -166,7 +174,7 @@ func (g Group) share(ctx context.Context, count int, work func(ctx context.Conte
 			break
 		}
 		for shard, cancel := range owned {
-			switch mine := shardOwner(members, shard) == g.member; {
+			switch mine := ownsShard(g.member, members, shard); {
 			case mine && cancel == nil:
 				owned[shard] = start(shard)
 			case !mine && cancel != nil:
@@ -178,14 +186,14 @@ func (g Group) share(ctx context.Context, count int, work func(ctx context.Conte
 	return <-failed
 }
 
-// shardOwner returns the member with the greatest SHA-256 of its id, a zero byte and the shard in decimal.
-func shardOwner(members []string, shard int) (owner string) {
-	var greatest [sha256.Size]byte
+// ownsShard reports whether member is the one of the sorted members with the greatest SHA-256 of its id, a zero byte and
+// the shard in decimal. The search ends at the first greater hash, which takes about ln(members) of them.
+func ownsShard(member string, members []string, shard int) bool {
 	suffix := "\x00" + strconv.Itoa(shard)
-	for _, member := range members {
-		if score := sha256.Sum256([]byte(member + suffix)); bytes.Compare(score[:], greatest[:]) > 0 {
-			owner, greatest = member, score
-		}
-	}
-	return owner
+	own := sha256.Sum256([]byte(member + suffix))
+	_, isMember := slices.BinarySearch(members, member)
+	return isMember && !slices.ContainsFunc(members, func(other string) bool {
+		score := sha256.Sum256([]byte(other + suffix))
+		return bytes.Compare(score[:], own[:]) > 0
+	})
 }

@@ -54,7 +54,7 @@ func (c *Client) Queue(ctx context.Context, name string) (Queue, error) {
 	lock, err := c.readLock(ctx, name)
 	convert := func(places []wire.Place) (contenders []Contender) {
 		for _, place := range places {
-			contenders = append(contenders, Contender(place))
+			contenders = append(contenders, Contender{Owner: place.Owner, Value: place.Value, Token: place.Token, Weight: place.Weight, Limit: place.Limit})
 		}
 		return contenders
 	}

@@ -48,6 +48,7 @@ pub mod server_leases;
 pub mod services;
 pub mod session;
 mod shared_claims;
+pub mod watch;
 
 use std::sync::Arc;
 

@@ -1,6 +1,5 @@
-//! The operations of our own Locks API: acquire, release, list, watch and check locks.
+//! The operations of our own Locks API: acquire, release, list and check locks.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -11,16 +10,14 @@ use tokio::time::Instant;
 use super::QueueServices;
 use super::call::{self, EnterFailure, GrantUndo, Granted};
 use super::request::{IfTaken, Request};
-use holdfast_base::types::{KeyRange, LeaseId, Timestamp};
-use holdfast_fairness::budget::Charge;
+use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_mvcc::Record;
 use holdfast_node::{Caller, LockQuery, Node, QueueFront, QueuePosition};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
     Command, EndingCall, ForcedRelease, QueueKey, ReleaseFrom, ReleaseHold, Reply, RequestRelease,
-    names_lease, names_request, queue_key, queue_name, queue_range,
+    names_lease, names_request, queue_key, queue_name,
 };
-use holdfast_watch::{Delivery, WatchSpec, WatchStream};
 
 /// The maximum number of waiters to return for one lock.
 pub const MAX_WAITERS_SHOWN: usize = 1_000;
@@ -29,13 +26,7 @@ const MAX_WAITERS_LISTED: usize = 16;
 /// The maximum number of forced releases to return for one lock.
 const MAX_FORCED_SHOWN: usize = 16;
 /// How many queues a list call checks at most. Keys of applications can look like queues.
-const MAX_QUEUES_SCANNED: usize = 10_000;
-/// The maximum number of locks at the start of a watch.
-const MAX_WATCHED_LOCKS: usize = 1_000;
-/// What a watch needs for a name in one of its collections, apart from its bytes.
-const WATCHED_NAME_BYTES: usize = 64;
-/// How often a watch checks what its holders still wait for. The end of such a wait changes no key of the watched lock.
-const MISSING_NAMES_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const MAX_QUEUES_SCANNED: usize = 10_000;
 /// How long to wait until the holder has received a release request.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -62,7 +53,7 @@ impl LockState {
     }
 
     /// How many names its holders still wait for.
-    fn missing_names(&self) -> usize {
+    pub(crate) fn missing_names(&self) -> usize {
         self.queue.iter().map(|key| key.missing_names.len()).sum()
     }
 
@@ -343,174 +334,6 @@ pub async fn request_release(
         {
             return Ok(Some(ReleaseRequestResult { token, delivered, holder: Some(holder) }));
         }
-    }
-}
-
-/// The locks that a watch covers.
-#[derive(Debug, Clone)]
-pub enum Scope {
-    Name(Bytes),
-    Prefix(Bytes),
-}
-
-impl Scope {
-    /// All keys that may be places of these locks.
-    pub fn range(&self) -> KeyRange {
-        match self {
-            Scope::Name(name) => queue_range(name),
-            Scope::Prefix(prefix) => KeyRange::prefix(prefix),
-        }
-    }
-
-    fn contains(&self, name: &[u8]) -> bool {
-        match self {
-            Scope::Name(wanted) => wanted == name,
-            Scope::Prefix(prefix) => name.starts_with(prefix),
-        }
-    }
-}
-
-/// Watches locks: returns the current state of each, then the latest state of each lock that changes.
-pub struct LockWatch {
-    scope: Scope,
-    watch: WatchStream,
-    /// The cluster time at the start. The time of the newest entry may be earlier.
-    started_at: Timestamp,
-    /// The names of locks that may have changed. Their state is read when it is returned.
-    pending: VecDeque<Bytes>,
-    /// Locks to report even if they are free: the initial set, and those last reported as held.
-    reported: BTreeSet<Bytes>,
-    /// The locks with a holder that still waits for other names, and how many of those were last reported. They only decrease.
-    incomplete: BTreeMap<Bytes, usize>,
-    /// When those are checked next.
-    next_check: Instant,
-    /// For these names.
-    charge: Charge,
-}
-
-/// Why a watch cannot start.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WatchFailure {
-    TooManyLocks(usize),
-    Failed(Failure),
-}
-
-impl LockWatch {
-    pub async fn begin(node: &Node, scope: Scope) -> Result<LockWatch, WatchFailure> {
-        let failed = WatchFailure::Failed;
-        let started_at = node.reader.read_time().await.map_err(failed)?;
-        // Read before the scan, so that the watch reports what changes during it.
-        let revision = node.store().revision();
-        let names = match &scope {
-            Scope::Name(name) => vec![name.clone()],
-            Scope::Prefix(prefix) => {
-                let query = LockQuery {
-                    prefix: prefix.clone(),
-                    after: None,
-                    max_locks: MAX_WATCHED_LOCKS,
-                    max_queues: 10 * MAX_QUEUES_SCANNED,
-                    max_keys: 0,
-                };
-                node.lock_names(query).await.ok_or(WatchFailure::TooManyLocks(MAX_WATCHED_LOCKS))?
-            }
-        };
-        let mut watch = node.hub().stream(Duration::from_secs(600));
-        let spec = WatchSpec::new(scope.range(), revision + 1);
-        watch.create(spec).map_err(|_| failed(Failure::TooManyRequests))?;
-        let reported = names.iter().cloned().collect();
-        Ok(LockWatch {
-            scope,
-            watch,
-            started_at,
-            pending: names.into(),
-            reported,
-            incomplete: BTreeMap::new(),
-            next_check: Instant::now(),
-            charge: Charge::default(),
-        })
-    }
-
-    /// Charges the watch's memory to the account of `charge`, unless that may have no more.
-    pub fn within(mut self, mut charge: Charge) -> Result<LockWatch, WatchFailure> {
-        if !charge.grow_lasting(self.memory_bytes()) {
-            return Err(WatchFailure::Failed(Failure::TooManyRequests));
-        }
-        self.watch.charge_to(charge.sibling());
-        Ok(LockWatch { charge, ..self })
-    }
-
-    /// An estimate, which takes the newest name for typical.
-    fn memory_bytes(&self) -> usize {
-        let name_bytes = self.pending.back().or(self.reported.last()).map_or(0, Bytes::len);
-        (self.pending.len() + self.reported.len() + self.incomplete.len())
-            * (WATCHED_NAME_BYTES + name_bytes)
-    }
-
-    /// Whether all locks that existed at the start were returned.
-    pub fn is_synced(&self) -> bool {
-        self.pending.is_empty()
-    }
-
-    /// The next lock.
-    pub async fn next(&mut self, node: &Node) -> Result<LockState, WatchFailure> {
-        loop {
-            while let Some(name) = self.pending.pop_front() {
-                let state = LockState::read_local(node, &name, MAX_WAITERS_SHOWN);
-                match state.missing_names() {
-                    0 => self.incomplete.remove(&name),
-                    missing => self.incomplete.insert(name.clone(), missing),
-                };
-                if state.queue.iter().any(|key| key.attached) {
-                    self.reported.insert(name);
-                } else if !self.reported.remove(&name) {
-                    continue;
-                }
-                return Ok(LockState { now: state.now.max(self.started_at), ..state });
-            }
-            let delivery = tokio::select! {
-                biased;
-                () = tokio::time::sleep_until(self.next_check), if !self.incomplete.is_empty() => {
-                    self.check_incomplete(node).await;
-                    continue;
-                }
-                delivery = self.watch.next() => delivery,
-            };
-            match delivery {
-                Delivery::Events { events, .. } => {
-                    let names: BTreeSet<Bytes> = events
-                        .iter()
-                        .filter_map(|event| queue_name(event.record.key()))
-                        .filter(|name| self.scope.contains(name))
-                        .map(Bytes::copy_from_slice)
-                        .collect();
-                    self.pending.extend(names);
-                    self.charge.resize(self.memory_bytes());
-                }
-                // The watch fell behind a compaction. Restart from the current state, and also report locks that
-                // have disappeared since.
-                Delivery::Compacted { .. } => {
-                    let mut restarted = LockWatch::begin(node, self.scope.clone()).await?;
-                    restarted
-                        .pending
-                        .extend(self.reported.difference(&restarted.reported).cloned());
-                    restarted.reported.append(&mut self.reported);
-                    self.charge.resize(0);
-                    *self = restarted.within(self.charge.sibling())?;
-                }
-                Delivery::Progress { .. } => {}
-            }
-        }
-    }
-
-    /// Finds the locks whose holders have got further names.
-    async fn check_incomplete(&mut self, node: &Node) {
-        for (name, reported) in &self.incomplete {
-            if LockState::read_local(node, name, MAX_WAITERS_SHOWN).missing_names() != *reported {
-                self.pending.push_back(name.clone());
-            }
-            tokio::task::consume_budget().await;
-        }
-        self.next_check = Instant::now() + MISSING_NAMES_INTERVAL;
     }
 }
 

@@ -169,3 +169,6 @@ def test_a_new_member_only_takes_shards() -> None:
     assert all(new in (old, "d") for old, new in zip(before, after, strict=True))
     assert 70 < after.count("d") < 130
     assert holdfast.shard_owner([], 0) is None
+    for member in "abcd":
+        owned = {shard for shard, owner in enumerate(before) if owner == member}
+        assert holdfast._groups.shards_of(member, tuple("abc"), 400) == owned

@@ -37,7 +37,8 @@ impl Client {
     ///
     /// As [`Client::queue`].
     pub async fn members(&self, group: impl AsRef<[u8]>) -> Result<BTreeSet<Bytes>, Error> {
-        Ok(Members::new(self.queue([group.as_ref(), b"/members"].concat()).await?.holders).ids)
+        let lock = self.queue([group.as_ref(), b"/members"].concat()).await?;
+        Ok(Members::new(lock.holders.iter()).ids)
     }
 
     /// Joins the group `name` as `member`, an id of 1 to 1,024 bytes. After a loss it joins again.
@@ -57,12 +58,22 @@ impl Client {
             (self.session()?.clone(), self.unowned()?.read(&lock).value(member));
         let (terms, followed) = watch::channel(Terms::default());
         let changes = Changes::spawn(self.session()?, 1, |mut report| async move {
+            let mut holders = BTreeMap::<Bytes, Place>::new();
             let receive = |_: &mut WatchRequest, answer: WatchResponse| {
-                if let Some(lock) = answer.lock {
-                    report(Members::new(lock.holders));
+                let WatchResponse { lock, mut joined, left, .. } = answer;
+                if let Some(lock) = lock {
+                    holders.clear();
+                    joined = lock.holders;
+                } else if joined.is_empty() && left.is_empty() {
+                    return;
                 }
+                for place in left {
+                    holders.remove(&place.key);
+                }
+                holders.extend(joined.into_iter().map(|place| (place.key.clone(), place)));
+                report(Members::new(holders.values()));
             };
-            let request = WatchRequest { name: lock, prefix: false };
+            let request = WatchRequest { name: lock, prefix: false, accept_changes: true };
             tokio::select! {
                 biased;
                 error = stay(membership, followed) => error,
@@ -143,7 +154,7 @@ impl Group {
                      stop all members to change that"
                 )));
             }
-            // This can take millions of hashes, and meanwhile a loss must still drop its work.
+            // This can take 100,000 hashes, and meanwhile a loss must still drop its work.
             let share = share(members.ids, self.member.clone(), count);
             let mut share = self.client.session()?.spawn_on_worker(share);
             let share = tokio::select! {
@@ -182,12 +193,11 @@ struct Members {
 }
 
 impl Members {
-    fn new(holders: Vec<Place>) -> Members {
-        let senior =
-            holders.iter().find(|it| it.weight > 1).map(|it| (it.value.clone(), it.weight - 1));
+    fn new<'a>(holders: impl Iterator<Item = &'a Place> + Clone) -> Members {
+        let senior = holders.clone().filter(|it| it.weight > 1).min_by_key(|it| it.token);
         Members {
-            ids: holders.into_iter().map(|it| it.value).filter(|id| !id.is_empty()).collect(),
-            senior,
+            ids: holders.map(|it| it.value.clone()).filter(|id| !id.is_empty()).collect(),
+            senior: senior.map(|it| (it.value.clone(), it.weight - 1)),
         }
     }
 }
@@ -278,7 +288,7 @@ async fn first_output<T>(
 async fn share(members: BTreeSet<Bytes>, member: Vec<u8>, count: u32) -> BTreeSet<u32> {
     let mut share = BTreeSet::new();
     for shard in 0..count {
-        if owner(&members, shard) == Some(&member[..]) {
+        if owns(&member, &members, shard) {
             share.insert(shard);
         }
         // The client's calls share this thread.
@@ -287,11 +297,13 @@ async fn share(members: BTreeSet<Bytes>, member: Vec<u8>, count: u32) -> BTreeSe
     share
 }
 
-/// Rendezvous hashing: the member with the greatest SHA-256 of its id, a zero byte and the shard in decimal.
-fn owner(members: &BTreeSet<Bytes>, shard: u32) -> Option<&[u8]> {
+/// Rendezvous hashing: a shard belongs to the member with the greatest SHA-256 of its id, a zero byte and the shard in
+/// decimal. The search ends at the first greater hash, which takes about ln(members) of them.
+fn owns(member: &[u8], members: &BTreeSet<Bytes>, shard: u32) -> bool {
     let suffix = format!("\0{shard}");
-    let hash = |id: &&[u8]| Sha256::new().chain_update(id).chain_update(&suffix).finalize();
-    members.iter().map(|id| &id[..]).max_by_key(hash)
+    let hash = |id: &[u8]| Sha256::new().chain_update(id).chain_update(&suffix).finalize();
+    let own = hash(member);
+    members.contains(member) && members.iter().all(|id| hash(id) <= own)
 }
 
 #[cfg(test)]
@@ -300,7 +312,10 @@ mod tests {
 
     fn owners(ids: &[&'static str]) -> Vec<u8> {
         let members = ids.iter().map(|id| Bytes::from(*id)).collect();
-        (0..16).map(|shard| owner(&members, shard).unwrap()[0]).collect()
+        let owners = |shard| {
+            ids.iter().filter(|id| owns(id.as_bytes(), &members, shard)).collect::<Vec<_>>()
+        };
+        (0..16).flat_map(owners).map(|id| id.as_bytes()[0]).collect()
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod history;
 mod inferred;
+mod pages;
 pub mod runs;
 mod table;
 pub mod transfer;
@@ -23,6 +24,7 @@ use holdfast_common::once::LOCK_VALUE;
 use serde_json::json;
 use tonic::{Code, Status};
 
+use self::pages::{PagedTable, Pages};
 use super::cluster::ClusterOptions;
 use super::lock::default_owner;
 use super::output::{OutputOptions, json_line};
@@ -34,7 +36,7 @@ use holdfast_messages::pb::etcdserverpb::RangeRequest;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
 use holdfast_messages::pb::holdfastpb::{
-    ForceReleaseRequest, GetRequest, ListRequest, Lock, WatchRequest, WatchResponse,
+    ForceReleaseRequest, GetRequest, Lock, WatchRequest, WatchResponse,
 };
 pub use table::{SHARED_LIMIT, holders, owner_text};
 
@@ -179,7 +181,7 @@ pub async fn run(options: Options) -> ExitCode {
 pub async fn elections(options: ElectionsOptions) -> ExitCode {
     let all = ElectionsAction::Ls { prefix: String::new(), common: options.common };
     code(match options.action.unwrap_or(all) {
-        ElectionsAction::Ls { prefix, common } => list_elections(&prefix, &common).await,
+        ElectionsAction::Ls { prefix, common } => list_elections(prefix, &common).await,
         ElectionsAction::Transfer(options) => transfer::run(options).await,
     })
 }
@@ -207,8 +209,13 @@ async fn run_action(action: Action) -> Result<(), LocksError> {
     match action {
         Action::Ls { prefix, common } => {
             let mut endpoints = common.cluster.open()?;
-            let locks = list(&mut endpoints, &prefix).await?;
-            print(&locks, common.output.is_json(), table::format_locks)
+            let (mut pages, mut table) = (Pages::new(prefix), PagedTable::default());
+            while let Some(locks) = pages.next(&mut endpoints).await? {
+                print(&locks, common.output.is_json(), |locks| {
+                    table.page(table::format_locks(locks))
+                })?;
+            }
+            Ok(())
         }
         Action::Show { name, common } => {
             let mut endpoints = common.cluster.open()?;
@@ -313,15 +320,23 @@ async fn release(
     write(text)
 }
 
-async fn list_elections(prefix: &str, common: &CommonOptions) -> Result<(), LocksError> {
+async fn list_elections(prefix: String, common: &CommonOptions) -> Result<(), LocksError> {
     let mut endpoints = common.cluster.open()?;
-    let mut locks = list(&mut endpoints, prefix).await?;
-    // The members of a group have values too, but only an exclusive holder leads.
-    locks.retain(|lock| !lock.holder.as_ref().is_some_and(table::is_shared));
-    let mut elections = with_values(&endpoints, locks).await?;
-    // Holders of locks do not proclaim a value. That of `once` only marks its waiters as standbys.
-    elections.retain(|(_, value)| !value.is_empty() && value != LOCK_VALUE);
-    print_with_value(&elections, common.output.is_json(), table::format_elections)
+    let (mut pages, mut table) = (Pages::new(prefix), PagedTable::default());
+    while let Some(mut locks) = pages.next(&mut endpoints).await? {
+        // The members of a group have values too, but only an exclusive holder leads.
+        locks.retain(|lock| !lock.holder.as_ref().is_some_and(table::is_shared));
+        let mut elections = with_values(&endpoints, locks).await?;
+        // Holders of locks do not proclaim a value. That of `once` only marks its waiters as standbys.
+        elections.retain(|(_, value)| !value.is_empty() && value != LOCK_VALUE);
+        // The header waits for the first rows, which decide its widths.
+        if !elections.is_empty() || pages.is_complete() {
+            print_with_value(&elections, common.output.is_json(), |it| {
+                table.page(table::format_elections(it))
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// A lock and the value that its holder proclaims. Empty if there is none or the caller may not read it.
@@ -335,7 +350,7 @@ async fn with_values(
         let mut endpoints = endpoints.clone();
         async move {
             let Some(holder) = &lock.holder else { return Ok((lock, Bytes::new())) };
-            if holder.key.is_empty() {
+            if !holder.value_omitted {
                 let value = holder.value.clone();
                 return Ok((lock, value));
             }
@@ -356,77 +371,6 @@ async fn with_values(
     each.buffered(MAX_CONCURRENT_REQUESTS).try_collect().await
 }
 
-/// Lists the locks whose names begin with `prefix`. Prints a note if they were inferred from their keys.
-async fn list(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, ClientError> {
-    match list_pages(endpoints, prefix).await {
-        Err(error) if error.is_unimplemented() => {
-            inferred::print_notice();
-            inferred::list(endpoints, prefix).await
-        }
-        Err(ClientError::Refused(denied)) if denied.code() == tonic::Code::PermissionDenied => {
-            list_readable(endpoints, prefix).await?.ok_or(ClientError::Refused(denied))
-        }
-        listed => listed,
-    }
-}
-
-/// The locks in those parts of `prefix` that the user may read. `None` if there is no such part.
-async fn list_readable(
-    endpoints: &mut Endpoints,
-    prefix: &str,
-) -> Result<Option<Vec<Lock>>, ClientError> {
-    use holdfast_messages::pb::holdfastpb::inspector_client::InspectorClient;
-    use holdfast_messages::pb::holdfastpb::survey_request::Order;
-    use holdfast_messages::pb::holdfastpb::{RightsRequest, SurveyRequest};
-    let limit = endpoints.time_limit();
-    let rights = endpoints
-        .call_with_retry(limit, async |channel| {
-            InspectorClient::new(channel).rights(RightsRequest {}).await
-        })
-        .await;
-    if !rights.is_ok_and(|rights| {
-        rights.readable.iter().any(|span| span.key.starts_with(prefix.as_bytes()))
-    }) {
-        return Ok(None);
-    }
-    notice::print("only the locks that your roles may read are listed");
-    let (mut locks, mut after) = (Vec::new(), Bytes::new());
-    loop {
-        let page = endpoints.call_with_retry(limit, |channel| {
-            let request = SurveyRequest {
-                prefix: prefix.to_owned().into(),
-                order: Order::Name.into(),
-                limit: u32::MAX,
-                after: after.clone(),
-            };
-            async move { InspectorClient::new(channel).survey(request).await }
-        });
-        let page = page.await?;
-        locks.extend(page.locks);
-        if page.next.is_empty() {
-            return Ok(Some(locks));
-        }
-        after = page.next;
-    }
-}
-
-async fn list_pages(endpoints: &mut Endpoints, prefix: &str) -> Result<Vec<Lock>, ClientError> {
-    let (mut locks, mut after) = (Vec::new(), Bytes::new());
-    loop {
-        let page = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
-            let prefix = prefix.to_owned().into();
-            let request = ListRequest { prefix, limit: 0, after: after.clone() };
-            async move { locks_client(channel).list(request).await }
-        });
-        let page = page.await?;
-        locks.extend(page.locks);
-        if page.next.is_empty() {
-            return Ok(locks);
-        }
-        after = page.next;
-    }
-}
-
 /// Prints the lock after each change until a signal ends the process. If the member fails, the next endpoint is
 /// used and prints the current state again.
 async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), LocksError> {
@@ -444,7 +388,7 @@ async fn watch(mut endpoints: Endpoints, name: &str, json: bool) -> Result<(), L
     };
     loop {
         let opened = endpoints.call_with_retry(endpoints.time_limit(), |channel| {
-            let request = WatchRequest { name: name.to_owned().into(), prefix: false };
+            let request = WatchRequest { name: name.to_owned().into(), ..Default::default() };
             async move { locks_client(channel).watch(with_leader(request)).await }
         });
         let why = match opened.await {

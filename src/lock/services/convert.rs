@@ -6,6 +6,7 @@ use prost::Message;
 
 use crate::locks::{LockList, LockState, TokenStatus};
 use crate::session::loss::Cause;
+use crate::watch::{HolderChanges, Update};
 use holdfast_base::types::Timestamp;
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::check_response;
@@ -130,6 +131,20 @@ impl ResponseBuilder<'_> {
         lock
     }
 
+    pub fn update(&self, update: Update, reader: &Caller) -> pb::WatchResponse {
+        let mut response = pb::WatchResponse { header: self.header(), ..Default::default() };
+        match update {
+            Update::Lock(state) => response.lock = Some(self.lock(&state, reader)),
+            Update::Holders(HolderChanges { joined, left, now }) => {
+                response.joined =
+                    joined.iter().map(|(key, ahead)| self.place(key, *ahead, now)).collect();
+                response.left =
+                    left.into_iter().map(|key| pb::Place { key, ..Default::default() }).collect();
+            }
+        }
+        response
+    }
+
     /// A key in the queue with `ahead` others before it.
     pub fn place(&self, key: &QueueKey, ahead: usize, now: Timestamp) -> pb::Place {
         let label = key.info.as_ref();
@@ -164,6 +179,7 @@ impl ResponseBuilder<'_> {
             limit: share.map_or(1, |share| share.limit),
             slot: share.map_or(key.holds.then_some(0), |share| share.slot),
             value: bytes::Bytes::copy_from_slice(value.unwrap_or_default()),
+            value_omitted: value.is_none(),
             waits_for: (!key.missing_names.is_empty()).then(bytes::Bytes::new),
         }
     }

@@ -14,10 +14,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::QueueServices;
-use crate::locks::{
-    self, LockState, LockWatch, NotGranted, ReleaseHoldResult, ReleaseResult, Scope, Wait,
-};
+use crate::locks::{self, NotGranted, ReleaseHoldResult, ReleaseResult, Wait};
 use crate::request::{self, IfTaken, Kind, SESSION_TTL_SECONDS, Terms};
+use crate::watch::{LockWatch, Scope};
 use holdfast_base::sync::until_true;
 use holdfast_base::types::text::escaped;
 use holdfast_base::types::{KeyRange, LeaseId};
@@ -356,6 +355,7 @@ impl Locks for LocksService {
         let (metadata, request) = checked_parts(&self.queues.node, request)?;
         let scope = match request.prefix {
             true => Scope::Prefix(request.name),
+            false if request.accept_changes => Scope::Holders(checked_name(request.name)?),
             false => Scope::Name(checked_name(request.name)?),
         };
         let node = self.queues.node.clone();
@@ -383,7 +383,7 @@ impl Locks for LocksService {
                 if synced && !watch_state.sent_synced {
                     watch_state.sent_synced = true;
                     let header = responses.header();
-                    let synced = pb::WatchResponse { header, lock: None, synced: true };
+                    let synced = pb::WatchResponse { header, synced: true, ..Default::default() };
                     return Some((Ok(synced), watch_state));
                 }
                 let mut stopping = node.replica.stopping();
@@ -391,11 +391,9 @@ impl Locks for LocksService {
                     next = watch_state.watch.next(&node) => next.map_err(from_watch_failure),
                     () = until_true(&mut stopping) => Err(LockRefusal::Stopping.into()),
                 };
-                let message = next.and_then(|state: LockState| {
+                let message = next.and_then(|update| {
                     let reader = node.logins.present_rights(watch_state.user.as_ref());
-                    let lock =
-                        Some(responses.lock(&state, &reader.map_err(status::holdfast_status)?));
-                    Ok(pb::WatchResponse { header: responses.header(), lock, synced: false })
+                    Ok(responses.update(update, &reader.map_err(status::holdfast_status)?))
                 });
                 watch_state.failed = message.is_err();
                 Some((message, watch_state))

@@ -3,7 +3,7 @@
 use tonic::{Code, Status};
 
 use crate::call::EnterFailure;
-use crate::locks::WatchFailure;
+use crate::watch::WatchFailure;
 use holdfast_grpc::status::{LockRefusal, holdfast_status};
 use holdfast_messages::pb::holdfastpb::Reason;
 use holdfast_messages::reason::own_status;

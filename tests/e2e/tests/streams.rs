@@ -318,8 +318,10 @@ impl Client {
 
     /// Watches a lock that does not change.
     async fn watch_lock(self, run: &Run, channel: &Channel) -> Result<(), Status> {
-        let request =
-            self.request(tokio_stream::once(v1::WatchRequest { name: HELD.into(), prefix: false }));
+        let request = self.request(tokio_stream::once(v1::WatchRequest {
+            name: HELD.into(),
+            ..Default::default()
+        }));
         let mut answers: Streaming<AnyResponse> =
             raw::streaming_with(channel, "/holdfast.v1.Locks/Watch", request).await?;
         next(&mut answers).await?;

@@ -146,9 +146,9 @@ fn locks_and_elections() -> Lines {
         ..pb::Lock::default()
     };
     vec![
-        line("watch_request", pb::WatchRequest { name: bytes("a"), prefix: false }),
-        line("watch_lock", pb::WatchResponse { header, lock: Some(lock), synced: false }),
-        line("watch_synced", pb::WatchResponse { header, lock: None, synced: true }),
+        line("watch_request", pb::WatchRequest { name: bytes("a"), ..Default::default() }),
+        line("watch_lock", pb::WatchResponse { header, lock: Some(lock), ..Default::default() }),
+        line("watch_synced", pb::WatchResponse { header, synced: true, ..Default::default() }),
         line(
             "proclaim_request",
             pb::ProclaimRequest { name: bytes("a"), term: TOKEN, value: bytes("v") },

@@ -61,3 +61,18 @@ async fn names_keep_their_script_and_lose_their_control_characters() {
         assert!(rest != text && rest.is_ascii() && !rest.contains('\x1b'), "{text:?}");
     }
 }
+
+#[tokio::test]
+async fn a_listing_of_several_pages_has_one_header_and_each_lock_once() {
+    let (_cluster, at) = member().await;
+    let names = Vec::from_iter((0..1_100).map(|number| format!("job/{number:04}")));
+    hold(&at, &Vec::from_iter(names.iter().map(String::as_str))).await;
+    for command in ["locks", "elections"] {
+        let table = output(&at, &[command]).await;
+        let first_cells = table.lines().map(|line| line.split_once(' ').unwrap().0);
+        assert!(
+            first_cells.eq(["NAME"].into_iter().chain(names.iter().map(String::as_str))),
+            "{table}"
+        );
+    }
+}

@@ -315,7 +315,8 @@ async fn locks_and_elections_authenticate_their_callers() {
     );
     let list = holdfastpb::ListRequest { prefix: "rw".into(), ..Default::default() };
     assert_eq!(answers!(locks.list, tokens, list.clone()), own("ok"));
-    let watch = |name: &'static str| holdfastpb::WatchRequest { name: name.into(), prefix: false };
+    let watch =
+        |name: &'static str| holdfastpb::WatchRequest { name: name.into(), ..Default::default() };
     assert_eq!(answers!(locks.watch, tokens, watch("xx")), own(OWN_DENIED));
     let check = holdfastpb::CheckRequest { name: "xx".into(), token: 5 };
     assert_eq!(answers!(locks.check, tokens, check.clone()), own(OWN_DENIED));

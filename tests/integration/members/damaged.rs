@@ -102,7 +102,10 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
             own::ListRequest { prefix: name(), limit: 5, after: value() },
         ),
         to("/holdfast.v1.Locks/Get", own::GetRequest { name: name() }),
-        to("/holdfast.v1.Locks/Watch", own::WatchRequest { name: name(), prefix: true }),
+        to(
+            "/holdfast.v1.Locks/Watch",
+            own::WatchRequest { name: name(), prefix: true, ..Default::default() },
+        ),
         to(
             "/holdfast.v1.Locks/RequestRelease",
             own::RequestReleaseRequest { name: name(), token: 2, by: text(), reason: text() },

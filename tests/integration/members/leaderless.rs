@@ -41,8 +41,11 @@ async fn calls_that_wait_or_watch_end() {
         .acquire(AcquireRequest { name: "m".into(), lease: 1, ..Default::default() })
         .await
         .unwrap();
-    let mut watch =
-        locks.watch(WatchRequest { name: "m".into(), prefix: false }).await.unwrap().into_inner();
+    let mut watch = locks
+        .watch(WatchRequest { name: "m".into(), ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner();
     let observe = ObserveRequest { name: "m".into(), ..Default::default() };
     let mut observer = elections.observe(observe).await.unwrap().into_inner();
     let acquire = AcquireRequest { name: "m".into(), lease: 2, ..Default::default() };

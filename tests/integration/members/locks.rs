@@ -3,7 +3,7 @@
 use tonic::{Code, Status};
 
 use super::failover::leader_of;
-use super::sessions::{Stream, WRITE};
+use super::sessions::{READ, Stream, WRITE};
 use super::*;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
@@ -336,7 +336,7 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
         clients.push(client(member).await);
     }
     let [_, second, third] = &mut clients[..] else { panic!("three members") };
-    let watch = WatchRequest { name: "jo".into(), prefix: true };
+    let watch = WatchRequest { name: "jo".into(), prefix: true, ..Default::default() };
     let mut seen = third.watch(watch).await.unwrap().into_inner();
     let mut next = async || within("a change", seen.message()).await.unwrap().unwrap();
     assert!(next().await.synced);
@@ -379,4 +379,35 @@ async fn any_member_forwards_release_requests_and_reports_changes() {
     for member in cluster {
         member.kill().await;
     }
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_watch_that_accepts_changes_gets_whole_states_only_around_waiters() {
+    let cluster = cluster(1, &[]).await;
+    latest(&cluster[0]).await;
+    let mut session = Stream::open_as(&cluster[0], "").await;
+    let first = session.take(1, &[("group", READ)]).await;
+    let watch = WatchRequest { name: "group".into(), prefix: false, accept_changes: true };
+    let mut seen = client(&cluster[0]).await.watch(watch).await.unwrap().into_inner();
+    let mut next = async || within("a change", seen.message()).await.unwrap().unwrap();
+    let tokens = |places: &[Place]| Vec::from_iter(places.iter().map(|place| place.token));
+    assert_eq!(tokens(&next().await.lock.unwrap().holders), [first.token]);
+    assert!(next().await.synced);
+
+    session.take(2, &[("group/nested", READ)]).await;
+    let second = session.take(3, &[("group", READ)]).await;
+    let joined = next().await;
+    assert_eq!((tokens(&joined.joined), joined.lock), (vec![second.token], None));
+    session.leave(3).await;
+    let left = next().await;
+    assert_eq!((&left.left[0].key, left.lock), (&joined.joined[0].key, None));
+
+    // The reader behind a writer is granted without a change of its key.
+    session.queue(4, &[("group", WRITE)]).await;
+    assert_eq!(next().await.lock.unwrap().waiting, 1);
+    let third = session.queue(5, &[("group", READ)]).await;
+    assert_eq!(next().await.lock.unwrap().waiting, 2);
+    session.send(session_request::Request::Leave(session_request::Leave { id: 4 }));
+    assert_eq!(tokens(&next().await.lock.unwrap().holders), [first.token, third]);
 }

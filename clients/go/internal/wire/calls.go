@@ -15,16 +15,45 @@ const (
 	AuthenticateMethod  = "/etcdserverpb.Auth/Authenticate"
 )
 
-// EncodeWatch returns the WatchRequest or GetRequest for one lock.
+// EncodeWatch returns the GetRequest or WatchRequest for one lock.
 func EncodeWatch(name string) []byte {
 	return encoder{}.string(1, name)
 }
 
+// EncodeWatchOfHolders returns a WatchRequest that accepts changes of the holders.
+func EncodeWatchOfHolders(name string) []byte {
+	return encoder{}.string(1, name).bool(3, true)
+}
+
 // A Place is a holder or a waiter.
 type Place struct {
-	Owner, Value  string
-	Token         int64
-	Weight, Limit uint32
+	Key, Owner, Value string
+	Token             int64
+	Weight, Limit     uint32
+}
+
+func (d decoder) places(number uint64) (places []Place) {
+	for _, p := range d.repeated(number) {
+		places = append(places, Place{p.string(2), p.string(7), p.string(19), p.int(3), p.uint32(16), p.uint32(17)})
+	}
+	return places
+}
+
+// UpdateHolders applies a WatchResponse to the holders of a shared lock, by their keys. It reports whether that had news.
+func UpdateHolders(holders map[string]Place, data []byte) (hasNews bool, err error) {
+	response := decode(data)
+	joined, left := response.places(4), response.places(5)
+	if response.has(2) {
+		clear(holders)
+		joined = response.message(2).places(6)
+	}
+	for _, place := range left {
+		delete(holders, place.Key)
+	}
+	for _, place := range joined {
+		holders[place.Key] = place
+	}
+	return response.has(2) || len(joined)+len(left) > 0, *response.err
 }
 
 // A Lock is the queue of a name.
@@ -37,12 +66,7 @@ type Lock struct {
 func DecodeLock(data []byte) (lock Lock, hasLock bool, err error) {
 	response := decode(data)
 	fields := response.message(2)
-	places := func(number uint64) (places []Place) {
-		for _, p := range fields.repeated(number) {
-			places = append(places, Place{p.string(7), p.string(19), p.int(3), p.uint32(16), p.uint32(17)})
-		}
-		return places
-	}
+	places := fields.places
 	if lock = (Lock{places(6), places(3), int(fields.int(7)), int(fields.int(4))}); lock.Holders == nil {
 		lock.Holders = places(2)
 	}

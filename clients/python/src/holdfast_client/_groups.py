@@ -30,11 +30,24 @@ RESTART_SECONDS = 1.0
 
 def shard_owner(members: Iterable[str], shard: int) -> str | None:
     """Returns the member to which a shard belongs, or None without members."""
+    return max(members, key=lambda member: _score(to_bytes("member", member), shard), default=None)
 
-    def score(member: str) -> bytes:
-        return hashlib.sha256(b"%s\0%d" % (to_bytes("member", member), shard)).digest()
 
-    return max(members, key=score, default=None)
+def _score(member: bytes, shard: int) -> bytes:
+    return hashlib.sha256(b"%s\0%d" % (member, shard)).digest()
+
+
+def shards_of(member: str, members: tuple[str, ...], count: int) -> set[int]:
+    """Each search ends at the first greater score, which takes about ln(members) hashes."""
+    if member not in members:
+        return set()
+    own, ids = to_bytes("member", member), [to_bytes("member", each) for each in members]
+
+    def is_own(shard: int) -> bool:
+        score = _score(own, shard)
+        return all(_score(other, shard) <= score for other in ids)
+
+    return set(filter(is_own, range(count)))
 
 
 class Membership:
@@ -121,8 +134,7 @@ class Sharing:
             )
         if members != self._members:
             self._members = members
-            numbers = range(self._count)
-            self._owned = {n for n in numbers if shard_owner(members, n) == membership.member}
+            self._owned = shards_of(membership.member, members, self._count)
         for number, ticket in list(self.working.items()):
             if ticket.has_left():
                 del self.working[number]

@@ -113,16 +113,22 @@ class Members(Job[None]):
         self.on_sweep()
 
     async def _follow(self) -> None:
-        holders: tuple[pb.Place, ...] = ()
+        holders: dict[bytes, pb.Place] = {}
 
         async def receive(data: bytes) -> None:
-            nonlocal holders
             answer = _codec.decode(pb.WatchResponse, data)
-            if answer.lock or answer.synced:
-                holders = answer.lock.holders if answer.lock else holders
-                self.senior = next((place for place in holders if place.weight > 1), None)
-                self.members = member_ids(holders)
-                self.changes.notify()
+            if not (answer.lock or answer.synced or answer.joined or answer.left):
+                return
+            if answer.lock:
+                holders.clear()
+            for place in answer.left:
+                holders.pop(place.key, None)
+            for place in answer.lock.holders if answer.lock else answer.joined:
+                holders[place.key] = place
+            sharers = (place for place in holders.values() if place.weight > 1)
+            self.senior = min(sharers, key=lambda place: place.token, default=None)
+            self.members = member_ids(holders.values())
+            self.changes.notify()
 
-        request = pb.WatchRequest(self._name)
+        request = pb.WatchRequest(self._name, accept_changes=True)
         await self.engine.calls.stream("/holdfast.v1.Locks/Watch", request, receive)

@@ -139,6 +139,7 @@ class Place:
     value: Annotated[bytes, 19] = b""
     weight: Annotated[int, 16] = 0
     limit: Annotated[int, 17] = 0
+    key: Annotated[bytes, 2] = b""
 
 
 @dataclass(frozen=True)
@@ -201,6 +202,7 @@ class Move:
 @dataclass(frozen=True)
 class WatchRequest:
     name: Annotated[bytes, 1] = b""
+    accept_changes: Annotated[bool, 3] = False
 
 
 @dataclass(frozen=True)
@@ -217,6 +219,8 @@ class Lock:
 class WatchResponse:
     lock: Annotated[Lock | None, 2] = None
     synced: Annotated[bool, 3] = False
+    joined: Annotated[tuple[Place, ...], 4] = ()
+    left: Annotated[tuple[Place, ...], 5] = ()
 
 
 @dataclass(frozen=True)

@@ -143,7 +143,7 @@ async fn streams_end_with_their_right_but_not_with_their_token() {
     let mut leaders =
         ElectionsClient::new(channel.clone()).observe(request).await.unwrap().into_inner();
     next(&mut leaders).await.unwrap();
-    let request = by(&u, holdfastpb::WatchRequest { name: "rw".into(), prefix: false });
+    let request = by(&u, holdfastpb::WatchRequest { name: "rw".into(), ..Default::default() });
     let mut locks = LocksClient::new(channel.clone()).watch(request).await.unwrap().into_inner();
     while !next(&mut locks).await.unwrap().synced {}
 
