@@ -116,6 +116,11 @@ def test_a_wait_that_ends_without_a_handle_leaves_nothing(secure: Cluster) -> No
     assert not secure.places(NAME)
 
 
+def test_a_member_without_the_routes_ends_the_wait() -> None:
+    with Cluster("--enable-grpc-gateway=false", members=1) as cluster:
+        assert "--enable-grpc-gateway" in says(cluster, ACQUIRE, 1)
+
+
 def test_only_the_newest_queued_build_deploys(secure: Cluster) -> None:
     recipe, running = lines_with("superseded", "recipes"), acquire(secure)
     builds = {}

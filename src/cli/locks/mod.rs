@@ -26,7 +26,7 @@ use tonic::{Code, Status};
 
 use self::pages::{PagedTable, Pages};
 use super::cluster::ClusterOptions;
-use super::lock::default_owner;
+use super::lock::{default_owner, handle};
 use super::output::{OutputOptions, json_line};
 use super::{notice, outage};
 use crate::cli::client::ClientError;
@@ -64,7 +64,11 @@ Examples:
   holdfast locks                  all locks and elections: the same as holdfast locks ls
   holdfast locks show deploy      one lock, with its holders and waiters
   holdfast locks history deploy   who has held it, and how that ended
-  holdfast locks release deploy --token 52 --reason 'host is gone'";
+  holdfast locks release deploy --token 52 --reason 'host is gone'
+  holdfast locks acquire deploy --ttl 30m   take it for several steps of a pipeline";
+
+const RELEASE_USAGE: &str = "holdfast locks release --handle <HANDLE> [OPTIONS]
+       holdfast locks release <NAME> --token <TOKEN> --reason <REASON> [OPTIONS]";
 
 #[derive(Debug, Clone, Subcommand)]
 enum Action {
@@ -101,16 +105,25 @@ enum Action {
         #[command(flatten)]
         common: CommonOptions,
     },
-    /// Release a lock by force, or remove a waiter. A holder may still be working, and only fencing prevents its writes
+    /// Wait for a lock, print its handle and exit. The lock stays until it is released or --ttl has passed
+    Acquire(handle::AcquireOptions),
+    /// Extend the lock of a handle by its --ttl, and print its fencing token
+    Renew(handle::RenewOptions),
+    /// Release your own lock by its handle, or remove any holder or waiter by force. That holder may still be working
+    #[command(override_usage = RELEASE_USAGE)]
     Release {
+        /// What `locks acquire` has printed. The exit code is 74 if the lock was lost or released before
+        #[arg(long, conflicts_with_all = ["name", "token", "reason", "by"])]
+        handle: Option<String>,
         /// Name of the lock
-        name: String,
+        #[arg(required_unless_present = "handle")]
+        name: Option<String>,
         /// Token of the holder or waiter, as `locks show` prints it. No other client is affected
-        #[arg(long)]
-        token: i64,
+        #[arg(long, required_unless_present = "handle")]
+        token: Option<i64>,
         /// Reason, which is recorded and sent to that client
-        #[arg(long)]
-        reason: String,
+        #[arg(long, required_unless_present = "handle")]
+        reason: Option<String>,
         /// Name of the person or program that releases the lock, also recorded [default: HOST:PID]
         #[arg(long)]
         by: Option<String>,
@@ -174,7 +187,7 @@ enum LocksError {
 /// Runs the subcommand `locks`. The exit code is 1 if a request is rejected.
 pub async fn run(options: Options) -> ExitCode {
     let all = Action::Ls { prefix: String::new(), common: options.common };
-    code(run_action(options.action.unwrap_or(all)).await)
+    run_action(options.action.unwrap_or(all)).await.unwrap_or_else(|error| code(Err(error)))
 }
 
 /// Runs the subcommand `elections`.
@@ -205,8 +218,8 @@ fn code(done: Result<(), LocksError>) -> ExitCode {
     }
 }
 
-async fn run_action(action: Action) -> Result<(), LocksError> {
-    match action {
+async fn run_action(action: Action) -> Result<ExitCode, LocksError> {
+    let done = match action {
         Action::Ls { prefix, common } => {
             let mut endpoints = common.cluster.open()?;
             let (mut pages, mut table) = (Pages::new(prefix), PagedTable::default());
@@ -240,12 +253,26 @@ async fn run_action(action: Action) -> Result<(), LocksError> {
             let mut endpoints = common.cluster.open()?;
             history::print(&mut endpoints, &name, limit.unwrap_or(0), common.output.is_json()).await
         }
-        Action::Release { name, token, reason, by, common } => {
+        Action::Acquire(options) => return Ok(handle::acquire(options).await),
+        Action::Renew(options) => return Ok(handle::renew(options).await),
+        Action::Release { handle: Some(handle), common, .. } => {
+            return Ok(handle::release(&handle, &common.cluster).await);
+        }
+        Action::Release {
+            name: Some(name),
+            token: Some(token),
+            reason: Some(reason),
+            by,
+            common,
+            ..
+        } => {
             let mut endpoints = common.cluster.open()?;
             let by = by.unwrap_or_else(default_owner);
             release(&mut endpoints, &name, token, &reason, &by, &common).await
         }
-    }
+        Action::Release { .. } => unreachable!("the flags require a handle, or all of the others"),
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }
 
 fn locks_client(channel: Channel) -> LocksClient<Channel> {
@@ -494,6 +521,8 @@ mod tests {
         assert!(parse(&["release", "a", "--token", "5", "--reason", "stuck"]).is_ok());
         assert!(parse(&["release", "a", "--reason", "stuck"]).is_err());
         assert!(parse(&["release", "a", "--token", "5"]).is_err());
+        assert!(parse(&["release", "--handle", "h"]).is_ok());
+        assert!(parse(&["release", "a", "--handle", "h"]).is_err());
     }
 
     #[test]

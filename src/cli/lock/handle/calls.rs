@@ -59,10 +59,14 @@ async fn send(channel: Channel, verb: &str, fields: Value) -> Result<Response<Re
     let body = axum::body::to_bytes(axum::body::Body::new(body), MAX_RESPONSE_BYTES).await;
     let body = body.map_err(|error| Status::unavailable(error.to_string()))?;
     let Ok(body) = serde_json::from_slice::<Value>(&body) else {
-        return Err(Status::unavailable(format!(
-            "/v1/locks has answered {} without JSON: the endpoint must serve plain HTTP too",
-            head.status
-        )));
+        let text = format!("/v1/locks has responded with {}, and no JSON", head.status);
+        return Err(match head.status {
+            StatusCode::NOT_FOUND | StatusCode::UNSUPPORTED_MEDIA_TYPE => Status::unimplemented(
+                text + ": the endpoints must serve HTTP as well as gRPC, and --enable-grpc-gateway must be on",
+            ),
+            // A proxy may have lost its member.
+            _ => Status::unavailable(text),
+        });
     };
     let message = body["message"].as_str().unwrap_or(head.status.as_str()).to_owned();
     match body["error"].as_str() {
