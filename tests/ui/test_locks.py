@@ -36,7 +36,7 @@ def test_the_longest_wait_is_first(page: Page, cluster: Cluster) -> None:
 
 def test_locks_appear_and_vanish_unless_the_page_is_paused(page: Page, cluster: Cluster) -> None:
     page.goto(cluster.page("locks?prefix=live/"))
-    expect(page.get_by_text("No lock begins with this prefix")).to_be_visible()
+    expect(page.get_by_text("No lock in use matches")).to_be_visible()
     grant = cluster.hold("live/job", "worker")
     expect(column(page, "Locks", "Holder")).to_have_text(["worker"])
 
@@ -72,7 +72,7 @@ def test_the_keyboard_finds_and_opens_a_lock(page: Page, cluster: Cluster) -> No
     page.keyboard.press("/")
     page.keyboard.type("keyboard/")
     page.keyboard.press("Enter")
-    expect(page).to_have_url(re.compile("prefix=keyboard%2F$"))
+    expect(page).to_have_url(re.compile("search=keyboard%2F$"))
     expect(column(page, "Locks", "Name")).to_have_text(["keyboard/a", "keyboard/b"])
     page.keyboard.press("ArrowDown")
     page.keyboard.press("j")
@@ -84,6 +84,39 @@ def test_the_keyboard_finds_and_opens_a_lock(page: Page, cluster: Cluster) -> No
     expect(page.get_by_role("heading", level=1)).to_have_text("keyboard/b")
     page.go_back()
     expect(page.get_by_role("searchbox")).to_have_value("keyboard/")
+
+
+def test_a_search_finds_what_a_worker_holds_and_waits_for(page: Page, cluster: Cluster) -> None:
+    cluster.hold("found/deploy/prod", "Build-7:4711")
+    cluster.hold("found/invoice", "another")
+    cluster.wait("found/invoice", "first in line")
+    cluster.wait("found/invoice", "build-7:4712")
+    cluster.hold("found/other", "build-8:4711")
+    # This view has no search of its own.
+    page.goto(cluster.page("cluster"))
+    expect(freshness(page)).to_have_text("Live")
+    page.keyboard.type("/uild-7")
+    expect(column(page, "Locks", "Name")).to_have_text(["found/invoice", "found/deploy/prod"])
+    expect(column(page, "Locks", "Found")).to_have_text(["build-7:4712Waits", "Build-7:4711Holds"])
+    check_layout(page, "search")
+    page.get_by_role("searchbox").fill("Y/PROD")
+    expect(column(page, "Locks", "Name")).to_have_text(["found/deploy/prod"])
+
+
+def test_a_search_that_reaches_its_limit_says_so_and_continues(
+    page: Page, cluster: Cluster
+) -> None:
+    """The member's own test has the limit, which would take 100,000 locks here."""
+    cluster.hold("limit/a", "worker")
+    cluster.hold("limit/b", "worker")
+    page.route("**/Survey", lambda route: route.fulfill(json={"searched_until": b64("limit/a")}))
+    page.goto(cluster.page("locks?search=limit/"))
+    expect(page.get_by_text("This one ends at limit/a.")).to_be_visible()
+    page.get_by_role("link", name="Search further").click()
+    page.unroute("**/Survey")
+    expect(column(page, "Locks", "Name")).to_have_text(["limit/b"])
+    page.get_by_role("link", name="Search from the start").click()
+    expect(column(page, "Locks", "Name")).to_have_text(["limit/a", "limit/b"])
 
 
 def test_an_election_shows_its_leader_term_and_value(page: Page, cluster: Cluster) -> None:

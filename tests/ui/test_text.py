@@ -35,7 +35,7 @@ def test_a_name_is_shown_found_and_opened(page: Page, cluster: Cluster, case: st
     cluster.put(name, name)
     page.goto(cluster.page())
     page.get_by_role("searchbox").fill(shown)
-    expect(page).to_have_url(re.compile("prefix="))
+    expect(page).to_have_url(re.compile("search="))
     expect(column(page, "Locks", "Name")).to_have_text([shown])
     rows(page, "Locks").get_by_role("link").click()
     expect(page.get_by_role("heading", level=1)).to_have_text(shown)

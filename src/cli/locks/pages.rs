@@ -72,6 +72,7 @@ impl Pages {
                 order: Order::Name.into(),
                 limit: u32::MAX,
                 after: after.clone(),
+                ..SurveyRequest::default()
             };
             let page = endpoints.call_with_retry(limit, |channel| {
                 let request = request.clone();

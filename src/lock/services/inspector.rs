@@ -57,6 +57,14 @@ impl InspectorService {
         }
         (state.length > 0).then_some(lock)
     }
+
+    /// Empty if no holder or waiter of the lock `name` matches.
+    fn first_match(&self, name: &[u8], search: &[u8], now: Timestamp) -> pb::Place {
+        let Some((entry, ahead)) = self.node.first_match(name, search) else {
+            return pb::Place::default();
+        };
+        pb::Place { key: Bytes::new(), ..self.responses().place(&entry, ahead, now) }
+    }
 }
 
 #[tonic::async_trait]
@@ -78,20 +86,35 @@ impl Inspector for InspectorService {
             limit => SURVEY_MAX.min(limit as usize),
         };
         let by_wait = request.order() == Order::LongestWait;
-        let query = SurveyQuery { prefix: request.prefix, by_wait, after, max_locks };
+        let search = request.search;
+        let search_after = Some(request.search_after).filter(|name| !name.is_empty());
+        let query = SurveyQuery {
+            prefix: request.prefix,
+            by_wait,
+            after,
+            max_locks,
+            search: search.clone(),
+            search_after,
+        };
         let _turn = self.surveys.acquire().await.expect("it is never closed");
         let survey = self.node.survey(query, is_visible).await;
         check_auth_unchanged(&self.node, &caller)?;
 
-        let (mut locks, mut used_bytes, mut taken) = (Vec::new(), 0, 0);
+        let searched_until = survey.searched_until.unwrap_or_default();
+        let (mut locks, mut matches) = (Vec::new(), Vec::new());
+        let (mut used_bytes, mut taken) = (searched_until.len(), 0);
         for (_, name) in &survey.page {
             let lock = self.summary(name, read_at, &caller);
+            let is_searched = lock.is_some() && !search.is_empty();
+            let found = is_searched.then(|| self.first_match(name, &search, read_at));
             used_bytes += lock.as_ref().map_or(0, Message::encoded_len);
+            used_bytes += found.as_ref().map_or(0, Message::encoded_len);
             // The name may be repeated in `next`.
             if taken > 0 && used_bytes + name.len() > convert::MAX_LISTED_BYTES {
                 break;
             }
             locks.extend(lock);
+            matches.extend(found);
             taken += 1;
         }
         let has_more = survey.has_more || taken < survey.page.len();
@@ -103,7 +126,14 @@ impl Inspector for InspectorService {
             waiters: count(survey.waiters),
         });
         let header = self.responses().header();
-        Ok(Response::new(pb::SurveyResponse { header, locks, next, totals }))
+        Ok(Response::new(pb::SurveyResponse {
+            header,
+            locks,
+            next,
+            totals,
+            matches,
+            searched_until,
+        }))
     }
 
     async fn history(

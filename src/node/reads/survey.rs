@@ -12,17 +12,59 @@ use crate::Node;
 use holdfast_state_machine::{Machine, QueueKey};
 
 const QUEUES_PER_STEP: usize = 512;
+/// A search looks up each queue entry, and the web UI repeats it every second. These limits are stated in the proto.
+const MAX_SEARCHED_ENTRIES: usize = 100_000;
+const MAX_SEARCHED_PER_LOCK: usize = 1_000;
+const MAX_SEARCHED_NAME_BYTES: usize = 4 << 10;
 
 /// The position of a lock in a survey's order: a rank, then the name. The rank is the token of the first waiter, which
 /// orders waiters by their arrival. Locks without a waiter, and all in the order of names, have [`i64::MAX`].
 pub type SurveyPosition = (i64, Bytes);
 
+#[derive(Default)]
 pub struct SurveyQuery {
     pub prefix: Bytes,
     pub by_wait: bool,
     /// The page begins after this position.
     pub after: Option<SurveyPosition>,
     pub max_locks: usize,
+    /// Unless it is empty, only the locks with this text in their name or a client's count.
+    pub search: Bytes,
+    /// Only the locks after the one with this name count.
+    pub search_after: Option<Bytes>,
+}
+
+/// A text to find in the names of locks and of their clients.
+struct Search {
+    lowercase: String,
+}
+
+impl Search {
+    /// `None` for an empty `text`.
+    fn new(text: &[u8]) -> Option<Search> {
+        (!text.is_empty()).then(|| Search { lowercase: lowercase(text) })
+    }
+
+    fn is_in(&self, text: &[u8]) -> bool {
+        lowercase(&text[..text.len().min(MAX_SEARCHED_NAME_BYTES)]).contains(&self.lowercase)
+    }
+
+    /// The first matching entry of the queue `name`, and the number of entries before it.
+    fn entry_in(&self, machine: &Machine, name: &[u8]) -> Option<(QueueKey, usize)> {
+        let (entries, _) = machine.queue(name, MAX_SEARCHED_PER_LOCK);
+        entries.into_iter().zip(0..).find(|(entry, _)| {
+            entry.info.as_ref().is_some_and(|info| {
+                self.is_in(info.owner.as_bytes())
+                    || info.registration.as_ref().is_some_and(|it| self.is_in(it.user.as_bytes()))
+                    // Any number would otherwise match some ports.
+                    || info.client.starts_with(&self.lowercase)
+            })
+        })
+    }
+}
+
+fn lowercase(text: &[u8]) -> String {
+    String::from_utf8_lossy(text).to_lowercase()
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -35,6 +77,8 @@ pub struct Survey {
     /// The places that have their turn.
     pub holders: usize,
     pub waiters: usize,
+    /// The last lock that a search has examined, if it has reached its limit.
+    pub searched_until: Option<Bytes>,
 }
 
 impl Node {
@@ -47,6 +91,11 @@ impl Node {
         scan.finish()
     }
 
+    /// The first entry of the queue `name` that matches `search`, and the number of entries before it.
+    pub fn first_match(&self, name: &[u8], search: &[u8]) -> Option<(QueueKey, usize)> {
+        Search::new(search)?.entry_in(&self.replica.machine(), name)
+    }
+
     /// The first place of the queue `name` that does not have its turn, and the number of places before it.
     pub fn first_waiter(&self, name: &[u8]) -> Option<(QueueKey, usize)> {
         let machine = self.replica.machine();
@@ -57,29 +106,49 @@ impl Node {
 
 struct Scan {
     query: SurveyQuery,
+    search: Option<Search>,
     /// The last queue that was visited.
     last: Option<Bytes>,
     /// The first positions so far: at most one more than the page has.
     best: BinaryHeap<SurveyPosition>,
     survey: Survey,
+    /// How many more queue entries a search may examine.
+    entries_left: usize,
 }
 
 impl Scan {
     fn new(query: SurveyQuery) -> Scan {
-        Scan { query, last: None, best: BinaryHeap::new(), survey: Survey::default() }
+        let last = query.search_after.clone().filter(|name| *name >= query.prefix);
+        let search = Search::new(&query.search);
+        let (best, survey) = Default::default();
+        Scan { query, search, last, best, survey, entries_left: MAX_SEARCHED_ENTRIES }
     }
 
     /// Visits some more queues. Returns whether others may follow.
     fn step(&mut self, machine: &Machine, is_visible: &impl Fn(&[u8]) -> bool) -> bool {
-        let Scan { query, last, best, survey } = self;
+        let Scan { query, search, last, best, survey, entries_left } = self;
         let start = last.as_deref().map_or(Bound::Included(&query.prefix[..]), Bound::Excluded);
-        let mut visited = None;
+        let (mut visited, mut searched) = (None, 0);
         for (name, size) in machine.queue_sizes(start).take(QUEUES_PER_STEP) {
             if !name.starts_with(&query.prefix) {
                 return false;
             }
+            if searched >= QUEUES_PER_STEP || survey.searched_until.is_some() {
+                break;
+            }
             visited = Some(name);
             let Some(size) = size.filter(|_| is_visible(name)) else { continue };
+            if let Some(search) = search {
+                let entries = size.length.min(MAX_SEARCHED_PER_LOCK);
+                searched += entries;
+                *entries_left = entries_left.saturating_sub(entries);
+                if *entries_left == 0 {
+                    survey.searched_until = Some(Bytes::copy_from_slice(name));
+                }
+                if !search.is_in(name) && search.entry_in(machine, name).is_none() {
+                    continue;
+                }
+            }
             survey.locks += 1;
             survey.contended += usize::from(size.first_waiter.is_some());
             survey.holders += size.turns;
@@ -117,6 +186,27 @@ mod tests {
     use holdfast_state_machine::{ClusterVersion, Command};
 
     #[test]
+    fn a_search_ends_at_its_limit_and_the_next_one_continues_there() {
+        let mut member = Member::new();
+        member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
+        member.ok(grant(1, 60));
+        for number in 0..1_500 {
+            member.ok(Command::Put(put_on(&format!("Job-{number:04}/1"), "", 1)));
+        }
+        let (mut after, mut counts) = (Some(Bytes::new()), Vec::new());
+        while after.is_some() {
+            let (prefix, search) = ("Job".into(), "OB-".into());
+            let query = SurveyQuery { prefix, search, search_after: after, ..Default::default() };
+            let mut scan = Scan { entries_left: 600, ..Scan::new(query) };
+            while scan.step(&member.machine, &|_| true) {}
+            let survey = scan.finish();
+            counts.push(survey.locks);
+            after = survey.searched_until;
+        }
+        assert_eq!(counts, [600, 600, 300]);
+    }
+
+    #[test]
     fn the_pages_of_a_survey_have_each_visible_lock_once_and_in_order() {
         let (mut random, mut member) = (Random::new(1), Member::new());
         member.ok(Command::RaiseVersion(ClusterVersion::SUPPORTED));
@@ -144,7 +234,13 @@ mod tests {
             let mut found = Vec::new();
             loop {
                 let (prefix, after) = ("b".into(), found.last().cloned());
-                let mut scan = Scan::new(SurveyQuery { prefix, by_wait, after, max_locks: 150 });
+                let mut scan = Scan::new(SurveyQuery {
+                    prefix,
+                    by_wait,
+                    after,
+                    max_locks: 150,
+                    ..Default::default()
+                });
                 while scan.step(machine, &is_visible) {}
                 let survey = scan.finish();
                 let totals = (survey.locks, survey.contended, survey.holders, survey.waiters);

@@ -8,7 +8,7 @@ import { draw, redraw } from "./dom.js";
 import { Feed, setPaused } from "./feed.js";
 import { onKey } from "./keyboard.js";
 import { readOverview, readPages, readRights } from "./read-cluster.js";
-import { currentRoute } from "./route.js";
+import { address, currentRoute } from "./route.js";
 import { shell } from "./shell.js";
 import { clusterView } from "./view-cluster.js";
 import { jobsView } from "./view-jobs.js";
@@ -45,7 +45,8 @@ function drawPage() {
   draw(page, shell(route.view, view, context));
   // The field follows the address, except while the user types in it.
   const search = /** @type {HTMLInputElement | null} */ (document.getElementById("search"));
-  if (search && search !== document.activeElement) search.value = route.options.prefix ?? "";
+  const { search: text, prefix } = route.options;
+  if (search && search !== document.activeElement) search.value = text ?? prefix ?? "";
 }
 
 function navigate() {
@@ -64,9 +65,16 @@ function navigate() {
   setPaused(false);
 }
 
+/** Goes to the list of locks at once, so that its field receives the very next key. */
+function openSearch() {
+  history.pushState(null, "", address("locks"));
+  navigate();
+  drawPage();
+}
+
 addEventListener("hashchange", navigate);
 addEventListener("redraw", drawPage);
 document.addEventListener("visibilitychange", redraw);
-addEventListener("keydown", onKey);
+addEventListener("keydown", (event) => onKey(event, openSearch));
 setInterval(() => document.hidden || drawPage(), TICK_MS);
 drawPage();

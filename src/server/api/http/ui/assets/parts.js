@@ -117,18 +117,19 @@ addEventListener("hashchange", () => {
 });
 
 /**
- * A field that sets the option `prefix` of the route.
+ * A field that sets one option of the route.
  * @param {string} label
  * @param {Route} route
+ * @param {string} option
  */
-export function search(label, route) {
-  const apply = (/** @type {string} */ prefix) => {
+export function search(label, route, option = "prefix") {
+  const apply = (/** @type {string} */ text) => {
     clearTimeout(typingTimer);
-    location.replace(changed(route, { prefix, after: "" }));
+    location.replace(changed(route, { prefix: "", [option]: text, after: "", beyond: "" }));
   };
   const input = h("input", {
     id: "search",
-    name: "prefix",
+    name: option,
     type: "search",
     "aria-label": label,
     "aria-keyshortcuts": "/",
@@ -141,7 +142,7 @@ export function search(label, route) {
       typingTimer = setTimeout(apply, TYPING_PAUSE_MS, target.value);
     },
   });
-  const onsubmit = submitted((field) => apply(field("prefix")));
+  const onsubmit = submitted((field) => apply(field(option)));
   return h("form.search", { role: "search", onsubmit }, input, h("kbd", {}, "/"));
 }
 

@@ -34,16 +34,21 @@ export const ONCE = "holdfast:once";
 /**
  * One page of the locks under `prefix` that the user may read, and the totals of all pages.
  * @param {Bytes} prefix
+ * @param {Bytes} search A part of the name, a holder or a waiter. Empty for all locks.
  * @param {"LONGEST_WAIT" | "NAME"} order
  * @param {string | undefined} after `next` of the page before.
+ * @param {string | undefined} beyond `searchedUntil` of a search that has reached its limit.
  */
-export async function readLocks(prefix, order, after) {
-  const request = { prefix: btoa(prefix), order, after, limit: PAGE_LOCKS };
-  const { locks, next, totals } =
-    /** @type {{ locks?: WireLock[], next?: string, totals?: WireTotals }} */
-    (await read("holdfast.v1.Inspector/Survey", request));
+export async function readLocks(prefix, search, order, after, beyond) {
+  const filter = { prefix: btoa(prefix), search: btoa(search), search_after: beyond };
+  const { locks, matches, next, totals, searched_until } =
+    /** @type {{ locks?: WireLock[], matches?: WirePlace[], next?: string, totals?: WireTotals, searched_until?: string }} */
+    (await read("holdfast.v1.Inspector/Survey", { ...filter, order, after, limit: PAGE_LOCKS }));
   return {
     locks: (locks ?? []).map(lock),
+    /** For each lock, the client that the search has found. */
+    matches: (matches ?? []).map(match),
+    searchedUntil: searched_until,
     next,
     total: Number(totals?.locks ?? 0),
     contended: Number(totals?.contended ?? 0),
@@ -103,6 +108,12 @@ function lock(wire) {
     waiting: Number(wire.waiting ?? 0),
     limit: Math.min(...holders.map((it) => it.limit), first?.limit ?? 1),
   };
+}
+
+/** @param {WirePlace} wire */
+function match(wire) {
+  const holds = wire.slot !== undefined && wire.waits_for === undefined;
+  return wire.token ? { ...client(wire), holds } : undefined;
 }
 
 /** @param {Place} first */

@@ -18,7 +18,7 @@ import {
 } from "./parts.js";
 import { ending, kindBadge, lease, running, waitsFor, who } from "./places.js";
 import { readLocks, readRecent } from "./read-locks.js";
-import { address } from "./route.js";
+import { address, changed } from "./route.js";
 import { line, words } from "./text.js";
 
 /** @import { Context, View } from "./shell.js" */
@@ -32,11 +32,14 @@ import { line, words } from "./text.js";
  * @returns {View}
  */
 export function locksView(route, { rights }) {
-  const { prefix = "", order, after } = route.options;
+  const { prefix = "", search: text = "", order, after, beyond } = route.options;
   const feed = new Feed(async () => {
-    const page = await readLocks(typed(prefix), order === "name" ? "NAME" : "LONGEST_WAIT", after);
-    return { ...page, links: page.locks.map(link), recent: await readRecent(typed(prefix)) };
+    const sort = order === "name" ? "NAME" : "LONGEST_WAIT";
+    const page = await readLocks(typed(prefix), typed(text), sort, after, beyond);
+    const recent = await readRecent(typed(prefix || text));
+    return { ...page, links: page.locks.map(link), recent };
   });
+  const field = search("Search names and owners", route, "search");
   const orders = choices("Order", route, "order", [
     ["", "Longest wait"],
     ["name", "Name"],
@@ -44,21 +47,41 @@ export function locksView(route, { rights }) {
 
   const list = () => {
     if (!feed.data) return undefined;
-    const { locks, links, next, total } = feed.data;
+    const { locks, links, next, total, searchedUntil } = feed.data;
     const summary = `${count(locks.length)} of ${counted(total, "lock")}`;
     const content =
       locks.length > 0
-        ? rows(locks, links, feed.elapsedMs)
+        ? rows(feed.data, links, feed.elapsedMs)
         : nothing(route, rights.data?.user !== undefined);
-    return [content, total > 0 && pager(route, next, summary)];
+    return [content, total > 0 && pager(route, next, summary), searchLimit(route, searchedUntil)];
   };
   const draw = () => [
     h("h1", {}, "Locks, semaphores and elections"),
     totals(feed.data),
-    h("section.card", {}, h("header", {}, search("Search by prefix", route), orders), list()),
+    h("section.card", {}, h("header", {}, field, orders), list()),
     feed.data?.recent[0] && card("Recently used", undefined, recent(feed.data.recent)),
   ];
   return { title: "Locks", feed, draw };
+}
+
+/**
+ * Says which locks a search has covered, unless that is all of them.
+ * @param {Route} route
+ * @param {string | undefined} until
+ */
+function searchLimit(route, until) {
+  if (!until && !route.options.beyond) return undefined;
+  /** @type {(title: string, beyond: string) => ReturnType<typeof h>} */
+  const button = (title, beyond) =>
+    h("a.button", { href: changed(route, { beyond, after: "" }) }, title);
+  const end = until ? ["ends at ", line(atob(until))] : ["is the last part"];
+  return h(
+    "footer.pager",
+    {},
+    faint("A search examines 100,000 queue entries at a time. This one ", ...end, "."),
+    route.options.beyond && button("Search from the start", ""),
+    until && button("Search further", until),
+  );
 }
 
 /** @param {Awaited<ReturnType<typeof readRecent>>} uses */
@@ -92,17 +115,22 @@ function totals(page) {
 }
 
 /**
- * @param {Lock[]} locks
+ * @param {Page} page
  * @param {ReturnType<typeof link>[]} links
  * @param {number} elapsedMs
  */
-function rows(locks, links, elapsedMs) {
+function rows({ locks, matches }, links, elapsedMs) {
   return table(
     "Locks",
     [
       { title: "Name", class: "lead prose", cell: (_, index) => links[index] },
       { title: "Kind", class: "medium double", cell: (it) => [kindBadge(it), permits(it)] },
       { title: "Holder", class: "prose double", cell: holder },
+      matches.some(Boolean) && {
+        title: "Found",
+        class: "prose double",
+        cell: (_, index) => found(matches[index]),
+      },
       {
         title: "Held for",
         class: "small number",
@@ -129,6 +157,12 @@ function rows(locks, links, elapsedMs) {
   );
 }
 
+/** @param {Page["matches"][number]} client */
+function found(client) {
+  if (!client) return NONE;
+  return [words(client.label), client.holds ? badge("good", "Holds") : badge("warn", "Waits")];
+}
+
 /** @param {Lock} lock */
 function permits({ kind, heldWeight, limit }) {
   return kind === "Semaphore" && faint(` ${count(heldWeight)}/${count(limit)}`);
@@ -151,10 +185,11 @@ function holder({ holders: [first], holding }) {
  */
 function nothing({ options }, isLoggedIn) {
   if (options.after) return empty("No further locks");
-  const title = options.prefix ? "No lock begins with this prefix" : "No lock is in use";
+  const text = options.search || options.prefix;
+  const title = text ? "No lock in use matches" : "No lock is in use";
   const rights = isLoggedIn && "Only the locks that your roles may read are listed. ";
-  if (options.prefix) {
-    const past = h("a", { href: address("locks", typed(options.prefix)) }, "a history and runs");
+  if (text) {
+    const past = h("a", { href: address("locks", typed(text)) }, "a history and runs");
     return empty(title, rights, "A free lock can still have ", past, ".");
   }
   if (rights) return empty(title, rights);
