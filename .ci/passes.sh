@@ -6,7 +6,7 @@
 # inputs_hash KIND: a hash of the compiler's version and of these files:
 #
 #   manual   all
-#   code     all but the manual. Its page on proxies counts as code, because tests take their settings from it.
+#   code     all but the manual.
 #   rust     the code without the clients in other languages and their tests
 inputs_hash() {
     local -a omitted=()
@@ -15,7 +15,6 @@ inputs_hash() {
     {
         rustc --version
         git ls-files --stage -- . "${omitted[@]}"
-        [ "$1" != code ] || git ls-files --stage docs/operate/proxies.md
     } | sha256sum | cut -c 1-16
 }
 

@@ -1,4 +1,4 @@
-"""nginx and HAProxy with the settings that the manual prints. benches/report uses this too."""
+"""nginx and HAProxy with the files in deploy/proxies. benches/report uses this too."""
 
 import re
 from collections.abc import Sequence
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 KINDS = ("nginx", "haproxy")
-MANUAL = Path(__file__).resolve().parents[2] / "docs/operate/proxies.md"
+FILES = Path(__file__).resolve().parents[2] / "deploy/proxies"
 
 
 @dataclass
@@ -42,11 +42,8 @@ class PrintedProxy:
         return ["nginx", "-p", str(folder), "-e", "stderr", "-c", str(file)]
 
     def _settings(self) -> str:
-        plain, secure = re.findall(f"```{self.kind}\n(.*?)```", MANUAL.read_text(), re.S)
-        text: str = secure if self.ca else plain
-        if self.ca and self.kind == "nginx":
-            upstream = plain.partition("server {")[0]
-            text = upstream + secure
+        (file,) = FILES.glob(f"{self.kind}-tls.*" if self.ca else f"{self.kind}.*")
+        text = file.read_text()
         if self.ca:
             # Clients trust the certificate of a member, and it names 127.0.0.1.
             certificate = next(Path(self.ca).parent.glob("*/server.pem"))
@@ -56,7 +53,7 @@ class PrintedProxy:
             text = text.replace(f"10.0.0.9:{printed}", f"127.0.0.1:{port}")
         text = re.sub(r".*10\.0\.0\.[23]:2379.*\n", "", text)
         text = re.sub(r".*10\.0\.0\.1:2379.*\n", self._for_each_member, text)
-        assert "10.0.0." not in text, f"an address of the manual remains: {text}"
+        assert "10.0.0." not in text, f"an address of the example remains: {text}"
         return text.replace("grpc_pass", f"{self.rules} grpc_pass")
 
     def _for_each_member(self, first: re.Match[str]) -> str:

@@ -18,11 +18,10 @@ from cluster import LONG_TTL, Cluster
 from drivers import ROOT
 from inbox import PATIENCE, eventually
 from servers import seaweedfs
-from test_manual import blocks
 
 pytestmark = [pytest.mark.manual, pytest.mark.xdist_group("fenced_objects")]
 
-(RECIPE,) = [it for it in blocks("python", ROOT / "docs/guide/fencing.md") if "botocore" in it]
+RECIPE = (ROOT / "examples/fencing/s3.py").read_text()
 OBJECT = {"Bucket": "bank", "Key": "alice.json"}
 RIGHTS = {"admin": ["Admin"], "app": ["Read:bank", "Write:bank", "List:bank"]}
 FORMER, SUCCESSOR = 1, 10

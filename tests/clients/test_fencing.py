@@ -46,7 +46,8 @@ def statements(block: str) -> list[str]:
     return [it.strip() for it in code.split(";") if it.strip()]
 
 
-BASIC, POSTGRESQL, MYSQL = map(statements, blocks("sql", PAGE))
+BASIC, POSTGRESQL = map(statements, blocks("sql", PAGE))
+MYSQL = statements((ROOT / "examples/fencing/mysql.sql").read_text())
 
 
 def without(text: str, recipe: list[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""The client in the guide to gRPC, as printed, under kills, restarts and partitions.
+"""The client of the guide to gRPC under kills, restarts and partitions.
 
 After each fault, the holder in the cluster's own keys must be a client that works with its token.
 """
@@ -26,8 +26,8 @@ from test_manual import blocks
 
 pytestmark = pytest.mark.manual
 
-*_, GENERATE_PYTHON, GENERATE_GO, _SHORT, RUN = blocks("sh", ROOT / "docs/guide/grpc.md")
-(CLIENT,) = re.findall(r"<< 'END'\n(.*)^END$", RUN, re.S | re.M)
+*_, GENERATE_PYTHON, GENERATE_GO, _RUN = blocks("sh", ROOT / "docs/guide/grpc.md")
+CLIENT = (ROOT / "examples/grpc/holder.py").read_text()
 (TTL,) = map(int, re.findall(r"^TTL = (\d+)", CLIENT, re.M))
 VERBS = ("lock", "campaign")
 # Seconds. Only a signal ends this work.

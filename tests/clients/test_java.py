@@ -25,6 +25,7 @@ pytestmark = pytest.mark.skipif("java" not in THIN_CLIENTS, reason="needs the Ja
 
 PACKAGE = ROOT / "clients/java"
 GUIDE = ROOT / "docs/guide/java.md"
+EXAMPLES = ROOT / "examples/java"
 # These flags make a short run cheaper.
 CHEAP_JVM = {"JDK_JAVA_OPTIONS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
 # Maven Central lacks this version, so the POM must not name it.
@@ -112,14 +113,14 @@ def test_the_jar_is_installed_and_runs_the_guide(tmp_path: Path, single: Cluster
     (application / "pom.xml").write_text(
         APPLICATION.format(dependency=dependency, surefire=DEBIANS_SUREFIRE)
     )
-    whole, service, test = map(guide_program, ("Example", "Service", "ExportTest"))
-    snippets = [it for it in blocks("java", GUIDE) if not it.startswith(("import", "package"))]
+    whole, service = map(guide_program, ("Example", "Service"))
+    snippets = [it for it in blocks("java", GUIDE) if not it.startswith("import")]
     (readme,) = blocks("java", PACKAGE / "README.md")
     (code / "Example.java").write_text(whole)
     (code / "All.java").write_text(example_program([*snippets, readme.replace("hf", "own")]))
     (code / "Service.java").write_text(service + JOBS)
     (tests := application / "src/test/java").mkdir(parents=True)
-    (tests / "ExportTest.java").write_text(test)
+    shutil.copy(EXAMPLES / "ExportTest.java", tests)
     report = run(single, application, *maven, "test", **CHEAP_JVM, **REAL_LOGIN)
     assert "Tests run: 1, Failures: 0, Errors: 0" in report
     classes = f"{jar}:{application}/target/classes"
@@ -155,7 +156,7 @@ def test_an_image_of_jlink_runs_the_guide_under_tls(tmp_path: Path, module: Path
 @pytest.mark.manual
 @pytest.mark.skipif(not KOTLIN.exists(), reason="needs Kotlin")
 def test_the_guide_runs_in_kotlin(tmp_path: Path, module: Path, single: Cluster) -> None:
-    (source := tmp_path / "Main.kt").write_text(*blocks("kotlin", GUIDE))
+    source = EXAMPLES / "Main.kt"
     tool(KOTLIN / "kotlinc", "-jvm-target", "17", "-cp", module, "-d", tmp_path, source)
     output = run(single, tmp_path, KOTLIN / "kotlin", "-cp", f"{module}:.", "MainKt", **CHEAP_JVM)
     assert "closing 2030-01" in output
@@ -167,7 +168,7 @@ def test_the_guide_runs_in_spring(tmp_path: Path, module: Path, single: Cluster)
     """Debian's Spring 4 schedules and closes. `spring/` stands in for Spring Boot."""
     jars = [f"/usr/share/java/{it}.jar" for it in SPRING]
     path = ":".join([str(module), str(tmp_path), *jars])
-    (source := tmp_path / "Billing.java").write_text(guide_program("Billing"))
+    source = EXAMPLES / "Billing.java"
     stand_ins = Path(__file__).with_name("spring").glob("*.java")
     tool("javac", "-proc:none", "--class-path", path, "-d", tmp_path, source, *stand_ins)
     java = ("java", "--class-path", path, "billing.Billing")

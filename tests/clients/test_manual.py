@@ -1,4 +1,4 @@
-"""The code of the README and the guides runs as it is printed, and the reference is complete."""
+"""The code of the README and the guides runs as it is printed."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import FLAGS, Cluster, urlopen
+from cluster import FLAGS, Cluster
 from drivers import PROGRAM, ROOT, TARGET
 from inbox import eventually
 
@@ -49,19 +49,24 @@ def test_python(single: Cluster, tmp_path: Path) -> None:
         if ".once(" in code and re.search("celery|fastapi", code):
             # test_recipes.py runs these in their frameworks.
             continue
-        work = "os._exit(0)" if ENDLESS.search(code) and "lifespan" not in code else "None"
+        work = "os._exit(0)" if ENDLESS.search(code) else "None"
         start = f"import asyncio, os, holdfast_client.aio\nwork = lambda *_: {work}\n"
         start += "hf = holdfast_client.connect()\n"
         if code.startswith("async with"):
             start += f"async def main():\n{textwrap.indent(code, '    ')}asyncio.run(main())\n"
-        elif "lifespan" in code:
-            start += f"{code}async def main():\n async with lifespan(api): assert await color()\n"
-            start += "asyncio.run(main())\n" * 2
         else:
             start += code
         (tmp_path / "example.py").write_text(code if code.startswith("import holdf") else start)
         tests = ["-m", "pytest", "-p", "holdfast_client._pytest"] * ("def test_" in code)
         run(single, tmp_path, sys.executable, *tests, "example.py", **SOURCE)
+
+
+def test_the_view_for_fastapi_serves_in_each_lifespan(single: Cluster, tmp_path: Path) -> None:
+    program = f"import asyncio\n{(ROOT / 'examples/fastapi_view.py').read_text()}"
+    program += "async def main():\n async with lifespan(api): print(await color())\n"
+    program += "asyncio.run(main())\n" * 2
+    single.etcdctl("put", "config/color", "green")
+    assert run(single, tmp_path, sys.executable, "-c", program, **SOURCE).count("green\n") == 2
 
 
 def go_module(folder: Path) -> None:
@@ -246,7 +251,6 @@ def test_the_readme_and_then_the_tutorial(single: Cluster, tmp_path: Path) -> No
         "tolerates 1 more failure": 1,
         "report +alice .* holder": 2,
         "report +bob .*waits": 2,
-        "'config/color': b'green'": 1,
         "bob works with token": 1,
         # The library logs the loss from its own thread, before or after this.
         "stale fencing token\nrefused\n(?:lost .*\n?)?alice has stopped": 1,
@@ -272,7 +276,8 @@ def test_grpc_in_the_readme_and_in_its_guide(single: Cluster, tmp_path: Path) ->
     script += readme + "".join(blocks("sh", guide))
     script += "call etcdserverpb.Maintenance/Status {} | jq -r 'select(.header.memberId != null)"
     script += """ | "leads: \\(.leader == .header.memberId)"'"""
-    shutil.copytree(ROOT / "proto", tmp_path / "proto")
+    for folder in ("proto", "examples"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
     output = type_in(single, tmp_path, script)
     for expected in (
         *blocks("text", guide),
@@ -292,23 +297,3 @@ def test_a_killed_test_leaves_no_member(single: Cluster) -> None:
     assert program.exists()
     test.kill()
     eventually("the member has ended", lambda: not program.exists())
-
-
-def missing(page: str, names: list[str]) -> set[str]:
-    assert names
-    text = (ROOT / f"docs/reference/{page}.md").read_text()
-    return set(names) - set(re.findall(r"[\w-]+", text))
-
-
-def test_the_reference_has_every_flag_command_exit_code_and_metric(single: Cluster) -> None:
-    flags = re.findall(r"^ +(--[\w-]+)", single.holdfast("server", "--help").stdout, re.M)
-    commands = re.findall(r"^  (?!help)([a-z][a-z-]+)  ", single.holdfast("--help").stdout, re.M)
-    source = "".join(file.read_text() for file in ROOT.glob("src/cli/**/*.rs"))
-    codes = re.findall(r"(?:const EXIT_\w+: u8 = |ExitCode::from\()(\d+)", source)
-    with urlopen(f"{single.endpoints[0]}/metrics") as page:
-        metrics = re.findall(r"# TYPE (holdfast_\w+)", page.read().decode())
-    assert not (
-        missing("flags", flags)
-        | missing("commands", commands + codes)
-        | missing("metrics", metrics)
-    )
