@@ -166,7 +166,7 @@ const METHODS: &[(&str, &[(&str, RpcKind)])] = &[
     ),
     ("holdfast.v1.Jobs", &[("ListJobs", RpcKind::Unary)]),
     ("holdfast.v1.Keys", &[("DeleteRange", RpcKind::Unary)]),
-    ("holdfast.v1.Losses", &[("Report", RpcKind::Unary)]),
+    ("holdfast.v1.Losses", &[("Report", RpcKind::Unary), ("ReportCrash", RpcKind::Unary)]),
     ("holdfast.v1.Upgrade", &[("Support", RpcKind::Unary)]),
     ("grpc.health.v1.Health", &[("Check", RpcKind::Unary), ("Watch", RpcKind::ServerStream)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", RpcKind::BidiStream)]),

@@ -61,9 +61,8 @@ fn is_timeout(value: &HeaderValue) -> bool {
 /// Whether a call of gRPC or plain HTTP may renew, attach or release, and so goes first.
 pub fn purpose(path: &str) -> Purpose {
     match path.rsplit_once('/').map_or(path, |(_, method)| method) {
-        "Session" | "LeaseKeepAlive" | "LeaseRevoke" | "Unlock" | "Resign" | "Release" => {
-            Purpose::Keeping
-        }
+        "Session" | "LeaseKeepAlive" | "LeaseRevoke" | "Unlock" | "Resign" | "Release"
+        | "ReportCrash" => Purpose::Keeping,
         "keepalive" | "renew" | "revoke" | "unlock" | "resign" | "release" => Purpose::Keeping,
         _ => Purpose::Other,
     }

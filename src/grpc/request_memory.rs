@@ -59,8 +59,10 @@ pub fn call_kind(path: &str, is_stream: bool) -> CallKind {
     }
     let method = path.rsplit_once('/').map_or(path, |(_, method)| method);
     let waits = matches!(method, "Lock" | "Campaign" | "Acquire");
-    let is_never_refused =
-        matches!(method, "Unlock" | "Resign" | "Release" | "LeaseRevoke" | "LeaseKeepAlive");
+    let is_never_refused = matches!(
+        method,
+        "Unlock" | "Resign" | "Release" | "LeaseRevoke" | "ReportCrash" | "LeaseKeepAlive"
+    );
     let uses_locks = waits || is_never_refused || matches!(method, "Session" | "LeaseGrant");
     let is_lasting = is_stream || waits;
     // Session decides when its first message shows whether a holder returns.

@@ -118,9 +118,10 @@ impl<S: CostSource> Estimate<'_, S> {
             }
             Command::JoinWithClaim(join) => self.attachment(join.enqueue().lease),
             Command::LeaseRevoke { id }
-            | Command::Ending(Ending::Call { call: EndingCall::LeaseRevoke { id }, .. }) => {
-                self.end_of(*id)
-            }
+            | Command::Ending(Ending::Call {
+                call: EndingCall::LeaseRevoke { id } | EndingCall::Crash { id },
+                ..
+            }) => self.end_of(*id),
             Command::Session(command) => self.session(command),
             Command::RequestRelease(request) => self.request_release(request),
             Command::Ending(Ending::GivenUp(holds)) => {

@@ -58,7 +58,8 @@ impl Command {
             }
             Command::LeaseRevoke { id: lease }
             | Command::Ending(Ending::Call {
-                call: EndingCall::LeaseRevoke { id: lease }, ..
+                call: EndingCall::LeaseRevoke { id: lease } | EndingCall::Crash { id: lease },
+                ..
             })
             | Command::Session(SessionCommand { lease, action: SessionAction::Close, .. }) => {
                 found.push(BulkDelete::Lease(*lease));

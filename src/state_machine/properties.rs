@@ -119,7 +119,7 @@ impl Command {
             }
             Command::Note(_) => Properties { since: super::NOTES_SINCE, ..internal },
             Command::Ending(Ending::Call { call, .. }) => {
-                Properties { since: ENDINGS_SINCE, ..call.without_client().properties() }
+                Properties { since: call.since(), ..call.without_client().properties() }
             }
             Command::Ending(Ending::GivenUp(_)) => Properties { since: ENDINGS_SINCE, ..internal },
             Command::Compact { .. } => write(Operation::Compaction, 0),

@@ -362,7 +362,7 @@ fn entries() -> Vec<(&'static str, CommandEntry)> {
     entries
 }
 
-fn endings() -> [(&'static str, Command); 5] {
+fn endings() -> [(&'static str, Command); 6] {
     let call = |call| Command::Ending(Ending::Call { client: "10.0.0.9:9".to_owned(), call });
     let release = ReleaseHold { name: bytes("lock"), token: 2, hold: "a".to_owned() };
     let holds = GiveUpCause::ALL.map(|cause| GivenUpHold { name: bytes("lock"), token: 2, cause });
@@ -371,6 +371,7 @@ fn endings() -> [(&'static str, Command); 5] {
         ("33-unlock", call(EndingCall::Unlock { key: bytes("lock/7") })),
         ("33-leave", call(EndingCall::Leave { key: bytes("lock/7"), create_revision: 2 })),
         ("33-release-hold", call(EndingCall::ReleaseHold(release))),
+        ("33-crash", call(EndingCall::Crash { id: LeaseId(7) })),
         ("33-given-up", Command::Ending(Ending::GivenUp(holds.into()))),
     ]
 }

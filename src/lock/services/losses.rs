@@ -1,4 +1,4 @@
-//! The Losses service of `holdfast.v1`: holders report that they have stopped their work by their own clocks.
+//! The Losses service of `holdfast.v1`: reports of holders that have stopped by their own clocks, or have crashed.
 
 use std::sync::Arc;
 
@@ -6,13 +6,15 @@ use tonic::{Request, Response, Status};
 
 use super::locks::checked_parts;
 use crate::endings;
+use holdfast_base::types::LeaseId;
 use holdfast_grpc::callers;
+use holdfast_grpc::connection::Connection;
 use holdfast_grpc::status::{holdfast_status, too_many_lost_holds};
 use holdfast_messages::pb::holdfastpb as pb;
 use holdfast_messages::pb::holdfastpb::losses_server::Losses;
 use holdfast_messages::pb::holdfastpb::lost_hold::Cause;
 use holdfast_node::Node;
-use holdfast_state_machine::{GiveUpCause, GivenUpHold};
+use holdfast_state_machine::{EndingCall, GiveUpCause, GivenUpHold};
 
 /// For each hold of a report, the applier searches the history of its lock.
 const MAX_HOLDS: usize = 256;
@@ -37,6 +39,18 @@ impl Losses for LossesService {
         caller.check_user().map_err(holdfast_status)?;
         let holds = holds.into_iter().filter_map(given_up).collect();
         endings::report(&self.node, caller, holds).await.map_err(holdfast_status)?;
+        Ok(Response::new(pb::ReportLossesResponse {}))
+    }
+
+    async fn report_crash(
+        &self,
+        request: Request<pb::ReportCrashRequest>,
+    ) -> Result<Response<pb::ReportLossesResponse>, Status> {
+        let client = Connection::from_extensions(request.extensions()).peer_address();
+        let (metadata, pb::ReportCrashRequest { lease }) = checked_parts(&self.node, request)?;
+        let caller = callers::caller(&self.node, &metadata).await.map_err(holdfast_status)?;
+        let crash = EndingCall::Crash { id: LeaseId(lease) }.by(client);
+        self.node.logins.propose_for(caller, crash).await.map_err(holdfast_status)?;
         Ok(Response::new(pb::ReportLossesResponse {}))
     }
 }

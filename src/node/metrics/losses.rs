@@ -30,10 +30,12 @@ pub(super) enum Loss {
     Revoked,
     Unconfirmed,
     Watchdog,
+    /// `holdfast reap` has reported the end of its process.
+    Crashed,
 }
 
 /// The names of the variants of [`Loss`], in their order.
-pub(super) const LOSS_NAMES: [&str; 8] = [
+pub(super) const LOSS_NAMES: [&str; 9] = [
     "expired",
     "forced",
     "released_by_other",
@@ -42,6 +44,7 @@ pub(super) const LOSS_NAMES: [&str; 8] = [
     "revoked",
     GiveUpCause::Unconfirmed.name(),
     GiveUpCause::Watchdog.name(),
+    Ender::CRASHED,
 ];
 
 /// A hold that has not ended with its holder's work.
@@ -114,6 +117,7 @@ impl<'a> AppliedEntry<'a> {
     /// Why it has removed `holder` from its queue. `None` if that was a release.
     fn loss(&self, holder: &PackedPlace) -> Option<Loss> {
         self.loss_by_token().or(match self.ender.end_of(holder) {
+            End::Expired if self.ender.is_crash => Some(Loss::Crashed),
             End::Expired => Some(Loss::Expired),
             End::Forced => Some(Loss::Forced),
             End::ReleasedByOther => Some(Loss::ReleasedByOther),
@@ -138,7 +142,8 @@ impl<'a> AppliedEntry<'a> {
 
     /// Whether a client's call has caused its changes, and not the passing of time.
     fn is_call(&self) -> bool {
-        self.ender.usual != End::Expired && self.machine.given_up_holds().is_empty()
+        (self.ender.usual != End::Expired || self.ender.is_crash)
+            && self.machine.given_up_holds().is_empty()
     }
 
     /// The user and the address of that client, as far as they are known.

@@ -26,10 +26,21 @@ pub enum Ending {
 /// The commands that can end another client's place, and have no address of their own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndingCall {
-    LeaseRevoke { id: LeaseId },
-    Unlock { key: Bytes },
-    Leave { key: Bytes, create_revision: i64 },
+    LeaseRevoke {
+        id: LeaseId,
+    },
+    Unlock {
+        key: Bytes,
+    },
+    Leave {
+        key: Bytes,
+        create_revision: i64,
+    },
     ReleaseHold(ReleaseHold),
+    /// Revokes the lease of a process that has provably ended.
+    Crash {
+        id: LeaseId,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +73,11 @@ impl GiveUpCause {
 }
 
 impl EndingCall {
+    /// The first cluster version in which it may be proposed.
+    pub fn since(&self) -> u32 {
+        if matches!(self, EndingCall::Crash { .. }) { 6 } else { ENDINGS_SINCE }
+    }
+
     /// The command for this call from the address `client`.
     pub fn by(self, client: String) -> Command {
         Command::Ending(Ending::Call { client, call: self })
@@ -70,7 +86,9 @@ impl EndingCall {
     /// The command with the same rights, effect and answer.
     pub fn without_client(&self) -> Command {
         match self.clone() {
-            EndingCall::LeaseRevoke { id } => Command::LeaseRevoke { id },
+            EndingCall::LeaseRevoke { id } | EndingCall::Crash { id } => {
+                Command::LeaseRevoke { id }
+            }
             EndingCall::Unlock { key } => Command::Unlock { key },
             EndingCall::Leave { key, create_revision } => Command::Leave { key, create_revision },
             EndingCall::ReleaseHold(release) => Command::ReleaseHold(release),
@@ -89,12 +107,16 @@ pub struct Ender<'a> {
     pub usual: End,
     /// Whether it is etcd's Unlock or Resign.
     is_by_key: bool,
+    /// Whether it is [`EndingCall::Crash`], whose places end as [`End::Expired`] with the reason [`Ender::CRASHED`].
+    pub is_crash: bool,
 }
 
 impl<'a> Ender<'a> {
+    pub const CRASHED: &'static str = "crashed";
+
     /// The queue itself, when it removes a waiter that cannot use its turn.
     pub(super) const QUEUE: Ender<'static> =
-        Ender { user: "", client: "", usual: End::Abandoned, is_by_key: false };
+        Ender { user: "", client: "", usual: End::Abandoned, is_by_key: false, is_crash: false };
 
     pub fn of(entry: &'a CommandEntry) -> Ender<'a> {
         let (client, command) = match &entry.command {
@@ -104,7 +126,12 @@ impl<'a> Ender<'a> {
             }
             command => ("", command),
         };
+        let is_crash = matches!(
+            entry.command,
+            Command::Ending(Ending::Call { call: EndingCall::Crash { .. }, .. })
+        );
         let usual = match command {
+            _ if is_crash => End::Expired,
             Command::LeaseExpire { .. } | Command::ExpireRequests(_) => End::Expired,
             // A member revokes the lease that it has created for a call which has given up.
             Command::LeaseRevoke { .. } if entry.principal != Some(Principal::Server) => {
@@ -118,7 +145,7 @@ impl<'a> Ender<'a> {
             _ => End::Released,
         };
         let is_by_key = matches!(command, Command::Unlock { .. } | Command::Leave { .. });
-        Ender { user: entry.user(), client, usual, is_by_key }
+        Ender { user: entry.user(), client, usual, is_by_key, is_crash }
     }
 
     /// A place from before authentication was enabled may be that of any user.
@@ -143,11 +170,13 @@ impl<'a> Ender<'a> {
         let is_named = match end {
             End::Revoked | End::Deleted | End::ReleasedByOther | End::Forced => true,
             End::Released => !self.client.is_empty() && self.client != place.names.client,
-            End::Expired | End::Detached | End::Abandoned => false,
+            End::Expired => self.is_crash,
+            End::Detached | End::Abandoned => false,
         };
         is_named.then(|| Taker {
             user: self.user.to_owned(),
             client: self.client.to_owned(),
+            reason: if self.is_crash { Ender::CRASHED.to_owned() } else { String::new() },
             ..Taker::default()
         })
     }
@@ -157,7 +186,7 @@ impl Edit<'_> {
     pub(crate) fn ending(&mut self, ending: &Ending) -> Result<Reply, Rejection> {
         match ending {
             Ending::Call { call, .. } => match call {
-                EndingCall::LeaseRevoke { id } => self.revoke(*id),
+                EndingCall::LeaseRevoke { id } | EndingCall::Crash { id } => self.revoke(*id),
                 EndingCall::Unlock { key } => Ok(self.unlock(key)),
                 EndingCall::Leave { key, create_revision } => Ok(self.leave(key, *create_revision)),
                 EndingCall::ReleaseHold(release) => Ok(self.release_hold(release)),

@@ -45,7 +45,7 @@ pub struct PastPlace {
     pub granted_at: Option<Timestamp>,
     pub ended_at: Timestamp,
     pub end: End,
-    /// The caller that has ended it. With [`End::Expired`], it has only the reason for which the holder gave up.
+    /// The caller that has ended it. With [`End::Expired`], its reason names a crash, or why the holder gave up.
     pub taker: Option<Taker>,
     pub release_request: Option<ReleaseRequest>,
 }

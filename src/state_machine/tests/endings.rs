@@ -118,6 +118,21 @@ fn a_report_does_not_replace_the_cause_that_the_cluster_has_seen() {
 }
 
 #[test]
+fn a_crash_is_a_loss_that_names_its_reporter() {
+    let crash = || call(EndingCall::Crash { id: LeaseId(1) });
+    assert_eq!(crash().since(), 6);
+    let (mut member, ..) = held(6, true);
+    member.by("red", crash()).unwrap();
+    let PastPlace { end, taker, .. } = latest(&member, "n");
+    let (reason, user, client) = ("crashed".to_owned(), "red".to_owned(), ADDRESS.to_owned());
+    assert_eq!(
+        (end, taker),
+        (End::Expired, Some(Taker { by: String::new(), reason, user, client }))
+    );
+    assert_eq!(member.by("red", crash()).unwrap_err(), Rejection::LeaseNotFound(LeaseId(1)));
+}
+
+#[test]
 fn a_request_that_waits_for_one_name_has_held_none() {
     for (other, has_worked) in [("n", false), ("free", true)] {
         let (mut member, ..) = held(ENDINGS_SINCE, true);

@@ -84,8 +84,9 @@ fn lease(member: &mut Aging, phase: Phase, number: i64) {
             )))
         }
         Phase::Use => member.ok(Command::LeaseRenew { ids: vec![id] }),
-        Phase::End => member.ok(match number % 3 {
+        Phase::End => member.ok(match number % 4 {
             0 => Command::LeaseRevoke { id },
+            2 => endings::call(EndingCall::Crash { id }),
             1 => endings::call(EndingCall::LeaseRevoke { id }),
             _ => Command::LeaseExpire { term: 1, leases: vec![expired(member, id)] },
         }),

@@ -31,6 +31,7 @@ const SINCE: &[(u32, &str)] = &[
     (4, "refusal RotationUnderWay"),
     (4, "refusal NoPassword"),
     (5, "command Ending"),
+    (6, "command Ending Crash"),
     (6, "command Fenced DeleteData"),
     (6, "rejection NotOnlyData"),
     (6, "rejection Session BesideRwMutex"),
@@ -120,6 +121,7 @@ kinds!(command, COMMANDS: Command {
     Command::Ending(Ending::Call { call: EndingCall::Unlock { .. }, .. }) => "command Ending Unlock",
     Command::Ending(Ending::Call { call: EndingCall::Leave { .. }, .. }) => "command Ending Leave",
     Command::Ending(Ending::Call { call: EndingCall::ReleaseHold(_), .. }) => "command Ending ReleaseHold",
+    Command::Ending(Ending::Call { call: EndingCall::Crash { .. }, .. }) => "command Ending Crash",
     Command::Ending(Ending::GivenUp(_)) => "command Ending GivenUp",
     Command::DropTombstones => "command DropTombstones",
 });

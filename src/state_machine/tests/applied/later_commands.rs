@@ -138,6 +138,7 @@ pub fn all(machine: &Machine, tokens: [i64; 2]) -> Vec<Command> {
             all.push(Command::Fenced(Fenced { fences: Vec::new(), write }));
         }
         all.push(enter(OWNED, 9, &[(RW_MUTEX, WRITE)]));
+        all.extend([1, OWNED].map(|id| endings::call(EndingCall::Crash { id: LeaseId(id) })));
     }
     all
 }

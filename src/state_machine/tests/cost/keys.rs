@@ -35,6 +35,7 @@ pub fn run(run: &mut Run) {
     let end = [
         Command::LeaseRevoke { id: lease },
         endings::call(EndingCall::LeaseRevoke { id: lease }),
+        endings::call(EndingCall::Crash { id: lease }),
         Command::Tick,
     ];
     let end = run.random.pick(&end);

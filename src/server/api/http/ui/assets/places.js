@@ -22,10 +22,14 @@ const ENDS = {
 };
 
 /**
- * The losses that a holder has reported itself. They are the reason of the end EXPIRED.
+ * The losses that a holder or `holdfast reap` has reported. They are the reason of the end EXPIRED.
  * @type {Record<string, string | undefined>}
  */
-const REPORTED = { unconfirmed: "Renewal unconfirmed", watchdog: "Stopped by watchdog" };
+const REPORTED = {
+  unconfirmed: "Renewal unconfirmed",
+  watchdog: "Stopped by watchdog",
+  crashed: "Crashed",
+};
 
 /**
  * @param {PastPlace} place
