@@ -57,6 +57,7 @@ type session struct {
 	// highest is the greatest token so far, and highestBefore that of the earlier sessions.
 	highest, highestBefore int64
 	losses                 lossReports
+	notedLease             int64
 }
 
 func startSession(config Config) (*session, error) {
@@ -191,6 +192,9 @@ func (s *session) step(event protocol.Event) {
 	s.cluster.NoteAttached(s.machine.Attached())
 	for _, action := range actions {
 		s.perform(action)
+	}
+	if lease := s.machine.Lease(); lease != 0 || s.halted {
+		s.noteForReap(lease)
 	}
 	if !s.machine.IsSearching() {
 		s.cluster.CloseIdle()

@@ -10,6 +10,7 @@ export type EventName =
   | "unrecorded"
   | "unreleased"
   | "password_file"
+  | "reap"
   | "stray_endpoint"
   | "cluster_changed";
 

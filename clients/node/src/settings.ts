@@ -64,6 +64,8 @@ export interface Settings {
   authorities?: string[];
   /** Whether a trusted authority need not be a root. */
   allowsPartialChains: boolean;
+  /** Set under `holdfast reap`. */
+  reapFolder?: string;
 }
 
 type Variables = Record<string, string | undefined>;
@@ -113,6 +115,7 @@ export function resolveSettings(options: Options, variables: Variables): Setting
     key,
     authorities: trustsProcess ? listAuthorities() : undefined,
     allowsPartialChains: !trustsProcess || allowsPartialChains(variables.NODE_EXTRA_CA_CERTS),
+    reapFolder: variables.HOLDFAST_REAP,
   };
 }
 

@@ -19,6 +19,7 @@ import type { Grant, Log, Notice, Outcome, Parting, Terms, Wish } from "../messa
 import type { Settings } from "../settings.js";
 import type { Answer, Call, Caller } from "./caller.js";
 import type { Home } from "./home.js";
+import { forgetForReap, noteForReap } from "./reap.js";
 import { type Place, type Renewer, stopTime } from "./renewer.js";
 import { backoff, timed } from "./timing.js";
 import { type Granted, type Request, StoreFull } from "./wire.js";
@@ -34,7 +35,7 @@ const MAX_WITHDRAWAL_MS = 5_000;
 const LEFT_BEHIND = "a lock or a place in a queue is left to its TTL";
 
 export interface Tools {
-  settings: Pick<Settings, "ttlMs" | "graceMs" | "timeoutMs" | "owner">;
+  settings: Pick<Settings, "ttlMs" | "graceMs" | "timeoutMs" | "owner" | "reapFolder">;
   clock: Clock;
   home: Home;
   caller: Caller;
@@ -67,7 +68,7 @@ export class Locks {
   }
 
   async acquire(wish: Wish): Promise<Grant | { done: number }> {
-    const { clock, settings } = this.#tools;
+    const { clock, log, settings } = this.#tools;
     const stop = newController();
     this.#waits.set(wish.hold, stop);
     const waitUntil = clock.now() + wish.waitMs;
@@ -77,7 +78,10 @@ export class Locks {
       for (;;) {
         const body = { ...terms, request_id: randomUUID() };
         const answer = await this.#queue(wish.hold, body, limits);
-        if (answer) return this.#conclude(wish, answer);
+        if (!answer) continue;
+        if (settings.reapFolder && answer.status === 200)
+          await noteForReap(settings.reapFolder, (answer.body as Granted).handle, log);
+        return this.#conclude(wish, answer);
       }
     } finally {
       this.#waits.delete(wish.hold);
@@ -271,6 +275,8 @@ export class Locks {
   #forget(place: Place): void {
     this.#tools.renewer.remove(place);
     this.#places.delete(place.hold);
+    const { reapFolder } = this.#tools.settings;
+    if (reapFolder) void forgetForReap(reapFolder, place.handle);
   }
 
   /** Repeats a request that ends a place, in the background. It never rejects. */

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
-from . import _clock
+from . import _clock, _reap
 from . import _errors as errors
 from . import _machine as machine
 from . import _messages as pb
@@ -70,6 +70,8 @@ class Session:
         # The last reports of a closed client need its connection, which ends with the loop.
         if self.machine.phase is not machine.Phase.FINISHED:
             self._lines.end_all_but((self.machine.stream, *self._search.attempts))
+        else:
+            _reap.note(self.lease, 0, self._events)
         if was_searching and not self._search.is_running():
             self._lines.keep(None)
         self.expiry_cause = self.machine.expiry_cause()
@@ -153,6 +155,7 @@ class Session:
     def _ready(self, lease: int) -> None:
         if lease != self.lease:
             self._highest_before = self._highest
+            _reap.note(self.lease, lease, self._events)
         self.lease, self.trouble, address = lease, None, self.endpoint.address
         self._route.note_attached(True)
         if self.endpoint in (endpoints := self._route.endpoints()):

@@ -7,6 +7,7 @@ mod drain;
 mod line;
 mod losses;
 mod preference;
+mod reap;
 mod rotation;
 mod waits;
 
@@ -333,6 +334,8 @@ impl Session {
     }
 
     fn step(&self, core: &mut Core, event: Event) {
+        let lease = |core: &Core| core.machine.status().lease.map(|lease| lease.id);
+        let lease_before = lease(core);
         let mut orders = core.machine.step((self.setup.clock)(), event);
         // Before the status, so that a close waits for the report.
         if !core.machine.unreported.is_empty() {
@@ -350,6 +353,9 @@ impl Session {
             self.perform(core, order);
         }
         core.machine.reuse(orders);
+        if lease(core) != lease_before {
+            reap::note(lease_before, lease(core), &self.events);
+        }
         let is_due_sooner = core.deadline().is_some_and(|at| at < core.wake_at);
         if !core.unstarted.is_empty() || is_due_sooner || core.machine.status().closed.is_some() {
             self.wake.notify_one();

@@ -60,6 +60,7 @@ final class Hold {
   /** Has it renewed from now on, unless the client is closed. */
   void begin() {
     core.holds.add(this);
+    Reap.note(handle, core.threads);
     noteAsk(grant);
   }
 
@@ -209,6 +210,7 @@ final class Hold {
       core.clock.awaitUninterruptibly(
           core.leave(name, request, this::requireHome), core.deadline());
     }
+    Reap.forget(handle);
     return true;
   }
 
