@@ -79,6 +79,7 @@ tool_root() { [ "$(id -u)" = 0 ]; }
 tool_cgroups() {
     [ -w /sys/fs/cgroup/cpu/cpu.cfs_quota_us ] || { [ -w /sys/fs/cgroup ] && grep -qsw cpu /sys/fs/cgroup/cgroup.subtree_control; }
 }
+tool_cgroup2() { tool_root && { [ -w /sys/fs/cgroup/unified/cgroup.procs ] || [ -w /sys/fs/cgroup/cgroup.procs ]; }; }
 tool_memory_cgroups() {
     [ -w /sys/fs/cgroup/memory/tasks ] || { [ -w /sys/fs/cgroup ] && grep -qsw memory /sys/fs/cgroup/cgroup.subtree_control; }
 }

@@ -41,7 +41,7 @@ struct Arguments {
 }
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Locks and elections", &["lock", "elect", "locks", "elections", "runs"]),
+    ("Locks and elections", &["lock", "elect", "reap", "locks", "elections", "runs"]),
     ("Keys", &["put", "get", "del", "watch", "lease", "compact"]),
     ("Users", &["user", "role", "auth", "usage"]),
     (

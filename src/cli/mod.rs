@@ -29,6 +29,7 @@ mod outage;
 mod output;
 mod password;
 mod progress;
+mod reap;
 mod restore;
 mod snapshot;
 mod snapshot_target;
@@ -51,6 +52,8 @@ pub enum Command {
     Lock(lock::LockOptions),
     /// Run a command while leading an election
     Elect(lock::ElectOptions),
+    /// Run a program, and free its locks at once if it crashes
+    Reap(reap::Options),
     /// Show who holds locks and who waits for them, or acquire and release one by separate commands
     Locks(locks::Options),
     /// Show the jobs and runs of lock --once, check the age of the last success, or let an id run again
@@ -127,6 +130,7 @@ pub fn run(command: Command) -> ExitCode {
         Command::Status(options) => run_single_threaded(status::run(options)),
         Command::Lock(options) => lock::lock(options),
         Command::Elect(options) => lock::elect(options),
+        Command::Reap(options) => reap::run(options),
         Command::Locks(options) => run_single_threaded(locks::run(options)),
         Command::Runs(options) => run_single_threaded(locks::runs::run(options)),
         Command::Elections(options) => run_single_threaded(locks::elections(options)),

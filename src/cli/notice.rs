@@ -31,7 +31,7 @@ pub fn print(text: impl Display) {
     _ = WRITER.get_or_init(start_writer).try_send(Task::Write(line));
 }
 
-/// Prints what the client library finds out about other clusters and the password file, and a refused record or a
+/// Prints what the client library finds out about other clusters, the password file and `reap`, and a refused record or a
 /// repeated crash of `--once`. The commands report its other events themselves.
 pub fn print_library_warnings() {
     struct Printer;
@@ -47,6 +47,7 @@ pub fn print_library_warnings() {
                         | "refused"
                         | "crashed"
                         | "password_file"
+                        | "reap"
                 )
             )
         }

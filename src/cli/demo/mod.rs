@@ -28,6 +28,7 @@ const COMMANDS: &str = "\
 Type a letter and Enter:
   k  kill the leader
   p  pause the holder of the lock
+  c  crash the holder of the lock, which runs under `holdfast reap` on Linux
   r  restart what was killed, and resume what is paused
   q  quit and remove everything, as Ctrl-C does";
 
@@ -156,7 +157,8 @@ impl Demo {
             let done = match line.unwrap_or_default().trim_ascii() {
                 b"" => continue,
                 b"k" | b"kill" => self.cluster.kill_leader().await,
-                b"p" | b"pause" => self.pause_holder().await,
+                b"p" | b"pause" => self.stop_holder(false).await,
+                b"c" | b"crash" => self.stop_holder(true).await,
                 b"r" | b"restart" | b"resume" => self.restore(),
                 b"q" | b"quit" => return Ok(()),
                 _ => Ok(COMMANDS.to_owned()),
@@ -165,12 +167,20 @@ impl Demo {
         }
     }
 
-    async fn pause_holder(&mut self) -> Result<String, DemoError> {
+    async fn stop_holder(&mut self, is_crash: bool) -> Result<String, DemoError> {
         let holder = self.cluster.holder(worker::LOCK).await?;
         let worker = self.workers.iter_mut().find(|it| Some(&it.name) == holder.as_ref());
         let Some(Worker { name, process: Some(process), is_paused }) = worker else {
             return Ok(format!("No worker holds {} now.", worker::LOCK));
         };
+        if is_crash {
+            // Only `reap` survives this signal. A paused worker must run to receive it.
+            process.signal(Signal::USR1);
+            process.signal(Signal::CONT);
+            return Ok(format!(
+                "Crashed {name}. The next worker need not wait for its lease to expire. Then type r."
+            ));
+        }
         process.signal(Signal::STOP);
         *is_paused = true;
         Ok(format!(
@@ -190,8 +200,15 @@ impl Demo {
                 Some(process) if *is_paused => process.signal(Signal::CONT),
                 Some(_) => continue,
                 None => {
-                    let arguments =
-                        ["demo".into(), "--worker".into(), name.clone(), urls.join(",")];
+                    let program = std::env::current_exe()?.to_string_lossy().into_owned();
+                    let urls = urls.join(",");
+                    let reap = ["reap", name, "--endpoints", &urls, "--", &program];
+                    let is_reaped = cfg!(target_os = "linux") && name.starts_with(worker::LOCK);
+                    let words = reap
+                        .into_iter()
+                        .filter(|_| is_reaped)
+                        .chain(["demo", "--worker", name, &urls]);
+                    let arguments = Vec::from_iter(words.map(str::to_owned));
                     *process = Some(self.folder.spawn(&arguments, Stdio::inherit())?);
                 }
             }

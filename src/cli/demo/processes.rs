@@ -15,7 +15,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
+use rustix::process::{Pid, Signal, getpid, getppid, kill_process_group};
 
 /// A temporary folder. Dropping it waits until its processes have ended and it is removed, so drop those first.
 pub struct Folder {
@@ -114,11 +114,11 @@ impl Process {
         self.0.try_wait().ok().flatten()
     }
 
-    /// Has no effect if the process has ended.
+    /// Signals the process and its children. Has no effect if it has ended.
     pub fn signal(&mut self, signal: Signal) {
         if self.exit_status().is_none() {
             // This cannot fail for a child that was not collected.
-            _ = kill_process(Pid::from_child(&self.0), signal);
+            _ = kill_process_group(Pid::from_child(&self.0), signal);
         }
     }
 }

@@ -37,7 +37,7 @@ pub enum Workload {
     Election,
     /// Learners that are added, moved, and removed, and lists of the members.
     Member,
-    /// Jobs under `holdfast lock` and `holdfast elect`, whose wrappers are also killed and stopped.
+    /// Jobs under `holdfast lock` and `holdfast elect`, whose wrappers are also killed and stopped, with and without `holdfast reap`.
     Command,
     /// The Rust client in all modes, beside `etcdctl lock` and the clients of `lock` on the same names.
     Session,

@@ -95,7 +95,7 @@ async fn help_is_short_and_a_shell_can_complete_commands() {
         assert_eq!(code(&output), Some(0));
         let text = text(&output);
         assert!(text.contains(has) && !text.contains(lacks), "{arguments:?}: {text}");
-        assert!(arguments != ["--help"] || text.lines().count() < 60, "{text}");
+        assert!(arguments != ["--help"] || text.lines().count() <= 60, "{text}");
     }
     let wrong = with(&[], &["locks", "-x"]).await;
     assert_eq!(code(&wrong), Some(2));

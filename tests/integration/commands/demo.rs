@@ -3,9 +3,13 @@
 use std::fs;
 use std::path::Path;
 
+use holdfast_harness::wait::eventually;
 use serde_json::Value;
 
 use super::*;
+
+/// The members, the workers, and `reap` for three of those.
+const PROCESSES: usize = 3 + 11 + 3;
 
 /// Starts a demo whose folder is in `parent`. Returns it with the URL of the member that serves its page.
 async fn start(parent: &Path) -> (Running, String) {
@@ -55,8 +59,21 @@ fn remains(parent: &Path) -> usize {
 async fn a_demo_survives_its_leader_shows_a_paused_holder_expire_and_leaves_nothing() {
     let parent = tempfile::tempdir().unwrap();
     let (mut demo, url) = start(parent.path()).await;
-    assert_eq!(remains(parent.path()), 1 + 3 + 11);
+    let is_complete = async || (remains(parent.path()) == PROCESSES + 1).then_some(());
+    eventually(LIMIT, "all run", is_complete).await;
     let story = async {
+        // A holder may release just before it crashes.
+        loop {
+            order(&mut demo, "c", "Crashed").await;
+            let has_ended = async || (remains(parent.path()) < PROCESSES).then_some(());
+            eventually(LIMIT, "the worker and its reap have ended", has_ended).await;
+            let history = run(&url, &["locks", "history", "billing"]).await.stdout;
+            order(&mut demo, "r", "Running again").await;
+            eventually(LIMIT, "all run again", is_complete).await;
+            if String::from_utf8_lossy(&history).contains("its process crashed") {
+                break;
+            }
+        }
         order(&mut demo, "k", "Killed the leader").await;
         // A holder may release just before it is paused.
         loop {
@@ -72,7 +89,7 @@ async fn a_demo_survives_its_leader_shows_a_paused_holder_expire_and_leaves_noth
         assert!(restored.contains("billing-"), "{restored}");
     };
     tokio::time::timeout(3 * LIMIT, story).await.expect("the paused holder expires");
-    assert_eq!(remains(parent.path()), 1 + 3 + 11);
+    eventually(LIMIT, "all run again", is_complete).await;
     kill_process(Pid::from_raw(demo.child.id().unwrap() as i32).unwrap(), Signal::INT).unwrap();
     line_with(&mut demo, "The demo has ended").await;
     assert_eq!((demo.code().await, remains(parent.path())), (Some(0), 0));

@@ -14,6 +14,8 @@ mod machines;
 mod modes;
 mod once;
 mod outages;
+#[cfg(target_os = "linux")]
+mod reap;
 mod saves;
 mod secrets;
 mod terminal;

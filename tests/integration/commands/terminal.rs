@@ -127,6 +127,18 @@ async fn ctrl_c_ends_a_command_whether_or_not_it_has_read() {
     }
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_program_under_reap_reads_the_terminal_and_gets_ctrl_c() {
+    let (cluster, at) = member().await;
+    let asks = "read -r name; echo hello $name; exec sleep 30";
+    let dir = cluster.dir().to_str().unwrap();
+    let mut terminal = Terminal::spawn(holdfast(&at, &["reap", dir, "--", "sh", "-c", asks]));
+    terminal.type_keys(b"alice\n");
+    terminal.shows("hello alice").await;
+    assert_eq!(terminal.interrupt().await, Some(128 + libc::SIGINT));
+}
+
 /// Prints whether its group is in the foreground, as Ansible checks before it asks.
 const PLACE: &str = r#"sh -c 'read -r _ _ _ _ own _ _ first _ < /proc/$$/stat
     [ $own = $first ] && echo in the foreground || echo in the background'"#;

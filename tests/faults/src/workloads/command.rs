@@ -1,5 +1,5 @@
 //! Jobs under `holdfast lock` and `holdfast elect`, whose wrappers are also killed, stopped and given a broken
-//! standard error.
+//! standard error. Half of them run under `holdfast reap`, which frees their locks without a delay.
 //!
 //! A job is a shell with three workers: one in its group, one in another session, and one orphan. They ignore TERM,
 //! and note the time in a file as long as they run. The rules are in [`check`].
@@ -59,11 +59,13 @@ pub enum Disturbance {
     /// USR1, which ends the shell but not its workers.
     EndShell,
     KillGuard,
+    /// Kills the wrapper under `holdfast reap`, where `Kill` reaches `reap` itself.
+    Crash,
 }
 
-const DISTURBANCES: [Disturbance; 6] = {
+const DISTURBANCES: [Disturbance; 7] = {
     use Disturbance::*;
-    [Kill, KillGroup, Stop, Terminate, EndShell, KillGuard]
+    [Kill, KillGroup, Stop, Terminate, EndShell, KillGuard, Crash]
 };
 
 /// When the workers of one job ran.
@@ -149,6 +151,13 @@ impl Client {
         wrapper.envs(self.variables.clone());
         // The seed has chosen the order.
         wrapper.env("HOLDFAST_ENDPOINT_ORDER", "listed");
+        let is_reaped = self.random.random() || disturbance == Some(Disturbance::Crash);
+        if is_reaped {
+            wrapper.arg("reap").arg(self.notes.with_file_name("reap"));
+            wrapper
+                .args(["--endpoints", &self.endpoints.join(","), "--delay=0", "--"])
+                .arg(program());
+        }
         match self.random.random() {
             true => wrapper.args(["lock", &self.name]),
             false => wrapper.args([
@@ -175,7 +184,11 @@ impl Client {
                 sleep(Duration::from_millis(self.random.random_range(0..1_500)));
                 // The job may have been stopped because of a fault of the cluster.
                 let is_running = child.try_wait()?.is_none();
-                if is_running && disturb(disturbance, Pid::from_child(&child), guard).is_ok() {
+                let target = match disturbance {
+                    Disturbance::Crash | Disturbance::Stop if is_reaped => only_child(child.id()),
+                    _ => Some(Pid::from_child(&child)),
+                };
+                if is_running && target.is_some_and(|it| disturb(disturbance, it, guard).is_ok()) {
                     happened = Some(disturbance);
                 }
             }
@@ -203,9 +216,14 @@ impl Client {
     }
 }
 
+fn only_child(parent: u32) -> Option<Pid> {
+    let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
+    Pid::from_raw(children.trim().parse().ok()?)
+}
+
 fn disturb(disturbance: Disturbance, wrapper: Pid, guard: Pid) -> rustix::io::Result<()> {
     match disturbance {
-        Disturbance::Kill => kill_process(wrapper, Signal::KILL),
+        Disturbance::Kill | Disturbance::Crash => kill_process(wrapper, Signal::KILL),
         Disturbance::KillGroup => kill_process_group(wrapper, Signal::KILL),
         Disturbance::Terminate => kill_process(wrapper, Signal::TERM),
         Disturbance::EndShell => kill_process(wrapper, Signal::USR1),
