@@ -68,7 +68,7 @@ impl Folder {
         if !read_if_present(&file)?.is_some_and(|text| text.contains("root:")) {
             return Ok(None);
         }
-        let mut plan = self.plan.clone();
+        let mut plan = Plan { is_founded: true, ..self.plan.clone() };
         plan.set_root_password(password)?;
         let wishes =
             Wishes { password: Some(password), drops_old_authorities: false, days: DEFAULT_DAYS };

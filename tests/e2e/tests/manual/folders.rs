@@ -43,7 +43,8 @@ fn an_update_keeps_data_and_own_settings_and_its_folders_found_no_cluster() {
 fn the_first_folder_of_a_member_founds_no_second_cluster() {
     let mut operator = Operator::new("abc");
     operator.set_up("a");
-    operator.run("cp -r cluster/a first");
+    operator.run("mv cluster/a first; holdfast user passwd root:new; . cluster/admin.env");
+    operator.run("grep -x 'initial-cluster-state: existing' cluster/a/holdfast.yaml");
     "bc".chars().for_each(|name| operator.add(name));
     let places = operator.start_jobs();
 
