@@ -95,7 +95,9 @@ fn wrong_urls_and_a_stale_list_are_named_while_the_cluster_works() {
         is_alone && text.contains("problem: m2: it does not answer (")
     });
     members[0].eventually("the removal", || site.run("holdfast member remove m2").0);
-    members[0].eventually("no note of a folder's list", || site.is_well());
+    // A member from `init` joins with any list, and founds no second cluster.
+    let status = site.must("holdfast status --wait 1m");
+    assert!(!status.contains("initial-cluster"), "{status}");
     let stale = "sed -i 's/^holdfast-portable: .*/data-dir: data/; /^initial-cluster:/s|.$|,m9=https://127.0.0.1:1&|'";
     let own = site.must(&format!(
         "cd cluster/m0; cp holdfast.yaml own.yaml; {stale} own.yaml; holdfast check --config-file own.yaml"
