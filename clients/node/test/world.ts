@@ -89,8 +89,9 @@ export class World {
   readonly #received: Received[] = [];
   #lastHold = 0;
 
-  constructor(options: Options = {}) {
-    const settings = resolveSettings({ endpoints: "a,b,c", listedOrder: true, ...options }, {});
+  constructor(options: Options = {}, variables: Record<string, string> = {}) {
+    const all = { endpoints: "a,b,c", listedOrder: true, ...options };
+    const settings = resolveSettings(all, variables);
     const notify = (notice: Notice) => this.notices.push(notice);
     this.passwords = new Passwords("old", TTL_MS, (event, text) => {
       notify({ kind: "event", event, text });

@@ -32,6 +32,8 @@ const RELEASE_TTLS = 2;
 const TRUSTED = 0.95;
 /** An outage delays a cancelled wait by no more than this, or the timeout. */
 const MAX_WITHDRAWAL_MS = 5_000;
+/** The application can fill the pool in which Node writes files, and the grant ages meanwhile. */
+const MAX_NOTE_MS = 100;
 const LEFT_BEHIND = "a lock or a place in a queue is left to its TTL";
 
 export interface Tools {
@@ -79,8 +81,10 @@ export class Locks {
         const body = { ...terms, request_id: randomUUID() };
         const answer = await this.#queue(wish.hold, body, limits);
         if (!answer) continue;
-        if (settings.reapFolder && answer.status === 200)
-          await noteForReap(settings.reapFolder, (answer.body as Granted).handle, log);
+        if (settings.reapFolder && answer.status === 200) {
+          const noted = noteForReap(settings.reapFolder, (answer.body as Granted).handle, log);
+          await isDoneBy(clock, clock.now() + MAX_NOTE_MS, noted);
+        }
         return this.#conclude(wish, answer);
       }
     } finally {
