@@ -58,7 +58,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "alarm",
         ],
     ),
-    ("Backups", &["snapshot", "restore", "import", "compare"]),
+    ("Backups", &["snapshot", "restore", "compare"]),
     ("Tools", &["demo", "bench", "completion"]),
 ];
 

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::{Arg, Args, ValueEnum};
 
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::Endpoints;
@@ -25,6 +25,7 @@ enum EndpointOrder {
 
 /// The options of all commands that connect to members.
 #[derive(Debug, Clone, Args)]
+#[command(mut_args = under_own_heading)]
 pub struct ClusterOptions {
     /// File with lines NAME=VALUE, such as ETCDCTL_ENDPOINTS. They replace the variables of this command and its job,
     /// and flags override them. Repeatable
@@ -50,6 +51,32 @@ pub struct ClusterOptions {
 
     #[command(flatten)]
     pub login: LoginOptions,
+}
+
+/// Lists the flags of [`ClusterOptions`] apart from a command's own, unless the command has chosen their heading.
+///
+/// clap passes all flags that the command has so far, and its `next_help_heading` would also apply to the later ones.
+fn under_own_heading(flag: Arg) -> Arg {
+    const FLAGS: [&str; 13] = [
+        "env_file",
+        "endpoints",
+        "endpoint_order",
+        "dial_timeout",
+        "command_timeout",
+        "user",
+        "password",
+        "password_file",
+        "cacert",
+        "cert",
+        "key",
+        "insecure_skip_tls_verify",
+        "insecure_transport",
+    ];
+    if flag.get_help_heading().is_none() && FLAGS.contains(&flag.get_id().as_str()) {
+        flag.help_heading("Connection")
+    } else {
+        flag
+    }
 }
 
 impl ClusterOptions {
@@ -95,7 +122,7 @@ impl ClusterOptions {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
+    use clap::{CommandFactory, Parser};
 
     use super::*;
     use crate::cli::tests::parse_without_variables;
@@ -104,6 +131,16 @@ mod tests {
     struct Line {
         #[command(flatten)]
         options: ClusterOptions,
+        #[arg(long)]
+        own: bool,
+    }
+
+    #[test]
+    fn the_help_lists_all_flags_of_the_connection_apart() {
+        for flag in Line::command().get_arguments() {
+            let expected = (flag.get_id() != "own").then_some("Connection");
+            assert_eq!(flag.get_help_heading(), expected, "{}", flag.get_id());
+        }
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub struct Options {
     #[arg(long)]
     ignore_revisions: bool,
 
-    /// Accept that only the second side has logins, with its user and role root: for data without logins that
+    /// Accept that only the second side has authentication, with its user and role root: for data without it that
     /// were restored into the folders of `holdfast init`
     #[arg(long)]
     ignore_new_root: bool,

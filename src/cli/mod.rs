@@ -62,15 +62,15 @@ pub enum Command {
     Elections(locks::ElectionsOptions),
     #[command(flatten)]
     Admin(admin::Command),
-    /// Make the files of a secure cluster: settings, certificates and the administrator's login
+    /// Create the configuration, certificates and root credentials of a secure cluster
     Init(init::Options),
-    /// Name the faults of a member's settings, files and certificates, without starting it
+    /// Check a member's settings, files and certificates without starting it
     Check(check::Options),
     /// Show the cluster at a glance: members, quorum, store, alarms, certificates, backups and locks
     Status(status::Options),
     /// Check whether a lock can be taken through each member
     Health(health::Options),
-    /// Print the release of this program or of each member, and whether an upgrade can continue
+    /// Print the release of this binary or of each member, and whether an upgrade can continue
     Version(version::Options),
     /// Measure the performance of any etcd v3 endpoints under load
     Bench(bench::Options),
@@ -79,10 +79,11 @@ pub enum Command {
     /// Create a member of a new cluster from a snapshot of Holdfast or etcd, or from the db of an etcd member
     Restore(restore::Options),
     /// The same as restore
+    #[command(hide = true)]
     Import(restore::Options),
     /// Show the differences between two clusters or snapshot files, of Holdfast or etcd
     Compare(compare::Options),
-    /// Try Holdfast: three temporary members with competing workers, and a page that shows them
+    /// Try Holdfast: three temporary members with competing workers, and the web UI
     Demo(demo::Options),
 }
 

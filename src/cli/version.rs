@@ -44,7 +44,7 @@ pub struct Options {
     #[command(flatten)]
     cluster: ClusterOptions,
 
-    /// Maximum time for a member to answer and to catch up, as in 500ms, 30s [default: 5s, or
+    /// Maximum time for a member to respond and to catch up, as in 500ms, 30s [default: 5s, or
     /// --command-timeout]
     #[arg(long, value_parser = duration::parse)]
     timeout: Option<Duration>,

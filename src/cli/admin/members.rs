@@ -29,7 +29,7 @@ pub enum Action {
         after_help = "Examples:\n  holdfast member replace c\n  holdfast member replace c=10.0.0.7    at another address"
     )]
     Replace(Connected<Replace>),
-    /// Give a learner its vote
+    /// Promote a learner to a voting member
     Promote(Connected<Named>),
     /// Announce the new address of a member that keeps its data
     #[command(after_help = "Example:\n  holdfast member update c=10.0.0.7")]

@@ -63,7 +63,7 @@ pub enum Command {
     /// Drop the history of keys before a revision
     #[command(alias = "compaction")]
     Compact(Connected<upkeep::Compact>),
-    /// Show each user's connections, sessions, places and leases, and the largest prefixes
+    /// Show each user's connections, sessions, queue entries and leases, and the largest prefixes
     #[command(after_help = "Examples:\n  holdfast usage\n  holdfast usage billing/ --json")]
     Usage(Connected<usage::Usage>),
 }
@@ -73,7 +73,7 @@ pub enum Command {
 pub struct Connected<T: Args> {
     #[command(flatten)]
     own: T,
-    #[command(flatten, next_help_heading = "Connection")]
+    #[command(flatten)]
     cluster: Box<ClusterOptions>,
 }
 

@@ -91,7 +91,7 @@ pub enum Case {
     /// One watcher reads as many past events as the key space has keys, once. An operation is one event; its
     /// latency counts from the request
     CatchUp,
-    /// Every client keeps one lease alive over its own stream, and renews it after each answer
+    /// Every client keeps one lease alive over its own stream, and renews it after each response
     KeepAlive,
     /// Grant a lease, which expires after ten minutes
     LeaseGrant,

@@ -78,10 +78,10 @@ pub struct Options {
     /// that are new or have moved
     #[arg(long, group = "action")]
     update: bool,
-    /// With --update: check root's password of this login, and write it into admin.env
+    /// With --update: verify the root password that this command uses, and write it into admin.env
     #[arg(long, requires = "update", conflicts_with_all = ["add", "renew", "recover", "compose"])]
     save_password: bool,
-    /// With --update: no longer trust the authorities that --recover has replaced
+    /// With --update: no longer trust the CAs that --recover has replaced
     #[arg(long, requires = "update", conflicts_with_all = ["add", "renew", "recover", "compose"])]
     drop_old_authorities: bool,
     /// Prepare the folders of further members, without asking the cluster. `holdfast member add NAME=HOST` does it all
@@ -90,7 +90,7 @@ pub struct Options {
     /// Replace the certificates in the folders of all members
     #[arg(long, group = "action")]
     renew: bool,
-    /// Make lost folders again, with new authorities, from a copy of one member's folder and root's login
+    /// Recreate lost folders, with new CAs, from a copy of one member's folder and root's credentials
     #[arg(long, value_name = "FOLDER", group = "action")]
     recover: Option<PathBuf>,
     /// A further host name or address by which clients reach the members, such as that of a balancer. Repeatable

@@ -48,7 +48,7 @@ pub struct LockOptions {
 /// The options that let a lock have several holders.
 #[derive(Debug, Clone, Args)]
 pub struct ShareOptions {
-    /// Share the lock with others that give this flag, as readers do
+    /// Share the lock with others that pass this flag, as readers do
     #[arg(long, conflicts_with_all = ["limit", "weight"])]
     shared: bool,
 

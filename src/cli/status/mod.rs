@@ -42,7 +42,7 @@ pub struct Options {
     #[command(flatten)]
     cluster: ClusterOptions,
 
-    /// Maximum time for a member to answer, as in 3s [default: 5s, or --command-timeout]
+    /// Maximum time for a member to respond, as in 3s [default: 5s, or --command-timeout]
     #[arg(long, value_parser = duration::parse)]
     timeout: Option<Duration>,
 

@@ -18,7 +18,7 @@ pub enum ServerError {
     Listen { address: Address, source: std::io::Error, flag: &'static str },
     #[error(
         "{} has the data of an etcd member, and starting now would create an empty cluster: import the \
-         data with `holdfast import {} --data-dir {}` and start with that --data-dir, or remove the etcd \
+         data with `holdfast restore {} --data-dir {}` and start with that --data-dir, or remove the etcd \
          data",
         file.display(), file.display(), wanted.display()
     )]

@@ -20,7 +20,7 @@ pub enum OptionsError {
 /// The TLS options of a command that connects to members. The variables are those of etcdctl.
 #[derive(Debug, Clone, Default, Args)]
 pub struct TlsOptions {
-    /// PEM file with the authorities to trust for https endpoints [default: those of the system]
+    /// PEM file with the CAs to trust for https endpoints [default: those of the system]
     #[arg(long, env = "ETCDCTL_CACERT", value_name = "PATH")]
     pub cacert: Option<String>,
 

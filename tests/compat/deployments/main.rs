@@ -245,14 +245,14 @@ fn no_empty_cluster_begins_where_etcd_has_its_data() {
     let fixture = Fixture::new();
     std::fs::create_dir_all(fixture.path("data/member/snap")).unwrap();
     fixture.write("data/member/snap/db", b"keys");
-    let import = "holdfast import DIR/data/member/snap/db --data-dir DIR/data.holdfast";
+    let import = "holdfast restore DIR/data/member/snap/db --data-dir DIR/data.holdfast";
     refuses(&fixture, &format!("--data-dir DIR/data {URLS}"), import);
     // Neither had a --data-dir.
     std::fs::rename(fixture.path("data"), fixture.path("default.etcd")).unwrap();
     refuses(
         &fixture,
         URLS,
-        "holdfast import default.etcd/member/snap/db --data-dir default.holdfast",
+        "holdfast restore default.etcd/member/snap/db --data-dir default.holdfast",
     );
     assert!(!fixture.path("default.holdfast").exists());
 }

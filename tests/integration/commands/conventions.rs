@@ -118,9 +118,8 @@ async fn help_has_each_command_in_one_group() {
     let help = text(&with(&[], &["--help"]).await);
     assert!(help.contains("\nBackups:\n  snapshot "), "{help}");
     let clients = holdfast::cli::Command::augment_subcommands(clap::Command::new("holdfast"));
-    for name in
-        clients.get_subcommands().map(clap::Command::get_name).chain(["server", "completion"])
-    {
+    let listed = clients.get_subcommands().filter(|command| !command.is_hide_set());
+    for name in listed.map(clap::Command::get_name).chain(["server", "completion"]) {
         assert_eq!(help.matches(&format!("\n  {name}  ")).count(), 1, "{name}: {help}");
     }
 }

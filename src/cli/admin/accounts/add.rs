@@ -24,7 +24,7 @@ pub struct Add {
     /// Only a client certificate logs this user in
     #[arg(long, conflicts_with_all = ["new_user_password", "new_password_file"])]
     no_password: bool,
-    /// Give it a role of its name, for all keys and locks with this prefix, such as app/. Repeatable
+    /// Also create a role of the same name, with access to all keys and locks with this prefix, such as app/. Repeatable
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     prefix: Vec<String>,
     /// That role may only read

@@ -16,7 +16,7 @@ use holdfast_server::api::holdfast::usage::MAX_REVOKED_LEASES;
 
 #[derive(Debug, Args)]
 pub struct Revocation {
-    /// The user, which may have been deleted, or "(no user)" for the leases that were made without a login
+    /// The user, which may have been deleted, or "(no user)" for the leases that were created without credentials
     name: String,
     /// Only name the holders and waiters of locks that this would end, and change nothing
     #[arg(long)]

@@ -22,11 +22,11 @@ use crate::cli::client::Cause;
 
 #[derive(Debug, Subcommand)]
 pub enum Auth {
-    /// Require a login from now on. The user root must exist, and gets the role root
+    /// Require authentication from now on. The user root must exist, and gets the role root
     Enable(Connected<Caution>),
     /// Admit every client
     Disable(Connected<Nothing>),
-    /// Print whether a login is required
+    /// Print whether authentication is enabled
     Status(Connected<Listing>),
 }
 

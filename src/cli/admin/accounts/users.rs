@@ -22,12 +22,12 @@ const MAX_KEEP_OLD: Duration = Duration::from_secs(366 * 24 * 3600);
 
 #[derive(Debug, Subcommand)]
 pub enum User {
-    /// Create a user, with the right to a prefix if you like
+    /// Create a user, optionally with access to a prefix
     #[command(after_help = "Example:\n  holdfast user add billing --prefix billing/")]
     Add(Connected<add::Add>),
     /// Delete a user. Its roles stay
     Delete(Connected<Risky<Name>>),
-    /// Print the roles of a user, its right to make backups, and the end of its old password
+    /// Print a user's roles, whether it may make backups, and when its old password expires
     Get(Connected<Shown>),
     /// List the users
     List(Connected<Listing>),
@@ -35,13 +35,13 @@ pub enum User {
     #[command(after_help = "Examples:\n  holdfast user passwd billing --keep-old 1d\n  \
         holdfast user passwd root --data-dir /var/lib/holdfast    on a member's machine")]
     Passwd(Connected<Risky<Passwd>>),
-    /// Give a role to a user
+    /// Grant a role to a user
     GrantRole(Connected<Pairing>),
     /// Take a role from a user
     RevokeRole(Connected<Risky<Pairing>>),
     /// Let a user save and confirm snapshots, which contain all keys and password hashes
     GrantBackups(Connected<Name>),
-    /// Take the right to make backups from a user
+    /// Revoke a user's permission to make backups
     RevokeBackups(Connected<Name>),
     /// End a user's leases and sessions, with their keys and locks. The records of lock --once stay
     #[command(after_help = "Example:\n  holdfast user revoke-leases billing --dry-run")]

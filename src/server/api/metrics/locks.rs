@@ -17,7 +17,8 @@ pub(super) fn write(page: &mut Page, node: &Node) {
     gauge("holdfast_lock_oldest_hold_seconds", help, |it| it.oldest_hold.as_secs_f64());
     let help = "How long the oldest waiter in the cluster has waited.";
     gauge("holdfast_lock_oldest_wait_seconds", help, |it| it.oldest_wait.as_secs_f64());
-    let help = "The same without the standbys of elections, which are the waiters with a value.";
+    let help =
+        "How long the oldest waiter has waited, except election candidates, which have a value.";
     let mut family = page.family("holdfast_lock_oldest_blocked_seconds", Kind::GAUGE, help);
     for ((meters, _), wait) in groups.iter().zip(node.longest_blocked()) {
         family.sample(&[("prefix", &meters.prefix)], wait.as_secs_f64());
