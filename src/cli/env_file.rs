@@ -39,9 +39,11 @@ pub unsafe fn load_env_files(matches: &ArgMatches) -> Result<bool, String> {
         let about = |problem| format!("--env-file {}: {problem}", path.display());
         variables.extend(read(path).map_err(about)?);
     }
-    // The file's user must not be combined with the password of the caller's own login.
-    if variables.contains_key(login::USER) {
-        for name in login::VARIABLES {
+    // A password in the file replaces the caller's own, in whichever variable that is.
+    let passwords = [login::PASSWORD, login::PASSWORD_FILE];
+    let value = |name: &str| variables.get(name).and_then(Option::as_deref).unwrap_or_default();
+    if value(login::USER).contains(':') || passwords.iter().any(|name| !value(name).is_empty()) {
+        for name in passwords {
             variables.entry(name.to_owned()).or_default();
         }
     }
@@ -75,7 +77,7 @@ fn read(path: &Path) -> Result<Variables, String> {
 /// Goes line by line, so that an error has a number, and a stray quote cannot swallow the next variables.
 fn parse(text: &str) -> Result<Variables, String> {
     let mut variables = Variables::new();
-    let mut lines = text.lines().map(str::trim).zip(1..);
+    let mut lines = text.lines().flat_map(|line| line.split('\r')).map(str::trim).zip(1..);
     while let Some((line, number)) = lines.next() {
         if line.starts_with(ADMIN_CODE.0) {
             lines.find(|(line, _)| *line == ADMIN_CODE.1);
@@ -123,6 +125,7 @@ mod tests {
             (r"A='it'\''s'", "it's"),
             (r#"A="p\$w""#, "p$w"),
             ("A=first\nA=größer", "größer"),
+            ("# first\rA=b\r", "b"),
             ("A=", ""),
         ] {
             let expected = Variables::from([("A".to_owned(), Some(value.to_owned()))]);

@@ -14,9 +14,9 @@ use holdfast_server::tls::TlsOptions;
 
 /// etcdctl's variables, so its settings work here, too.
 pub const USER: &str = "ETCDCTL_USER";
-const PASSWORD: &str = "ETCDCTL_PASSWORD";
+pub const PASSWORD: &str = "ETCDCTL_PASSWORD";
 /// etcdctl would warn of a further variable with its prefix.
-const PASSWORD_FILE: &str = "HOLDFAST_PASSWORD_FILE";
+pub const PASSWORD_FILE: &str = "HOLDFAST_PASSWORD_FILE";
 /// All variables of a login.
 pub const VARIABLES: [&str; 3] = [USER, PASSWORD, PASSWORD_FILE];
 

@@ -145,6 +145,11 @@ def test_an_env_file_replaces_the_callers_login_and_reaches_the_job(
         assert says(secure, f"{line} -- {job}", **own) == "light $blue,,--env-file=missing\n"
     assert "invalid user" in says(secure, f"locks --env-file {file} --user nobody:x", 1)
 
+    # The password may also come from a secret of the pipeline.
+    user, password = secure.variables["ETCDCTL_USER"].split(":")
+    file.write_text(f"ETCDCTL_USER={user}")
+    says(secure, f"locks show {NAME} --env-file {file}", ETCDCTL_PASSWORD=password)
+
     file.write_text(lines[0], encoding="utf-16")
     for path, cause in {file: "UTF-8", tmp_path / "no": "No such file", "/dev/zero": "KiB"}.items():
         assert re.search(f"{path}: .*{cause}", says(secure, f"locks --env-file {path}", 2))
