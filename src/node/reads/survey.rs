@@ -12,7 +12,7 @@ use crate::Node;
 use holdfast_state_machine::{Machine, QueueKey};
 
 const QUEUES_PER_STEP: usize = 512;
-/// A search looks up each queue entry, and the web UI repeats it every second. These limits are stated in the proto.
+/// A search looks up each queue entry, and the web UI repeats it. These limits are stated in the proto.
 const MAX_SEARCHED_ENTRIES: usize = 100_000;
 const MAX_SEARCHED_PER_LOCK: usize = 1_000;
 const MAX_SEARCHED_NAME_BYTES: usize = 4 << 10;

@@ -26,6 +26,9 @@ import { line, words } from "./text.js";
 /** @import { Route } from "./route.js" */
 /** @typedef {Awaited<ReturnType<typeof readLocks>>} Page */
 
+/** A search costs the member many times as much as a plain list. */
+const SEARCH_INTERVAL_MS = 5000;
+
 /**
  * @param {Route} route
  * @param {Context} context
@@ -33,12 +36,13 @@ import { line, words } from "./text.js";
  */
 export function locksView(route, { rights }) {
   const { prefix = "", search: text = "", order, after, beyond } = route.options;
-  const feed = new Feed(async () => {
+  const load = async () => {
     const sort = order === "name" ? "NAME" : "LONGEST_WAIT";
     const page = await readLocks(typed(prefix), typed(text), sort, after, beyond);
     const recent = await readRecent(typed(prefix || text));
     return { ...page, links: page.locks.map(link), recent };
-  });
+  };
+  const feed = new Feed(load, text ? SEARCH_INTERVAL_MS : undefined);
   const field = search("Search names and owners", route, "search");
   const orders = choices("Order", route, "order", [
     ["", "Longest wait"],
