@@ -175,7 +175,7 @@ impl Folder {
                 return Err(Doubt::Copied);
             }
             if !is_waited_for {
-                origin.scope.check_ended()?;
+                origin.scope.check_ended(tag)?;
             }
             for lease in leases {
                 let ended = self.0.join(format!("ended/{lease}.{}", origin.delay_ms));

@@ -57,14 +57,14 @@ impl Scope {
         }
     }
 
-    /// For a run whose flock this process has.
-    pub fn check_ended(&self) -> Result<(), Doubt> {
+    /// For the run `tag`, whose flock this process has.
+    pub fn check_ended(&self, tag: &str) -> Result<(), Doubt> {
         if mutant::is("reap-ignores-scope") {
             return Ok(());
         }
         match self {
             Scope::PidNamespace => Ok(()),
-            Scope::Cgroup(cgroup) => cgroup.check_ended(),
+            Scope::Cgroup(cgroup) => cgroup.check_ended().and_then(|()| check_none_has_moved(tag)),
             Scope::Unknown => Err(Doubt::Unproven("it was in no cgroup of version 2")),
         }
     }
@@ -102,6 +102,20 @@ impl Cgroup {
         }
         hidden
     }
+}
+
+/// A process can leave its cgroup, as `snap run` and `systemd-run --scope` do. Its variable `HOLDFAST_REAP` still has the
+/// tag. This misses one that has dropped the variable or belongs to another user, so it can only add a doubt.
+fn check_none_has_moved(tag: &str) -> Result<(), Doubt> {
+    let has_tag = |process: fs::DirEntry| {
+        let variables = fs::read(process.path().join("environ")).unwrap_or_default();
+        let mut variables = variables.split(|byte| *byte == 0);
+        variables.any(|it| it.starts_with(b"HOLDFAST_REAP=") && it.ends_with(tag.as_bytes()))
+    };
+    if fs::read_dir("/proc")?.flatten().any(has_tag) {
+        return Err(Doubt::Unproven("one of them has moved to another cgroup"));
+    }
+    Ok(())
 }
 
 /// Whether a process other than this one is in `cgroup` or below it.

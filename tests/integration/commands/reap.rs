@@ -220,11 +220,37 @@ async fn a_container_is_freed_when_it_has_ended_and_not_for_its_twin() {
     }
 }
 
+fn cgroup_mount() -> &'static Path {
+    let mounts = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
+    mounts.into_iter().find(|it| it.join("cgroup.controllers").exists()).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs cgroup2"]
+async fn a_child_that_has_left_the_cgroup_keeps_the_lock() {
+    let cgroups = ["service", "scope"]
+        .map(|name| cgroup_mount().join(format!("holdfast-reap-{name}-{}", std::process::id())));
+    let [enters, leaves] = cgroups.each_ref().map(|cgroup| {
+        fs::create_dir_all(cgroup).unwrap();
+        format!("echo $$ > {}/cgroup.procs", cgroup.display())
+    });
+    let scene = Scene::new().await;
+    let launcher = ["sh", "-c", &format!(r#"{enters} && exec "$@""#), "-"];
+    let (running, _) =
+        scene.hold(&launcher, &format!("{leaves}; {CHILD_WITHOUT_DESCRIPTOR}")).await;
+    signal(&running.child, Signal::KILL);
+    scene.sweep_until(&[], &scene.dir, "has moved to another cgroup").await;
+    drop(running);
+    scene.sweep_until(&[], &scene.dir, FREED).await;
+    for cgroup in cgroups {
+        eventually(LIMIT, "the cgroup is empty", async || fs::remove_dir(&cgroup).ok()).await;
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs cgroup2"]
 async fn a_service_is_freed_when_its_cgroup_is_empty_or_removed() {
-    let mounts = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
-    let mount = mounts.iter().find(|it| it.join("cgroup.controllers").exists()).unwrap();
+    let mount = cgroup_mount();
     let cgroup = mount.join(format!("holdfast-reap-{}", std::process::id()));
     let enters = format!(r#"echo $$ > {}/cgroup.procs && exec "$@""#, cgroup.display());
     let in_cgroup = &["sh", "-c", &enters, "-"];
