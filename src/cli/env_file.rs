@@ -36,7 +36,9 @@ pub unsafe fn load_env_files(matches: &ArgMatches) -> Result<bool, String> {
     let paths = Vec::from_iter(paths.flatten());
     let mut variables = Variables::new();
     for path in &paths {
-        let about = |problem| format!("--env-file {}: {problem}", path.display());
+        // What names no file may be the file's content, given by mistake.
+        let shown = if path.exists() { format!(" {}", path.display()) } else { String::new() };
+        let about = |problem| format!("--env-file{shown}: {problem}");
         variables.extend(read(path).map_err(about)?);
     }
     // A password in the file replaces the caller's own, in whichever variable that is.

@@ -152,7 +152,7 @@ def test_an_env_file_replaces_the_callers_login_and_reaches_the_job(
 
     file.write_text(lines[0], encoding="utf-16")
     for path, cause in {file: "UTF-8", tmp_path / "no": "No such file", "/dev/zero": "KiB"}.items():
-        assert re.search(f"{path}: .*{cause}", says(secure, f"locks --env-file {path}", 2))
+        assert re.search(f"--env-file.*{cause}", says(secure, f"locks --env-file {path}", 2))
 
 
 def test_the_env_file_of_init_works(single: Cluster, tmp_path: Path) -> None:
