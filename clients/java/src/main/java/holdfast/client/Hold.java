@@ -203,6 +203,8 @@ final class Hold {
     boolean isGone = lease.isOver();
     lease.release();
     core.holds.remove(this);
+    // Before the release, after which a closing process may exit.
+    Reap.forget(handle);
     if (isGone) {
       core.holds.leave();
     } else {
@@ -210,7 +212,6 @@ final class Hold {
       core.clock.awaitUninterruptibly(
           core.leave(name, request, this::requireHome), core.deadline());
     }
-    Reap.forget(handle);
     return true;
   }
 
