@@ -133,7 +133,7 @@ async fn a_crashed_job_continues_as_its_next_attempt_and_is_recorded_as_a_crash(
 #[tokio::test]
 async fn the_children_of_a_crashed_holder_end_before_the_next_holder_begins() {
     let scene = Scene::new().await;
-    for child in [CHILD, CHILD_WITHOUT_DESCRIPTOR] {
+    for child in [CHILD_WITHOUT_DESCRIPTOR, CHILD] {
         let mut running = scene.script(&[], &format!("{child} echo $!; {HOLDS}"));
         let (child, holder) = (next_pid(&mut running).await, next_pid(&mut running).await);
         running.line().await;
