@@ -63,9 +63,10 @@ pub enum Disturbance {
     Crash,
 }
 
-const DISTURBANCES: [Disturbance; 7] = {
+/// Only `Crash` makes `reap` free a lock, so it is drawn more often.
+const DISTURBANCES: [Disturbance; 9] = {
     use Disturbance::*;
-    [Kill, KillGroup, Stop, Terminate, EndShell, KillGuard, Crash]
+    [Kill, KillGroup, Stop, Terminate, EndShell, KillGuard, Crash, Crash, Crash]
 };
 
 /// When the workers of one job ran.
