@@ -35,7 +35,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The command line of `health`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Checks every endpoint. No login is required.\n\nExit codes: 0 when each endpoint \
+    after_help = "Checks every endpoint. No credentials are required.\n\nExit codes: 0 when each endpoint \
     is healthy, 1 otherwise, 2 wrong usage."
 )]
 pub struct Options {
@@ -119,7 +119,7 @@ async fn check_health(member: &Endpoints, limit: Duration) -> Result<Duration, S
     match tokio::time::timeout_at(started_at + limit, write_problem(member)).await {
         Ok(None) => Ok(took),
         Ok(Some(problem)) => Err(problem),
-        Err(_) => Err(format!("it answers reads, but confirmed no write within {limit:?}")),
+        Err(_) => Err(format!("it serves reads, but confirmed no write within {limit:?}")),
     }
 }
 

@@ -108,7 +108,7 @@ pub unsafe fn remove_empty_env_vars() {
             // `notice` would start a thread. A failure could only be reported on standard error.
             _ = writeln!(
                 io::stderr(),
-                "holdfast: warning: the password in {name} ends with a carriage return; if the login fails, \
+                "holdfast: warning: the password in {name} ends with a carriage return; if authentication fails, \
                  save your env file with Unix line ends"
             );
         } else if clean != value && (is_etcdctls || is_own) {

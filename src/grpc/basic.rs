@@ -27,7 +27,7 @@ pub async fn caller(
 ) -> Result<Result<Caller, &'static str>, Failure> {
     let login = STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let Some((user, password)) = login.as_ref().and_then(|login| login.split_once(':')) else {
-        return Ok(Err("the login is not USER:PASSWORD in base64"));
+        return Ok(Err("the credentials are not USER:PASSWORD in base64"));
     };
     let is_own = |lease: &LeaseId| node.logins.session_user(*lease).as_deref() == Some(user);
     let hold = holds.iter().copied().find(is_own);

@@ -58,7 +58,7 @@ impl Span {
             ([key], true, false) => Ok(with_prefix(key.as_encoded_bytes())),
             ([key], false, true) => Ok((bytes(key).max("\0".into()), "\0".into())),
             _ => Err(wrong(
-                "give a key, and at most one of these: the end of a range, --prefix, --from-key",
+                "pass a key, and at most one of these: the end of a range, --prefix, --from-key",
             )),
         }
     }
@@ -125,7 +125,7 @@ pub(super) async fn put(command: Connected<Put>) -> Result {
         ([key, value], false) => (bytes(key), bytes(value)),
         _ => {
             return Err(wrong(
-                "give a key and one value, or only a key with --ignore-value; quote a value with spaces",
+                "pass a key and one value, or only a key with --ignore-value; quote a value with spaces",
             ));
         }
     };
@@ -145,7 +145,7 @@ pub(super) async fn put(command: Connected<Put>) -> Result {
 fn standard_input() -> Result<Bytes> {
     let mut value = Vec::new();
     match io::stdin().take(MAX_VALUE_BYTES).read_to_end(&mut value).map(|length| length as u64) {
-        Ok(0) => Err(wrong("give a value, as an argument or on standard input")),
+        Ok(0) => Err(wrong("pass a value, as an argument or on standard input")),
         Ok(MAX_VALUE_BYTES) => {
             Err(format!("the value must have less than {MAX_VALUE_BYTES} bytes").into())
         }

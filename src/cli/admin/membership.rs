@@ -158,7 +158,7 @@ impl Placed {
         match (self.peer_urls.is_empty(), self.member.contains('=')) {
             (true, true) => Ok(Some(&self.member)),
             (false, false) => Ok(None),
-            _ => Err(wrong("give either NAME=HOST, or NAME and --peer-urls")),
+            _ => Err(wrong("pass either NAME=HOST, or NAME and --peer-urls")),
         }
     }
 }

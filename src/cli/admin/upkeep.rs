@@ -260,7 +260,7 @@ pub(super) async fn compact(command: Connected<Compact>) -> Result {
                 .unwrap_or_default()
                 .revision
         }
-        number => number.parse().map_err(|_| wrong("give a revision, or `now`"))?,
+        number => number.parse().map_err(|_| wrong("pass a revision, or `now`"))?,
     };
     caller.change("KV/Compact", pb::CompactionRequest { revision, physical }).await?;
     line(format!("compacted revision {revision}"))

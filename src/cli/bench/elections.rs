@@ -34,7 +34,7 @@ async fn elect(channel: Connection, name: Bytes, lease: i64) -> Result<LeaderKey
     let failed = |source| BenchError::Prepare { what: "campaigning", source };
     let request = CampaignRequest { name, lease, value: Bytes::from_static(&[0; TIMESTAMP_BYTES]) };
     let response = ElectionClient::new(channel).campaign(request).await.map_err(failed)?;
-    response.into_inner().leader.ok_or_else(|| failed(Status::internal("an answer without a key")))
+    response.into_inner().leader.ok_or_else(|| failed(Status::internal("a response without a key")))
 }
 
 struct Leader {

@@ -48,7 +48,7 @@ impl KeepAlive {
         match self.responses.message().await? {
             Some(response) if response.id == self.id && response.ttl > 0 => Ok(()),
             Some(response) if response.id == self.id => Err(Status::not_found("the lease ended")),
-            Some(_) => Err(Status::internal("an answer for another lease")),
+            Some(_) => Err(Status::internal("a response for another lease")),
             None => Err(Status::unavailable("the server ended the stream")),
         }
     }

@@ -73,7 +73,7 @@ impl Client for Txn {
         self.stats.failed.fetch_add(1, Ordering::Relaxed);
         let read = response.responses.into_iter().next().and_then(|op| op.response);
         let Some(response_op::Response::ResponseRange(mut range)) = read else {
-            return Err(Status::internal("the branch that ran is not in the answer"));
+            return Err(Status::internal("the branch that ran is not in the response"));
         };
         self.known_revision = range.kvs.pop().map_or(0, |kv| kv.mod_revision);
         Ok(())
@@ -193,7 +193,7 @@ impl Client for ManyPuts {
         if response.get_ref().responses.len() == puts as usize {
             Ok(())
         } else {
-            Err(Status::internal("a put is not in the answer"))
+            Err(Status::internal("a put is not in the response"))
         }
     }
 }

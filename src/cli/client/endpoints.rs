@@ -243,9 +243,9 @@ pub fn reason(status: &Status) -> String {
 
 fn with_tls_flag(failure: String) -> String {
     if failure.ends_with("UnknownIssuer") {
-        failure + ": give the authority of the members with --cacert, or set ETCDCTL_CACERT"
+        failure + ": pass the members' CA with --cacert, or set ETCDCTL_CACERT"
     } else if failure.ends_with("CertificateRequired") {
-        failure + ": give a client certificate with --cert and --key"
+        failure + ": pass a client certificate with --cert and --key"
     } else {
         failure
     }
@@ -271,7 +271,7 @@ pub fn login_required() -> String {
         "",
         |_| ". A job inherits that variable only with --keep-login, and inherits no flags",
     );
-    format!("the cluster requires a login ({NO_USER}): give --user, or set ETCDCTL_USER{in_job}")
+    format!("the cluster requires a login ({NO_USER}): pass --user, or set ETCDCTL_USER{in_job}")
 }
 
 #[cfg(test)]

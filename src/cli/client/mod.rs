@@ -25,7 +25,7 @@ pub enum ClientError {
     Options(#[from] OptionsError),
     /// The text omits the user, because that may be a password or a token without a name.
     #[error(
-        "no password for the user: give --password or --password-file, or set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
+        "no password for the user: pass --password or --password-file, or set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE"
     )]
     NoPassword(String),
     #[error("{0}")]

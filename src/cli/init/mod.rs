@@ -170,7 +170,7 @@ fn write_new_cluster(
     let _lock = lock(out)?;
     if fs::read_dir(out)?.next().is_some() {
         return Err(format!(
-            "{} is not empty: give another --out, or use --update or --renew",
+            "{} is not empty: pass another --out, or use --update or --renew",
             out.display()
         )
         .into());

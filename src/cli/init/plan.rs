@@ -127,7 +127,7 @@ impl Plan {
             given.host.parse()
         };
         let address: IpAddr = address.map_err(|_| {
-            format!("under Compose, give the IP address and port that the host publishes, as in {name}=127.0.0.1:42379")
+            format!("under Compose, pass the IP address and port that the host publishes, as in {name}=127.0.0.1:42379")
         })?;
         if host(&name).as_ref() != Ok(&name) || name == "localhost" {
             return Err(format!("under Compose, {name} is also a host name: choose one in lower case, such as member4").into());
@@ -145,7 +145,7 @@ impl Plan {
             let problem = if known.name.eq_ignore_ascii_case(&new.name) {
                 "have the same name"
             } else if known.host == new.host && known.port.abs_diff(new.port) <= 1 {
-                "would share a port: give other hosts, or HOST:PORT with ports that are at least 2 apart"
+                "would share a port: pass other hosts, or HOST:PORT with ports that are at least 2 apart"
             } else if known.published.is_some() && known.published == new.published {
                 "would share a port: give each its own HOST:PORT"
             } else if known.is_local() != new.is_local() {
@@ -312,7 +312,7 @@ pub fn host(text: &str) -> std::result::Result<String, String> {
     {
         Ok(host) if !["0.0.0.0", "::"].contains(&host.as_str()) => Ok(host),
         _ if text.contains(',') => Err("separate the members by spaces, not by commas".to_owned()),
-        _ => Err("give a host name or an address at which other machines reach it".to_owned()),
+        _ => Err("pass a host name or an address at which other machines reach it".to_owned()),
     }
 }
 

@@ -19,7 +19,7 @@ use super::settings::Settings;
 use super::{CA_FILE, Options, Result, SETTINGS_FILE, write_new_cluster};
 
 const NEXT_STEPS: &str = "\
-The new folders have new authorities, and trust the old ones too. Finish each step before the next:
+The new folders have new CAs, and trust the old ones too. Finish each step before the next:
 
   1. Copy only ca.crt and peer-ca.crt to each member, and reload it.
   2. Give ca.crt to all clients. A client that has not loaded it cannot connect after step 3.

@@ -34,7 +34,7 @@ impl RunningCluster {
         }
         if let Some(url) = urls.iter().find(|url| url.starts_with("http://")) {
             return Err(format!(
-                "{url} has no TLS, so it may belong to another cluster: give https URLs as --endpoints"
+                "{url} has no TLS, so it may belong to another cluster: pass https URLs as --endpoints"
             )
             .into());
         }
@@ -57,7 +57,7 @@ impl RunningCluster {
     /// The password of the command's login, once the cluster has accepted it as root's.
     pub async fn root_password(&mut self) -> Result<String> {
         let login = self.options.login.login()?.filter(|login| login.user == ROOT);
-        let login = login.ok_or("admin.env holds the password of root: give --user root")?;
+        let login = login.ok_or("admin.env holds the password of root: pass --user root")?;
         let password = login.password();
         let log_in = |channel| {
             let request = AuthenticateRequest { name: ROOT.to_owned(), password: password.clone() };
@@ -78,7 +78,7 @@ impl RunningCluster {
             let mut endpoint = options.open_without_login(&[member.endpoint()])?;
             endpoint.call_with_retry(options.time_limit(), ask).await.map_err(|error| {
                 format!(
-                    "{} may still need the old authorities: it must run with its new peer.pem and server.pem ({error})",
+                    "{} may still need the old CAs: it must run with its new peer.pem and server.pem ({error})",
                     member.name
                 )
             })?;

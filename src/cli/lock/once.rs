@@ -76,7 +76,7 @@ fn parse_attempts(text: &str) -> Result<Attempts, String> {
     match text.parse::<NonZeroU32>() {
         Ok(limit) => Ok(Attempts(Some(limit.get()))),
         Err(_) if text == "unlimited" => Ok(Attempts(None)),
-        Err(_) => Err(format!("give a number from 1 to {}, or \"unlimited\"", u32::MAX)),
+        Err(_) => Err(format!("pass a number from 1 to {}, or \"unlimited\"", u32::MAX)),
     }
 }
 

@@ -193,7 +193,7 @@ Examples:
   holdfast lock deploy --try -- ./deploy.sh        fail at once if the lock is held
   holdfast lock daily --once $(date -I) --max-time 1h --retry-pause 1m -- ./report
                                                    run once today, on any machine with this line
-  holdfast lock db --shared -- ./dump              run beside other readers, but no writer
+  holdfast lock db --shared -- ./dump              run along with other readers, but no writer
   holdfast lock gpu --limit 4 -- ./train           run at most 4 at a time
   holdfast lock db --and cache -- ./migrate        hold both locks
   holdfast elect primary 10.0.0.7:5432 -- ./serve  run while leading

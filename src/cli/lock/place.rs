@@ -109,7 +109,7 @@ pub fn holder_text(holder: Option<QueueEntry>, position: i64) -> String {
 pub async fn abandon(client: &Client) {
     if let Err(error) = client.close().await {
         notice::print(format_args!(
-            "the place in the queue remains until its lease expires: {error}"
+            "the queue entry remains until its lease expires: {error}"
         ));
     }
 }

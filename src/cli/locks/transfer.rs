@@ -64,7 +64,7 @@ pub enum TransferError {
     NoCandidates,
     #[error("no candidate has the value, owner or token {wanted}; the candidates are {all}")]
     NoMatch { wanted: String, all: String },
-    #[error("several candidates match, so give the token of one: {0}")]
+    #[error("several candidates match, so pass the token of one: {0}")]
     Ambiguous(String),
     #[error("{0} cannot lead, because it is shared or its key has lost its lease")]
     CannotLead(String),

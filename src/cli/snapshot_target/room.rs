@@ -53,11 +53,11 @@ impl Reserve {
 
     fn advice(self) -> String {
         if self.bytes == 0 {
-            return ": make room, or save to another disk".to_owned();
+            return ": free up space, or save to another disk".to_owned();
         }
         format!(
-            ", because {} MiB must stay free for a member: make room, or save to another disk. If no member uses \
-             this disk, give --use-all-space",
+            ", because {} MiB must stay free for a member: free up space, or save to another disk. If no member uses \
+             this disk, pass --use-all-space",
             self.bytes >> 20
         )
     }

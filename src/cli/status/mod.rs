@@ -34,8 +34,8 @@ const WAIT_PAUSE: Duration = Duration::from_millis(500);
 /// The command line of `status`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "One endpoint is enough. Neither a quorum nor a login is required, except that etcd \
-        needs a login if authentication is on.\n\nExit codes: 0 when all is well, 1 \
+    after_help = "One endpoint is enough. It needs neither a quorum nor credentials, \
+        except that etcd needs credentials if authentication is on.\n\nExit codes: 0 when all is well, 1 \
         otherwise, 2 wrong usage."
 )]
 pub struct Options {
@@ -114,7 +114,7 @@ async fn collect(
     }
     if overviews.is_empty() && others.is_empty() {
         for failure in failures.iter_mut().filter(|it| it.is_timeout) {
-            failure.text.push_str("; a new member answers only once its cluster has formed, and its log names the missing members");
+            failure.text.push_str("; a new member responds only once its cluster has formed, and its log names the missing members");
         }
     }
     let answering = |it: &OverviewResponse| it.members.iter().filter(|it| it.answers).count();

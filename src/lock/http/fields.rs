@@ -125,7 +125,7 @@ impl Fields {
             }
             (None, true, None) => Ending::Unused(run_for("unused")?),
             (None, false, Some(cause)) => Ending::Lost(cause),
-            _ => return Err(Problem::bad_request("give only one of result, unused and lost")),
+            _ => return Err(Problem::bad_request("pass only one of result, unused and lost")),
         };
         match has_failed {
             None | Some(false) if detail.is_some() => {

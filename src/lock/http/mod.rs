@@ -90,7 +90,7 @@ impl Locks {
     pub fn metrics(&self) -> String {
         let mut page = Page::default();
         self.meters.write(&mut page);
-        let help = "Requests to /v1/locks that wait on this member, and places that it keeps between polls.";
+        let help = "Requests to /v1/locks that wait on this member, and queue entries that it keeps between polls.";
         page.gauge(
             "holdfast_http_lock_waiters",
             help,

@@ -123,7 +123,7 @@ impl From<Status> for Problem {
             Reason::TooManyRequests => {
                 Problem::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", text)
             }
-            Reason::SessionEnded => Problem::unavailable("the place in the queue was removed"),
+            Reason::SessionEnded => Problem::unavailable("the queue entry was removed"),
             Reason::Superseded => Problem::unavailable("a later call has the same request_id"),
             Reason::NoSpace => Problem::lasting("no_space", text),
             Reason::Corrupt => Problem::lasting("corrupt", text),

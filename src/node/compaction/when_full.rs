@@ -111,7 +111,7 @@ impl Compactor {
                         used_bytes,
                         target_bytes,
                         nearly_full,
-                        "compacted the oldest history to make room"
+                        "compacted the oldest history to free space"
                     );
                 }
                 // A client or another member was faster.

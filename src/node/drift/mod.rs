@@ -38,12 +38,12 @@ pub enum Drift {
     )]
     InitialCluster { present: String },
     #[error(
-        "the certificate for clients is from an authority that ca.crt beside it lacks, so clients would refuse it: \
-         copy one from `holdfast init --renew`, or add its authority to ca.crt of clients and members"
+        "the certificate for clients is from a CA that the ca.crt next to it lacks, so clients would refuse it: \
+         copy one from `holdfast init --renew`, or add its CA to ca.crt of clients and members"
     )]
     ForeignAuthority,
     #[error(
-        "logins are off although the settings have a password for root, so anyone can use the cluster: run \
+        "authentication is off although the settings have a password for root, so anyone can use the cluster: run \
          `holdfast auth enable`"
     )]
     LoginsOff,

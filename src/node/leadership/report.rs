@@ -100,7 +100,7 @@ impl Leadership {
             (true, true) => tracing::error!(
                 target: CHANGE,
                 waited_s = waited.as_secs(),
-                "this member leads, but commits nothing: a majority answers and does not store its entries; unless a \
+                "this member leads, but commits nothing: a majority responds and does not store its entries; unless a \
                  member is catching up or has a failing disk, stop this member and check its network"
             ),
             (true, false) => tracing::info!(target: CHANGE, "entries are committed again"),

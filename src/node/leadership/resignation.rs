@@ -63,7 +63,7 @@ impl Leadership {
         }
         tracing::warn!(
             target: CHANGE,
-            "no majority has answered for an election timeout, so this member gives up its leadership"
+            "no majority has responded for an election timeout, so this member gives up its leadership"
         );
         self.resign(term).await
     }

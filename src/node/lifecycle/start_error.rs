@@ -33,13 +33,13 @@ pub enum StartError {
     )]
     Removed,
     #[error(
-        "this member was added again, but no majority of the others answers to confirm that it is \
+        "this member was added again, but no majority of the others responds to confirm that it is \
          new: start them, then this member"
     )]
     ReplacementUnconfirmed,
     #[error(
         "this member has no data and must join its existing cluster, but none of the members in --initial-cluster \
-         answers: start them first, or correct their URLs. If no member has its data, restore a backup, or begin \
+         responds: start them first, or correct their URLs. If no member has its data, restore a backup, or begin \
          again with `holdfast restore --empty`"
     )]
     NoMemberAnswers,

@@ -191,7 +191,7 @@ impl MemoryGuard {
                 self.clear_if_room(members, &mut pressure).await
             };
             if let Err(failure) = self.replica.with_timeout(check).await {
-                tracing::debug!(%failure, "no room was made in the store; trying again");
+                tracing::debug!(%failure, "no space was freed in the store; trying again");
             }
         }
     }
@@ -230,7 +230,7 @@ impl MemoryGuard {
             let (used_bytes, limit_bytes) = (self.replica.used_bytes(), self.store_limit_bytes());
             if let Reply::Alarm(Some(_)) = self.router.call_as_server(Command::Alarm(clear)).await?
             {
-                tracing::info!(target: CHANGE, used_bytes, limit_bytes, "cleared alarm NOSPACE: the store has room");
+                tracing::info!(target: CHANGE, used_bytes, limit_bytes, "cleared alarm NOSPACE: the store has free space");
             }
         }
         pressure.refused_bytes = 0;

@@ -119,7 +119,7 @@ impl MemoryGuard {
         match self.router.call_as_server(Command::Compact { revision }).await {
             Ok(_) => {
                 self.replica.meters().space_compactions.increment();
-                tracing::info!(revision, "compacted the oldest history to make room for locks");
+                tracing::info!(revision, "compacted the oldest history to free space for locks");
                 Ok(())
             }
             // A client or another member was faster.

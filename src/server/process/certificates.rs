@@ -212,7 +212,7 @@ impl Port {
             if !before.is_foreign {
                 tracing::error!(
                     issuer = found.issuer,
-                    "ca.crt lacks the authority of the certificate for clients; using the previous files until a restart"
+                    "ca.crt lacks the CA of the certificate for clients; using the previous files until a restart"
                 );
             }
             return false;

@@ -30,7 +30,7 @@ pub async fn examine(config: &Config) -> Findings {
             Some(false) => findings.faults.push(error.to_string()),
             None => findings
                 .warnings
-                .push(format!("the start fails unless logins are on in the data: {error}")),
+                .push(format!("the start fails unless authentication is on in the data: {error}")),
         }
     }
     let is_new = matches!(DataDir::identity(&OsVfs, &config.data_dir), Ok(None));

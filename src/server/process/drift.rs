@@ -127,13 +127,13 @@ pub(super) async fn find(config: &Config) -> Findings {
         }
         None if facts.members.is_empty() && me.member_id != config.member_id() => {
             found.warnings.push(
-                "the data were not founded with these settings, and no member answers at their URLs: compare the \
+                "the data were not founded with these settings, and no member responds at their URLs: compare the \
                  settings with `holdfast member list`"
                     .to_owned(),
             );
         }
         None if facts.members.len() > 1 => found.warnings.push(
-            "no member answers at its peer URL: unless all are stopped, check the network and the certificates"
+            "no member responds at its peer URL: unless all are stopped, check the network and the certificates"
                 .to_owned(),
         ),
         None => {}

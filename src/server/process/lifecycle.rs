@@ -213,7 +213,7 @@ impl<S: Stream + 'static> ClientSide<S> {
         self.serve();
         if !has_recovered {
             tracing::warn!(
-                "no leader: serving only requests that need none, such as serializable reads, whose answers may be stale"
+                "no leader: serving only requests that need none, such as serializable reads, whose responses may be stale"
             );
             recovered.await?;
         }

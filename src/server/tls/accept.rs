@@ -131,8 +131,8 @@ fn config(server_tls: &ServerTls) -> Result<Loaded<ServerConfig>, TlsError> {
                 && !trust.knows_signers_of_revocations(&chain)
             {
                 let problem = format!(
-                    "no authority in {} has signed this list, so it would revoke nothing: give the list of \
-                     that authority, or add the one that has signed it",
+                    "no CA in {} has signed this list, so it would revoke nothing: pass the list \
+                     of that CA, or add the one that has signed it",
                     path.display()
                 );
                 return Err(TlsError::Pem { path: list.clone(), problem });

@@ -290,7 +290,7 @@ fn a_revocation_list_from_an_untrusted_authority_is_refused() {
             None => assert!(is_usable),
             Some(refused) => {
                 let refused = refused.to_string();
-                assert!(!is_usable && refused.contains("revoked: no authority in"), "{refused}");
+                assert!(!is_usable && refused.contains("revoked: no CA in"), "{refused}");
             }
         }
     }

@@ -142,10 +142,10 @@ fn logins_that_were_turned_off_are_named() {
     let scrape = site.fixture.expand(scrape);
     assert!(site.must(&scrape).contains("holdfast_drift{kind=\"logins_off\"} 0"));
     site.must("holdfast auth disable");
-    assert!(site.notes("m0: logins are off"));
+    assert!(site.notes("m0: authentication is off"));
     assert!(site.must(&scrape).contains("holdfast_drift{kind=\"logins_off\"} 1"));
-    member.wait_for_log("logins are off");
-    member.eventually("a warning", || site.check(0).contains("warning: logins are off"));
+    member.wait_for_log("authentication is off");
+    member.eventually("a warning", || site.check(0).contains("warning: authentication is off"));
     site.must("holdfast auth enable");
     assert!(site.is_well());
 }

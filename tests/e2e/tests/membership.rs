@@ -653,7 +653,7 @@ async fn a_founder_that_was_removed_and_added_joins_with_its_flags_but_only_once
 
     // One of two voters cannot know whether the new member has voted.
     cluster.kill(1);
-    is_refused(&cluster, "no majority of the others answers").await;
+    is_refused(&cluster, "no majority of the others responds").await;
     cluster.restart(1).await;
 
     // With an empty directory it learns only from the refusal that it is no founder.

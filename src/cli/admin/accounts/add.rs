@@ -134,7 +134,7 @@ async fn check_password(caller: &mut Caller, name: &str, password: String) -> Re
         Some(_) if password.is_empty() => false,
         _ if password.is_empty() || !calls::is_auth_enabled(caller).await? => {
             notice::print(format_args!(
-                "the password of {name} stays, and was not compared, because that needs a login with it"
+                "the password of {name} stays, and was not compared, because that needs to authenticate with it"
             ));
             return Ok(());
         }

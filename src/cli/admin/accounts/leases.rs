@@ -27,7 +27,7 @@ pub(super) async fn revoke(command: Connected<Revocation>) -> Result {
     let (Revocation { mut name, dry_run }, mut caller) = command.open().await?;
     // An unset variable of a script must not end the locks of all callers without a login.
     if name.is_empty() {
-        return Err(format!("the name is empty; give a user, or '{NO_USER}'").into());
+        return Err(format!("the name is empty; pass a user, or '{NO_USER}'").into());
     }
     let request = UserLeasesRequest { user: name.clone() };
     let mut found: UserLeasesResponse = call(&mut caller, "UserLeases", request).await?;

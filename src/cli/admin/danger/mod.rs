@@ -50,7 +50,7 @@ impl Danger<'_> {
                 "a lock needs readwrite, and a session that cannot write one of its keys loses all its locks"
             }
             Danger::AuthEnabled => {
-                "those that were started without a login cannot renew, and end with their TTL"
+                "those that were started without credentials cannot renew, and end with their TTL"
             }
             Danger::RevokedLease(_) => {
                 "they end at once, so the next holder can begin while a job still runs"

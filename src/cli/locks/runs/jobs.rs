@@ -17,7 +17,7 @@ use holdfast_messages::pb::holdfastpb::{Job, ListJobsRequest, ListJobsResponse};
 
 pub(super) fn parse_cursor(text: &str) -> Result<Bytes, &'static str> {
     let cursor = URL_SAFE_NO_PAD.decode(text).ok().filter(|it| matches!(it[..], [0 | 1, ..]));
-    cursor.map(Bytes::from).ok_or("give the cursor that the previous page has printed")
+    cursor.map(Bytes::from).ok_or("pass the cursor that the previous page has printed")
 }
 
 pub(super) async fn list(options: &Options) -> Result<(), LocksError> {

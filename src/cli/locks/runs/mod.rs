@@ -106,7 +106,7 @@ fn parse_max_age(text: &str) -> Result<MaxAge, String> {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RunsError {
-    #[error("the endpoint is etcd, which cannot list all jobs: give a NAME")]
+    #[error("the endpoint is etcd, which cannot list all jobs: pass a NAME")]
     NoList,
     #[error("{name} has no record of the run {id}")]
     Unknown { name: String, id: String },

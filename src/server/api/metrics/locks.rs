@@ -50,7 +50,7 @@ pub(super) fn write(page: &mut Page, node: &Node) {
         "Sessions for which this member has memory and file descriptors, with the open ones.";
     page.gauge("holdfast_session_capacity", help, node.intake.session_capacity());
     let help =
-        "Memory that sessions and their connections are charged beside the budget for clients.";
+        "Memory that sessions and their connections are charged outside the budget for clients.";
     page.gauge(
         "holdfast_session_memory_bytes",
         help,

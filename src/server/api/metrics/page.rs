@@ -57,7 +57,7 @@ pub(crate) fn starting_page() -> String {
 }
 
 fn client_budget(page: &mut Page, budget: &Budget) {
-    let help = "Memory that connections, calls, watches, requests and unread answers may take.";
+    let help = "Memory that connections, calls, watches, requests and unread responses may take.";
     page.gauge("holdfast_client_memory_limit_bytes", help, budget.limit_bytes());
     let help = "Memory that counts against that limit.";
     page.gauge("holdfast_client_memory_used_bytes", help, budget.used_bytes());
@@ -171,7 +171,7 @@ fn store(page: &mut Page, node: &Node, calls: &CallMetrics, stats: &NodeStats) {
     }
     let help = "Whether this member compacts before history fills the store.";
     page.gauge("holdfast_compact_when_full", help, u8::from(size.compacts));
-    let help = "Compactions that this member proposed to make room.";
+    let help = "Compactions that this member proposed to free space.";
     page.counter("holdfast_space_compactions_total", help, meters.space_compactions.get());
     let help = "Whether this member is removing compacted history.";
     page.gauge("holdfast_removing_history", help, meters.removing_history.get());
@@ -290,7 +290,7 @@ fn peers(page: &mut Page, node: &Node, stats: &NodeStats) {
     for (id, _) in &stats.peers {
         family.sample(&[("Local", &me), ("Remote", &hex(*id))], 1);
     }
-    let help = "Whether the other member answers this one.";
+    let help = "Whether the other member responds to this one.";
     let mut family = page.family("etcd_network_active_peers", Kind::GAUGE, help);
     for (id, is_active) in &stats.peers {
         family.sample(&[("Local", &me), ("Remote", &hex(*id))], u8::from(*is_active));

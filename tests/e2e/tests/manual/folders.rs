@@ -15,7 +15,7 @@ fn an_update_keeps_data_and_own_settings_and_its_folders_found_no_cluster() {
     admin.fail("holdfast init --update b=10.0.0.2", "announce it first");
     admin.fail("holdfast init --update --endpoints http://10.0.0.1:2379", "has no TLS");
     admin.fail("holdfast init --update --save-password --user root:wrong", "authentication failed");
-    admin.fail("holdfast init --update --save-password --user billing:first", "give --user root");
+    admin.fail("holdfast init --update --save-password --user billing:first", "pass --user root");
     admin.fail("holdfast init --recover cluster/a", "is not empty");
     admin.run("diff -r before cluster");
 
@@ -34,7 +34,7 @@ fn an_update_keeps_data_and_own_settings_and_its_folders_found_no_cluster() {
     operator.hosts.on('a').run("systemctl stop holdfast");
     for name in "ab".chars() {
         let start = format!("holdfast --config-file ../admin/cluster/{name}/holdfast.yaml");
-        operator.hosts.on(name).fail(&start, "none of the members in --initial-cluster answers");
+        operator.hosts.on(name).fail(&start, "none of the members in --initial-cluster responds");
     }
 }
 

@@ -58,7 +58,7 @@ fn a_lost_folder_is_made_again_under_running_jobs() {
     operator.run(&recover);
     copy_and_reload(&mut operator, "{ca,peer-ca}.crt");
     operator.run("cp cluster/ca.crt jobs-ca.crt");
-    operator.hosts.admin.fail(&drop_old, "a may still need the old authorities");
+    operator.hosts.admin.fail(&drop_old, "a may still need the old CAs");
     copy_and_reload(&mut operator, "{peer,server}.pem");
     operator.run(&drop_old);
     copy_and_reload(&mut operator, "*");

@@ -20,7 +20,7 @@ pub(super) fn warning(members: &[MemberOverview]) -> Option<String> {
     let left = capacities.iter().map(|(capacity, _)| capacity).sum::<u64>() - lost;
     (capacities.len() >= MIN_MEMBERS && sessions > left).then(|| {
         format!(
-            "if {} fails, the other members have room for only {left} of the {sessions} sessions, and holders \
+            "if {} fails, the other members have capacity for only {left} of the {sessions} sessions, and holders \
              can lose their locks: give the members more memory or file descriptors",
             label(largest)
         )

@@ -8,12 +8,12 @@ pub(super) const NO_LEADER: &str =
     "it has no leader: a majority of the members must run and reach each other";
 pub(super) const DISK_LOW: &str = "its disk is nearly full, so it refuses writes";
 const FOLLOWER_DISK_LOW: &str =
-    "its disk is nearly full: make room, because a full member serves no client";
+    "its disk is nearly full: free up space, because a full member serves no client";
 /// A report does not distinguish a full disk from a low one, but a full member never has a leader.
 const LEADERLESS_DISK_LOW: &str =
-    "its disk is full, or close to it: make room, because a full member serves no client";
+    "its disk is full, or close to it: free up space, because a full member serves no client";
 const MAJORITY_DISK_LOW: &str =
-    "no majority of the voters has room on its disks, so writes that grow the store are refused";
+    "no majority of the voters has free disk space, so writes that grow the store are refused";
 const COMMITS_NOTHING: &str = "it leads, but commits nothing: unless another member is catching up or has a failing \
      disk, stop it and check its network";
 
@@ -87,7 +87,7 @@ pub fn overview(mut members: Vec<MemberOverview>, now_unix_seconds: u64) -> Over
     let mut problems = Vec::new();
     if answering < quorum {
         problems.push(format!(
-            "no quorum: {answering} of {voters} voters answer, and {quorum} are needed"
+            "no quorum: {answering} of {voters} voters respond, and {quorum} are needed"
         ));
     } else if leader_id == 0 {
         problems.push("no member leads".to_owned());
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(judge(|all| kill(&mut all[2])), (0, vec!["m3: it does not answer".into()]));
         let (tolerance, problems) = judge(|all| all[1..3].iter_mut().for_each(kill));
         assert_eq!(tolerance, 0);
-        assert_eq!(problems[0], "no quorum: 1 of 3 voters answer, and 2 are needed");
+        assert_eq!(problems[0], "no quorum: 1 of 3 voters respond, and 2 are needed");
     }
 
     #[test]
