@@ -4,6 +4,7 @@ import json
 import re
 import signal
 import subprocess
+import sys
 from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest
 from cluster import LONG_TTL, Cluster, urlopen
 from drivers import PROGRAM, ROOT, Driver, environment, lock
 from inbox import PATIENCE, eventually
+from test_manual import SOURCE
 
 # The tests share one night.
 pytestmark = pytest.mark.xdist_group("on_call")
@@ -115,6 +117,13 @@ def stage_silent_holders(night: Night) -> None:
     night.await_loss(OTHER, "watchdog")
 
 
+def stage_crash(night: Night, folder: Path) -> None:
+    program = "import holdfast_client, signal\n"
+    program += f"with holdfast_client.connect().lock({OTHER!r}): signal.raise_signal(9)"
+    night.holdfast("reap", str(folder), "--", sys.executable, "-c", program, **BILLING, **SOURCE)
+    night.await_loss(OTHER, "crashed")
+
+
 def stage_interference(night: Night) -> None:
     def victim(name: str = OTHER) -> dict[str, Any]:
         night.service("app-3").hold(lock(name))
@@ -176,6 +185,7 @@ def night(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Night]:
             night.add_user(user, "secret", "billing/")
         stage_runs(night)
         stage_silent_holders(night)
+        stage_crash(night, tmp_path_factory.mktemp("reap"))
         stage_interference(night)
         stage_changed_password(night, tmp_path_factory.mktemp("password"))
         night.await_message("more holders lost their locks")
@@ -234,7 +244,7 @@ def test_each_ending_has_its_cause_in_the_history_and_once_in_the_log(night: Nig
         assert (row["loss"] or "none") == cause
         (line,) = [it for it in night.log() if it.get("fence") == row["token"]]
         assert line.get("cause", cause) == cause
-        if cause not in ("unconfirmed", "expired", "watchdog"):
+        if cause not in ("unconfirmed", "expired", "crashed", "watchdog"):
             assert line.get("by_user", line.get("user")) == ("ops" if row["loss"] else "billing")
 
     with urlopen(f"{night.endpoints[0]}/metrics") as page:
