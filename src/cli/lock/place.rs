@@ -108,9 +108,7 @@ pub fn holder_text(holder: Option<QueueEntry>, position: i64) -> String {
 /// Ends the session of a wait that is given up, which removes its place from the queue.
 pub async fn abandon(client: &Client) {
     if let Err(error) = client.close().await {
-        notice::print(format_args!(
-            "the queue entry remains until its lease expires: {error}"
-        ));
+        notice::print(format_args!("the queue entry remains until its lease expires: {error}"));
     }
 }
 

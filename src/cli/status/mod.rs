@@ -33,11 +33,9 @@ const WAIT_PAUSE: Duration = Duration::from_millis(500);
 
 /// The command line of `status`.
 #[derive(Debug, Clone, Args)]
-#[command(
-    after_help = "One endpoint is enough. It needs neither a quorum nor credentials, \
+#[command(after_help = "One endpoint is enough. It needs neither a quorum nor credentials, \
         except that etcd needs credentials if authentication is on.\n\nExit codes: 0 when all is well, 1 \
-        otherwise, 2 wrong usage."
-)]
+        otherwise, 2 wrong usage.")]
 pub struct Options {
     #[command(flatten)]
     cluster: ClusterOptions,
