@@ -51,10 +51,18 @@ impl ScratchDir {
     /// A directory in the system's directory for temporary files. The error names that.
     ///
     /// If that is a tmpfs, a snapshot in it would take its size in memory. Unless `TMPDIR` is set, `/var/tmp` is then
-    /// tried first.
+    /// tried first. If `TMPDIR` is not writable, `/tmp` is used: Docker takes that right from a tmpfs when it restarts a
+    /// container whose image lacks the mount point.
     pub fn temporary() -> io::Result<ScratchDir> {
         let on_disk = std::env::var_os("TMPDIR").is_none().then_some(Path::new("/var/tmp"));
-        ScratchDir::temporary_in(&std::env::temp_dir(), on_disk)
+        ScratchDir::temporary_in(&std::env::temp_dir(), on_disk).or_else(|error| {
+            match error.kind() {
+                io::ErrorKind::PermissionDenied => {
+                    ScratchDir::temporary_in(Path::new("/tmp"), None).or(Err(error))
+                }
+                _ => Err(error),
+            }
+        })
     }
 
     fn temporary_in(dir: &Path, on_disk: Option<&Path>) -> io::Result<ScratchDir> {
