@@ -73,7 +73,7 @@ nextest() {
 # would be, so a command with that option names none of its targets.
 e2e() { nextest "$1" --workspace --test e2e "${@:2}"; }
 e2e_of_deployments='test(/^(arm64|compose|operations)::/)'
-e2e_of_manual='test(/^(fenced_database|manual|restore_steps)::/)'
+e2e_of_manual='test(/^(fenced_database|manual)::/)'
 e2e_under_load='test(/^(big_and_slow|catch_up|cut_points|leaks|memory|state_transfer)::/) or test(unattended::a_small_quota)'
 # This test takes minutes without an optimized program.
 differential='test(differential::random_operations)'

@@ -51,7 +51,7 @@ type Config struct {
 	// Owner is shown to other clients and to operators. The default is PROGRAM[PID]@HOST.
 	Owner string
 	// TTL is how long the locks of a crashed process stay taken. A shorter one loses locks in shorter outages.
-	// It is rounded up to seconds, and to the cluster's minimum. By default the cluster chooses it: 10 s, or the
+	// It is rounded up to seconds, and to the cluster's minimum. By default the cluster chooses it: 30 s, or the
 	// --holdfast-default-session-ttl of its members.
 	TTL time.Duration
 	// Grace is how long before the lease can expire the work is cancelled. It is at most half of the TTL, and by

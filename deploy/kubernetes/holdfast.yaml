@@ -169,8 +169,6 @@ spec:
             # Answers from the start, so a member that loads its data or waits for the others is not restarted.
             - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
             - {name: ETCD_QUOTA_BACKEND_BYTES, value: "2147483648"}
-            # For applications that choose no TTL. A crashed holder blocks its lock for this long.
-            - {name: HOLDFAST_DEFAULT_SESSION_TTL, value: "30s"}
           # Holds back the other probes until the process listens. It also succeeds while the data load.
           startupProbe:
             httpGet: {path: /livez, port: metrics}

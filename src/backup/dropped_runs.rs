@@ -9,12 +9,13 @@ use holdfast_base::types::text::escaped;
 /// The names that get a line of their own. An application may have one for each customer.
 const MAX_NAMES: usize = 100;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct DroppedRuns {
     names: BTreeMap<String, Ids>,
     of_other_names: usize,
 }
 
+#[derive(Debug)]
 struct Ids {
     count: usize,
     first: String,

@@ -12,9 +12,8 @@ use std::path::Path;
 
 use super::format::Header;
 use super::offline::write_in_etcd_format;
-use holdfast_base::types::Incarnation;
 use holdfast_sled_store::Batch;
-use holdfast_state_machine::{ClusterVersion, Command, CommandEntry, Machine, Origin, Position};
+use holdfast_state_machine::{CommandEntry, Machine, Origin, Position};
 
 /// Writes the snapshot to the new file `path`.
 ///
@@ -23,25 +22,13 @@ use holdfast_state_machine::{ClusterVersion, Command, CommandEntry, Machine, Ori
 /// If a disk operation fails.
 pub fn write(path: &Path) -> io::Result<()> {
     let mut machine = Machine::new();
-    // The first gives the cluster the defaults of a new one. Without the second, it would skip no revisions.
-    let commands = [
-        machine.first_command(Incarnation(1), true),
-        Command::RaiseVersion(ClusterVersion::SUPPORTED),
-    ];
-    let applied_index = commands.len() as u64;
-    for (index, command) in (1..).zip(commands) {
-        let entry =
-            CommandEntry { at: machine.now(), origin: Origin::default(), command, principal: None };
-        let applied = machine.apply(Position { term: 1, index }, &entry, &mut Batch::default());
-        applied.expect("a new machine applies these commands");
-    }
-    let header = Header {
-        release: String::new(),
-        cluster_id: String::new(),
-        revision: machine.store().revision(),
-        applied_index,
-        term: 1,
-        members: Vec::new(),
-    };
+    // It gives the cluster the defaults of a new one.
+    let (_, command) = machine.first_command(0, 0, true);
+    let entry =
+        CommandEntry { at: machine.now(), origin: Origin::default(), command, principal: None };
+    let applied = machine.apply(Position { term: 1, index: 1 }, &entry, &mut Batch::default());
+    applied.expect("a new machine applies its first command");
+    let revision = machine.store().revision();
+    let header = Header { revision, applied_index: 1, term: 1, ..Header::default() };
     write_in_etcd_format(machine.image(), header, &mut File::create_new(path)?)
 }

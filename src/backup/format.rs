@@ -43,7 +43,7 @@ pub const HASH_BYTES: usize = 32;
 const ALIGNMENT: u64 = 512;
 
 /// The metadata that precedes the state in a file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// The release that wrote it.
     pub release: String,
@@ -55,6 +55,10 @@ pub struct Header {
     /// The term of the member that saved it.
     pub term: u64,
     pub members: Vec<SavedMember>,
+    /// For how long a client of the saved cluster may work without a renewal, as far as its member knew. The state itself has no
+    /// sessions, so it shows only the TTLs of those with locks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub longest_ttl_seconds: Option<u64>,
 }
 
 /// A member of the cluster that was saved.
@@ -168,6 +172,7 @@ pub mod tests {
                 peer_urls: vec!["http://10.0.0.1:2380".to_owned()],
                 is_learner: false,
             }],
+            longest_ttl_seconds: None,
         };
         let pair = |key: &[u8], value: &[u8]| (key.to_vec(), value.to_vec());
         let blocks = vec![

@@ -25,6 +25,7 @@ pub mod restore;
 pub mod save;
 pub mod scratch;
 pub mod summary;
+pub mod swap;
 mod unpack;
 pub mod verify;
 

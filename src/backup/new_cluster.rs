@@ -6,32 +6,85 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
 use super::archive::Archive;
-use super::format::HASH_BYTES;
 use super::summary::StateSummary;
 use holdfast_base::types::{ClusterId, MemberId};
-use holdfast_base::vfs::OsVfs;
 use holdfast_node::restore::{BuildError, DataDirBuilder};
 use holdfast_raft::replica::Identity;
 use holdfast_raft::types::PeerNode;
-use holdfast_state_machine::{ACCOUNTS_SINCE, RestoreRebase, SESSIONS_SINCE};
+use holdfast_state_machine::{RestoreRebase, TokenDigits};
 
-/// How many revisions are skipped by default. It must exceed the number written since the file was
-/// saved, and covers a week at 1,500 per second. etcd's documentation advises the same.
-pub const DEFAULT_BUMP_REVISION: i64 = 1_000_000_000;
+/// The longest default TTL of any client.
+const USUAL_PAUSE: Duration = Duration::from_secs(60);
 
 /// How a restore chooses the first revision of the new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FirstRevision {
     /// As its [`RestoreRebase`] says. If the history is compacted, the first leader then skips to a revision that follows
-    /// from its clock, which is above all those of earlier clusters and has 16 digits.
+    /// from its clock, which is above all those of earlier clusters.
     Bumped,
     /// This one, in place of the bump and the clock. It must be above that of the file.
     At(i64),
+}
+
+/// For how long the new cluster grants no lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pause {
+    /// For the longest of [`USUAL_PAUSE`], this TTL, and those that the file shows.
+    Covering(Duration),
+    Exactly(Duration),
+}
+
+impl Pause {
+    pub(super) fn beside(self, longest_saved_ttl: Duration) -> Duration {
+        match self {
+            Pause::Covering(ttl) => USUAL_PAUSE.max(ttl).max(longest_saved_ttl),
+            Pause::Exactly(pause) => pause,
+        }
+    }
+}
+
+/// The options of a restore, which must be the same on all members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Plan {
+    pub check_hash: bool,
+    pub rebase: RestoreRebase,
+    pub first: FirstRevision,
+    pub pause: Pause,
+    /// `None`: 14, unless the old cluster can have had longer tokens.
+    pub digits: Option<TokenDigits>,
+}
+
+impl Default for Plan {
+    /// It adds nothing to the revision, because a cluster that began ahead of the clock would be ahead of the next restore too.
+    fn default() -> Plan {
+        RestoreRebase { bump_revision: 0, mark_compacted: true, forget_leases: false }.into()
+    }
+}
+
+impl From<RestoreRebase> for Plan {
+    fn from(rebase: RestoreRebase) -> Plan {
+        let (first, pause) = (FirstRevision::Bumped, Pause::Covering(Duration::ZERO));
+        Plan { check_hash: true, rebase, first, pause, digits: None }
+    }
+}
+
+impl Plan {
+    /// Whether the first leader skips to a revision that follows from its clock.
+    pub fn follows_clock(&self) -> bool {
+        self.rebase.mark_compacted && self.first == FirstRevision::Bumped
+    }
+
+    /// Whether the new cluster continues the revisions of the old one, which is right only if the file has all its writes.
+    pub fn is_move(&self) -> bool {
+        !self.rebase.mark_compacted
+            && self.rebase.bump_revision == 0
+            && self.first == FirstRevision::Bumped
+    }
 }
 
 /// The member whose data directory is made, as its flags describe it.
@@ -50,82 +103,39 @@ pub struct RestoredMember {
     pub cluster_id: ClusterId,
     pub member_id: MemberId,
     pub summary: StateSummary,
+    /// For how long the new cluster grants no lock.
+    pub pause: Duration,
+    pub digits: TokenDigits,
 }
 
-/// Completes the directory, whose state was copied from `archive` and is described by `summary`. It was made for `first`.
+/// Completes the directory, whose state was copied from `archive` by `plan`, and is described by `summary`.
 pub(super) fn finish(
     builder: DataDirBuilder,
     member: &NewMember,
     summary: StateSummary,
     archive: &Archive,
-    rebase: RestoreRebase,
-    first: FirstRevision,
+    plan: Plan,
+    (pause, digits): (Duration, TokenDigits),
 ) -> Result<RestoredMember, BuildError> {
     let configured_id = member.identity.cluster_id;
-    let mut content_hash = *archive.content_hash();
-    // As in 0.8.0, so that a member that is restored late, after an upgrade, gets the id of the others.
-    for since in [SESSIONS_SINCE, ACCOUNTS_SINCE] {
-        if summary.version.number >= since {
-            content_hash = Sha256::digest(content_hash).into();
-        }
-    }
-    // With an equal bump, the other kind of member would skip revisions at the first election.
-    if first != FirstRevision::Bumped {
-        content_hash =
-            Sha256::new().chain_update(content_hash).chain_update("fixed").finalize().into();
-    }
-    let cluster_id = cluster_id(configured_id, &content_hash, archive.is_from_etcd(), rebase);
+    let RestoreRebase { bump_revision, mark_compacted, forget_leases } = plan.rebase;
+    let switches =
+        [mark_compacted, forget_leases, plan.follows_clock(), digits == TokenDigits::Fourteen];
+    // Members that were restored from another file, with other options or by a release that makes another state of them, get
+    // another id and are refused. So do members that started empty.
+    let hash = Sha256::new()
+        .chain_update(b"holdfast: a restored cluster with a pause\n")
+        .chain_update(configured_id.0.to_be_bytes())
+        .chain_update(archive.content_hash())
+        .chain_update(bump_revision.to_be_bytes())
+        .chain_update(pause.as_millis().to_be_bytes())
+        .chain_update(switches.map(u8::from))
+        .finalize();
+    let (first, _) = hash.split_first_chunk().expect("SHA-256 gives 32 bytes");
+    let cluster_id = ClusterId(u64::from_be_bytes(*first).max(1));
     let identity = Identity { cluster_id, ..member.identity.clone() };
     // The log continues after this index. Zero would mean an empty log.
     let index = archive.header().applied_index.max(1);
-    builder.finish(&identity, configured_id, &member.members, index, Arc::new(OsVfs))?;
-    Ok(RestoredMember { cluster_id, member_id: identity.member_id, summary })
-}
-
-/// The id of a cluster restored from a file; never zero. Members that were restored from another
-/// file or with other options, or that started empty, get a different id and are refused.
-fn cluster_id(
-    configured_id: ClusterId,
-    content_hash: &[u8; HASH_BYTES],
-    is_from_etcd: bool,
-    rebase: RestoreRebase,
-) -> ClusterId {
-    let mut hash = Sha256::new();
-    hash.update(b"holdfast: a cluster that begins with a state\n");
-    hash.update(configured_id.0.to_be_bytes());
-    hash.update(content_hash);
-    hash.update(rebase.bump_revision.to_be_bytes());
-    hash.update([u8::from(rebase.mark_compacted)]);
-    if rebase.forget_leases {
-        hash.update(b"without leases");
-    }
-    // Release 0.1 restores a different state from such a file, without history, users and roles.
-    if is_from_etcd {
-        hash.update(b"with history and users");
-    }
-    let hash = hash.finalize();
-    let (first, _) = hash.split_first_chunk().expect("SHA-256 gives 32 bytes");
-    ClusterId(u64::from_be_bytes(*first).max(1))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_cluster_id_depends_on_the_file_and_the_restore_options() {
-        let rebase = RestoreRebase { bump_revision: 1, mark_compacted: true, forget_leases: false };
-        let id = cluster_id(ClusterId(1), &[0; 32], false, rebase);
-        assert_eq!(id, ClusterId(0x00f2_e616_f403_f036), "members of two releases agree, too");
-        assert_ne!(id, ClusterId(1));
-        assert_ne!(id, cluster_id(ClusterId(2), &[0; 32], false, rebase));
-        assert_ne!(id, cluster_id(ClusterId(1), &[1; 32], false, rebase));
-        let other = RestoreRebase { bump_revision: 2, ..rebase };
-        assert_ne!(id, cluster_id(ClusterId(1), &[0; 32], false, other));
-        let other = RestoreRebase { mark_compacted: false, ..rebase };
-        assert_ne!(id, cluster_id(ClusterId(1), &[0; 32], false, other));
-        assert_ne!(id, cluster_id(ClusterId(1), &[0; 32], true, rebase));
-        let other = RestoreRebase { forget_leases: true, ..rebase };
-        assert_ne!(id, cluster_id(ClusterId(1), &[0; 32], false, other));
-    }
+    builder.finish(&identity, configured_id, &member.members, index, digits)?;
+    Ok(RestoredMember { cluster_id, member_id: identity.member_id, summary, pause, digits })
 }

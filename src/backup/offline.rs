@@ -63,7 +63,9 @@ pub async fn save_draft(
 
 fn write(member: &StoppedMember, history: History, path: &Path) -> io::Result<()> {
     let image = history.select(member.machine.image());
+    let pause_seconds = member.machine.pause_left_seconds().unwrap_or(0);
     let header = Header {
+        longest_ttl_seconds: Some(image.longest_session_ttl_seconds().max(pause_seconds)),
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: member.cluster_id.to_string(),
         revision: image.revision(),

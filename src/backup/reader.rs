@@ -71,21 +71,13 @@ impl<R: Read + Seek> Reader<R> {
             expected_hash = Some(hash);
         }
         input.rewind()?;
-        let header = Header {
-            release: String::new(),
-            cluster_id: String::new(),
-            revision: 0,
-            applied_index: 0,
-            term: 0,
-            members: Vec::new(),
-        };
         let mut reader = Reader {
             input: BufReader::with_capacity(1 << 16, input),
             at: 0,
             end,
             expected_hash,
             hash: Sha256::new(),
-            header,
+            header: Header::default(),
             blocks: 0,
             pairs: 0,
             done: false,

@@ -2,15 +2,21 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::archive::{Archive, ArchiveError};
 use super::dropped_runs::DroppedRuns;
 use super::format::Header;
-use super::new_cluster::{FirstRevision, NewMember, RestoredMember, finish};
+use super::new_cluster::{FirstRevision, NewMember, Plan, RestoredMember, finish};
 use super::summary::{Pairs, StateSummary, Summarizer};
+use super::swap::{self, Locked, SwapError};
+use holdfast_base::vfs::OsVfs;
 use holdfast_mvcc::HashKv;
+use holdfast_node::DataDir;
 use holdfast_node::restore::{BuildError, DataDirBuilder};
-use holdfast_state_machine::{Fault, LeasedKeys, Machine, Pair, RestoreRebase};
+use holdfast_state_machine::{
+    Fault, LeasedKeys, Machine, Pair, Restoration, RestoreRebase, TokenDigits,
+};
 
 /// A batch is written once it has this many pairs, or this many bytes of keys and values.
 const BATCH_PAIRS: usize = 1_000;
@@ -26,6 +32,8 @@ pub enum RestoreError {
     RevisionMismatch { path: PathBuf, declared: i64, found: i64 },
     #[error(transparent)]
     Build(#[from] BuildError),
+    #[error(transparent)]
+    Swap(#[from] SwapError),
 }
 
 /// A [`RestoreError`] before the path of the file is added.
@@ -78,51 +86,59 @@ pub struct Restored {
     pub hash_checked: bool,
     /// The number of keys that referred to a missing lease and were restored without a lease.
     pub orphans: usize,
+    /// The records of runs that were omitted with their leases.
+    pub dropped_runs: DroppedRuns,
+    /// The folder to which the member's earlier data were moved.
+    pub old_data: Option<PathBuf>,
+    /// Whether the tokens are long only because of those data. A member without them would decide otherwise.
+    pub is_long_by_old_data: bool,
 }
 
-/// Makes the data directory of `member` from `file`; nothing remains of it on failure. `progress` is called with the
+/// Makes the data directory of `member` from `file`, and sets the data aside that it had. `progress` is called with the
 /// bytes of keys and values copied so far.
 ///
 /// # Errors
 ///
-/// If the directory is in use or not empty, the file is damaged or has an unknown format, or a disk
-/// operation fails.
+/// If the directory is in use or is that of another program, the file is damaged or has an unknown format, or a disk
+/// operation fails. The earlier data are still in place then, or the next start completes their move.
 pub fn restore(
     file: &Path,
-    check_hash: bool,
-    rebase: RestoreRebase,
+    plan: Plan,
     member: &NewMember,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
-    restore_with_report(file, check_hash, rebase, FirstRevision::Bumped, member, progress)
-        .map(|(restored, _)| restored)
+    let dir = &member.data_dir;
+    if DataDirBuilder::is_vacant(dir) || !swap::is_data_dir(dir) {
+        return build(file, plan, member, false, progress).map_err(|it| it.with_path(file));
+    }
+    swap::complete(dir)?;
+    let locked = Locked::new(dir)?;
+    let new = NewMember { data_dir: locked.prepare(&swap::RESTORE)?, ..member.clone() };
+    let had_long_tokens = DataDir::may_have_long_tokens(&OsVfs, dir);
+    let restored =
+        build(file, plan, &new, had_long_tokens, progress).map_err(|it| it.with_path(file))?;
+    Ok(Restored { old_data: locked.swap(&swap::RESTORE)?, ..restored })
 }
 
-/// As [`restore`] with the revision `first`, and also returns the records of runs that were omitted with their leases.
-pub fn restore_with_report(
+/// Makes the new directory of `member`; nothing remains of it on failure.
+fn build(
     file: &Path,
-    check_hash: bool,
-    rebase: RestoreRebase,
-    first: FirstRevision,
+    mut plan: Plan,
     member: &NewMember,
+    had_long_tokens: bool,
     progress: &mut dyn FnMut(u64),
-) -> Result<(Restored, DroppedRuns), RestoreError> {
-    restore_from(file, check_hash, rebase, first, member, progress)
-        .map_err(|failure| failure.with_path(file))
-}
-
-fn restore_from(
-    file: &Path,
-    check_hash: bool,
-    mut rebase: RestoreRebase,
-    first: FirstRevision,
-    member: &NewMember,
-    progress: &mut dyn FnMut(u64),
-) -> Result<(Restored, DroppedRuns), Failure> {
+) -> Result<Restored, Failure> {
     // Opened first, so that an invalid file leaves no directory behind.
-    let mut archive = Archive::open(file, check_hash)?;
-    if let FirstRevision::At(revision) = first {
-        rebase.bump_revision = bump_to(revision, archive.header().revision)?;
+    let mut archive = Archive::open(file, plan.check_hash)?;
+    let header = archive.header().clone();
+    if let FirstRevision::At(revision) = plan.first {
+        plan.rebase.bump_revision = bump_to(revision, header.revision)?;
+    }
+    let rebase = plan.rebase;
+    if plan.digits == Some(TokenDigits::Fourteen) && header.revision >= TokenDigits::LONG_FROM {
+        let reason =
+            format!("the file is at revision {}, which has more than 14 digits", header.revision);
+        return Err(ArchiveError::from(io::Error::new(io::ErrorKind::InvalidInput, reason)).into());
     }
     let mut leased_keys = None;
     if rebase.forget_leases {
@@ -138,7 +154,10 @@ fn restore_from(
         copied_bytes: 0,
         progress,
     };
+    // No release restores a file of etcd to long tokens, and an operator who names the revision has chosen their length.
+    let mut began_short = archive.is_from_etcd() || plan.first != FirstRevision::Bumped;
     archive.read(|pair| {
+        began_short = began_short || TokenDigits::is_short_by(&pair);
         if let Some(leased_keys) = &leased_keys
             && leased_keys.covers(&pair)?
         {
@@ -151,17 +170,32 @@ fn restore_from(
     })?;
     writer.write()?;
     let BatchWriter { mut builder, summarizer, .. } = writer;
-    let summary = summarizer.finish()?;
-    let follows_clock = rebase.mark_compacted && first == FirstRevision::Bumped;
-    let keeping = RestoreRebase { mark_compacted: follows_clock, ..rebase };
-    builder.write(keeping.keep_mark(summary.compacted == summary.revision))?;
-    let header = archive.header().clone();
+    let (summary, saved) = summarizer.finish()?;
     check_revision(&header, summary.revision - rebase.bump_revision)?;
-    let restored_member = finish(builder, member, summary, &archive, rebase, first)?;
-    let (is_from_etcd, hash_checked) = (archive.is_from_etcd(), archive.is_hash_checked());
-    let orphans = archive.orphans();
-    let dropped_runs = DroppedRuns::among(leased_keys.iter().flat_map(LeasedKeys::keys));
-    Ok((Restored { restored_member, header, is_from_etcd, hash_checked, orphans }, dropped_runs))
+    let keeping = RestoreRebase { mark_compacted: plan.follows_clock(), ..rebase };
+    builder.write(keeping.keep_mark(summary.compacted == summary.revision))?;
+
+    let is_short = began_short && summary.revision < TokenDigits::LONG_FROM;
+    let is_long_by_old_data =
+        plan.digits.is_none() && plan.follows_clock() && is_short && had_long_tokens;
+    let fitting =
+        if is_short && !is_long_by_old_data { TokenDigits::Fourteen } else { TokenDigits::Sixteen };
+    let digits = plan.digits.unwrap_or(fitting);
+    let noted_ttl = Duration::from_secs(header.longest_ttl_seconds.unwrap_or(0));
+    let pause = plan.pause.beside(noted_ttl.max(saved.longest_lock_ttl()));
+    builder.write(Restoration::new(&saved, digits, pause, plan.is_move()).pairs(&saved))?;
+    drop(saved);
+
+    Ok(Restored {
+        restored_member: finish(builder, member, summary, &archive, plan, (pause, digits))?,
+        header,
+        is_from_etcd: archive.is_from_etcd(),
+        hash_checked: archive.is_hash_checked(),
+        orphans: archive.orphans(),
+        dropped_runs: DroppedRuns::among(leased_keys.iter().flat_map(LeasedKeys::keys)),
+        old_data: None,
+        is_long_by_old_data,
+    })
 }
 
 /// The bump that leads from the revision of the file to `first`.
@@ -213,7 +247,7 @@ pub fn check(file: &Path) -> Result<StateSummary, RestoreError> {
         let mut archive = Archive::open(file, true)?;
         let mut summarizer = Summarizer::default();
         archive.read(|pair| Ok::<(), Failure>(summarizer.add(&pair)?))?;
-        let summary = summarizer.finish()?;
+        let (summary, _) = summarizer.finish()?;
         check_revision(archive.header(), summary.revision)?;
         Ok(summary)
     };

@@ -123,7 +123,9 @@ impl SnapshotStreamer {
 }
 
 fn build_header(node: &Node, revision: i64, applied_index: u64) -> Header {
+    let default_ttl_seconds = node.intake.default_session_ttl_seconds().unsigned_abs();
     Header {
+        longest_ttl_seconds: Some(default_ttl_seconds.max(node.restore_pause_seconds())),
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: node.identity().cluster_id.to_string(),
         revision,
@@ -212,6 +214,8 @@ async fn send(
     mut sender: PieceSender,
 ) -> Result<(), Failure> {
     let start = |(image, header): &mut (Image, Header)| {
+        let of_sessions = Some(image.longest_session_ttl_seconds());
+        header.longest_ttl_seconds = header.longest_ttl_seconds.max(of_sessions);
         image.convert_for_backup();
         etcd::Encoder::plan(image.clone(), header.clone())
     };

@@ -83,10 +83,12 @@ impl Summarizer {
         Ok(())
     }
 
+    /// Also returns the state without its history, its values and its keys that have no lease.
+    ///
     /// # Errors
     ///
     /// If a member could not start with the state.
-    pub fn finish(mut self) -> Result<StateSummary, Fault> {
+    pub fn finish(mut self) -> Result<(StateSummary, Machine), Fault> {
         let records = self.attached.into_values().map(StatePart::Record);
         self.tables.0.extend(records.filter_map(|record| record.encode()));
         let machine = Machine::load(&self.tables)?;
@@ -97,7 +99,7 @@ impl Summarizer {
                 reason: format!("the state is at revision {}", summary.revision),
             });
         }
-        Ok(StateSummary { keys: self.live.len(), ..summary })
+        Ok((StateSummary { keys: self.live.len(), ..summary }, machine))
     }
 }
 
@@ -160,6 +162,6 @@ mod tests {
         let mut summarizer = Summarizer::default();
         member.machine.image().flatten().for_each(|pair| summarizer.add(&pair).unwrap());
         assert_eq!(summarizer.attached.len(), 1);
-        assert_eq!(summarizer.finish().unwrap(), StateSummary::from_machine(&member.machine));
+        assert_eq!(summarizer.finish().unwrap().0, StateSummary::from_machine(&member.machine));
     }
 }

@@ -4,6 +4,7 @@ mod damage;
 mod etcd_files;
 mod heap;
 mod history;
+mod pause;
 mod revisions;
 mod sessions;
 mod verification;
@@ -12,19 +13,19 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Cursor;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::archive::{Archive, ArchiveError};
 use super::bolt::{Bolt, BoltError};
 use super::compare::{Comparison, compare};
 use super::etcd::{self, EtcdError, EtcdFile};
 use super::format::{HASH_BYTES, Header};
-use super::new_cluster::{NewMember, RestoredMember};
+use super::new_cluster::{NewMember, Pause, Plan, RestoredMember};
 use super::restore::{RestoreError, Restored, check, inspect, restore};
 use super::summary::StateSummary;
 use holdfast_base::random::Random;
 use holdfast_base::types::{ClusterId, Incarnation, LeaseId, MemberId, Revision, Timestamp};
 use holdfast_mvcc::{Range, Record, RevisionError};
-use holdfast_node::restore::BuildError;
 use holdfast_raft::applier::Applier;
 use holdfast_raft::replica::Identity;
 use holdfast_raft::types::PeerNode;
@@ -84,9 +85,10 @@ impl Fixture {
         }
     }
 
+    /// Without a pause, which changes leases.
     fn restored(&mut self, file: &Path, rebase: RestoreRebase) -> (RestoredMember, Machine) {
         let member = self.member();
-        let restored = restore(file, true, rebase, &member, &mut |_| {}).expect("a whole snapshot");
+        let restored = attempt(file, rebase, &member).expect("a whole snapshot");
         (restored.restored_member, load(&member.data_dir))
     }
 }
@@ -108,7 +110,7 @@ fn header_of(machine: &Machine) -> Header {
         revision: machine.store().revision(),
         applied_index: 77,
         term: 3,
-        members: Vec::new(),
+        ..Header::default()
     }
 }
 
@@ -168,7 +170,11 @@ fn a_restored_state_is_the_saved_one() {
         let bytes = if seed % 2 == 0 { in_etcd_format } else { snapshot_of }(&member.machine);
         let file = scene.file(&bytes);
         let (restored_member, machine) = scene.restored(&file, UNCHANGED);
-        assert_eq!(machine.hash(), without_members(&member.machine).hash(), "seed {seed}");
+        assert_eq!(
+            without_members(&machine).hash(),
+            without_members(&member.machine).hash(),
+            "seed {seed}"
+        );
         assert_eq!(restored_member.summary, StateSummary::from_machine(&machine), "seed {seed}");
 
         let contents = inspect(&file).expect("a whole snapshot");
@@ -250,58 +256,10 @@ fn leases_and_locks_are_dropped_on_request() {
 }
 
 #[test]
-fn a_second_cluster_from_a_file_gives_out_no_token_of_the_first() {
-    let mut scene = Fixture::new();
-    let file = scene.file(&snapshot_of(&with_lock().machine));
-    let mut last = 0;
-    for unix_ms in [1_700_000_000_000, 1_700_000_001_000] {
-        let (_, mut machine) = scene.restored(&file, DEFAULT);
-        let mut index = 100;
-        let mut apply = |machine: &mut Machine, command| {
-            index += 1;
-            let (at, origin) = (machine.now(), Origin::default());
-            let entry = CommandEntry { at, origin, command, principal: None };
-            let position = Position { term: 1, index };
-            machine.apply(position, &entry, &mut Batch::default()).expect("applied")
-        };
-        let incarnation = Incarnation::new(unix_ms, u64::MAX);
-        apply(&mut machine, Command::name_incarnation(incarnation));
-        let compacted = machine.store().compacted();
-        assert_eq!(compacted, machine.store().revision(), "earlier watches are refused");
-        let first = apply(&mut machine, Command::Put(put("first", ""))).revision;
-        assert!(first > last, "{first} after {last}");
-        for _ in 0..100 {
-            last = apply(&mut machine, Command::Put(put("more", ""))).revision;
-        }
-    }
-}
-
-#[test]
-fn only_the_option_decides_whether_a_restored_cluster_skips_revisions() {
-    let (mut scene, mut member) = (Fixture::new(), with_lock());
-    let revision = member.machine.store().revision();
-    member.apply(Command::Compact { revision });
-    let file = scene.file(&snapshot_of(&member.machine));
-    for (rebase, skips) in
-        [(UNCHANGED, false), (RestoreRebase { mark_compacted: true, ..UNCHANGED }, true)]
-    {
-        let (_, mut machine) = scene.restored(&file, rebase);
-        let command = Command::name_incarnation(machine.new_incarnation(1_700_000_000_000, 7));
-        let entry =
-            CommandEntry { at: machine.now(), origin: Origin::default(), command, principal: None };
-        machine
-            .apply(Position { term: 1, index: 100 }, &entry, &mut Batch::default())
-            .expect("applied");
-        assert!(machine.incarnation().is_some());
-        assert_eq!(machine.store().revision() > revision, skips);
-    }
-}
-
-#[test]
 fn a_restored_cluster_compacts_by_default_only_if_the_saved_one_did() {
     let mut scene = Fixture::new();
     let incarnation = Incarnation::new(1_700_000_000_000, 7);
-    let founded = Machine::new().first_command(incarnation, true);
+    let founded = Machine::new().first_command(0, 7, true).1;
     for (first, compacts) in [(founded, true), (Command::name_incarnation(incarnation), false)] {
         let mut member = Member::new();
         member.apply(first);
@@ -311,7 +269,7 @@ fn a_restored_cluster_compacts_by_default_only_if_the_saved_one_did() {
             let file = scene.file(&snapshot_of(&member.machine));
             member.machine = scene.restored(&file, DEFAULT).1;
         }
-        member.apply(member.machine.first_command(incarnation, false));
+        member.apply(member.machine.first_command(0, 7, false).1);
         assert_eq!(member.machine.compacts_by_default(), compacts);
     }
 }
@@ -326,6 +284,20 @@ fn members_restored_from_one_file_agree_and_from_two_do_not() {
     let (second, _) = scene.restored(&file, DEFAULT);
     assert_eq!(first, second);
     assert_ne!(first.cluster_id, ClusterId(5), "a member that starts empty is in another cluster");
+    let mut ids = std::collections::BTreeSet::new();
+    for plan in [
+        Plan::default(),
+        DEFAULT.into(),
+        UNCHANGED.into(),
+        Plan { pause: Pause::Exactly(Duration::from_secs(61)), ..Plan::default() },
+        Plan { digits: Some(holdfast_state_machine::TokenDigits::Fourteen), ..Plan::default() },
+    ] {
+        let restored = restore(&file, plan, &scene.member(), &mut |_| {}).expect("restored");
+        assert!(
+            ids.insert(restored.restored_member.cluster_id),
+            "its state would differ: {plan:?}"
+        );
+    }
     member.apply(Command::Put(put("a", "2")));
     let later = scene.file(&snapshot_of(&member.machine));
     assert_ne!(scene.restored(&later, DEFAULT).0.cluster_id, first.cluster_id);
@@ -336,11 +308,16 @@ fn attempt(
     rebase: RestoreRebase,
     member: &NewMember,
 ) -> Result<Restored, RestoreError> {
-    restore(file, true, rebase, member, &mut |_| {})
+    restore(
+        file,
+        Plan { pause: Pause::Exactly(Duration::ZERO), ..rebase.into() },
+        member,
+        &mut |_| {},
+    )
 }
 
 #[test]
-fn a_refused_file_leaves_nothing_and_a_full_directory_is_left_alone() {
+fn a_refused_file_changes_nothing_and_only_a_members_data_are_set_aside() {
     let mut scene = Fixture::new();
     let mut machine = Member::new();
     machine.apply(Command::Put(put("a", "1")));
@@ -362,9 +339,25 @@ fn a_refused_file_leaves_nothing_and_a_full_directory_is_left_alone() {
     assert_eq!(fs::read_dir(&member.data_dir).expect("unchanged").count(), 1);
     fs::remove_file(member.data_dir.join("precious")).expect("removed");
     attempt(&whole, DEFAULT, &member).expect("a whole file, an empty folder");
-    let again =
-        attempt(&whole, DEFAULT, &member).expect_err("the directory now belongs to a member");
-    assert!(matches!(again, RestoreError::Build(BuildError::DataDir(_))), "{again}");
+    fs::write(member.data_dir.join("precious"), "data").expect("a file");
+    let content = || {
+        let entries = fs::read_dir(&member.data_dir).expect("a folder");
+        let names =
+            entries.map(|it| it.expect("an entry").file_name().into_string().expect("text"));
+        Vec::from_iter(std::collections::BTreeSet::from_iter(names)).join(" ")
+    };
+    attempt(&damaged, DEFAULT, &member).expect_err("damaged");
+    assert_eq!(content(), "LOCK log member.json precious state");
+    for (rebase, folder) in [(UNCHANGED, "before-restore-1"), (DEFAULT, "before-restore-2")] {
+        let before = load(&member.data_dir).hash();
+        let old = attempt(&whole, rebase, &member).expect("restored again").old_data;
+        assert_eq!(old, Some(member.data_dir.join(folder)));
+        assert!(
+            load(&member.data_dir.join(folder)).hash() == before
+                && load(&member.data_dir).hash() != before
+        );
+    }
+    assert_eq!(content(), "LOCK before-restore-1 before-restore-2 log member.json precious state");
 
     let beyond =
         RestoreRebase { bump_revision: i64::MAX - 1, mark_compacted: true, forget_leases: false };

@@ -12,34 +12,21 @@ use clap::Args;
 use holdfast_common::secrets::hide;
 
 use super::progress::Progress;
-use holdfast_backup::new_cluster::{
-    DEFAULT_BUMP_REVISION, FirstRevision, NewMember, RestoredMember,
-};
+use holdfast_backup::new_cluster::{FirstRevision, NewMember, Plan, RestoredMember};
 use holdfast_backup::restore::{self as from_file, Restored};
 use holdfast_backup::scratch::ScratchDir;
+use holdfast_backup::summary::StateSummary;
 use holdfast_backup::{empty, force_new_cluster};
 use holdfast_base::types::text::printable;
 use holdfast_base::vfs::private;
 use holdfast_server::config::{Config, Discovery, MemberArgs, RESOLUTION_WAIT, ServerArgs};
 use holdfast_server::process;
-use holdfast_state_machine::{ClusterVersion, RestoreRebase};
-
-/// For settings that have a password of their own, as those of `init` do.
-const LOGIN_ADVICE: &str = "\
-holdfast: if the backup was saved with logins on, its passwords apply, and not root's password of these settings. If \
-admin.env has another one, start the cluster, run `holdfast init --update --save-password --user root --out FOLDER`, \
-and enter root's password from the time of the backup
-holdfast: if these settings are from a new `holdfast init`, all clients need its ca.crt";
+use holdfast_state_machine::{BLIND_BUMP_REVISION, RestoreRebase, TokenDigits};
 
 /// Also for a file without records, because a job can have had its first run since.
-const JOBS_ADVICE: &str = "\
-jobs that have succeeded since the file was saved would run again: stop their schedulers and waiting callers before \
-you start this member. Then read `holdfast runs`, and mark each finished id with \
-`holdfast lock NAME --once ID --attempts unlimited -- true`";
-
-const DIGITS_ADVICE: &str = "\
-at the first start, the revision jumps to a number with 16 digits, so that no fencing token repeats. Clients in Lua, \
-such as APISIX, keep only 14 and would miss changes: for those, restore with --bump-revision to:REVISION";
+const LOSS_ADVICE: &str = "\
+all changes since the backup are lost. Repeat those of users and passwords. Keep the schedulers of jobs stopped until \
+you have marked each run that has succeeded since, with `holdfast runs NAME ID --mark-done`";
 
 /// The value of `--bump-revision`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,12 +49,11 @@ impl Bump {
     }
 }
 
-impl fmt::Display for Bump {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Bump::By(count) => write!(f, "{count}"),
-            Bump::To(revision) => write!(f, "to:{revision}"),
-        }
+fn token_digits(text: &str) -> Result<TokenDigits, &'static str> {
+    match text {
+        "14" => Ok(TokenDigits::Fourteen),
+        "16" => Ok(TokenDigits::Sixteen),
+        _ => Err("it must be 14 or 16"),
     }
 }
 
@@ -75,9 +61,11 @@ impl fmt::Display for Bump {
 #[derive(Debug, Clone, Args)]
 #[command(
     mut_args = |flag| flag.help_heading(None),
-    after_help = "Run it for every member of the new cluster, with the same file, options and --initial-cluster.\n\
-                  Stop the old cluster, and wait for the longest TTL of its clients, before you start the new one.\n\
-                  It accepts all flags and variables of `holdfast server`, so give it those of the member.\n\n\
+    after_help = "Stop all members of the old cluster. Then run this for every member of the new one, with the same file and\n\
+                  options. It accepts all flags and variables of `holdfast server`, so pass those of the member.\n\
+                  The member's old data move to before-restore-N/ in its data directory.\n\n\
+                  Holders of the old cluster may work until their TTLs end, so the new cluster begins with a pause in\n\
+                  which it grants no lock, and renews no lease from the file. It serves everything else meanwhile.\n\n\
                   Exit codes: 0 done, 1 refused, 2 wrong usage."
 )]
 pub struct Options {
@@ -94,12 +82,18 @@ pub struct Options {
     #[arg(long, conflicts_with_all = ["file", "keep_revisions", "mark_compacted"])]
     empty: bool,
 
-    /// How many revisions to skip at least; must exceed the number written since the file was saved. With to:REVISION,
-    /// continue exactly there instead of at 16 digits; that must exceed every token that was ever given out
-    #[arg(long, value_name = "COUNT", default_value_t = Bump::By(DEFAULT_BUMP_REVISION), value_parser = Bump::parse)]
-    bump_revision: Bump,
+    /// The length of the new fencing tokens, which follow the clock. Pass 14 for clients in Lua, such as APISIX, but only if no
+    /// fence has seen a longer token [default: 14, or 16 if the old cluster can have had that many]
+    #[arg(long, value_name = "14|16", value_parser = token_digits, conflicts_with = "keep_revisions")]
+    token_digits: Option<TokenDigits>,
 
-    /// Answer watches from before the first revision with "compacted"; =false keeps the history of the file readable
+    /// Skip at least this many revisions. With to:REVISION, continue exactly there instead of following the clock; that must
+    /// exceed every token that was ever issued [default: 0, or a billion with --mark-compacted=false]
+    #[arg(long, value_name = "COUNT", value_parser = Bump::parse)]
+    bump_revision: Option<Bump>,
+
+    /// Answer watches from before the first revision with "compacted". =false keeps the history of the file readable, but watches
+    /// then miss what was lost without an error, and a second restore repeats fencing tokens
     #[arg(
         long,
         action = clap::ArgAction::Set,
@@ -115,9 +109,8 @@ pub struct Options {
     #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted", "forget_leases"])]
     keep_revisions: bool,
 
-    /// Omit leases and their keys, which frees all locks. Otherwise a lock that was released since
-    /// the snapshot returns to its old holder for as long as that client keeps its lease alive. This also drops
-    /// and reports the records of `lock --once` that have a retention
+    /// Omit leases and their keys, instead of letting them expire. This also drops and reports the records of `lock --once` that
+    /// have a retention
     #[arg(long)]
     forget_leases: bool,
 
@@ -144,23 +137,21 @@ impl Options {
         Ok((member, config))
     }
 
-    fn rebase(&self) -> RestoreRebase {
-        let &Options { bump_revision, mark_compacted, keep_revisions, forget_leases, .. } = self;
-        let bump_revision = match bump_revision {
-            Bump::By(count) if !keep_revisions => count,
-            _ => 0,
+    fn plan(&self, config: &Config) -> Plan {
+        let &Options { mark_compacted, keep_revisions, forget_leases, .. } = self;
+        let (bump_revision, first) = match self.bump_revision {
+            Some(Bump::By(count)) => (count, FirstRevision::Bumped),
+            Some(Bump::To(revision)) => (0, FirstRevision::At(revision)),
+            None => (if mark_compacted { 0 } else { BLIND_BUMP_REVISION }, FirstRevision::Bumped),
         };
-        RestoreRebase {
-            bump_revision,
-            mark_compacted: mark_compacted && !keep_revisions,
-            forget_leases,
-        }
-    }
-
-    fn first_revision(&self) -> FirstRevision {
-        match self.bump_revision {
-            Bump::By(_) => FirstRevision::Bumped,
-            Bump::To(revision) => FirstRevision::At(revision),
+        let mark_compacted = mark_compacted && !keep_revisions;
+        Plan {
+            check_hash: !self.skip_hash_check,
+            rebase: RestoreRebase { bump_revision, mark_compacted, forget_leases },
+            first,
+            pause: config.restore_pause,
+            // Without a file, nothing is known about the old cluster.
+            digits: self.token_digits.or(self.empty.then_some(TokenDigits::Sixteen)),
         }
     }
 
@@ -208,15 +199,11 @@ pub fn restore(options: Options) -> ExitCode {
     };
     let total = fs::metadata(&file).map_or(0, |metadata| metadata.len());
     let mut progress = Progress::new("restoring", total);
-    let (check_hash, rebase) = (!options.skip_hash_check, options.rebase());
-    let first = options.first_revision();
-    let restored =
-        from_file::restore_with_report(&file, check_hash, rebase, first, &member, &mut |bytes| {
-            progress.show(bytes);
-        });
+    let plan = options.plan(&config);
+    let restored = from_file::restore(&file, plan, &member, &mut |bytes| progress.show(bytes));
     drop(progress);
     match restored {
-        Ok((restored, dropped_runs)) => {
+        Ok(restored) => {
             if config.force_new_cluster
                 && member.members.len() > 1
                 && let Err(error) = force_new_cluster::disarm(&member.data_dir)
@@ -232,21 +219,16 @@ pub fn restore(options: Options) -> ExitCode {
                 );
             }
             report(&restored, &member);
-            // A move loses no record.
-            if !options.keep_revisions {
-                println!("{JOBS_ADVICE}");
+            if !plan.is_move() && !options.empty {
+                println!("{LOSS_ADVICE}");
             }
-            report_revisions(&restored, rebase, first);
-            print_warnings(&restored, rebase, first);
-            for warning in &config.warnings {
-                eprintln!("holdfast: {}", printable(&hide(warning)));
-            }
-            if config.root_password_hash.is_some() && !options.empty {
-                eprintln!("{LOGIN_ADVICE}");
-            }
-            for warning in
-                dropped_runs.warning().into_iter().chain(private::warning(&member.data_dir))
-            {
+            let of_flags = config.warnings.iter().map(|warning| printable(&hide(warning)));
+            let of_files = restored
+                .dropped_runs
+                .warning()
+                .into_iter()
+                .chain(private::warning(&member.data_dir));
+            for warning in warnings(&restored, plan).into_iter().chain(of_flags).chain(of_files) {
                 eprintln!("holdfast: {warning}");
             }
             ExitCode::SUCCESS
@@ -268,9 +250,12 @@ fn give_to(owner: &fs::Metadata, dir: &Path) -> io::Result<()> {
 }
 
 fn report(restored: &Restored, member: &NewMember) {
-    let RestoredMember { cluster_id, member_id, summary } = restored.restored_member;
+    let RestoredMember { cluster_id, member_id, summary, pause, .. } = restored.restored_member;
     if restored.is_from_etcd {
         println!("etcd was at revision {}", restored.header.revision);
+    }
+    if let Some(folder) = &restored.old_data {
+        println!("moved the old data to {}", folder.display());
     }
     println!(
         "made {} of member {} ({member_id}), one of {} in the new cluster {cluster_id}",
@@ -283,72 +268,54 @@ fn report(restored: &Restored, member: &NewMember) {
         compacted if compacted > 0 => format!("history is readable from revision {compacted}"),
         _ => "all history is readable".to_owned(),
     };
-    println!(
-        "{} keys, {} leases, revision {}: {history}",
-        summary.keys, summary.leases, summary.revision
-    );
-    match summary.locks {
-        0 => println!("no locks are held"),
-        locks => println!(
-            "{locks} locks are held, including any released since the file was saved: use --forget-leases \
-             to drop them"
-        ),
-    }
+    let StateSummary { keys, leases, locks, revision, .. } = summary;
+    println!("{keys} keys, {leases} leases, {locks} locks, revision {revision}: {history}");
     let names = Vec::from_iter(member.members.values().map(|node| node.name.as_str()));
     println!(
-        "restore only {}: a member that prints another cluster id would be in a second cluster",
+        "stop all members of the old cluster before you start {}, which must all print the same cluster id",
         names.join(", ")
     );
-    println!(
-        "before you start it, stop all members of the old cluster and wait for the longest TTL of its clients, which \
-         may work under their old locks until then"
-    );
-}
-
-/// Prints what the first revision means for fences and clients.
-fn report_revisions(restored: &Restored, rebase: RestoreRebase, first: FirstRevision) {
-    let can_skip = restored.restored_member.summary.version > ClusterVersion::FIRST;
-    match first {
-        FirstRevision::At(revision) => eprintln!(
-            "holdfast: fencing tokens continue after {revision}. If one of your fences has a higher token, such as \
-             one with 16 digits from an earlier restore, it will refuse every new holder: then restore with a higher \
-             revision. Each later restore needs a higher one too"
+    match pause.as_secs_f64() {
+        0.0 => println!(
+            "the new cluster grants locks at once, so all holders of the old one must have stopped"
         ),
-        FirstRevision::Bumped if rebase.mark_compacted && can_skip => println!("{DIGITS_ADVICE}"),
-        FirstRevision::Bumped => {}
+        seconds => println!(
+            "the new cluster grants no lock for its first {seconds}s, which must cover the longest TTL of your \
+             clients; --holdfast-restore-pause changes that time"
+        ),
     }
 }
 
-/// Prints warnings for the operator, one per line.
-fn print_warnings(restored: &Restored, rebase: RestoreRebase, first: FirstRevision) {
-    let Restored { restored_member, is_from_etcd, hash_checked, orphans, .. } = restored;
-    let (bump_revision, is_bumped) = (rebase.bump_revision, first == FirstRevision::Bumped);
-    // Such a cluster cannot skip the revisions used by an earlier restore of the same file.
-    if is_bumped
-        && restored_member.summary.version == ClusterVersion::FIRST
-        && (!is_from_etcd || bump_revision > 0)
-    {
-        eprintln!(
-            "holdfast: the file is from etcd or of cluster version 0. To restore it a second time, give \
-             --bump-revision {}, and a larger value for each later restore: otherwise fencing tokens \
-             repeat",
-            bump_revision.saturating_mul(2)
-        );
-    }
-    if !hash_checked {
-        eprintln!(
-            "holdfast: no hash was checked: the file has none, or --skip-hash-check was given"
-        );
-    }
-    if *is_from_etcd && !hash_checked && is_bumped && bump_revision == 0 {
-        eprintln!(
-            "holdfast: the db of an etcd member that crashed or lagged lacks the last writes, whose revisions would \
-             be used again; prefer a file of `etcdctl snapshot save`"
-        );
-    }
-    if *orphans > 0 {
-        eprintln!("holdfast: {orphans} keys referred to missing leases and now have no lease");
-    }
+fn warnings(restored: &Restored, plan: Plan) -> Vec<String> {
+    let Restored { is_from_etcd, hash_checked, orphans, .. } = *restored;
+    let is_long = restored.restored_member.digits == TokenDigits::Sixteen;
+    let tokens = match plan.first {
+        FirstRevision::At(revision) => Some(format!(
+            "fencing tokens continue after {revision}. A fence that has seen a higher token refuses every new \
+             holder: then restore again with --token-digits 16 instead"
+        )),
+        _ if plan.is_move() => None,
+        _ if !plan.follows_clock() => Some(
+            "with --mark-compacted=false, each further restore needs a larger --bump-revision, or fencing tokens repeat".to_owned(),
+        ),
+        _ if restored.is_long_by_old_data => Some(
+            "fencing tokens get 16 digits, because this member's old data are from a cluster that can have had as \
+             many: pass --token-digits 16 to each member that prints another cluster id".to_owned(),
+        ),
+        _ => (is_long && plan.digits.is_none()).then(|| {
+            "fencing tokens get 16 digits, because the old cluster can have had as many. Only clients in Lua, such \
+             as APISIX, need fewer: see --token-digits".to_owned()
+        }),
+    };
+    let others = [
+        (!hash_checked).then(|| "no hash was checked: the file has none, or --skip-hash-check was given".to_owned()),
+        (is_from_etcd && !hash_checked && plan.is_move()).then(|| {
+            "the db of an etcd member that crashed or lagged lacks the last writes, whose revisions would be used \
+             again; prefer a file of `etcdctl snapshot save`".to_owned()
+        }),
+        (orphans > 0).then(|| format!("{orphans} keys referred to missing leases and now have no lease")),
+    ];
+    tokens.into_iter().chain(others.into_iter().flatten()).collect()
 }
 
 fn exit_with_error(reason: impl fmt::Display, code: ExitCode) -> ExitCode {

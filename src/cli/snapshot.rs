@@ -61,6 +61,7 @@ Examples:
   (set -o pipefail; holdfast snapshot save - | gzip > backup.part && mv backup.part backup-$(date -I).db.gz)
   holdfast snapshot save --data-dir /var/lib/holdfast last.db
 
+A save from a running cluster takes less than 100 MiB of memory. With --data-dir, it needs as much as a member.
 With authentication, the user needs the right from `holdfast user grant-backups`, or the role root.";
 
 #[derive(Debug, Clone, Args)]

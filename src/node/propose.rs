@@ -1,7 +1,10 @@
 //! Admits each command, and has the router put it into the log.
 
+mod pause;
+
 use std::slice::from_ref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use crate::Applied;
 use crate::disk::growth;
@@ -21,6 +24,8 @@ pub struct Proposer {
     router: Arc<Router>,
     write_limit: Arc<WriteLimit>,
     memory_guard: Arc<MemoryGuard>,
+    /// Set once the cluster is known to be in no [`pause`].
+    is_pause_over: AtomicBool,
 }
 
 impl Proposer {
@@ -30,7 +35,7 @@ impl Proposer {
         write_limit: Arc<WriteLimit>,
         memory_guard: Arc<MemoryGuard>,
     ) -> Proposer {
-        Proposer { replica, router, write_limit, memory_guard }
+        Proposer { replica, router, write_limit, memory_guard, is_pause_over: false.into() }
     }
 
     /// Proposes `command` in the name of `principal`, and returns the result of applying it here. For clients see
@@ -75,6 +80,9 @@ impl Proposer {
         turn: Turn,
     ) -> Result<Applied, Failure> {
         self.replica.check_version(&command)?;
+        if self.is_paused_for(&command) {
+            Box::pin(self.hold_back(principal.as_ref(), &command)).await?;
+        }
         let cost = self.write_limit.cost(principal.as_ref(), &command);
         // Without a wait for another leader, because the next commands of the session wait for this one.
         if !self.fits_disks(&command, cost) {
@@ -88,12 +96,14 @@ impl Proposer {
         Ok(Applied { revision: answer.revision, reply: answer.reply? })
     }
 
-    /// Whether `commands` may be proposed as a series. If not, each has to be proposed alone.
+    /// Whether `commands` may be proposed as a series. If not, each has to be proposed alone. A series is not held back for
+    /// a [`pause`], so every caller must ask.
     pub fn accepts_series(&self, commands: &[Command]) -> bool {
         let passes = |command| {
             // Space does not depend on the caller.
             let cost = self.write_limit.cost(None, command);
             cost.rewrites == 0
+                && !self.is_paused_for(command)
                 && self.memory_guard.has_space(command, cost)
                 && self.fits_disks(command, cost)
         };
@@ -179,6 +189,18 @@ impl Proposer {
 
     /// Proposes `command` as an entry, and waits until it is applied here.
     async fn call(
+        &self,
+        principal: Option<Principal>,
+        command: Command,
+    ) -> Result<Answer, Failure> {
+        if self.is_paused_for(&command) {
+            // Boxed, so that the future of every write stays small.
+            Box::pin(self.hold_back(principal.as_ref(), &command)).await?;
+        }
+        self.submit(principal, command).await
+    }
+
+    async fn submit(
         &self,
         principal: Option<Principal>,
         command: Command,

@@ -86,6 +86,7 @@ fn own_report(node: &Node) -> pb::MemberReport {
         lock_waiters: Some(locks.waiters),
         sessions: Some(node.replica.meters().sessions.get()),
         session_capacity: Some(node.intake.session_capacity()),
+        restore_pause_seconds: node.restore_pause_seconds(),
         default_session_ttl_seconds: Some(node.intake.default_session_ttl_seconds()),
     }
 }

@@ -10,7 +10,7 @@ use holdfast_raft::replica::Replica;
 /// The maximum number of concurrent Session and Watch streams of locks on one member.
 pub const MAX_STREAMS: usize = holdfast_fairness::budget::MAX_LOCK_STREAMS;
 /// The TTL of a session unless its client or the member's settings choose another.
-pub const DEFAULT_SESSION_TTL_SECONDS: i64 = 10;
+pub const DEFAULT_SESSION_TTL_SECONDS: i64 = 30;
 
 /// What this member offers to new sessions.
 pub struct SessionIntake {

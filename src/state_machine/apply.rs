@@ -195,7 +195,7 @@ impl<'m> Edit<'m> {
             Command::PublishMember { id, .. } if self.retired.contains(id) => Ok(Reply::Done),
             Command::PublishMember { id, name, client_urls } => {
                 if *id == incarnation::RESERVED_MEMBER && !self.members.contains_key(id) {
-                    self.skip_revisions(name);
+                    self.skip_revisions(name, client_urls);
                 }
                 let member =
                     PublishedMember { name: name.clone(), client_urls: client_urls.clone() };

@@ -6,12 +6,16 @@
 //! member 0, an id that no member has. It is part of snapshots between members. A cluster restored from a
 //! file drops it with all other data about members, and gets its own.
 //!
-//! A restored cluster skips to a revision that follows from the time in its incarnation. A restore that must keep the
-//! revisions leaves a mark in the same form, under another reserved id. The first leader then chooses an incarnation
-//! without a time, so members of every release apply it alike.
+//! The same entry carries *marks* in place of client URLs:
 //!
-//! The same entry records whether the cluster compacts when it is full unless a flag decides: as a mark in place of
-//! client URLs. The first leader sets it if the state is new, or was restored from a cluster that had the mark.
+//! - [`COMPACTS`]: the cluster compacts when it is full, unless a flag decides. The first leader sets it if the state is new, or
+//!   was restored from a cluster that had the mark.
+//! - [`SHORT_TOKENS`]: the state is new, and every backup of it says so. See [`super::restoration`].
+//! - [`FIRST_REVISION`]: the revision to which a restored cluster skips. Only a state with a [`super::Restoration`] gets this
+//!   mark, and no earlier release opens such a state. So it needs no cluster version, which could not have risen yet.
+//!
+//! Without the last mark, a restored cluster skips to a revision that follows from the time in its incarnation. A restore that
+//! must keep the revisions leaves a record under another reserved id. The first leader then chooses an incarnation without a time.
 
 use super::apply::Edit;
 use super::state::PublishedMember;
@@ -24,12 +28,15 @@ const KEEPS_REVISIONS: MemberId = MemberId(u64::MAX);
 /// Carries [`COMPACTS`] from a restore to the first election.
 const RESTORED_MARKS: MemberId = MemberId(u64::MAX - 1);
 const COMPACTS: &str = "compacts";
+pub(super) const SHORT_TOKENS: &str = "short";
+/// The revision follows this prefix.
+const FIRST_REVISION: &str = "revision=";
 
 /// An upper bound on the revisions that a cluster writes per second.
 const REVISIONS_PER_SECOND: i64 = 1_000_000;
 
-/// An upper bound on the size of an entry that sets the incarnation.
-const MAX_ENTRY_BYTES: usize = 64;
+/// An upper bound on the size of an entry that sets the incarnation. For that of a new cluster, release 0.8.0 allows 64.
+const MAX_ENTRY_BYTES: usize = 96;
 
 impl Command {
     /// Sets the incarnation of the cluster. To be proposed only if the state has none.
@@ -60,13 +67,17 @@ pub fn stored_incarnation(value: &[u8]) -> Option<Incarnation> {
 }
 
 impl Edit<'_> {
-    /// Advances a restored cluster to a revision derived from the creation time of its incarnation, so that
-    /// two clusters restored from the same file do not issue the same revisions and fencing tokens. From
+    /// Advances a restored cluster to the revision in `marks`, or else to one derived from the creation time of its
+    /// incarnation, so that two clusters restored from the same file do not issue the same revisions and fencing tokens. From
     /// cluster version 1 on, a state without an incarnation is a restored one. A cluster that was restored
     /// with its history continues at its own revisions, because watches and comparisons depend on them.
-    pub(super) fn skip_revisions(&mut self, incarnation: &str) {
+    pub(super) fn skip_revisions(&mut self, incarnation: &str, marks: &[String]) {
         if mutant::is("restored-revisions-repeat") {
             return;
+        }
+        let named = |mark: &String| mark.strip_prefix(FIRST_REVISION)?.parse().ok();
+        if let Some(revision) = marks.iter().find_map(named) {
+            return self.writer.skip_to(revision);
         }
         let parsed = Incarnation::from_hex(incarnation).filter(|_| self.places.has_registrations);
         let Some(parsed) = parsed else {
@@ -90,36 +101,44 @@ impl RestoreRebase {
 /// What a restore keeps of a pair about members: the mark of a cluster that compacts by default.
 pub(super) fn inherited_mark(key: &[u8], value: &[u8]) -> Option<Pair> {
     schema::member_id(key).filter(|id| [RESERVED_MEMBER, RESTORED_MARKS].contains(id))?;
-    let member = codec::decode_member(value).ok().filter(PublishedMember::has_compacts_mark)?;
-    let marks = PublishedMember { name: String::new(), ..member };
+    codec::decode_member(value).ok().filter(|member| member.has_mark(COMPACTS))?;
+    let marks = PublishedMember { name: String::new(), client_urls: vec![COMPACTS.to_owned()] };
     Some((schema::member_key(RESTORED_MARKS).into(), codec::encode_member(&marks)))
 }
 
 impl PublishedMember {
-    fn has_compacts_mark(&self) -> bool {
-        self.client_urls.iter().any(|mark| mark == COMPACTS)
+    pub(super) fn has_mark(&self, wanted: &str) -> bool {
+        self.client_urls.iter().any(|mark| mark == wanted)
     }
 }
 
 impl Machine {
-    /// The command with which the first leader sets `incarnation`. `has_first_log`: whether the log began empty, and
-    /// not with a restored state.
-    pub fn first_command(&self, incarnation: Incarnation, has_first_log: bool) -> Command {
+    /// The incarnation that the first leader chooses at the time `unix_ms`, and the command that sets it. `has_first_log`:
+    /// whether the log began empty, and not with a restored state.
+    pub fn first_command(
+        &self,
+        unix_ms: u64,
+        random: u64,
+        has_first_log: bool,
+    ) -> (Incarnation, Command) {
+        let skips = !self.members.contains_key(&KEEPS_REVISIONS);
+        let incarnation = Incarnation::new(if skips { unix_ms } else { 0 }, random);
         let is_new = has_first_log && self.digest == Some(Digest::INITIAL);
         let compacts = is_new || self.members.contains_key(&RESTORED_MARKS);
-        let client_urls = Vec::from_iter(compacts.then(|| COMPACTS.to_owned()));
-        Command::PublishMember { id: RESERVED_MEMBER, name: incarnation.to_string(), client_urls }
+        let restoration = self.restoration().filter(|_| skips);
+        let revision = restoration.map(|it| it.first_revision(self.history.published(), unix_ms));
+        let marks = [
+            compacts.then(|| COMPACTS.to_owned()),
+            is_new.then(|| SHORT_TOKENS.to_owned()),
+            revision.map(|revision| format!("{FIRST_REVISION}{revision}")),
+        ];
+        let (name, client_urls) = (incarnation.to_string(), marks.into_iter().flatten().collect());
+        (incarnation, Command::PublishMember { id: RESERVED_MEMBER, name, client_urls })
     }
 
     /// Whether members compact when the store is full, unless their flag decides.
     pub fn compacts_by_default(&self) -> bool {
-        self.members.get(&RESERVED_MEMBER).is_some_and(PublishedMember::has_compacts_mark)
-    }
-
-    /// The incarnation that the first leader proposes at the time `unix_ms`.
-    pub fn new_incarnation(&self, unix_ms: u64, random: u64) -> Incarnation {
-        let keeps_revisions = self.members.contains_key(&KEEPS_REVISIONS);
-        Incarnation::new(if keeps_revisions { 0 } else { unix_ms }, random)
+        self.members.get(&RESERVED_MEMBER).is_some_and(|it| it.has_mark(COMPACTS))
     }
 
     /// `None` before the first election, and while only earlier releases have led the cluster.
@@ -137,11 +156,12 @@ mod tests {
 
     #[test]
     fn the_incarnation_is_found_in_the_log_and_in_the_state() {
-        let incarnation = Incarnation(u64::MAX);
+        let (incarnation, command) = Machine::new().first_command(u64::MAX, u64::MAX, true);
         let origin = Origin { member: MemberId(u64::MAX), call: u64::MAX };
         let entry =
             |command| CommandEntry { at: Timestamp(u64::MAX), origin, command, principal: None };
-        let names = entry(Machine::new().first_command(incarnation, true));
+        let names = entry(command);
+        assert!(names.encode().len() <= 64, "the previous release finds it too");
         assert_eq!(CommandEntry::incarnation_in(&names.encode()), Some(incarnation));
         assert_eq!(CommandEntry::incarnation_in(&entry(Command::Tick).encode()), None);
 

@@ -22,7 +22,7 @@
 //! | [`lease`], [`lease_keys`], [`locks`], [`auth`], [`alarm`], [`notes`], [`table`] | the parts of the state, beside the keys of [`holdfast_mvcc`] |
 //! | [`reserve`] | the locks that a full store still grants |
 //! | [`codec`], [`schema`], [`state_part`], [`tables`], [`snapshot`] | how they are stored and copied |
-//! | [`version`], [`incarnation`], [`digest`] | what members must agree on |
+//! | [`version`], [`incarnation`], [`restoration`], [`digest`] | what members must agree on |
 
 mod alarm;
 mod apply;
@@ -41,6 +41,7 @@ mod notes;
 mod outcome;
 mod properties;
 mod reserve;
+mod restoration;
 pub mod schema;
 mod snapshot;
 mod state;
@@ -78,6 +79,7 @@ pub use locks::{
 pub use notes::{NOTES_SINCE, Note};
 pub use outcome::*;
 pub use properties::Operation;
+pub use restoration::{BLIND_BUMP_REVISION, Restoration, TokenDigits};
 pub use snapshot::{Image, LeasedKeys, Pair, RestoreRebase, without_history};
 pub use state::{Machine, Position, PublishedMember};
 pub use state_part::{StateMeta, StatePart};

@@ -70,6 +70,11 @@ impl Image {
         }
     }
 
+    /// Zero without any session, and so after [`Image::convert_for_backup`]. It visits all sessions.
+    pub fn longest_session_ttl_seconds(&self) -> u64 {
+        self.tables.longest_session_ttl_seconds().unsigned_abs()
+    }
+
     /// The revision of the state.
     pub fn revision(&self) -> i64 {
         self.last.main

@@ -95,6 +95,12 @@ impl Tables {
         self.leases.len() + self.sessions.len() + self.places.len() + self.claims.len()
     }
 
+    /// Zero without any session.
+    pub fn longest_session_ttl_seconds(&self) -> i64 {
+        let leases = self.sessions.unordered().filter_map(|(id, _)| self.leases.get(id));
+        leases.map(|lease| lease.ttl_seconds).max().unwrap_or(0)
+    }
+
     /// The pairs for an engine, beginning with the meta record. Sorting a million rows takes about a second.
     pub fn stored(&self) -> Pairs {
         let mut pairs = Pairs::default();

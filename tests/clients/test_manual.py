@@ -200,14 +200,6 @@ def test_a_freeze_stops_the_deployments_that_wait(single: Cluster, tmp_path: Pat
     assert run(single, tmp_path, "sh", "-c", f"{end}\n{deploy}").endswith("deploying\n")
 
 
-def test_the_step_of_a_restore_also_marks_an_exhausted_id(single: Cluster, tmp_path: Path) -> None:
-    (mark,) = [it for it in blocks("sh", ROOT / "docs/recovery.md") if "--once" in it]
-    job = ["lock", "bill", "--once=monday", "--", "false"]
-    assert [single.holdfast(*job).returncode for _ in range(4)] == [1, 1, 1, 77]
-    run(single, tmp_path, "sh", "-c", mark, JOB="bill", ID="monday")
-    single.holdfast(*job).check_returncode()
-
-
 def test_init_prints_the_step_that_must_not_be_skipped(tmp_path: Path) -> None:
     init = [PROGRAM, "init", "a=127.0.0.1", "--out=cluster"]
     step = "holdfast init --update --out cluster"

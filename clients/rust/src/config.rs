@@ -211,7 +211,7 @@ impl Config {
     }
 
     /// How long the locks of a dead client stay. It is rounded up to whole seconds, and to the cluster's minimum. By
-    /// default the cluster chooses: 10 s, unless its members have `--holdfast-default-session-ttl`.
+    /// default the cluster chooses: 30 s, unless its members have `--holdfast-default-session-ttl`.
     pub fn ttl(mut self, ttl: Duration) -> Config {
         self.settings.ttl = ttl;
         self.has_default_ttl = false;

@@ -95,18 +95,15 @@ backup:
   # docs/operate/kubernetes.md#backups-without-root. Without it, backups log in as root if auth.enabled is set.
   userSecretName: ""
 
-# Each Pod that starts waits for a snapshot, and begins a new cluster from it: docs/recovery.md#kubernetes.
+# Each Pod that starts waits for a snapshot, and begins a new cluster from it: docs/operate/backup.md#restore.
 restore:
   enabled: false
-  # For `holdfast restore`, such as --forget-leases or --keep-revisions.
+  # For `holdfast restore`, such as --holdfast-restore-pause=10m or --keep-revisions.
   flags: []
   # Receives the file. It needs sh and tar.
   image: busybox:1.37
 
 # Further settings of the members, by variable: {ETCD_AUTO_COMPACTION_RETENTION: 1h}.
-#
-# Without HOLDFAST_DEFAULT_SESSION_TTL here, an installation gets 30s, and an upgrade keeps what is installed. Tools that
-# run `helm template`, such as Argo CD, always get 30s.
 env: {}
 
 # Leaves the ids of user and group to the platform, as OpenShift requires.

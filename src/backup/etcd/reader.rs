@@ -368,14 +368,7 @@ pub(crate) fn read_etcd_buckets<R: Read + Seek>(
 }
 
 fn read_metadata<R: Read + Seek>(bolt: &mut Bolt<R>) -> Result<Metadata, EtcdError> {
-    let mut header = Header {
-        release: "etcd".to_owned(),
-        cluster_id: String::new(),
-        revision: 0,
-        applied_index: 0,
-        term: 0,
-        members: Vec::new(),
-    };
+    let mut header = Header { release: "etcd".to_owned(), ..Header::default() };
     let (mut compacted, mut fields) = (NEVER_COMPACTED, 0);
     bolt.read_bucket(META.as_bytes(), |key, value| {
         fields += 1;

@@ -41,7 +41,8 @@ fn a_cut_snapshot_of_etcd_is_restored_only_on_request() {
         let cut = scene.file(&ETCD[..ETCD.len() - missing]);
         let refused = attempt(&cut, DEFAULT, &scene.member()).expect_err("no hash").to_string();
         assert!(refused.contains("truncated") && inspect(&cut).is_err(), "{missing}: {refused}");
-        restore(&cut, false, DEFAULT, &scene.member(), &mut |_| {}).expect("on request");
+        restore(&cut, Plan { check_hash: false, ..Plan::default() }, &scene.member(), &mut |_| {})
+            .expect("on request");
     }
     let shorter = (0..ETCD.len()).step_by(512).map(|length| ETCD[..length].to_vec());
     for file in shorter.chain([[ETCD, b"\n"].concat()]) {
@@ -125,7 +126,7 @@ fn a_mutated_page_gives_an_error_or_no_more_than_the_file_holds() {
             Ok::<(), Box<dyn std::error::Error>>(summarizer.add(&pair)?)
         });
         assert!(read_bytes <= bytes.len());
-        if let (Ok(()), Ok(summary)) = (read, summarizer.finish()) {
+        if let (Ok(()), Ok((summary, _))) = (read, summarizer.finish()) {
             assert!(summary.keys <= read_bytes);
         }
     });

@@ -298,7 +298,13 @@ fn a_snapshot_that_lost_its_hash_is_refused() {
     let truncated = scene.file(&bytes[..bytes.len() - HASH_BYTES]);
     let refused = check(&truncated).expect_err("no hash").to_string();
     assert!(refused.contains("truncated"), "{refused}");
-    restore(&truncated, false, DEFAULT, &scene.member(), &mut |_| {}).expect("on request");
+    restore(
+        &truncated,
+        Plan { check_hash: false, ..Plan::default() },
+        &scene.member(),
+        &mut |_| {},
+    )
+    .expect("on request");
 }
 
 #[test]

@@ -35,14 +35,12 @@ impl Router {
         };
 
         let call = self.next_call();
-        let incarnation = self
-            .replica
-            .machine()
-            .new_incarnation(self.replica.clock.wall_ms(), self.replica.entropy.random_u64());
-        self.replica.shared.incarnation.record_logged(incarnation);
         let has_first_log =
             self.replica.shared.membership.borrow().log_id().is_none_or(|log_id| log_id.index == 0);
-        let command = self.replica.machine().first_command(incarnation, has_first_log);
+        let (unix_ms, random) = (self.replica.clock.wall_ms(), self.replica.entropy.random_u64());
+        let (incarnation, command) =
+            self.replica.machine().first_command(unix_ms, random, has_first_log);
+        self.replica.shared.incarnation.record_logged(incarnation);
         let (at, member) =
             (leading.now(self.replica.clock.as_ref()), self.replica.identity.member_id);
         let entry = CommandEntry { at, origin: Origin { member, call }, command, principal: None };

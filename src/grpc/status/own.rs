@@ -220,6 +220,7 @@ pub fn holdfast_status(failure: Failure) -> Status {
         Failure::Unknown => LockRefusal::OutcomeUnknown,
         Failure::Stopping => LockRefusal::Stopping,
         Failure::TooManyRequests => LockRefusal::TooManyRequests,
+        Failure::RestorePause => return with_reason(failure.into(), Reason::TooManyRequests),
         Failure::DiskFull => LockRefusal::DiskFull,
         Failure::DeleteTooLarge => return with_reason(failure.into(), Reason::BadRequest),
         Failure::NotYetSupported => return with_reason(failure.into(), Reason::ClusterVersion),

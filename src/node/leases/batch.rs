@@ -113,7 +113,14 @@ impl Leases {
 
     /// Proposes the renewals, and waits until they are applied here.
     async fn propose_renewals(&self, batch: &RenewalBatch) -> Result<RenewedBatch, Failure> {
-        let command = Command::LeaseRenew { ids: batch.ids.clone() };
+        let mut ids = batch.ids.clone();
+        // No lease has the id zero, so its answer is that it does not exist.
+        {
+            let machine = self.replica.machine();
+            let is_ended = machine.ended_by_restore();
+            ids.iter_mut().filter(|id| is_ended(**id)).for_each(|id| *id = LeaseId::NONE);
+        }
+        let command = Command::LeaseRenew { ids };
         match self.proposer.propose_untimed(None, command).await?.reply {
             Reply::LeaseRenewed(ttl_seconds) => Ok(self.renewed(batch, ttl_seconds)),
             other => unreachable!("a renewal was answered with {other:?}"),

@@ -93,12 +93,15 @@ impl Leases {
         if let Some(command) = expiries.next(&machine, term, now) {
             return Due::Expiry(command);
         }
-        let Some((_, next)) = leases.iter_by_deadline().next() else { return Due::Later(None) };
+        // The pause after a restore ends only when an entry shows that its time has passed.
+        let next_tick = || machine.pause_left_seconds().map(|_| now.plus(TICK_INTERVAL));
+        let next = leases.iter_by_deadline().next().map(|(_, lease)| lease.deadline);
+        let Some(next) = next.or_else(next_tick) else { return Due::Later(None) };
         let behind = now.since(machine.now());
         if behind >= TICK_INTERVAL {
             return Due::Tick;
         }
-        let left = next.deadline.since(now) + RESOLUTION;
+        let left = next.since(now) + RESOLUTION;
         Due::Later(Some(left.min(TICK_INTERVAL - behind)))
     }
 }

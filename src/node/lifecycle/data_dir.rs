@@ -42,6 +42,9 @@ pub(super) struct MemberFile {
     log_begun: bool,
     /// CRC-32 of the fields above, in hexadecimal. See [`MemberFile::sum`].
     checksum: String,
+    /// Set in a restored cluster whose fencing tokens have at most 14 digits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_short_tokens: bool,
 }
 
 /// The part of a `member.json` that all formats have in common.
@@ -101,7 +104,9 @@ pub enum DataDirError {
          again; otherwise recover member.json"
     )]
     Unfinished(PathBuf),
-    #[error("data dir {0} is not empty: give another --data-dir, or set its content aside")]
+    #[error(
+        "data dir {0} is not empty, and has no data of a Holdfast member: correct --data-dir, or move its content away"
+    )]
     NotEmpty(PathBuf),
     #[error("{0} is not a Holdfast data directory: it has no member.json; correct --data-dir")]
     NoMemberFile(PathBuf),
@@ -282,9 +287,17 @@ impl DataDir {
 
     /// Whether the member in `path` was made from a saved state. False if `member.json` cannot be read.
     pub fn is_restored(vfs: &dyn Vfs, path: &Path) -> bool {
-        let file =
-            vfs.read(&path.join(MEMBER_FILE)).ok().and_then(|bytes| decode(path, &bytes).ok());
-        file.is_some_and(|file| file.described_cluster_id.is_some())
+        DataDir::restored_file(vfs, path).is_some()
+    }
+
+    /// Whether the member in `path` was restored, and may have issued fencing tokens with 16 digits since.
+    pub fn may_have_long_tokens(vfs: &dyn Vfs, path: &Path) -> bool {
+        DataDir::restored_file(vfs, path).is_some_and(|file| !file.has_short_tokens)
+    }
+
+    fn restored_file(vfs: &dyn Vfs, path: &Path) -> Option<MemberFile> {
+        let file = decode(path, &vfs.read(&path.join(MEMBER_FILE)).ok()?).ok()?;
+        file.described_cluster_id.is_some().then_some(file)
     }
 
     pub fn path(&self) -> &Path {
@@ -330,6 +343,7 @@ impl MemberFile {
             described_cluster_id: configured.map(|id| id.to_string()),
             log_begun,
             checksum: String::new(),
+            has_short_tokens: false,
         };
         file.checksum = file.compute_checksum();
         file
@@ -460,7 +474,7 @@ mod tests {
         fs::create_dir(finished.state()).expect("a state");
         fs::create_dir(finished.log()).expect("a log");
         fs::write(finished.log().join("1.log"), "a segment").expect("a segment");
-        finished.finish(&own, configured.cluster_id).expect("finished");
+        finished.finish(&own, configured.cluster_id, true).expect("finished");
         let again = NewDataDir::begin(&path);
         assert!(matches!(again, Err(DataDirError::NotEmpty(_))), "{again:?}");
         fs::write(path.join(UNFINISHED_FILE), "").expect("a power cut can restore this file");

@@ -28,7 +28,18 @@ impl NewDataDir {
     /// Starts in `path`, which must be absent, empty, or left unfinished by a crash.
     pub fn begin(path: &Path) -> Result<NewDataDir, DataDirError> {
         let failed = |source| DataDirError::Io { path: path.to_owned(), source };
-        let existed = match fs::read_dir(path) {
+        let existed = NewDataDir::check_vacant(path)?;
+        let lock = lock(&OsVfs, path)?;
+        let new = NewDataDir { path: path.to_owned(), existed, finished: false, _lock: lock };
+        new.remove_content();
+        let marked = fs::write(path.join(UNFINISHED_FILE), "run `holdfast restore` again\n");
+        marked.and_then(|()| OsVfs.sync_dir(path)).map_err(failed)?;
+        Ok(new)
+    }
+
+    /// Returns whether `path` exists.
+    pub(super) fn check_vacant(path: &Path) -> Result<bool, DataDirError> {
+        match fs::read_dir(path) {
             Ok(mut entries) => {
                 // Ignore `lost+found`, which exists if the directory is a mount point.
                 let counts = |entry: &io::Result<fs::DirEntry>| {
@@ -37,17 +48,11 @@ impl NewDataDir {
                 if entries.any(|entry| counts(&entry)) && !NewDataDir::is_unfinished(path) {
                     return Err(DataDirError::NotEmpty(path.to_owned()));
                 }
-                true
+                Ok(true)
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            Err(error) => return Err(failed(error)),
-        };
-        let lock = lock(&OsVfs, path)?;
-        let new = NewDataDir { path: path.to_owned(), existed, finished: false, _lock: lock };
-        new.remove_content();
-        let marked = fs::write(path.join(UNFINISHED_FILE), "run `holdfast restore` again\n");
-        marked.and_then(|()| OsVfs.sync_dir(path)).map_err(failed)?;
-        Ok(new)
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(source) => Err(DataDirError::Io { path: path.to_owned(), source }),
+        }
     }
 
     /// Whether a restore into `path` was interrupted.
@@ -78,10 +83,12 @@ impl NewDataDir {
         mut self,
         identity: &Identity,
         configured: ClusterId,
+        has_short_tokens: bool,
     ) -> Result<(), DataDirError> {
         let failed = |source| DataDirError::Io { path: self.path.clone(), source };
         OsVfs.sync_dir(&self.path).map_err(failed)?;
-        let file = MemberFile::new(identity, Some(configured), true);
+        let mut file = MemberFile::new(identity, Some(configured), true);
+        file.has_short_tokens = has_short_tokens;
         file.write(&OsVfs, &self.path).map_err(failed)?;
         if let Some(parent) = self.path.canonicalize().map_err(failed)?.parent() {
             OsVfs.sync_dir(parent).map_err(failed)?;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use super::data_dir::DataDirError;
 use super::new_data_dir::NewDataDir;
 use holdfast_base::types::ClusterId;
-use holdfast_base::vfs::Vfs;
+use holdfast_base::vfs::OsVfs;
 use holdfast_raft::log_store::{LogOptions, LogStore};
 use holdfast_raft::replica::Identity;
 use holdfast_raft::restored_log::LogStart;
 use holdfast_raft::types::PeerNode;
 use holdfast_sled_store::{Batch, Engine, StateDir};
-use holdfast_state_machine::{Fault, Machine, Pair};
+use holdfast_state_machine::{Fault, Machine, Pair, TokenDigits};
 
 /// The engine's cache while the state is written.
 const CACHE_BYTES: usize = 8 << 20;
@@ -44,6 +44,11 @@ pub struct DataDirBuilder {
 }
 
 impl DataDirBuilder {
+    /// Whether [`DataDirBuilder::begin`] accepts `path`, as far as its content decides.
+    pub fn is_vacant(path: &Path) -> bool {
+        NewDataDir::check_vacant(path).is_ok()
+    }
+
     /// Starts in `path`, which must be absent or empty.
     pub fn begin(path: &Path) -> Result<DataDirBuilder, BuildError> {
         let directory = NewDataDir::begin(path)?;
@@ -82,17 +87,17 @@ impl DataDirBuilder {
         configured: ClusterId,
         members: &BTreeMap<u64, PeerNode>,
         index: u64,
-        vfs: Arc<dyn Vfs>,
+        digits: TokenDigits,
     ) -> Result<(), BuildError> {
         let log_start = LogStart { index };
         let pair = log_start.pair(members).map_err(BuildError::State)?;
         self.write([pair])?;
         self.engine.flush().and_then(|()| self.engine.verify()).map_err(BuildError::State)?;
         drop(self.engine);
-        let log = LogStore::open(vfs, self.directory.log(), LogOptions::default());
+        let log = LogStore::open(Arc::new(OsVfs), self.directory.log(), LogOptions::default());
         let log = log.map_err(BuildError::Log)?;
         log_start.mark(&log).map_err(BuildError::Log)?;
         log.close().map_err(BuildError::Log)?;
-        Ok(self.directory.finish(identity, configured)?)
+        Ok(self.directory.finish(identity, configured, digits == TokenDigits::Fourteen)?)
     }
 }

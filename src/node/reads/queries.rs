@@ -66,6 +66,11 @@ impl Node {
         self.replica.machine().is_reserve_open()
     }
 
+    /// For how long a restored cluster still grants no lock, rounded up. Otherwise zero.
+    pub fn restore_pause_seconds(&self) -> u64 {
+        self.replica.machine().pause_left_seconds().unwrap_or(0)
+    }
+
     /// The time of the newest entry applied here.
     pub fn cluster_time(&self) -> Timestamp {
         self.replica.machine().now()

@@ -38,6 +38,9 @@ pub enum Failure {
     /// This member would run out of memory while it applies the command.
     #[error("too little memory to delete so many keys at once")]
     DeleteTooLarge,
+    /// The write may take a lock, and the cluster grants none yet after a restore.
+    #[error("no lock is granted yet after a restore")]
+    RestorePause,
 }
 
 impl From<RevisionError> for Failure {

@@ -26,6 +26,11 @@ impl From<Failure> for Status {
                 "holdfast: this member has too little memory to delete so many keys at once: delete \
                  them with `holdfast del --in-pages`, or raise its memory limit",
             ),
+            Failure::RestorePause => (
+                Code::Unavailable,
+                "holdfast: this write with a lease could take a lock, and the cluster grants none yet after a \
+                 restore: try again; `holdfast status` shows the time left",
+            ),
             Failure::NotYetSupported => (
                 Code::FailedPrecondition,
                 "holdfast: this feature requires a higher cluster version: upgrade every member to a \

@@ -55,7 +55,7 @@ impl FromArgMatches for ServerArgs {
     }
 }
 
-/// All flags of a member, for commands that create its data directory. The help shows those that identify the member.
+/// All flags of a member, for commands that create its data directory. The help shows those that affect it.
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(mut_args = describe_for_new_data_dir)]
 pub struct MemberArgs {
@@ -81,18 +81,19 @@ fn remains_of_env_file(flag: &str, value: &str) -> Option<&'static str> {
 }
 
 fn describe_for_new_data_dir(arg: clap::Arg) -> clap::Arg {
-    let identifying = [
+    let shown = [
         flags::CONFIG_FILE.name(),
         flags::NAME.name(),
         flags::INITIAL_ADVERTISE_PEER_URLS.name(),
         flags::INITIAL_CLUSTER.name(),
         flags::INITIAL_CLUSTER_TOKEN.name(),
+        flags::RESTORE_PAUSE.name(),
     ];
     match arg.get_long() {
         Some(name) if name == flags::DATA_DIR.name() => {
-            arg.help("The directory to create for its data; must be missing or empty [default: NAME.holdfast]")
+            arg.help("Its data directory [default: NAME.holdfast]")
         }
-        Some(name) if !identifying.contains(&name) => arg.hide(true),
+        Some(name) if !shown.contains(&name) => arg.hide(true),
         _ => arg,
     }
 }

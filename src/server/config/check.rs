@@ -12,6 +12,7 @@ use super::{
     Config, ConfigError, InitialClusterState, ListenUrl, Retention, ServerArgs, auth_token,
     cluster, discovery, etcd_flags, flags, log, own_urls, tls, urls,
 };
+use holdfast_backup::new_cluster::Pause;
 use holdfast_base::types::text::escaped;
 use holdfast_node::{AuthSettings, AutoCompaction, ChangeRules};
 
@@ -122,6 +123,8 @@ impl ServerArgs {
             _ if is_founded => InitialClusterState::Existing,
             state => state,
         };
+        let default_session_ttl_seconds = self.get(flags::DEFAULT_SESSION_TTL)?;
+        let default_ttl = Duration::from_secs(default_session_ttl_seconds.unsigned_abs());
         let change_rules = ChangeRules {
             strict: self.get(flags::STRICT_RECONFIG_CHECK)?,
             max_learners: self.get(flags::MAX_LEARNERS)?,
@@ -198,6 +201,9 @@ impl ServerArgs {
             wal_dir: self.get(flags::WAL_DIR)?,
             fsync_enabled,
             force_new_cluster: self.get(flags::FORCE_NEW_CLUSTER)?,
+            restore_pause: self
+                .if_given(flags::RESTORE_PAUSE)?
+                .map_or(Pause::Covering(default_ttl), Pause::Exactly),
             listen_client,
             listen_client_http,
             advertise_client_urls,
@@ -246,7 +252,7 @@ impl ServerArgs {
             root_password_hash: self.if_given(flags::ROOT_PASSWORD_HASH)?,
             founded_mark,
             founders_wait: self.if_given(flags::WAIT_FOR_FOUNDERS)?,
-            default_session_ttl_seconds: self.get(flags::DEFAULT_SESSION_TTL)?,
+            default_session_ttl_seconds,
             json: self.get(flags::ENABLE_GRPC_GATEWAY)?,
             ui: self.get(flags::UI)?,
             allowed_hosts: self.get(flags::HOST_WHITELIST)?,

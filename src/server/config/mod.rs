@@ -47,6 +47,7 @@ pub use urls::{Address, ListenUrl, UrlError};
 use crate::api::http::cors::Origins;
 use crate::api::metrics::jobs::WatchedJobs;
 use crate::telemetry::LogSettings;
+use holdfast_backup::new_cluster::Pause;
 use holdfast_base::types::{ClusterId, MemberId};
 use holdfast_lock::rules::UnlockRule;
 use holdfast_node::{AuthSettings, AutoCompaction, ChangeRules, JwtOptions};
@@ -66,6 +67,8 @@ pub struct Config {
     pub fsync_enabled: bool,
     /// Whether to create a new cluster from this member and its data.
     pub force_new_cluster: bool,
+    /// For a restore and for `force_new_cluster`.
+    pub restore_pause: Pause,
     /// Addresses for clients. They serve only gRPC if `listen_client_http` is not empty.
     pub listen_client: Vec<ListenUrl>,
     pub listen_client_http: Vec<ListenUrl>,

@@ -6,7 +6,8 @@
 //! any other file   only the file, as in etcd
 //! ```
 //!
-//! A request to hold the cluster version applies beside any file, because a risen version cannot be lowered.
+//! A request to hold the cluster version applies beside any file, because a risen version cannot be lowered. So does the pause
+//! of a restore, which belongs to one command.
 //! A member does not start open beside an ignored setting of protection: see [`Ignored`].
 //! No warning contains a value, which may be a secret.
 
@@ -102,6 +103,7 @@ impl ServerArgs {
         let (mut file_reason, mut unknown_keys, mut dropped) = (None, Vec::new(), Vec::new());
         if let Some(path) = self.get(flags::CONFIG_FILE)? {
             let found = file::read(&path)?;
+            let pause = self.given.remove_entry(flags::RESTORE_PAUSE.name());
             *self = if found.folder.is_some() {
                 of_command_line.clone()
             } else {
@@ -117,6 +119,7 @@ impl ServerArgs {
                 self.folder = Some(folder);
                 file_reason = Some("--config-file has another value; change it in that file");
             }
+            self.given.extend(pause);
             self.given.insert(flags::CONFIG_FILE.name(), path);
             (warnings, unknown_keys, dropped) = (found.warnings, found.unknown, found.dropped);
         }

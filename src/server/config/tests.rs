@@ -74,6 +74,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             wal_dir: None,
             fsync_enabled: true,
             force_new_cluster: false,
+            restore_pause: Pause::Covering(Duration::from_secs(30)),
             listen_client: vec![listen("127.0.0.1:2379")],
             listen_client_http: vec![],
             advertise_client_urls: vec!["http://localhost:2379".into()],
@@ -117,7 +118,7 @@ fn without_flags_a_single_member_listens_on_this_machine() {
             watched_jobs: Default::default(),
             founded_mark: None,
             founders_wait: None,
-            default_session_ttl_seconds: 10,
+            default_session_ttl_seconds: 30,
             auth: AuthSettings::default(),
             jwt: None,
             tls: Tls::default(),
@@ -195,6 +196,15 @@ fn every_flag_reaches_its_setting() {
     assert_eq!(config.unlock_rule, UnlockRule::Etcd);
     assert_eq!(config.founders_wait, Some(Duration::from_secs(20)));
     assert_eq!(config.initial_member_ids()[1], config.member_id());
+}
+
+#[test]
+fn the_pause_of_a_restore_covers_the_default_ttl_and_applies_beside_a_file() {
+    let seconds = Duration::from_secs;
+    let of_ttl = config(&["--holdfast-default-session-ttl=2m"]).restore_pause;
+    assert_eq!(of_ttl, Pause::Covering(seconds(120)));
+    let beside = config(&["--config-file=/dev/null", "--holdfast-restore-pause=10m"]);
+    assert_eq!((beside.restore_pause, beside.warnings), (Pause::Exactly(seconds(600)), vec![]));
 }
 
 #[test]

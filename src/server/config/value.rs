@@ -6,7 +6,6 @@ use super::flag::Spec;
 use super::{ConfigError, ListenUrl, go_duration, urls};
 use crate::api::metrics::jobs::WatchedJobs;
 use holdfast_lock::services::locks::MAX_TTL_SECONDS;
-use holdfast_node::DEFAULT_SESSION_TTL_SECONDS;
 use holdfast_state_machine::PasswordHash;
 
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -80,7 +79,8 @@ pub(super) fn nonzero<const MAX: u64>(flag: &Spec, text: &str) -> Result<u64, Co
 }
 
 pub(super) fn duration(flag: &Spec, text: &str) -> Result<Duration, ConfigError> {
-    let (value, example) = (text.trim().to_owned(), flag.default);
+    let (value, example) =
+        (text.trim().to_owned(), if flag.default.is_empty() { "90s" } else { flag.default });
     go_duration(&value).ok_or(ConfigError::NotADuration { flag: flag.name, value, example })
 }
 
@@ -170,14 +170,14 @@ pub(super) fn password_hash(_: &Spec, text: &str) -> Result<PasswordHash, Config
     Ok(PasswordHash(text.trim().to_owned()))
 }
 
-/// Libraries check an application's grace against the TTL that they ask for, so this cannot be shorter.
 pub(super) fn session_ttl_seconds(flag: &Spec, text: &str) -> Result<i64, ConfigError> {
-    let ttl = duration(&Spec { default: "30s", ..*flag }, text)?;
+    /// What libraries ask for by default. They check an application's grace against it.
+    const MIN_SECONDS: i64 = 10;
+    let ttl = duration(flag, text)?;
     let seconds = ttl.as_secs().cast_signed();
-    let is_in_range = (DEFAULT_SESSION_TTL_SECONDS..=MAX_TTL_SECONDS).contains(&seconds);
+    let is_in_range = (MIN_SECONDS..=MAX_TTL_SECONDS).contains(&seconds);
     if !is_in_range || ttl.subsec_nanos() != 0 {
-        let choices =
-            format!("the whole seconds from {DEFAULT_SESSION_TTL_SECONDS}s to {MAX_TTL_SECONDS}s");
+        let choices = format!("the whole seconds from {MIN_SECONDS}s to {MAX_TTL_SECONDS}s");
         return Err(ConfigError::NotAChoice { flag: flag.name, value: text.to_owned(), choices });
     }
     Ok(seconds)

@@ -134,7 +134,8 @@ async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
         ..config.clone()
     };
     let Settings { data_dir, identity, initial_members: members, .. } = settings(&alone);
-    let made = forced::force(&NewMember { data_dir, identity, members }).await?;
+    let made =
+        forced::force(&NewMember { data_dir, identity, members }, config.restore_pause).await?;
     // Otherwise the member may have no data yet, and would found a cluster of one.
     if made.is_some() {
         *config = alone;
@@ -142,10 +143,10 @@ async fn force_new_cluster(config: &mut Config) -> Result<(), ServerError> {
     match made {
         Some(restored_member) => tracing::warn!(
             cluster_id = %restored_member.cluster_id,
-            revision = restored_member.summary.revision,
             keys = restored_member.summary.keys,
+            pause_seconds = restored_member.pause.as_secs(),
             "made a new cluster of this member and its data; the previous data is in before-new-cluster/. \
-             Keep clients away until the old members have been stopped for the longest TTL. Replace \
+             It grants no lock until the holders of the old cluster must have stopped. Replace \
              --force-new-cluster by --initial-cluster-state=existing, and add the other members again with \
              `holdfast member add`"
         ),

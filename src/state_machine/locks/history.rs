@@ -243,7 +243,9 @@ impl Machine {
     /// Since when `place`, of [`Machine::place_changes`], has held its lock. `None` if its client could not begin to work.
     pub fn working_since(&self, place: &PackedPlace) -> Option<Timestamp> {
         let (role, since) = place.role()?;
-        (role == PlaceRole::Holds && !self.places.is_partly_granted(place)).then_some(since)
+        let is_guard = place.names.owner == crate::Restoration::GUARD_OWNER;
+        (role == PlaceRole::Holds && !is_guard && !self.places.is_partly_granted(place))
+            .then_some(since)
     }
 
     /// The releases that the newest entry has turned into losses.

@@ -3,6 +3,7 @@
 //! The import takes its file from a real etcd, which the variable `ETCD` names.
 
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use holdfast_e2e::program::{command, etcd, program};
 use holdfast_e2e::{Cluster, Etcdctl, eventually, within};
 use serde_json::Value;
 
-/// How many revisions `restore` and `import` skip by default.
-const BUMP: i64 = 1_000_000_000;
+/// The revisions of a restored cluster follow the clock, with 14 digits.
+const FROM_THE_CLOCK: Range<i64> = 10_i64.pow(13)..10_i64.pow(14);
 
 /// A restore writes and syncs a few files.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,6 +37,8 @@ async fn run_for_member(
 ) -> Finished {
     let mut arguments = vec![what.to_owned(), file.display().to_string()];
     arguments.extend(cluster.identity(member));
+    // `restore_pause.rs` tests the pause.
+    arguments.push("--holdfast-restore-pause=0s".to_owned());
     arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
     run_to_end(cluster.dir(), &arguments, RESTORE_TIMEOUT).await.expect("the process exits")
 }
@@ -156,7 +159,7 @@ async fn a_restored_cluster_continues_from_the_saved_state() {
 
     // Later than any revision of another cluster that was restored from this file.
     let restored = revision(&all);
-    assert!(restored > saved_at + BUMP, "{restored}");
+    assert!(FROM_THE_CLOCK.contains(&restored), "{restored}");
     for member in 0..3 {
         let etcdctl = Etcdctl::member(&cluster, member);
         assert_eq!(pairs(&etcdctl, &[]), before, "member {member}");
@@ -239,7 +242,7 @@ async fn restore_refuses_what_it_must_not_use_and_leaves_nothing_behind() {
 
     let in_use = run_for_member(&cluster, 0, "restore", &file, &[]).await;
     assert_eq!(in_use.exit, Exit::Code(1));
-    assert!(in_use.stderr.contains("is not empty"), "{in_use:?}");
+    assert!(in_use.stderr.contains("is in use"), "{in_use:?}");
     cluster.kill_all();
     fs::remove_dir_all(cluster.data_dir(0)).expect("a folder");
 
@@ -363,7 +366,7 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
         cluster.wait_until_serving(member).await;
         let etcdctl = Etcdctl::member(&cluster, member);
         assert!(pairs(&etcdctl, &[]) == expected, "member {member}");
-        assert_eq!(revision(&etcdctl), at + BUMP);
+        assert!(FROM_THE_CLOCK.contains(&revision(&etcdctl)));
         assert_eq!(etcdctl.lines(&["user", "list"]), ["alice"]);
     }
     let mut client = cluster.client(1).await;
@@ -375,8 +378,6 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
     }
     let listed = client.leases().await.expect("leases").leases().len();
     assert_eq!(listed, leases.len());
-    let put = client.put("key/00000", "now", None).await.expect("a put");
-    assert_eq!(put.header().expect("a header").revision(), at + BUMP + 1);
     // A key is deleted with the lease that it had in etcd.
     let on_lease = client.lease_time_to_live(
         leases[1],
@@ -387,7 +388,7 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
     client.lease_revoke(leases[1]).await.expect("revoked");
     assert!(client.get(keys[0].clone(), None).await.expect("a range").kvs().is_empty());
 
-    // The same from the file of the member itself, without a bump.
+    // The same from the file of the member itself.
     cluster.kill_all();
     fs::remove_dir_all(cluster.data_dir(0)).expect("a folder");
     let alone = cluster.identity(0);
@@ -397,8 +398,7 @@ async fn a_cluster_imported_from_etcd_has_its_keys_revisions_and_leases() {
         alone.chunks(2).find(|pair| pair[0] == "--initial-advertise-peer-urls").expect("a flag")[1]
             .clone();
     alone.extend(["--initial-cluster".to_owned(), format!("m1={peer}")]);
-    let mut arguments =
-        vec!["import".to_owned(), db.display().to_string(), "--bump-revision=0".to_owned()];
+    let mut arguments = vec!["import".to_owned(), db.display().to_string()];
     arguments.extend(alone);
     let imported =
         run_to_end(cluster.dir(), &arguments, RESTORE_TIMEOUT).await.expect("the process exits");

@@ -30,7 +30,7 @@ mod moving;
 mod operations;
 mod private_files;
 mod replacement;
-mod restore_steps;
+mod restore_pause;
 mod rust_client;
 mod stalled_disk;
 mod startup;

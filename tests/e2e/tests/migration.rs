@@ -77,7 +77,8 @@ async fn a_cluster_moves_from_etcd_to_holdfast_and_back_with_all_it_has() {
 
     for member in 0..3 {
         let identity = cluster.identity(member);
-        let mut arguments = vec!["restore", &from_etcd, "--keep-revisions"];
+        let mut arguments =
+            vec!["restore", &from_etcd, "--keep-revisions", "--holdfast-restore-pause=0s"];
         arguments.extend(identity.iter().map(String::as_str));
         let restored = holdfast(&cluster, &arguments).await;
         assert_eq!(restored.exit, Exit::Code(0), "{restored:?}");

@@ -9,6 +9,7 @@ use std::time::Duration;
 use holdfast_e2e::addresses::Addresses;
 use holdfast_e2e::program::command;
 use holdfast_harness::{Exit, Init, Process, founder_flags};
+use holdfast_rules::tenures::DEFAULT_TTL;
 use rustix::process::Signal;
 
 use crate::cell::{Setup, Workload};
@@ -70,10 +71,6 @@ impl Members {
         let places = (0..size).map(|m| format!("{}={}", name(m), address(m)));
         let init =
             (!setup.plain).then(|| Init::run(setup.binary.as_ref(), dir.join("data/init"), places));
-        if let Some(init) = init.as_ref().filter(|_| setup.workload != Workload::Company) {
-            // The shortest default leaves holders the least time, and a fault must last for a TTL to test them.
-            (0..size).for_each(|m| init.remove_default_ttl(&name(m)));
-        }
         let scheme = if setup.plain { "http" } else { "https" };
         let url = |member, port: u16| format!("{scheme}://{}:{port}", address(member));
         let founders: Vec<_> = (0..size).map(|m| (name(m), url(m, PEER_PORT))).collect();
@@ -83,6 +80,11 @@ impl Members {
                 founder_flags(&founders, m, &url(m, CLIENT_PORT), &data.join(DATA_DIR), "faults");
             if let Some(init) = &init {
                 arguments = init.flags(&name(m), &data.join(DATA_DIR));
+            }
+            if setup.plain || setup.workload != Workload::Company {
+                // The shortest default leaves holders the least time, and a fault must last for a TTL to test them.
+                arguments
+                    .push(format!("--holdfast-default-session-ttl={}s", DEFAULT_TTL.as_secs()));
             }
             arguments.extend(flags.iter().map(|f| (*f).to_owned()));
             Member {

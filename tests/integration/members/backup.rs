@@ -156,7 +156,7 @@ async fn a_restored_member_has_the_state_and_a_new_cluster_id() {
     let new = NewMember { data_dir, identity, members };
     let rebase = RestoreRebase { bump_revision: 1_000, mark_compacted: true, forget_leases: false };
     let restored_member =
-        restore::restore(&path, true, rebase, &new, &mut |_| {}).unwrap().restored_member;
+        restore::restore(&path, rebase.into(), &new, &mut |_| {}).unwrap().restored_member;
     let mut first = None;
     for start in 1..3 {
         let (member, _faults) = bootstrap::start(&settings(&config), platform()).await.unwrap();

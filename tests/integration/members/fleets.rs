@@ -98,14 +98,14 @@ fn open() -> Request {
 #[tokio::test]
 #[ignore = "real clock"]
 async fn the_receiving_member_raises_only_a_marked_ttl_and_a_difference_is_noted() {
-    let fleet = Fleet::with(&["--holdfast-default-session-ttl=30s"]).await;
+    let fleet = Fleet::with(&[]).await;
     let granted = async |at, is_marked: bool, ttl_seconds| {
         let mark = is_marked.then_some("holdfast-default-ttl");
         let open = Request::Open(Open { owner: "me".into(), ttl_seconds });
         fleet.begin_marked(at, mark, open).await.map(|session| session.ttl_seconds)
     };
     for at in [0, 1] {
-        for (asked, marked, unmarked) in [(10, 30, 10), (0, 30, 10), (45, 45, 45)] {
+        for (asked, marked, unmarked) in [(10, 30, 10), (0, 30, 30), (45, 45, 45)] {
             assert_eq!(granted(at, true, asked).await.unwrap(), marked);
             assert_eq!(granted(at, false, asked).await.unwrap(), unmarked);
         }

@@ -147,7 +147,7 @@ impl Founders {
         let new = NewMember { data_dir, identity, members };
         let rebase =
             RestoreRebase { bump_revision: 1_000, mark_compacted: true, forget_leases: false };
-        restore::restore(file, true, rebase, &new, &mut |_| {}).unwrap();
+        restore::restore(file, rebase.into(), &new, &mut |_| {}).unwrap();
     }
 
     /// Copies the data directory while the member is down.

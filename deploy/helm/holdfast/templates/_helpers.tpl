@@ -63,25 +63,6 @@ http{{ if .Values.tls.clients.secretName }}s{{ end }}
 {{- end }}
 {{- end }}
 
-{{/*
-The default TTL of sessions, unless `env` has one. A new cluster gets 30s, and an upgrade keeps what is installed, also
-none. A default in values.yaml could not do that, because each upgrade without --reuse-values would add it.
-*/}}
-{{- define "holdfast.defaultSessionTtl" -}}
-{{- $name := include "holdfast.name" . -}}
-{{- $pod := dig "spec" "template" dict (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) -}}
-{{- if and (not $pod) .Release.IsUpgrade -}}
-{{- /* To change a fixed field, operators delete the StatefulSet and leave its Pods. */ -}}
-{{- $pod = lookup "v1" "Pod" .Release.Namespace (printf "%s-0" $name) -}}
-{{- end -}}
-{{- if and (not $pod) .Release.IsInstall }}30s{{ end -}}
-{{- range dig "spec" "containers" list $pod -}}
-{{- range .env -}}
-{{- if eq .name "HOLDFAST_DEFAULT_SESSION_TTL" }}{{ .value }}{{ end -}}
-{{- end -}}
-{{- end -}}
-{{- end }}
-
 {{- define "holdfast.memberEnv" -}}
 {{- $client := include "holdfast.clientScheme" . -}}
 {{- $url := printf "%s://$(POD_NAME).%s-peers.$(POD_NAMESPACE).svc:2379" $client (include "holdfast.name" .) -}}
@@ -95,12 +76,6 @@ none. A default in values.yaml could not do that, because each upgrade without -
 # Answers from the start, so a member that loads its data or waits for the others is not restarted.
 - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
 - {name: ETCD_QUOTA_BACKEND_BYTES, value: "{{ mul (include "holdfast.mebibytes" .Values.quota) 1048576 }}"}
-{{- if not (hasKey (.Values.env | default dict) "HOLDFAST_DEFAULT_SESSION_TTL") }}
-{{- with include "holdfast.defaultSessionTtl" . }}
-# For applications that choose no TTL. A crashed holder blocks its lock for this long.
-- {name: HOLDFAST_DEFAULT_SESSION_TTL, value: {{ quote . }}}
-{{- end }}
-{{- end }}
 {{- if (.Values.auth).enabled }}
 - name: HOLDFAST_ROOT_PASSWORD_HASH
   valueFrom:

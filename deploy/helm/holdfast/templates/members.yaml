@@ -63,7 +63,6 @@ spec:
               trap 'exit 1' TERM
               echo "copy the snapshot to /restore/snapshot.db, then create /restore/go"
               until rm /restore/go 2> /dev/null && test -s /restore/snapshot.db; do sleep 1; done
-              if test -e data; then mv data "before-restore-`date +%s`"; fi
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
             - {name: restore, mountPath: /restore}

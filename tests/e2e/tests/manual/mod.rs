@@ -10,6 +10,7 @@ mod hosts;
 mod losses;
 mod operator;
 mod page;
+mod restore;
 mod second_year;
 mod site;
 
@@ -49,7 +50,7 @@ fn color(client: &mut Terminal, options: &str) -> String {
 
 /// The least revision of a cluster that is restored from now on.
 fn revision_by_the_clock() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() * 1_000_000
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() * 25_000
 }
 
 #[test]
@@ -98,45 +99,38 @@ fn a_backup_restores_the_saved_keys_at_revisions_that_were_never_used() {
     operator.run("export ETCDCTL_ENDPOINTS=$HOST:2379");
     let saved = set_color(&mut operator, "saved");
 
-    operator.run(&page.take("Save"));
-    operator.run("gunzip --stdout backup-*.db.gz > piped.db");
-    for copy in ["piped.db", "/var/backups/holdfast/*"] {
-        assert_equal(&operator.run(&format!("holdfast compare backup.db {copy}")));
-    }
+    operator.run(&format!("{}\n{}", page.take("Save"), page.take("Restore")));
+    assert_equal(&operator.run("holdfast compare backup.db /var/backups/holdfast/*"));
     let printed = operator.run("ETCD_MISTYPED=1 holdfast restore backup.db --data-dir trial");
     assert!(printed.contains("ETCD_MISTYPED"), "{printed}");
     set_color(&mut operator, "lost");
     drop(members);
-    site.erase_data(&MACHINES);
 
     let least_revision = revision_by_the_clock();
-    let members = site.start(&MACHINES, &page.take("Restore"));
-    assert_equal(&operator.run(&page.take("Compare")));
+    let members = site.start(&MACHINES, &page.take("With your own flags"));
+    operator.run(&page.take("Restore"));
+    assert_equal(&operator.run(&page.take("What a restore keeps")));
+    operator.run(&page.take("Restore"));
     assert_eq!(color(&mut operator, ""), "saved");
     let history = color(&mut operator, &format!("--rev {saved} || true"));
     assert!(history.contains("has been compacted"), "{history}");
-    assert!(set_color(&mut operator, "new") > least_revision);
+    let short = set_color(&mut operator, "new");
+    assert!((least_revision..10_u64.pow(14)).contains(&short), "{short}");
     drop(members);
-    site.erase_data(&MACHINES);
 
-    let least_revision = revision_by_the_clock();
-    let members = site.start(&MACHINES, &page.take("A new cluster that continues the tokens"));
+    let _members = site.start(&MACHINES, &page.take("A new cluster that continues the tokens"));
     assert_eq!(color(&mut operator, ""), "");
-    assert!(set_color(&mut operator, "first") > least_revision);
-    drop(members);
-    site.erase_data(&MACHINES);
-
-    let [choose, restore] = [(); 2].map(|()| page.take("Revisions with at most 14 digits"));
-    let revision: u64 = operator.run(&choose).trim().parse().unwrap();
-    let _members = site.start(&MACHINES, &format!("REVISION={revision}\n{restore}"));
-    assert_eq!(color(&mut operator, ""), "saved");
-    assert!((revision..10_u64.pow(14)).contains(&set_color(&mut operator, "short")));
+    assert!(set_color(&mut operator, "first") > 40 * least_revision);
+    // The module `restore`, `tests/e2e/packages` and `tests/e2e/tests/operations` run these.
+    for (platform, blocks) in [("systemd", 2), ("Docker Compose", 1), ("Kubernetes", 3)] {
+        (0..blocks).for_each(|_| _ = page.take(&format!("Under {platform}")));
+    }
     page.assert_all_taken();
 }
 
 #[test]
 #[ignore = "needs root namespaces"]
-fn the_data_outlive_a_lost_member_and_a_lost_majority() {
+fn the_data_outlive_a_lost_majority() {
     let (mut page, mut backup) =
         (Page::read("docs/recovery.md"), Page::read("docs/operate/backup.md"));
     let site = Site::new(flags());
@@ -144,17 +138,6 @@ fn the_data_outlive_a_lost_member_and_a_lost_majority() {
     let mut operator = site.terminal(MACHINES[0]);
     operator.run("export ETCDCTL_ENDPOINTS=$HOST:2379");
     let ids = |operator: &mut Terminal| operator.run("etcdctl member list | cut -d, -f1");
-    set_color(&mut operator, "red");
-
-    let founders = ids(&mut operator);
-    members.pop();
-    members.extend(site.start(&MACHINES[2..], &page.take("Replace a member")));
-    let replaced = ids(&mut operator);
-    assert_eq!(replaced.lines().count(), 3, "{replaced}");
-    assert_eq!(replaced.lines().filter(|id| founders.contains(id)).count(), 2, "{replaced}");
-    let mut on_new_member = site.terminal(MACHINES[2]);
-    on_new_member.run("until curl --silent --fail http://$HOST:2379/readyz; do sleep 0.1; done");
-    assert_eq!(color(&mut on_new_member, "--endpoints $HOST:2379 --consistency s"), "red");
 
     // With the third member down, the write is acknowledged only when it is on the disk of the first.
     members.pop();
@@ -163,11 +146,9 @@ fn the_data_outlive_a_lost_member_and_a_lost_majority() {
     site.erase_data(&MACHINES[1..]);
     let saved = operator.run(&page.take("Lost majority"));
     assert!(saved.contains("term") && saved.contains("entry"), "{saved}");
-    let members = site.start(&MACHINES, &backup.take("Restore"));
-    assert_equal(&operator.run(&backup.take("Compare")));
+    let members = site.start(&MACHINES, &backup.take("With your own flags"));
+    assert_equal(&operator.run(&backup.take("What a restore keeps")));
     assert_eq!(color(&mut operator, ""), "green");
-    operator.run(&format!("JOB=bill ID=tuesday\n{}", page.take("Restore a backup")));
-    operator.run("holdfast lock bill --once tuesday -- false");
 
     drop(members);
     let least_revision = revision_by_the_clock();

@@ -80,7 +80,6 @@ async fn clusters_run_with_the_settings_that_kubernetes_stores() {
     for [release, commit, namespace] in RELEASES {
         the_plain_manifests_upgrade_those_of(release, commit, server.namespace(namespace));
     }
-    upgrades_neither_add_nor_remove_the_default_ttl(server.namespace("default-ttl"));
     let snapshot =
         the_default_chart_is_upgraded_and_loses_a_volume(server.namespace("default-values"));
     a_chart_with_own_secrets_begins_from_a_snapshot(server.namespace("own-values"), &snapshot);
@@ -111,33 +110,6 @@ fn the_plain_manifests_upgrade_those_of(release: &str, commit: &str, namespace: 
     }
     assert_has_the_key(&pods, 0);
     pods.back_up(program());
-}
-
-fn upgrades_neither_add_nor_remove_the_default_ttl(namespace: Namespace) {
-    const VARIABLE: &str = "HOLDFAST_DEFAULT_SESSION_TTL";
-    const MEMBERS: &str = "statefulset/locks-holdfast";
-    let ttl_after = |action: &str, flags: &[&str]| {
-        run(namespace
-            .helm()
-            .args([action, "locks", "--set", OPEN])
-            .arg(repository(CHART))
-            .args(flags));
-        let members = namespace.get(MEMBERS);
-        let variables = items(&members["spec"]["template"]["spec"]["containers"][0]["env"]);
-        variables.iter().find(|it| it["name"] == VARIABLE).map(|it| it["value"].clone())
-    };
-    let assert_kept = |ttl: Option<&str>| {
-        for flag in ["--reuse-values", "--reset-values"] {
-            assert_eq!(ttl_after("upgrade", &[flag]), ttl.map(|it| json!(it)), "{flag}");
-        }
-    };
-    assert_eq!(ttl_after("install", &[]), Some(json!("30s")));
-    assert_kept(Some("30s"));
-    assert_eq!(ttl_after("upgrade", &["--set", &format!("env.{VARIABLE}=1m")]), Some(json!("1m")));
-    assert_kept(Some("1m"));
-    // As the chart of 0.5.0 has installed it.
-    run(namespace.kubectl().args(["set", "env", MEMBERS, &format!("{VARIABLE}-")]));
-    assert_kept(None);
 }
 
 /// Returns a snapshot that the CronJob has saved.
@@ -209,8 +181,6 @@ fn a_chart_with_own_secrets_begins_from_a_snapshot(namespace: Namespace, snapsho
     assert!(admitted.eq([(json!(2380), 1), (json!(2379), 2), (json!(2381), 0)]), "{policy}");
 
     let pods = Pods::new(namespace, "locks-holdfast");
-    let earlier = pods.volume("data-locks-holdfast-0");
-    fs::create_dir_all(earlier.join("data/log")).expect("made");
     for member in ALL {
         pods.start_init_container(member, 0, program());
         let received = pods.volume(&format!("restore-locks-holdfast-{member}"));
@@ -226,7 +196,6 @@ fn a_chart_with_own_secrets_begins_from_a_snapshot(namespace: Namespace, snapsho
     }
     pods.wait_until_ready(&ALL);
     assert_has_the_key(&pods, 0);
-    assert_eq!(fs::read_dir(earlier).expect("the volume").count(), 2, "the earlier data are kept");
 
     // A restored cluster has another id than the flags give.
     helm(namespace, "restore.enabled=false").expect("upgraded");

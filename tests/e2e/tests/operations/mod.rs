@@ -24,11 +24,16 @@ fn read(path: &str) -> String {
 
 /// The first block of code under a heading of a page in `docs/operate/`.
 fn printed(page: &str, heading: &str) -> String {
+    printed_at(page, heading, 0)
+}
+
+/// As [`printed`], for the block with this `index`.
+fn printed_at(page: &str, heading: &str, index: usize) -> String {
     let page = read(&format!("docs/operate/{page}.md"));
     let section = page
         .split("\n##")
         .find(|it| it.trim_start_matches(['#', ' ']).lines().next() == Some(heading));
-    let block = section.expect(heading).split("```").nth(1).expect("a block");
+    let block = section.expect(heading).split("```").nth(2 * index + 1).expect("a block");
     let (_language, code) = block.split_once('\n').expect("code");
     code.to_owned()
 }

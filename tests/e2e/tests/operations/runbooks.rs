@@ -8,7 +8,7 @@ use holdfast_harness::program::program;
 
 use super::api_server::ApiServer;
 use super::pods::Pods;
-use super::{attempt, printed, run};
+use super::{attempt, printed, printed_at, run};
 
 /// No kubelet or controller runs here. So `exec` enters the containers of [`Pods`], `delete` only reports its arguments,
 /// and `rollout` reports the stored partition.
@@ -16,6 +16,8 @@ const KUBECTL: &str = r#"
 kubectl() {
     case "$1 $2" in
         "exec -i") docker exec --interactive "$CONTAINERS$3" "${@:5}" ;;
+        "cp backup.db") docker exec --interactive "$CONTAINERS${3%%:*}" sh -c "cat > ${3#*:}" < "$BACKUP" ;;
+        exec*) [ "$3" != -c ] || set -- "$1" "$2" "${@:5}" ;;&
         exec*) docker exec "$CONTAINERS$2" "${@:4}" ;;
         delete*) echo "step: $*" ;;
         rollout*)
@@ -78,11 +80,35 @@ async fn the_printed_lines_work_and_spare_a_cluster_with_a_member_down() {
     assert!(replace.wait().expect("it ends").success());
     assert!(data.join("before-replace-1/state").exists());
 
+    let backup = pods.back_up(program());
+    let restore = |index| {
+        let block = printed_at("backup", "Under Kubernetes", index);
+        run(namespace
+            .bash(&format!("{KUBECTL}{block}"))
+            .env("CONTAINERS", pods.container(""))
+            .env("BACKUP", &backup))
+    };
+    // The Pod that reads backups needs it, and no controller runs here that would make it.
+    run(namespace.kubectl().args(["create", "serviceaccount", "default"]));
+    assert_eq!(steps(&restore(0)), ["delete pod --selector app=holdfast"]);
+    (0..3).for_each(|member| pods.stop(member));
+    (0..3).for_each(|member| pods.start_init_container(member, 0, program()));
+    restore(1);
+    for member in 0..3 {
+        assert_eq!(pods.end(member).0, 0);
+        pods.start_init_container(member, 1, program());
+        let (code, log) = pods.end(member);
+        assert!(code == 0 && log.contains("data/before-restore-1"), "{log}");
+        pods.start(member, program());
+    }
+    pods.wait_until_ready(&[0, 1, 2]);
+    restore(2);
+    assert!(pods.eventually(0, &["holdfast", "status"]).contains("grants no lock for another"));
+
     let partition = || settings()["updateStrategy"]["rollingUpdate"]["partition"].as_u64();
     run(&mut follow("kubernetes", "Grow to five"));
     assert_eq!(partition(), Some(3));
-    let restore = "helm upgrade holdfast deploy/helm/holdfast --reuse-values --set restore.enabled=true,backup.enabled=false";
-    run(&mut namespace.bash(restore));
+    restore(0);
     assert_eq!(partition().unwrap_or(0), 0, "a restore must reach every Pod");
 }
 

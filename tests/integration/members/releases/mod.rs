@@ -27,14 +27,13 @@ use ::http::Uri;
 use holdfast_harness::Release;
 
 use super::*;
-use holdfast_backup::new_cluster::NewMember;
+use holdfast_backup::new_cluster::{FirstRevision, NewMember, Pause, Plan};
 use holdfast_backup::restore;
 use holdfast_messages::pb::etcdserverpb::alarm_request::AlarmAction;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use holdfast_messages::pb::etcdserverpb::{AlarmMember, AlarmRequest, PutRequest};
 use holdfast_raft::dial::{Dial, DialFuture};
-use holdfast_state_machine::RestoreRebase;
 
 /// Recorded clusters and their number of members.
 const CLUSTERS: [(&str, usize); 3] = [("cluster", 3), ("restored", 1), ("imported", 1)];
@@ -168,12 +167,10 @@ async fn a_snapshot_of_each_release_is_restored_with_the_same_result() {
             let config = config.check_with([], 2).unwrap();
             let Settings { data_dir, identity, initial_members: members, .. } = settings(&config);
             let new = NewMember { data_dir, identity, members };
-            let rebase = RestoreRebase {
-                bump_revision: bump_revision(release),
-                mark_compacted: true,
-                forget_leases: false,
-            };
-            restore::restore(&file, true, rebase, &new, &mut |_| {}).unwrap();
+            let saved = restore::check(&file).unwrap().revision;
+            let first = FirstRevision::At(saved + bump_revision(release));
+            let plan = Plan { first, pause: Pause::Exactly(Duration::ZERO), ..Plan::default() };
+            restore::restore(&file, plan, &new, &mut |_| {}).unwrap();
         });
         let members = members.await;
         compare(&members, release, "restored").await;

@@ -21,16 +21,6 @@ impl Init {
         Init { folder }
     }
 
-    /// Removes the default TTL of sessions from the settings of `name`, as in a cluster that release 0.5.0 has made.
-    /// No flag can do that for members of earlier releases, which would refuse it.
-    pub fn remove_default_ttl(&self, name: &str) {
-        let file = self.file(name, "holdfast.yaml");
-        let text = std::fs::read_to_string(&file).expect("init has made it");
-        let lines = text.split_inclusive('\n');
-        let others = lines.filter(|line| !line.starts_with("holdfast-default-session-ttl:"));
-        std::fs::write(&file, String::from_iter(others)).expect("it can be written");
-    }
-
     /// The members as `admin.env` describes them, for the user root.
     pub fn addresses(&self) -> Addresses {
         let text =

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use super::verdict::{label, nearly_full};
 use holdfast_messages::pb::holdfastpb::{MemberOverview, OverviewResponse};
-use holdfast_node::DEFAULT_SESSION_TTL_SECONDS;
 
 pub(super) const SEE_USAGE: &str = "`holdfast usage` shows what fills the store";
 
@@ -27,7 +26,24 @@ pub fn of(overview: &OverviewResponse, now: u64) -> Vec<String> {
     let warnings = overview.warnings.iter().cloned().chain(drift(&overview.members));
     let ttls = differing_ttls(&overview.members);
     let general = notes.into_iter().flatten().map(str::to_owned);
-    warnings.chain(ttls).chain(overloads).chain(outdated).chain(general).collect()
+    restore_pause(overview)
+        .into_iter()
+        .chain(warnings)
+        .chain(ttls)
+        .chain(overloads)
+        .chain(outdated)
+        .chain(general)
+        .collect()
+}
+
+fn restore_pause(overview: &OverviewResponse) -> Option<String> {
+    let seconds = overview.newest.as_ref()?.restore_pause_seconds;
+    (seconds > 0).then(|| {
+        format!(
+            "the cluster was restored, and grants no lock for another {seconds}s, until the holders of the old \
+             cluster must have stopped"
+        )
+    })
 }
 
 fn is_store_filling(overview: &OverviewResponse) -> bool {
@@ -76,8 +92,8 @@ fn drift(members: &[MemberOverview]) -> Vec<String> {
 fn differing_ttls(members: &[MemberOverview]) -> Option<String> {
     let mut names = BTreeMap::<i64, Vec<String>>::new();
     for member in members {
-        let Some(report) = &member.report else { continue };
-        let seconds = report.default_session_ttl_seconds.unwrap_or(DEFAULT_SESSION_TTL_SECONDS);
+        let seconds = member.report.as_ref().and_then(|it| it.default_session_ttl_seconds);
+        let Some(seconds) = seconds else { continue };
         names.entry(seconds).or_default().push(label(member));
     }
     let groups = names.iter().map(|(seconds, names)| format!("{seconds}s at {}", names.join(", ")));
@@ -102,15 +118,14 @@ mod tests {
     use holdfast_messages::pb::holdfastpb::MemberReport;
 
     #[test]
-    fn an_earlier_release_counts_with_ten_seconds_and_a_silent_member_not_at_all() {
+    fn differing_default_ttls_are_noted_and_a_silent_member_does_not_count() {
         let member = |name: &str, default_session_ttl_seconds| MemberOverview {
             name: name.to_owned(),
             report: Some(MemberReport { default_session_ttl_seconds, ..Default::default() }),
             ..Default::default()
         };
-        assert_eq!(differing_ttls(&[member("a", Some(10)), member("b", None)]), None);
         assert_eq!(differing_ttls(&[member("a", Some(30)), MemberOverview::default()]), None);
-        let mixed = [member("a", Some(30)), member("b", None), member("c", Some(30))];
+        let mixed = [member("a", Some(30)), member("b", Some(10)), member("c", Some(30))];
         let note = differing_ttls(&mixed).unwrap();
         assert!(note.contains("(10s at b; 30s at a, c)"), "{note}");
     }
