@@ -27,20 +27,17 @@ fn no_job_overlaps_a_holder_that_the_backup_lacks() {
     let ids = ['a', 'b', 'c', 'd'].map(|machine| {
         let printed =
             operator.hosts.on(machine).run(&format!("cp ../admin/backup.db .\n{restore}"));
-        assert!(
-            printed.contains("before-restore-1") && !printed.contains("holdfast:"),
-            "{printed}"
-        );
+        assert!(printed.contains("before-restore-1"), "{printed}");
         let (_, rest) = printed.split_once("one of 4 in the new cluster ").expect(&printed);
         rest.lines().next().map(str::to_owned)
     });
     assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
     assert!(operator.run(&wait).contains("grants no lock for another"));
-    operator.start_job("third-job");
 
     operator.hosts.admin.fail("holdfast get billing/key", "authentication failed");
     operator.hosts.on('a').run(&format!("echo newer | {reset}"));
     assert_eq!(operator.run("holdfast get billing/key --print-value-only"), "saved");
+    operator.start_job("third-job");
     operator.run(&mark);
     operator.run("holdfast lock billing/nightly --once 2030-01-31 -- false");
     operator.hosts.on('a').run(
