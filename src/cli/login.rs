@@ -31,8 +31,8 @@ pub struct LoginOptions {
     #[arg(long, env = PASSWORD, hide_env_values = true)]
     password: Option<Secret>,
 
-    /// File with the password of the user, which is read again for each login. The default is the variable
-    /// HOLDFAST_PASSWORD_FILE. Without any password, a command at a terminal asks for it
+    /// File with the user's password, which is reread for each authentication. Without any password, a command
+    /// at a terminal prompts for it [default: the variable HOLDFAST_PASSWORD_FILE]
     #[arg(long, value_name = "PATH")]
     password_file: Option<PathBuf>,
 

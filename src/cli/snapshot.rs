@@ -75,7 +75,7 @@ struct SaveOptions {
     file: PathBuf,
 
     /// Keep only this many timestamped files of this cluster: remove the oldest once the new one is complete. If the
-    /// disk lacks room, old files go first, but never the newest
+    /// disk lacks space, old files go first, but never the newest
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
 

@@ -21,7 +21,7 @@ from servers import seaweedfs
 
 pytestmark = [pytest.mark.manual, pytest.mark.xdist_group("fenced_objects")]
 
-RECIPE = (ROOT / "examples/fencing/s3.py").read_text()
+RECIPE = (ROOT / "docs/examples/fencing/s3.py").read_text()
 OBJECT = {"Bucket": "bank", "Key": "alice.json"}
 RIGHTS = {"admin": ["Admin"], "app": ["Read:bank", "Write:bank", "List:bank"]}
 FORMER, SUCCESSOR = 1, 10

@@ -47,7 +47,7 @@ def statements(block: str) -> list[str]:
 
 
 BASIC, POSTGRESQL = map(statements, blocks("sql", PAGE))
-MYSQL = statements((ROOT / "examples/fencing/mysql.sql").read_text())
+MYSQL = statements((ROOT / "docs/examples/fencing/mysql.sql").read_text())
 
 
 def without(text: str, recipe: list[str]) -> list[str]:

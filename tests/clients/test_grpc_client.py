@@ -27,7 +27,7 @@ from test_manual import blocks
 pytestmark = pytest.mark.manual
 
 *_, GENERATE_PYTHON, GENERATE_GO, _RUN = blocks("sh", ROOT / "docs/guide/grpc.md")
-CLIENT = (ROOT / "examples/grpc/holder.py").read_text()
+CLIENT = (ROOT / "docs/examples/grpc/holder.py").read_text()
 (TTL,) = map(int, re.findall(r"^TTL = (\d+)", CLIENT, re.M))
 VERBS = ("lock", "campaign")
 # Seconds. Only a signal ends this work.

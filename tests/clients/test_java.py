@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif("java" not in THIN_CLIENTS, reason="needs the Ja
 
 PACKAGE = ROOT / "clients/java"
 GUIDE = ROOT / "docs/guide/java.md"
-EXAMPLES = ROOT / "examples/java"
+EXAMPLES = ROOT / "docs/examples/java"
 # These flags make a short run cheaper.
 CHEAP_JVM = {"JDK_JAVA_OPTIONS": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
 # Maven Central lacks this version, so the POM must not name it.

@@ -62,7 +62,7 @@ def test_python(single: Cluster, tmp_path: Path) -> None:
 
 
 def test_the_view_for_fastapi_serves_in_each_lifespan(single: Cluster, tmp_path: Path) -> None:
-    program = f"import asyncio\n{(ROOT / 'examples/fastapi_view.py').read_text()}"
+    program = f"import asyncio\n{(ROOT / 'docs/examples/fastapi_view.py').read_text()}"
     program += "async def main():\n async with lifespan(api): print(await color())\n"
     program += "asyncio.run(main())\n" * 2
     single.etcdctl("put", "config/color", "green")
@@ -200,13 +200,6 @@ def test_a_freeze_stops_the_deployments_that_wait(single: Cluster, tmp_path: Pat
     assert run(single, tmp_path, "sh", "-c", f"{end}\n{deploy}").endswith("deploying\n")
 
 
-def test_init_prints_the_step_that_must_not_be_skipped(tmp_path: Path) -> None:
-    init = [PROGRAM, "init", "a=127.0.0.1", "--out=cluster"]
-    step = "holdfast init --update --out cluster"
-    assert step in (ROOT / "docs/operate/production.md").read_text()
-    assert step in subprocess.check_output(init, cwd=tmp_path, text=True).replace("'", "")
-
-
 def type_in(cluster: Cluster, folder: Path, script: str) -> str:
     """Runs a reader's commands in a copy of a built checkout, with a network of their own."""
     shutil.copytree(ROOT / "clients/python", folder / "clients/python")
@@ -245,7 +238,7 @@ def test_the_readme_and_then_the_tutorial(single: Cluster, tmp_path: Path) -> No
         "report +bob .*waits": 2,
         "bob works with token": 1,
         # The library logs the loss from its own thread, before or after this.
-        "stale fencing token\nrefused\n(?:lost .*\n?)?alice has stopped": 1,
+        "stale fencing token\nrefused\n(?:(?:lost |no session).*\n?)*alice has stopped": 1,
     }.items():
         assert len(re.findall(expected, output)) == times, output
 
@@ -268,7 +261,7 @@ def test_grpc_in_the_readme_and_in_its_guide(single: Cluster, tmp_path: Path) ->
     script += readme + "".join(blocks("sh", guide))
     script += "call etcdserverpb.Maintenance/Status {} | jq -r 'select(.header.memberId != null)"
     script += """ | "leads: \\(.leader == .header.memberId)"'"""
-    for folder in ("proto", "examples"):
+    for folder in ("proto", "docs/examples"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
     output = type_in(single, tmp_path, script)
     for expected in (

@@ -130,7 +130,7 @@ flags! {
     GRPC_KEEPALIVE_INTERVAL: Duration =
         Flag::new("grpc-keepalive-interval", "DURATION", duration).default("2h").nanoseconds_in_file();
 
-    /// Time to wait for the answer to such a ping
+    /// Time to wait for the response to such a ping
     GRPC_KEEPALIVE_TIMEOUT: Duration =
         Flag::new("grpc-keepalive-timeout", "DURATION", duration).default("20s").nanoseconds_in_file();
 
@@ -145,11 +145,11 @@ flags! {
         .formerly("experimental-warning-apply-duration")
         .nanoseconds_in_file();
 
-    /// Type of login tokens: 'simple' (stored by the members) or
+    /// Type of auth tokens: 'simple' (stored by the members) or
     /// 'jwt,sign-method=METHOD,priv-key=PATH,pub-key=PATH,ttl=DURATION' (signed)
     AUTH_TOKEN: String = Flag::new("auth-token", "KIND", text).default("simple");
 
-    /// Seconds after which an unused login token expires; 0 for the default
+    /// Seconds after which an unused auth token expires; 0 for the default
     AUTH_TOKEN_TTL: u64 = Flag::new("auth-token-ttl", "SECONDS", nonzero::<MAX_TOKEN_TTL_SECONDS>).default("300");
 
     /// Cost of hashing a password; each increment doubles it
@@ -158,7 +158,7 @@ flags! {
     /// Also serve the API as JSON over HTTP
     ENABLE_GRPC_GATEWAY: bool = Flag::switch("enable-grpc-gateway").default("true");
 
-    /// Serve the page at /ui/, which needs the API as JSON
+    /// Serve the web UI at /ui/, which needs --enable-grpc-gateway
     UI: bool = Flag::switch("holdfast-ui").default("true");
 
     /// Web sites whose scripts may use this member, comma-separated, as in https://admin.example, or * for all. The web UI
@@ -176,15 +176,15 @@ flags! {
         choose(flag, text, &[("strict", UnlockRule::Strict), ("etcd", UnlockRule::Etcd)])
     }).default("strict");
 
-    /// Beginnings of lock names, comma-separated, at most 32. The metrics of locks have each as a label
+    /// Prefixes of lock names, comma-separated, at most 32. The metrics of locks have each as a label
     METRICS_LOCK_PREFIXES: Vec<String> = Flag::new("holdfast-metrics-lock-prefixes", "PREFIXES", lock_prefixes);
 
     /// Jobs of lock --once that get metrics, each with the age that its last success may reach, as in billing/nightly=26h.
     /// Comma-separated, at most 256
     METRICS_JOBS: WatchedJobs = Flag::new("holdfast-metrics-jobs", "NAME=AGE", watched_jobs);
 
-    /// Compact the oldest history before it fills the store [default: true in a cluster that release 0.3.0 or a later one has
-    /// founded, otherwise false]
+    /// Compact the oldest history before it fills the store [default: as recorded in the cluster's data: true in a new
+    /// cluster, false in one that came from etcd]
     COMPACT_WHEN_FULL: bool = Flag::switch("holdfast-compact-when-full");
 
     /// Keep the cluster version unchanged after an upgrade, so that members can return to the earlier release
@@ -196,8 +196,8 @@ flags! {
     /// Begin a new cluster with authentication on, and this bcrypt hash as the password of the user root
     ROOT_PASSWORD_HASH: PasswordHash = Flag::new("holdfast-root-password-hash", "HASH", password_hash);
 
-    /// Let a majority of founders without data begin a new cluster after this time, without the missing ones. Remove it
-    /// afterwards, because a missing founder may then have the only copy of the data [default: wait for all]
+    /// Let a majority of the initial members bootstrap the cluster after this time, without the missing ones. Remove it
+    /// afterwards, because a missing member may then have the only copy of the data [default: wait for all]
     WAIT_FOR_FOUNDERS: Duration = Flag::new("holdfast-wait-for-founders", "DURATION", duration);
 
     /// The TTL of sessions whose application has chosen none. A longer one keeps locks through longer outages, but a crashed
@@ -228,7 +228,7 @@ flags! {
     DISCOVERY_DIAL_TIMEOUT: Duration =
         Flag::new("discovery-dial-timeout", "DURATION", duration).default("2s").nanoseconds_in_file();
 
-    /// Timeout for its answers
+    /// Timeout for its responses
     DISCOVERY_REQUEST_TIMEOUT: Duration =
         Flag::new("discovery-request-timeout", "DURATION", duration).default("5s").nanoseconds_in_file();
 
@@ -244,7 +244,7 @@ flags! {
     /// Key file of that certificate
     DISCOVERY_KEY: Option<String> = Flag::new("discovery-key", "PATH", optional);
 
-    /// File with the authorities that must have signed that cluster's certificate
+    /// File with the CAs that must have signed that cluster's certificate
     DISCOVERY_CACERT: Option<String> = Flag::new("discovery-cacert", "PATH", optional);
 
     /// User for that cluster, as NAME or NAME:PASSWORD
@@ -295,10 +295,10 @@ flags! {
     /// Key file of that certificate
     KEY_FILE: Option<PathBuf> = Flag::new("key-file", "PATH", optional);
 
-    /// File with the authorities that must have signed the clients' certificates
+    /// File with the CAs that must have signed the clients' certificates
     TRUSTED_CA_FILE: Option<PathBuf> = Flag::new("trusted-ca-file", "PATH", optional);
 
-    /// Authenticate clients without a login as the user in their certificate's common name
+    /// Authenticate clients without credentials as the user in their certificate's common name
     CLIENT_CERT_AUTH: bool = Flag::switch("client-cert-auth").default("false");
 
     /// File with the revoked certificates of clients
@@ -321,7 +321,7 @@ flags! {
     /// Key file of that certificate
     PEER_KEY_FILE: Option<PathBuf> = Flag::new("peer-key-file", "PATH", optional);
 
-    /// File with the authorities that must have signed the certificates of other members [default for outgoing connections:
+    /// File with the CAs that must have signed the certificates of other members [default for outgoing connections:
     /// those of the system]
     PEER_TRUSTED_CA_FILE: Option<PathBuf> = Flag::new("peer-trusted-ca-file", "PATH", optional);
 
