@@ -188,7 +188,6 @@ fn group_into_locks(found: Vec<KeyValue>) -> Vec<Lock> {
             lease: found.lease,
             live: true,
             inferred: true,
-            value_omitted: true,
             weight: 1,
             limit: 1,
             slot: (position == 0).then_some(0),

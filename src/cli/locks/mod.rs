@@ -377,7 +377,7 @@ async fn with_values(
         let mut endpoints = endpoints.clone();
         async move {
             let Some(holder) = &lock.holder else { return Ok((lock, Bytes::new())) };
-            if !holder.value_omitted {
+            if holder.key.is_empty() || holder.value_omitted == Some(false) {
                 let value = holder.value.clone();
                 return Ok((lock, value));
             }

@@ -179,7 +179,7 @@ impl ResponseBuilder<'_> {
             limit: share.map_or(1, |share| share.limit),
             slot: share.map_or(key.holds.then_some(0), |share| share.slot),
             value: bytes::Bytes::copy_from_slice(value.unwrap_or_default()),
-            value_omitted: value.is_none(),
+            value_omitted: Some(value.is_none()),
             waits_for: (!key.missing_names.is_empty()).then(bytes::Bytes::new),
         }
     }
