@@ -92,7 +92,11 @@ impl ReplacementCheck {
         // The flags need not list the present members.
         let others = newest.members.iter().filter(|member| member.id != added.id);
         let mut answers = self.ask(others.map(|member| (member.id, &member.peer_urls))).await;
-        answers.retain(|_, answer| answer.cluster == newest.cluster);
+        // A later membership without it shows that `newest` is outdated, and that it was itself replaced.
+        answers.retain(|_, answer| {
+            answer.cluster == newest.cluster
+                && (answer.at <= newest.at || answer.members.iter().any(|it| it.id == added.id))
+        });
         if answers.values().chain([&newest]).any(|answer| answer.has_started(added.id)) {
             return Err(StartError::LostMember { data_dir: self.data_dir.clone() });
         }
