@@ -37,7 +37,6 @@ fn no_job_overlaps_a_holder_that_the_backup_lacks() {
     operator.hosts.admin.fail("holdfast get billing/key", "authentication failed");
     operator.hosts.on('a').run(&format!("echo newer | {reset}"));
     assert_eq!(operator.run("holdfast get billing/key --print-value-only"), "saved");
-    operator.start_job("third-job");
     operator.run(&mark);
     operator.run("holdfast lock billing/nightly --once 2030-01-31 -- false");
     operator.hosts.on('a').run(
@@ -47,10 +46,9 @@ fn no_job_overlaps_a_holder_that_the_backup_lacks() {
     // A terminal waits for at most a minute at a time.
     operator.wait_until("grep 'first-job exits' jobs.log");
     operator.wait_until("! holdfast status | grep -E 'for another [3-6][0-9]s'");
-    operator.wait_until("test $(grep -c works jobs.log) = 2");
-    let log = operator.run("cat jobs.log");
-    assert!(
-        log.starts_with("first-job works\nfirst-job exits with 74\n") && !log.contains("overlap"),
-        "{log}"
+    operator.wait_until("grep second-job jobs.log");
+    assert_eq!(
+        operator.run("cat jobs.log"),
+        "first-job works\nfirst-job exits with 74\nsecond-job works"
     );
 }
