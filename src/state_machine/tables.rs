@@ -97,7 +97,7 @@ impl Tables {
 
     /// Zero without any session.
     pub fn longest_session_ttl_seconds(&self) -> i64 {
-        let leases = self.sessions.unordered().filter_map(|(id, _)| self.leases.get(id));
+        let leases = self.sessions.sorted().into_iter().filter_map(|(id, _)| self.leases.get(id));
         leases.map(|lease| lease.ttl_seconds).max().unwrap_or(0)
     }
 
