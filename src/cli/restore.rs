@@ -272,7 +272,7 @@ fn report(restored: &Restored, member: &NewMember) {
     println!("{keys} keys, {leases} leases, {locks} locks, revision {revision}: {history}");
     let names = Vec::from_iter(member.members.values().map(|node| node.name.as_str()));
     println!(
-        "stop all members of the old cluster before you start {}, which must all print the same cluster id",
+        "once all members of the old cluster have stopped, start {}, which must all print the same cluster id",
         names.join(", ")
     );
     match pause.as_secs_f64() {

@@ -229,7 +229,7 @@ async fn set_max_age(
 
 fn expectation_text(expectation: Expectation) -> String {
     let ms = expectation.max_age_seconds.saturating_mul(1_000).try_into().unwrap_or(i64::MAX);
-    format!("raises an alert after {} without a success", format_duration(ms))
+    format!("will alert if no run succeeds for {}", format_duration(ms))
 }
 
 async fn list(records: &mut Records, name: &str, options: &Options) -> Result<(), LocksError> {
