@@ -44,7 +44,11 @@ fn the_manual_lists_each_command_connection_flag_and_exit_code() {
 
 /// A table for each group of `holdfast --help`.
 fn commands(clients: &clap::Command) -> String {
-    let help = std::process::Command::new(env!("CARGO_BIN_EXE_holdfast")).arg("--help").output();
+    // The user's variables could ask for colours or another width.
+    let help = std::process::Command::new(env!("CARGO_BIN_EXE_holdfast"))
+        .env_clear()
+        .arg("--help")
+        .output();
     let help = String::from_utf8(help.expect("it runs").stdout).expect("it is text");
     let groups = help.split("\n\n").skip_while(|it| !it.starts_with("Usage:")).skip(1);
     let tables = groups.take_while(|it| !it.starts_with("Options:")).map(|group| {

@@ -82,7 +82,7 @@ class Member:
                     answers.put(pb.Closed())
 
     def _watch(self, request: bytes, context: Any) -> Iterator[bytes]:
-        holders = tuple(pb.Place(value=member) for member in self.members)
+        holders = tuple(pb.Place(key=member, value=member) for member in self.members)
         # The stream ends, so the client asks again and again.
         yield _codec.encode(pb.WatchResponse(pb.Lock(holders=holders)))
 

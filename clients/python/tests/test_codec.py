@@ -16,7 +16,7 @@ GOLDEN = {name: bytes.fromhex(data) for name, data in LINES}
 LEASE, TOKEN, ID = -2, 1 << 40, 300
 WANTS = (pb.Want(b"a", 1, SHARED, b"v"), pb.Want(b"b", 2, 3))
 PLACES = (pb.Held(b"a", b"a/1.2", 1, SHARED, 0, TOKEN), pb.Held(b"b", b"b/1.2", 2, 3, 1, 5))
-QUEUE = tuple(pb.Place(TOKEN, "zoë", value, 1, SHARED) for value in (b"m1", b"m2", b"m3"))
+QUEUE = tuple(pb.Place(TOKEN, "zoë", it, 1, SHARED, b"a/1.2") for it in (b"m1", b"m2", b"m3"))
 HEADER = pb.Header(9)
 
 SESSION_REQUESTS: dict[str, pb.Request] = {
@@ -34,7 +34,7 @@ SESSION_RESPONSES: dict[str, pb.Response] = {
     "renewed": pb.Renewed(7),
     "queued": pb.Queued(ID, TOKEN),
     "granted": pb.Granted(ID, TOKEN, TOKEN + 1, PLACES),
-    "busy": pb.Busy(ID, b"a", pb.Place(TOKEN, "zoë", b"", 1, SHARED), 4),
+    "busy": pb.Busy(ID, b"a", pb.Place(TOKEN, "zoë", b"", 1, SHARED, b"a/1.2"), 4),
     "refused": pb.Refused(ID, pb.Command.ENTER, pb.Reason.PERMISSION_DENIED, "denied"),
     "relaxed": pb.Relaxed(ID, b"a", 1, SHARED),
     "asked": pb.Asked(ID, "ops", "deploy"),

@@ -89,8 +89,17 @@ async fn open_behind(
 
 /// Compares the answers of each member with the recorded ones.
 async fn compare(members: &[Running], release: Release, cluster: &str) {
+    compare_edited(members, release, cluster, |recorded| recorded).await;
+}
+
+async fn compare_edited(
+    members: &[Running],
+    release: Release,
+    cluster: &str,
+    edit: impl Fn(String) -> String,
+) {
     let recorded = directory(release).join(format!("{cluster}.txt"));
-    let expected = std::fs::read_to_string(&recorded).unwrap();
+    let expected = edit(std::fs::read_to_string(&recorded).unwrap());
     // An import at cluster version 0 refused to list the history of locks. It now lists an empty one.
     let expected = expected.replace("    no history: Unimplemented\n", "");
     for member in members {
@@ -173,7 +182,14 @@ async fn a_snapshot_of_each_release_is_restored_with_the_same_result() {
             restore::restore(&file, plan, &new, &mut |_| {}).unwrap();
         });
         let members = members.await;
-        compare(&members, release, "restored").await;
+        // Earlier releases restore without a pause, so their members must not be able to join this cluster.
+        let own_id = format!("cluster {}", members[0].node().identity().cluster_id);
+        let with_own_id = |recorded: String| {
+            let id = recorded.lines().find(|line| line.starts_with("cluster ")).unwrap();
+            assert_ne!(id, own_id);
+            recorded.replacen(id, &own_id, 1)
+        };
+        compare_edited(&members, release, "restored", with_own_id).await;
         writes(&members[0]).await;
         futures::future::join_all(members.into_iter().map(Running::kill)).await;
     }
