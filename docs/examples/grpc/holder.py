@@ -136,7 +136,9 @@ async def main(verb: str, name: str, seconds: str, *endpoints: str) -> None:
         finally:
             print("stopped", flush=True)
 
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
+    task = asyncio.current_task()
+    assert task
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     await Hold(endpoints).run({"lock": lock, "campaign": campaign}[verb], name.encode(), work)
 
 

@@ -23,19 +23,27 @@ import org.springframework.transaction.annotation.Transactional;
 @SpringBootApplication
 @EnableScheduling
 public class Billing {
-  public static void main(String[] arguments) { SpringApplication.run(Billing.class, arguments); }
+  public static void main(String[] arguments) {
+    SpringApplication.run(Billing.class, arguments);
+  }
 
   @Bean
-  Holdfast holdfast() throws InterruptedException { return Holdfast.connect(); }
+  Holdfast holdfast() throws InterruptedException {
+    return Holdfast.connect();
+  }
 
   @Component
   static class Books {
     private final JdbcTemplate db;
 
-    Books(JdbcTemplate db) { this.db = db; }
+    Books(JdbcTemplate db) {
+      this.db = db;
+    }
 
     @Transactional
-    public void charge(String day) { db.update("INSERT INTO charged VALUES (?)", day); }
+    public void charge(String day) {
+      db.update("INSERT INTO charged VALUES (?)", day);
+    }
   }
 
   @Component
@@ -52,6 +60,8 @@ public class Billing {
 
     // Without this listener, Spring would wait 30 s for a standby before it closes the client.
     @EventListener(ContextClosedEvent.class)
-    void close() { hf.close(); }
+    void close() {
+      hf.close();
+    }
   }
 }

@@ -12,7 +12,7 @@ class ExportTest {
   void theExportStopsAfterALoss() throws Exception {
     var member = new ProcessBuilder("holdfast", "test-member").start();
     try (var commands = member.outputWriter(); // Closing this ends the member.
-        var hf = Holdfast.connect(new Options().endpoints(member.inputReader().readLine()))) {
+         var hf = Holdfast.connect(new Options().endpoints(member.inputReader().readLine()))) {
       assertThrows(LockLost.class, () -> hf.lock("export").run(held -> {
         commands.write("take " + HexFormat.of().formatHex("export".getBytes()) + "\n");
         commands.flush();
