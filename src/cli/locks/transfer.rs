@@ -28,6 +28,8 @@ pub const REASON: &str = "holdfast elections transfer";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a candidate without work to stop may take to yield, and the target to renew its lease.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The default TTL of a session. A target with at most this one must prove that it lives, by a renewal.
+const MAX_AWAITED_TTL_SECONDS: i64 = 30;
 /// The maximum number of candidates that an error lists.
 const MAX_LISTED: usize = 10;
 
@@ -172,8 +174,8 @@ impl Election<'_> {
         Ok((queue, own.ok_or_else(|| TransferError::Left(target.text()))?.place))
     }
 
-    /// Waits for a sign of life, because a killed candidate keeps its place until its lease expires. One with a long
-    /// TTL may not be due to renew: it passes if at least half of its lease is left.
+    /// Waits for a sign of life, because a killed candidate keeps its place until its lease expires. One with a longer
+    /// TTL than the default may not be due to renew: it passes if at least half of its lease is left.
     async fn await_renewal(&mut self, target: &Candidate) -> Result<(), LocksError> {
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let mut left_ms = target.place.left_ms;
@@ -184,10 +186,12 @@ impl Election<'_> {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                return match own.left_ms > own.ttl_seconds.saturating_mul(500) {
-                    true => Ok(()),
-                    false => Err(TransferError::Silent(target.text()).into()),
-                };
+                if own.left_ms <= own.ttl_seconds.saturating_mul(500) {
+                    return Err(TransferError::Silent(target.text()).into());
+                }
+                if own.ttl_seconds > MAX_AWAITED_TTL_SECONDS {
+                    return Ok(());
+                }
             }
             sleep(POLL_INTERVAL).await;
         }
