@@ -121,7 +121,7 @@ def test_a_stated_age_outlasts_the_records_until_it_is_removed(single: Cluster) 
         ("job", "succeeded")
     ]
     assert [it["id"] for it in runs(single)] == ["2"]
-    assert "after 2h00m without a success" in says(single, "runs job")
+    assert "if no run succeeds for 2h00m" in says(single, "runs job")
 
     says(single, "runs job --set-max-age none")
     await_metrics(single, "job_max_age_seconds", {r"new \"job\"": 86_400})
