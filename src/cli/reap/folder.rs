@@ -42,7 +42,7 @@ const LOCAL_FILE_SYSTEMS: [u32; 9] = [
 ];
 /// Scripts use small numbers for descriptors of their own.
 const LOWEST_DESCRIPTOR: RawFd = 100;
-/// Of a tag, and of the secret in a handle.
+/// The number of digits in a tag, and in the secret of a handle.
 const DIGITS: usize = 32;
 
 #[derive(Clone)]
@@ -61,7 +61,7 @@ struct Origin {
     delay_ms: u64,
 }
 
-/// Tells the folder of a run from its copies, whose flocks say nothing about the program.
+/// Distinguishes the folder of a run from its copies, whose flocks prove nothing about the program.
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Identity {
     boot: String,
