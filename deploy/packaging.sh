@@ -70,7 +70,7 @@ need_for_packages() {
     local target=$1-unknown-linux-gnu
     need_programs dpkg-deb gzip readelf tar
     need "a Docker engine that you may use" docker version
-    need "the public authorities in $ca_roots, or in the file that CA_ROOTS names" test -r "$ca_roots"
+    need "the public CAs in $ca_roots, or in the file that CA_ROOTS names" test -r "$ca_roots"
     if is_native "$1"; then
         need_programs strip
     else

@@ -30,7 +30,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
     name = "holdfast",
     version,
     args_conflicts_with_subcommands = true,
-    override_usage = "holdfast COMMAND [OPTIONS]\n       holdfast [FLAGS OF A SERVER]",
+    override_usage = "holdfast COMMAND [OPTIONS]\n       holdfast [SERVER FLAGS]",
     after_help = HELP
 )]
 struct Arguments {
@@ -86,7 +86,7 @@ enum Command {
         Example:\n  holdfast test-member"
     )]
     TestMember,
-    /// Print a script that completes commands and flags in a shell
+    /// Print a shell completion script
     #[command(
         after_help = "Example:\n  holdfast completion bash > /etc/bash_completion.d/holdfast"
     )]
@@ -262,7 +262,7 @@ fn main() -> ExitCode {
         config::command_line(cli::move_flags_behind_command(std::env::args_os().collect()));
     if invoked_as == InvokedAs::OtherEtcdctl {
         return exit_with_error(
-            "when called as etcdctl, this program supports only `endpoint health`; run etcd's own etcdctl \
+            "when called as etcdctl, this binary supports only `endpoint health`; run etcd's own etcdctl \
              for others",
         );
     }

@@ -24,7 +24,7 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: Member {{ or $labels.instance $labels.Remote }} of {{ $labels.job }} does not answer.
+          summary: Member {{ or $labels.instance $labels.Remote }} of {{ $labels.job }} does not respond.
           runbook: docs/recovery.md#a-member-is-down
 
       - alert: HoldfastNoQuorum
@@ -91,7 +91,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: If a member of {{ $labels.job }} fails, the others lack room for {{ $value }} sessions.
+          summary: If a member of {{ $labels.job }} fails, the others lack capacity for {{ $value }} sessions.
           runbook: docs/recovery.md#no-room-for-sessions
 
       - alert: HoldfastMembersDiverged
@@ -106,7 +106,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Logins were turned off in {{ $labels.job }}. Anyone can take and release its locks.
+          summary: Authentication was turned off in {{ $labels.job }}. Anyone can take and release its locks.
           runbook: docs/recovery.md#drift
 
       # An outdated initial-cluster does no harm at a restart.
@@ -156,7 +156,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The data of {{ $labels.job }} need {{ humanizePercentage $value }} of their limit.
+          summary: The data of {{ $labels.job }} needs {{ humanizePercentage $value }} of its limit.
           runbook: docs/recovery.md#full-store
 
       - alert: HoldfastStoreFull
@@ -181,8 +181,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            Member {{ $labels.instance }} has almost no room on its disk, and stops serving below 128 MiB. Unless a majority
-            has room, the cluster refuses writes other than locks.
+            Member {{ $labels.instance }} has almost no free disk space, and stops serving below 128 MiB. Unless a majority
+            has free space, the cluster refuses writes other than locks.
           runbook: docs/recovery.md#full-disk
 
       - alert: HoldfastDiskStalls
@@ -197,7 +197,7 @@ groups:
         expr: increase(holdfast_state_rewrites_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: The storage engine of member {{ $labels.instance }} has failed, and its state was written anew. Check its disk.
+          summary: The storage engine of member {{ $labels.instance }} has failed, and its state was rewritten. Check its disk.
           runbook: docs/recovery.md#damaged-state
 
       - alert: HoldfastDiskSlow

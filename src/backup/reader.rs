@@ -22,8 +22,8 @@ pub enum ReadError {
     #[error("this is not a snapshot of Holdfast 0.1")]
     NotHoldfast,
     #[error(
-        "the snapshot is in format {found}, but this program reads format {FORMAT}: use the program that \
-         wrote it, or a newer one"
+        "the snapshot is in format {found}, but this release reads format {FORMAT}: use the release that wrote it, \
+         or a newer one"
     )]
     UnsupportedFormat { found: u32 },
     #[error("the file has no hash at its end: {bytes} bytes are not a complete snapshot")]

@@ -202,7 +202,7 @@ fn build(
 fn bump_to(first: i64, saved: i64) -> Result<i64, ArchiveError> {
     first.checked_sub(saved).filter(|bump| *bump > 0).ok_or_else(|| {
         let reason = format!(
-            "the file is at revision {saved}, so fencing tokens would go back at revision {first}: give a higher \
+            "the file is at revision {saved}, so fencing tokens would go back at revision {first}: pass a higher \
              one, or omit --bump-revision"
         );
         io::Error::new(io::ErrorKind::InvalidInput, reason).into()

@@ -37,7 +37,7 @@ fn read_head(source: impl Read) -> io::Result<Vec<u8>> {
         [.., b'u', b's', b't', b'a', b'r'] => "tar",
         _ => return Ok(head),
     };
-    Err(io::Error::other(format!("it is packed with {format}; unpack it first")))
+    Err(io::Error::other(format!("it is compressed with {format}; unpack it first")))
 }
 
 fn copy(mut source: impl Read, origin: &str) -> io::Result<File> {

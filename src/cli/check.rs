@@ -16,7 +16,7 @@ const RESOLUTION_WAIT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Args)]
 #[command(
     mut_args = |flag| flag.hide(true),
-    override_usage = "holdfast check [FLAGS OF A SERVER]",
+    override_usage = "holdfast check [SERVER FLAGS]",
     after_help = "Run it as the member's user, with its flags and variables. The member may be running. If it has data, its \
                   settings are compared with its cluster, and the other members are called.\n\n\
                   Example:\n  holdfast check --config-file cluster/a/holdfast.yaml\n\n\

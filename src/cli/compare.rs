@@ -67,7 +67,8 @@ pub async fn run(options: Options) -> ExitCode {
             omit_root(&mut comparison);
         } else {
             eprintln!(
-                "holdfast: only the second side has logins; if `holdfast init` has set them up, give --ignore-new-root"
+                "holdfast: only the second side has authentication; if `holdfast init` enabled it, pass \
+                 --ignore-new-root"
             );
         }
     }
@@ -117,7 +118,7 @@ async fn open(options: &Options, side: &str) -> Result<Archive, String> {
     let is_url = urls.iter().all(|url| url.contains(':'));
     if !is_url {
         return Err(format!(
-            "{side}: no such file; to compare a running cluster, give its client URLs"
+            "{side}: no such file; to compare a running cluster, pass its client URLs"
         ));
     }
     let mut endpoints = options.cluster.open_only(&urls).map_err(|error| error.to_string())?;

@@ -163,7 +163,7 @@ mod tests {
     fn results_are_printed_in_the_requested_format() {
         let results = [
             ("a:1".to_owned(), Ok(Duration::from_micros(1_500))),
-            ("b:1".to_owned(), Err("no answer".to_owned())),
+            ("b:1".to_owned(), Err("no response".to_owned())),
         ];
         assert_eq!(line(&results[0]), "a:1 is healthy: a read took 1.5ms\n");
         assert_eq!(

@@ -54,15 +54,15 @@ pub enum Command {
     Elect(lock::ElectOptions),
     /// Run a program, and free its locks at once if it crashes
     Reap(reap::Options),
-    /// Show who holds locks and who waits for them, or acquire and release one by separate commands
+    /// Show who holds locks and who waits for them, or acquire and release one in separate steps
     Locks(locks::Options),
-    /// Show the jobs and runs of lock --once, check the age of the last success, or let an id run again
+    /// List the jobs and runs of lock --once, check the age of the last success, or let an id run again
     Runs(locks::runs::Options),
     /// Show who leads elections, and the values that leaders proclaim
     Elections(locks::ElectionsOptions),
     #[command(flatten)]
     Admin(admin::Command),
-    /// Create the configuration, certificates and root credentials of a secure cluster
+    /// Generate the configuration, certificates and root credentials for a secure cluster
     Init(init::Options),
     /// Check a member's settings, files and certificates without starting it
     Check(check::Options),
@@ -74,14 +74,14 @@ pub enum Command {
     Version(version::Options),
     /// Measure the performance of any etcd v3 endpoints under load
     Bench(bench::Options),
-    /// Save the state of a cluster in a file, or show the content of such a file
+    /// Save a snapshot of a cluster, or inspect one
     Snapshot(snapshot::Options),
-    /// Create a member of a new cluster from a snapshot of Holdfast or etcd, or from the db of an etcd member
+    /// Create a member of a new cluster from a Holdfast or etcd snapshot, or from an etcd member's db file
     Restore(restore::Options),
     /// The same as restore
     #[command(hide = true)]
     Import(restore::Options),
-    /// Show the differences between two clusters or snapshot files, of Holdfast or etcd
+    /// Compare two Holdfast or etcd clusters or snapshots
     Compare(compare::Options),
     /// Try Holdfast: three temporary members with competing workers, and the web UI
     Demo(demo::Options),

@@ -63,9 +63,9 @@ fn token_digits(text: &str) -> Result<TokenDigits, &'static str> {
     mut_args = |flag| flag.help_heading(None),
     after_help = "Stop all members of the old cluster. Then run this for every member of the new one, with the same file and\n\
                   options. It accepts all flags and variables of `holdfast server`, so pass those of the member.\n\
-                  The member's old data move to before-restore-N/ in its data directory.\n\n\
-                  Holders of the old cluster may work until their TTLs end, so the new cluster begins with a pause in\n\
-                  which it grants no lock, and renews no lease from the file. It serves everything else meanwhile.\n\n\
+                  The member's old data moves to before-restore-N/ in its data directory.\n\n\
+                  Holders from the old cluster may work until their TTLs expire, so the new cluster starts with a pause in\n\
+                  which it grants no locks, and renews no leases from the file. Everything else works during the pause.\n\n\
                   Exit codes: 0 done, 1 refused, 2 wrong usage."
 )]
 pub struct Options {
@@ -78,12 +78,12 @@ pub struct Options {
     #[command(flatten)]
     member: MemberArgs,
 
-    /// Read no file, and begin without data, but above the fencing tokens of every earlier cluster of Holdfast or etcd
+    /// Start without a file or data, but above the fencing tokens of every earlier cluster of Holdfast or etcd
     #[arg(long, conflicts_with_all = ["file", "keep_revisions", "mark_compacted"])]
     empty: bool,
 
     /// The length of the new fencing tokens, which follow the clock. Pass 14 for clients in Lua, such as APISIX, but only if no
-    /// fence has seen a longer token [default: 14, or 16 if the old cluster can have had that many]
+    /// fence has seen a longer token [default: 14, or 16 if the old cluster may have issued tokens that long]
     #[arg(long, value_name = "14|16", value_parser = token_digits, conflicts_with = "keep_revisions")]
     token_digits: Option<TokenDigits>,
 
@@ -92,7 +92,7 @@ pub struct Options {
     #[arg(long, value_name = "COUNT", value_parser = Bump::parse)]
     bump_revision: Option<Bump>,
 
-    /// Answer watches from before the first revision with "compacted". =false keeps the history of the file readable, but watches
+    /// Fail watches from before the first revision as "compacted". =false keeps the history of the file readable, but watches
     /// then miss what was lost without an error, and a second restore repeats fencing tokens
     #[arg(
         long,
@@ -213,7 +213,7 @@ pub fn restore(options: Options) -> ExitCode {
             if let Err(error) = owner.map_or(Ok(()), |owner| give_to(&owner, &member.data_dir)) {
                 return exit_with_error(
                     format_args!(
-                        "cannot give the restored files to the directory's owner: {error}"
+                        "cannot chown the restored files to the directory's owner: {error}"
                     ),
                     ExitCode::FAILURE,
                 );
@@ -299,12 +299,12 @@ fn warnings(restored: &Restored, plan: Plan) -> Vec<String> {
             "with --mark-compacted=false, each further restore needs a larger --bump-revision, or fencing tokens repeat".to_owned(),
         ),
         _ if restored.is_long_by_old_data => Some(
-            "fencing tokens get 16 digits, because this member's old data are from a cluster that can have had as \
-             many: pass --token-digits 16 to each member that prints another cluster id".to_owned(),
+            "fencing tokens get 16 digits, because this member's old data is from a cluster that may have issued \
+             tokens that long: pass --token-digits 16 to each member that prints another cluster id".to_owned(),
         ),
         _ => (is_long && plan.digits.is_none()).then(|| {
-            "fencing tokens get 16 digits, because the old cluster can have had as many. Only clients in Lua, such \
-             as APISIX, need fewer: see --token-digits".to_owned()
+            "fencing tokens get 16 digits, because the old cluster may have issued tokens that long. Only clients in \
+             Lua, such as APISIX, need fewer: see --token-digits".to_owned()
         }),
     };
     let others = [

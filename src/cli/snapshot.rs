@@ -42,10 +42,10 @@ pub struct Options {
 
 #[derive(Debug, Clone, Subcommand)]
 enum Action {
-    /// Save the state of a running cluster, or of a member that has stopped, in a file, and check it
+    /// Save a snapshot of a running cluster or a stopped member to a file, and verify it
     #[command(after_help = SAVE_HELP)]
     Save(Box<SaveOptions>),
-    /// Read all of a snapshot file, check it, and print what it holds
+    /// Check that a snapshot file can be restored, and print a summary. This needs as much memory as a member
     Status {
         /// The file: a snapshot of Holdfast or etcd
         file: PathBuf,
@@ -62,7 +62,8 @@ Examples:
   holdfast snapshot save --data-dir /var/lib/holdfast last.db
 
 A save from a running cluster takes less than 100 MiB of memory. With --data-dir, it needs as much as a member.
-With authentication, the user needs the right from `holdfast user grant-backups`, or the role root.";
+Members disconnect a download that stalls for 10 s, or averages less than 256 KiB/s after its first minute.
+With authentication, the user needs the permission from `holdfast user grant-backups`, or the role root.";
 
 #[derive(Debug, Clone, Args)]
 struct SaveOptions {
@@ -234,7 +235,7 @@ async fn save_cluster(
             DownloadError::Session(ClientError::Refused(ref status))
                 if status.code() == tonic::Code::PermissionDenied =>
             {
-                format!("{error}; the user needs the right from `holdfast user grant-backups`, or the role root")
+                format!("{error}; the user needs `holdfast user grant-backups`, or the role root")
             }
             error => error.to_string(),
         })?;

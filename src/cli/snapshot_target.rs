@@ -250,7 +250,7 @@ pub async fn make_room(dir: &Path, cluster: &str, missing_bytes: u64) -> io::Res
     for file in &surplus {
         fs::remove_file(file)?;
         notice::print(format_args!(
-            "warning: removed {} before its time, because the disk has no space for as many files as --keep asks for",
+            "warning: removed {} early, because the disk has no space for as many files as --keep asks for",
             file.display()
         ));
     }

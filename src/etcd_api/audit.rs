@@ -103,10 +103,10 @@ impl From<&AuthChange> for Subject {
                 subject("a user's old password has ended", Some(name), None)
             }
             AuthChange::UserAllowBackups { name, allowed: true } => {
-                subject("the right to make backups was granted", Some(name), None)
+                subject("the permission to make backups was granted", Some(name), None)
             }
             AuthChange::UserAllowBackups { name, allowed: false } => {
-                subject("the right to make backups was revoked", Some(name), None)
+                subject("the permission to make backups was revoked", Some(name), None)
             }
             AuthChange::UserAdd { name, .. } => subject("a user was added", Some(name), None),
             AuthChange::UserDelete { name } => subject("a user was deleted", Some(name), None),

@@ -85,7 +85,7 @@ impl Lock for LockService {
         let released = released.map_err(as_unknown)?;
         if !released && is_name_of_held_lock(&self.queues.node, &caller, &key) {
             return Err(Status::invalid_argument(
-                "holdfast: this is the name of a lock, which is still held: give Unlock the key that Lock has returned",
+                "holdfast: this is the name of a lock, which is still held: pass Unlock the key that Lock returned",
             ));
         }
         let header = Some(header::current(&self.queues.node));

@@ -67,7 +67,7 @@ impl Pages {
     pub fn new(view: View, query: Range) -> Pages {
         assert!(
             query.is_in_key_order() && !query.has_filters(),
-            "the answer needs all pairs at once"
+            "the response needs all pairs at once"
         );
         let remaining_limit = usize::try_from(query.limit).ok().filter(|limit| *limit > 0);
         Pages {

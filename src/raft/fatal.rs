@@ -8,7 +8,7 @@ pub type Fatal = openraft::errors::Fatal<Raft>;
 pub fn fatal_text(fatal: &Fatal) -> String {
     match fatal {
         Fatal::Stopped => "it has stopped".to_owned(),
-        Fatal::Panicked => "it has failed because of a bug; start this member again".to_owned(),
+        Fatal::Panicked => "it failed because of a bug; start this member again".to_owned(),
         Fatal::StorageError(error) => {
             // The parts of the error are private. Its text has the cause behind the operation and the names of
             // types, and each of its sources once more at the end.

@@ -33,7 +33,7 @@ use holdfast_state_machine::CommandEntry;
 pub const INCARNATION_KEY: &str = "holdfast-incarnation";
 
 const OTHER_INCARNATION: &str =
-    "this member has the data of another cluster that began with the same flags";
+    "this member has the data of another cluster that was bootstrapped with the same flags";
 
 /// The incarnation of a member that refused a call with `status`, because the caller has a different one.
 pub fn other_incarnation(status: &Status) -> Option<Incarnation> {

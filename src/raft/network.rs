@@ -228,7 +228,7 @@ async fn with_deadline<T>(
 ) -> Result<T, RPCError<Raft>> {
     match tokio::time::timeout(deadline, call).await {
         Ok(result) => result.map_err(rpc_error),
-        Err(_) => Err(rpc_error(Status::unavailable("no answer within the deadline"))),
+        Err(_) => Err(rpc_error(Status::unavailable("no response within the deadline"))),
     }
 }
 
@@ -342,7 +342,7 @@ where
                     )));
                 }
                 Step::DeadlineCheck if self.is_overdue() => {
-                    return Err(rpc_error(Status::unavailable("no answer within the deadline")));
+                    return Err(rpc_error(Status::unavailable("no response within the deadline")));
                 }
                 Step::DeadlineCheck => {
                     // Also without entries: openraft keeps the log for the next session, which waits for this one.

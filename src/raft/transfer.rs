@@ -62,7 +62,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// of service. That time doubles from the first of these to the second.
 const FIRST_FULL_PAUSE: Duration = Duration::from_secs(4);
 const MAX_FULL_PAUSE: Duration = Duration::from_secs(60);
-const DISK_FULL: &str = "the disk of this member has no room for a second state";
+const DISK_FULL: &str = "the disk of this member has no space for a second copy of the state";
 
 #[derive(Serialize, Deserialize)]
 enum Part<'a> {
@@ -346,8 +346,8 @@ impl FullPause {
         tracing::error!(
             target: CHANGE,
             pause_seconds = length.as_secs(),
-            "this member cannot catch up, because its disk has no room for the leader's state beside its own: make \
-             room, and it tries again after the pause"
+            "this member cannot catch up, because its disk has no space for a second copy of the state: free up \
+             space, and it tries again after a pause"
         );
     }
 }

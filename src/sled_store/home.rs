@@ -282,7 +282,8 @@ impl StateDir {
         return_unused_memory();
         staged.map_err(|error| {
             let text = format!(
-                "{} must be converted for this release, which needs room for a second state, and is unchanged: {error}",
+                "{} must be converted for this release, which needs disk space for a second copy of the state, and \
+                 is unchanged: {error}",
                 dir.display()
             );
             io::Error::new(error.kind(), text)
@@ -345,7 +346,7 @@ impl StateDir {
             let dir = self.root.join(&name);
             if sequence_number(&name) != Some(1) || !self.vfs.list(&dir)?.is_empty() {
                 return Err(
-                    self.missing_current_error(&format!("{name} beside it contains a state"))
+                    self.missing_current_error(&format!("{name} next to it contains a state"))
                 );
             }
         }

@@ -237,7 +237,7 @@ def test_unlock_takes_the_key_of_a_place_and_not_the_name(single: Cluster) -> No
     single.post("/v3/lock/lock", {"name": encoded("report"), "lease": lease})
     with pytest.raises(HTTPError) as refusal:
         single.post("/v3/lock/unlock", {"key": encoded("report")})
-    assert "the key that Lock has returned" in json.load(refusal.value)["message"]
+    assert "the key that Lock returned" in json.load(refusal.value)["message"]
     single.post("/v3/lock/unlock", {"key": encoded(f"report/{int(lease):x}")})
     assert not single.places("report")
 

@@ -94,7 +94,7 @@ def test_the_cluster_is_secure_from_its_first_request(site: Site) -> None:
     assert "exists" in site.run("init", "--out=.", "--add", "a=127.0.0.1", code=1)
     for name in "abc":
         site.start(name)
-    assert "requires a login" in site.run("put", "k", "v", "--user=", code=1)
+    assert "requires authentication" in site.run("put", "k", "v", "--user=", code=1)
     for client in CLIENTS:
         driver = Driver(client, site.variables)
         site.callback(driver.kill)
@@ -212,6 +212,6 @@ def test_a_tie_breaker_leads_only_as_long_as_it_must(site: Site) -> None:
     site.run("put", "k", "only a and c have this")
     site.stop("a")
     site.start("b")
-    site.logs("c", "handed the leadership over")
+    site.logs("c", "transferred leadership")
     eventually("b leads", lambda: site.leader() == "b")
     assert "only a and c" in site.run("get", "k")

@@ -126,7 +126,7 @@ async fn run_member(setup: ClusterSetup, machine: Machine, record: Rc<Record>) -
     record.log(&format!("m{number} ended: {reason}"));
     let is_disk_cut_off = disk.list(Path::new("/data")).is_err();
     let may_exit = lost_disk
-        && ["it has lost its data", "it has founded a second cluster"]
+        && ["it has lost its data", "it has bootstrapped a second cluster"]
             .iter()
             .any(|it| reason.contains(it));
     if !is_disk_cut_off && !may_exit {

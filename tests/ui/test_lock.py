@@ -86,7 +86,7 @@ def test_force_needs_a_reason_and_a_confirmation(page: Page, cluster: Cluster) -
     page.goto(cluster.page("locks/stuck"))
     dialog = open_force(page, "Holder", " ")
     confirm(dialog)
-    expect(dialog.get_by_role("alert")).to_contain_text("Give a reason")
+    expect(dialog.get_by_role("alert")).to_contain_text("Enter a reason")
     dialog.get_by_label("Reason").fill("é" * 129)
     confirm(dialog)
     expect(dialog.get_by_role("alert")).to_contain_text("256 bytes")
@@ -101,7 +101,7 @@ def test_force_needs_a_reason_and_a_confirmation(page: Page, cluster: Cluster) -
     check_layout(page, "force")
 
     confirm(dialog)
-    expect(dialog.get_by_role("status")).to_have_text("The place was released by force.")
+    expect(dialog.get_by_role("status")).to_have_text("The queue entry was released by force.")
     page.keyboard.press("Enter")
     expect(dialog).to_be_hidden()
     expect(column(page, "Holder", "Owner")).to_have_text(["patient"])
@@ -136,7 +136,7 @@ def test_a_request_that_reaches_no_holder_says_so(page: Page, cluster: Cluster) 
     page.keyboard.type("deploy")
     page.keyboard.press("Enter")
     expect(page.get_by_role("dialog")).to_contain_text("has not reached the holder")
-    expect(column(page, "Holder", "Owner")).to_contain_text("by the web page: deploy")
+    expect(column(page, "Holder", "Owner")).to_contain_text("by the web UI: deploy")
     assert cluster.owners("deaf") == ["script"]
 
 

@@ -29,12 +29,12 @@ def log_in(page: Page, user: str, password: str = PASSWORD) -> None:
 def test_a_login_leads_to_the_address_that_was_opened(page: Page, cluster: Cluster) -> None:
     page.goto(cluster.page("locks/payroll/secret"))
     log_in(page, "root", "wrong")
-    expect(page.get_by_role("alert")).to_have_text("The user or the password is wrong.")
+    expect(page.get_by_role("alert")).to_have_text("Wrong user name or password.")
     check_layout(page, "login")
     log_in(page, "root", cluster.root_password)
     expect(column(page, "Holder", "Owner")).to_have_text(["worker as root"])
     expect(page.get_by_role("banner")).to_contain_text("root")
-    expect(page.get_by_text("Logins are off")).to_have_count(0)
+    expect(page.get_by_text("Authentication is off")).to_have_count(0)
 
     page.get_by_role("button", name="Log out").click()
     expect(page.get_by_role("heading", name="Log in")).to_be_visible()
@@ -90,7 +90,7 @@ def test_data_vanish_with_the_right_and_with_the_login(page: Page, cluster: Clus
     cluster.call("v3/auth/user/revoke", name="leaving", role="leaving")
     expect(rows(page, "Holder")).to_have_count(0)
     cluster.call("v3/auth/user/changepw", name="leaving", password="another")
-    expect(page.get_by_text("Your login has ended")).to_be_visible()
+    expect(page.get_by_text("Your session has expired")).to_be_visible()
 
 
 def test_a_revocation_is_a_loss_only_if_another_user_makes_it(page: Page, cluster: Cluster) -> None:

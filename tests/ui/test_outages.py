@@ -64,7 +64,7 @@ def test_without_its_member_the_page_offers_the_others(page: Page, cluster: Clus
     cluster.do("pause", member=0)
     expect(freshness(page)).to_have_text("Stale")
     cluster.do("kill", member=0)
-    expect(page.get_by_role("alert")).to_have_text("This member does not answer.")
+    expect(page.get_by_role("alert")).to_have_text("This member is not responding.")
     expect(column(page, "Holder", "Owner")).to_have_text(["worker"])
     check_layout(page, "stale")
 

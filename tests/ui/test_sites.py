@@ -100,4 +100,4 @@ def test_the_operator_can_allow_a_site_and_a_name(tab: Page, site: str) -> None:
         for host in ("locks.test", "localhost"):
             tab.goto(f"http://{host}:{urlsplit(member).port}/ui/#/locks/deploy")
             expect(column(tab, "Holder", "Owner")).to_have_text(["worker"])
-            expect(tab.get_by_role("banner")).to_contain_text("Logins are off")
+            expect(tab.get_by_role("banner")).to_contain_text("Authentication is off")

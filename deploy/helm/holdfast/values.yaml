@@ -59,8 +59,9 @@ tls:
     requireCertificate: false
 
 auth:
-  # Required. With true, clients need a login from the first request on, and commands in the Pods log in as root. With false,
-  # every client that reaches a member has all rights. There is no default, because true would end the locks of an upgraded cluster.
+  # Required. With true, clients need credentials from the start, and commands in the Pods authenticate as root. With false,
+  # every client that reaches a member has full access. There is no default, because true would end the locks of an upgraded
+  # cluster.
   enabled: null
   # A Secret with root's `password`, and its bcrypt `hash`. By default the chart makes NAME-root with a random password,
   # and keeps it. With Argo CD, use a Secret of your own.
@@ -92,7 +93,7 @@ backup:
   # A PersistentVolumeClaim of your own, instead of `storage`.
   claimName: ""
   # With authentication: a Secret with the `username` and `password` of a user from `holdfast user add NAME --backups`:
-  # docs/operate/kubernetes.md#backups-without-root. Without it, backups log in as root if auth.enabled is set.
+  # docs/operate/kubernetes.md#backups-without-root. Without it, backups authenticate as root if auth.enabled is set.
   userSecretName: ""
 
 # Each Pod that starts waits for a snapshot, and begins a new cluster from it: docs/operate/backup.md#restore.

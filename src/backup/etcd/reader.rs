@@ -38,7 +38,7 @@ pub enum EtcdError {
     #[error("not an etcd database: the buckets \"key\" and \"meta\" are missing or empty")]
     NoState,
     #[error(
-        "the file is sound, but Holdfast cannot name a {kind} \"{name}\": names must be UTF-8 and not empty; \
+        "the file is intact, but Holdfast cannot name a {kind} \"{name}\": names must be UTF-8 and not empty; \
          delete that {kind} in etcd, and save a new snapshot"
     )]
     Name { kind: &'static str, name: String },

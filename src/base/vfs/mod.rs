@@ -42,9 +42,9 @@ pub use unsynced::UnsyncedVfs;
 pub use work::DiskActivity;
 
 /// Advice for damaged or missing files, the same for all of them.
-pub const REPLACE_MEMBER: &str = "keep the directory for examination, and replace the member: \
-    run `holdfast member replace NAME`, and start it as this prints; \
-    do not delete or edit single files, nor put back an earlier copy or a backup: acknowledged writes would be lost";
+pub const REPLACE_MEMBER: &str = "keep the directory for examination, and replace the member: run `holdfast member \
+    replace NAME`, and follow its instructions; do not delete or edit individual files, or put back an earlier copy \
+    or a backup: acknowledged writes would be lost";
 
 /// Advice for a member whose data is missing. Only its most recent data is safe: with older data it could
 /// contradict its earlier votes and acknowledgements.
@@ -54,7 +54,7 @@ pub const RESTORE_DIRECTORY: &str = "bring back the same directory that this mem
 pub fn remedy(kind: io::ErrorKind) -> &'static str {
     match kind {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "make room on the disk, which may lack bytes, inodes (`df -i`) or quota, and start this member again"
+            "free up disk space, inodes (`df -i`) or quota, and start this member again"
         }
         _ => "repair the disk and start this member again, or replace the member",
     }

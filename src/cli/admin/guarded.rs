@@ -93,6 +93,6 @@ fn unchecked(error: Error) -> Error {
     if !error.is(Cause::Denied) {
         return error;
     }
-    format!("{error}: the check for locks needs the right to read; --force deletes without it")
+    format!("{error}: checking for locks requires read permission; --force deletes without it")
         .into()
 }

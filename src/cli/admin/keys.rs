@@ -77,7 +77,7 @@ fn bytes(text: &OsString) -> Bytes {
 
 #[derive(Debug, Args)]
 pub struct Change {
-    /// Print what the keys had before
+    /// Print the previous values
     #[arg(long)]
     prev_kv: bool,
     /// Only while this exclusive lock is held with this token, as in "$HOLDFAST_FENCE". Repeatable
@@ -106,10 +106,10 @@ pub struct Put {
     /// Delete the key when this lease ends
     #[arg(long, value_name = "ID", default_value = "0", hide_default_value = true)]
     lease: String,
-    /// Keep the present value
+    /// Keep the current value
     #[arg(long)]
     ignore_value: bool,
-    /// Keep the present lease
+    /// Keep the current lease
     #[arg(long)]
     ignore_lease: bool,
     #[command(flatten)]

@@ -22,9 +22,10 @@ pub enum Action {
         holdfast member add member4=127.0.0.1:42379             under Compose\n  \
         holdfast member add d --peer-urls http://10.0.0.4:2380  with your own flags")]
     Add(Connected<Add>),
-    /// Remove a member for good
+    /// Remove a member permanently
     Remove(Connected<Named>),
-    /// Let a stopped member with lost or damaged data return as a new one. Its next start sets its old data aside
+    /// Replace a stopped member whose data is lost or damaged. On its next start, it moves its old data aside and
+    /// rejoins
     #[command(
         after_help = "Examples:\n  holdfast member replace c\n  holdfast member replace c=10.0.0.7    at another address"
     )]
@@ -134,7 +135,7 @@ pub(super) async fn move_leader(command: Connected<Named>) -> Result {
         }
         caller.endpoints = only;
         if caller.endpoints.probe().await.is_err() {
-            moved = Err("the leader is out of reach; add it to --endpoints".to_owned().into());
+            moved = Err("the leader is unreachable; add it to --endpoints".to_owned().into());
             continue;
         }
         moved = caller.change("Maintenance/MoveLeader", request).await;

@@ -33,7 +33,7 @@ pub struct Placed {
 pub struct Add {
     #[command(flatten)]
     placed: Placed,
-    /// Without a vote, until `member promote`
+    /// Add it as a non-voting learner, until `member promote`
     #[arg(long)]
     learner: bool,
 }
@@ -254,14 +254,14 @@ pub(super) async fn replace(command: Connected<Replace>) -> Result {
             .map_or(Ok(()), |placed| line(format!("\n{}", endpoint_advice(folder, placed))));
     }
     let hint = if old.name.is_empty() {
-        "\n\nThe cluster has no name for this member yet: write its name in place of NAME."
+        "\n\nThe cluster has no name for this member yet: replace NAME with its name."
     } else {
         ""
     };
     let listed = initial_cluster(name, &answer);
     line(format!(
-        "Member {called} replaced. Start it again, and it sets its old data aside. Unless the Helm chart or\n\
-         `holdfast init` has made its settings, give it these, so that it cannot begin a second cluster:\n\n{}\n\n\
+        "Member {called} replaced. Start it again, and it moves its old data aside. Unless its settings come from\n\
+         the Helm chart or `holdfast init`, set these, so that it cannot bootstrap a second cluster:\n\n{}\n\n\
          In a configuration file, set these:\n\n\
          initial-cluster: {listed:?}\ninitial-cluster-state: existing{hint}",
         joining_variables(name, &listed, &peer_urls),
@@ -276,7 +276,7 @@ pub(super) async fn remove(command: Connected<Named>) -> Result {
     line(format!("Member {:x} removed", old.id))?;
     let Some(folder) = change.write(update.as_ref())? else { return Ok(()) };
     line(format!(
-        "\n{}\n\nTake it out of the endpoints of your clients, and run:\n\n  {}",
+        "\n{}\n\nRemove it from your clients' endpoints, and run:\n\n  {}",
         folder.stop_advice(),
         folder.load_command()
     ))
@@ -310,7 +310,7 @@ pub(super) async fn update(command: Connected<Placed>) -> Result {
 
 fn endpoint_advice(folder: &Folder, member: &init::Member) -> String {
     format!(
-        "Add {} to the endpoints of your clients, and run:\n\n  {}",
+        "Add {} to your clients' endpoints, and run:\n\n  {}",
         member.endpoint(),
         folder.load_command()
     )

@@ -38,7 +38,7 @@ pub enum Command {
     Get(Connected<keys::Get>),
     /// Delete keys
     Del(Connected<keys::Del>),
-    /// Print the changes of keys as they happen
+    /// Print changes to keys as they happen
     Watch(Connected<watch::Watch>),
     /// Grant, renew, list and revoke leases
     #[command(subcommand)]
@@ -46,7 +46,7 @@ pub enum Command {
     /// List, add, replace and remove members
     #[command(subcommand)]
     Member(members::Action),
-    /// Make another member the leader
+    /// Transfer Raft leadership to another member
     MoveLeader(Connected<members::Named>),
     /// Manage users
     #[command(subcommand)]
@@ -60,7 +60,7 @@ pub enum Command {
     /// List and clear alarms
     #[command(subcommand)]
     Alarm(upkeep::Alarm),
-    /// Drop the history of keys before a revision
+    /// Discard the key history before a revision
     #[command(alias = "compaction")]
     Compact(Connected<upkeep::Compact>),
     /// Show each user's connections, sessions, queue entries and leases, and the largest prefixes

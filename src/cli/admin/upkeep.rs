@@ -30,7 +30,7 @@ pub enum Lease {
     Grant(Connected<Grant>),
     /// End a lease, and delete its keys
     Revoke(Connected<Risky<Id>>),
-    /// Print how long a lease still lasts
+    /// Print a lease's remaining time
     Timetolive(Connected<TimeToLive>),
     /// List the leases
     List(Connected<Listing>),
@@ -241,7 +241,7 @@ pub(super) async fn alarm(action: Alarm) -> Result {
 #[derive(Debug, Args)]
 #[command(mut_args = as_in_go)]
 pub struct Compact {
-    /// The oldest revision to keep, or `now` for the present one
+    /// The oldest revision to keep, or `now` for the current one
     revision: String,
     /// No effect in Holdfast, which frees the quota at once. etcd waits until it has removed the history
     #[arg(long)]

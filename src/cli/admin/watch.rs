@@ -28,14 +28,14 @@ const EXIT_CANCELLED: u8 = 5;
 const MAX_SILENCE: Duration = Duration::from_secs(7);
 
 #[derive(Debug, Args)]
-#[command(mut_args = as_in_go, after_help = "It waits out an outage, unless --command-timeout is given.\n\nExample:\n  holdfast watch config/ --prefix")]
+#[command(mut_args = as_in_go, after_help = "It waits out an outage, unless you pass --command-timeout.\n\nExample:\n  holdfast watch config/ --prefix")]
 pub struct Watch {
     #[command(flatten)]
     span: Span,
     /// Begin at this revision
     #[arg(long, value_name = "REVISION")]
     rev: Option<i64>,
-    /// Also print what each key had before
+    /// Also print each key's previous value
     #[arg(long)]
     prev_kv: bool,
     #[command(flatten)]

@@ -50,7 +50,7 @@ impl Connection {
         let uri: Uri = url.parse().map_err(|error| malformed(format!("{error}")))?;
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial(&uri))
             .await
-            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer within 5 s"))??;
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no response within 5 s"))??;
         let (requests, connection) = Builder::new(TokioExecutor::new())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

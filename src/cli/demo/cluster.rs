@@ -137,12 +137,12 @@ impl Cluster {
             let request = MoveLeaderRequest { target_id: other.id };
             within(CALL_TIMEOUT, MaintenanceClient::new(channel.clone()).move_leader(request))
                 .await?;
-            moved = format!("{name} serves your page, so {} has taken over from it. ", other.name);
+            moved = format!("{name} serves your web UI, so {} has taken over from it. ", other.name);
             leader = self.index_of(&other.name).ok_or(DemoError::NoLeader)?;
         }
         self.members[leader].process = None;
         let effect = match self.channel().is_ok() {
-            true => "The others elect a new one while the holders work on.",
+            true => "The others elect a new one while the holders keep working.",
             false => "The majority is gone, so no lock is granted and the holders stop.",
         };
         Ok(format!("{moved}Killed the leader, {}. {effect}", self.members[leader].name))

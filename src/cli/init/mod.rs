@@ -74,7 +74,7 @@ pub struct Options {
     /// With --compose: the image of the members [default: holdfast]
     #[arg(long, value_name = "NAME", value_parser = compose::image, requires = "compose", conflicts_with_all = ["add", "renew", "update", "recover"])]
     image: Option<String>,
-    /// Make missing files again, and follow changes of members that were made without this folder. Name only the members
+    /// Recreate missing files, and pick up membership changes that were made without this folder. Name only the members
     /// that are new or have moved
     #[arg(long, group = "action")]
     update: bool,
@@ -84,7 +84,7 @@ pub struct Options {
     /// With --update: no longer trust the CAs that --recover has replaced
     #[arg(long, requires = "update", conflicts_with_all = ["add", "renew", "recover", "compose"])]
     drop_old_authorities: bool,
-    /// Prepare the folders of further members, without asking the cluster. `holdfast member add NAME=HOST` does it all
+    /// Only prepare the folders of additional members. `holdfast member add NAME=HOST` also adds them to the cluster
     #[arg(long, group = "action")]
     add: bool,
     /// Replace the certificates in the folders of all members
@@ -93,7 +93,7 @@ pub struct Options {
     /// Recreate lost folders, with new CAs, from a copy of one member's folder and root's credentials
     #[arg(long, value_name = "FOLDER", group = "action")]
     recover: Option<PathBuf>,
-    /// A further host name or address by which clients reach the members, such as that of a balancer. Repeatable
+    /// An additional host name or address at which clients reach the members, such as a load balancer's. Repeatable
     #[arg(long, value_name = "HOST", value_parser = plan::host, conflicts_with_all = ["add", "update"])]
     client_host: Vec<String>,
     /// How long the members' certificates are valid

@@ -147,7 +147,7 @@ impl Plan {
             } else if known.host == new.host && known.port.abs_diff(new.port) <= 1 {
                 "would share a port: pass other hosts, or HOST:PORT with ports that are at least 2 apart"
             } else if known.published.is_some() && known.published == new.published {
-                "would share a port: give each its own HOST:PORT"
+                "would share a port: assign each its own HOST:PORT"
             } else if known.is_local() != new.is_local() {
                 "cannot reach each other, because only one has a loopback address"
             } else {
@@ -190,8 +190,8 @@ impl Plan {
         let settings = format!(
             "\
 # The settings of one member. `holdfast server --help` lists more, and `holdfast check --config-file` checks them.
-# Paths are relative to this file. The data are in data/, unless --data-dir or ETCD_DATA_DIR is set.
-# Once the cluster runs, the member adds a file founded-ID here, which keeps it from beginning a second cluster.
+# Paths are relative to this file. The data is in data/, unless --data-dir or ETCD_DATA_DIR is set.
+# Once the cluster runs, the member adds a file founded-ID here, which keeps it from bootstrapping a second cluster.
 holdfast-portable: true
 name: '{}'
 {urls}
@@ -327,7 +327,7 @@ pub fn hash(password: &str) -> Result<String> {
 
 fn random() -> Result<[u8; 16]> {
     let mut bytes = [0; 16];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "this system gives no random numbers")?;
+    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| "this system provides no random numbers")?;
     Ok(bytes)
 }
 

@@ -22,7 +22,7 @@ const NEXT_STEPS: &str = "\
 The new folders have new CAs, and trust the old ones too. Finish each step before the next:
 
   1. Copy only ca.crt and peer-ca.crt to each member, and reload it.
-  2. Give ca.crt to all clients. A client that has not loaded it cannot connect after step 3.
+  2. Distribute ca.crt to all clients. A client that has not loaded it cannot connect after step 3.
   3. Copy peer.pem and server.pem to each member, and reload it.
   4. Run `holdfast init --update --drop-old-authorities`, copy the files that it names, reload each member, and repeat step 2.
 

@@ -80,7 +80,8 @@ pub async fn run(options: &Options) -> Result<String> {
         report.push('\n');
     }
     if drops_old_authorities {
-        report += "To end the trust at once, reload each member after the copy, and give ca.crt to all clients.\n\n";
+        report += "To stop trusting the old CAs now, reload each member after the copy, and distribute ca.crt to all \
+                   clients.\n\n";
     }
     Ok(format!("{report}Now run:\n\n  . {}", quoted(&out.join(ADMIN_FILE).display().to_string())))
 }

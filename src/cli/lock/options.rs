@@ -26,7 +26,7 @@ pub struct LockOptions {
     name: String,
 
     /// Hold this lock too, in the same mode. All are granted together. Such requests cannot deadlock each other, but can
-    /// with commands that take the same locks one inside the other. Repeatable
+    /// deadlock with commands that nest the same locks. Repeatable
     #[arg(long, value_name = "NAME")]
     and: Vec<String>,
 
@@ -161,7 +161,7 @@ impl LockOptions {
             ("--shared", self.share.shared, exclusive),
             ("--limit", self.share.limit.is_some(), exclusive),
             ("--and", !self.and.is_empty(), "a run has one name; let the command take other locks"),
-            ("--try", hold.only_try, "each machine waits as a reserve; --wait limits that"),
+            ("--try", hold.only_try, "each machine waits as a standby; --wait limits that"),
             (
                 "--hold-at-least",
                 hold.hold_at_least.is_some(),
@@ -208,9 +208,9 @@ The command receives these variables:
   HOLDFAST_ONCE_ID              with --once: the id
   HOLDFAST_ONCE_ATTEMPT         with --once: the number of this attempt, from 1
 The names of --and have HOLDFAST_FENCE_2, HOLDFAST_FLOOR_2, HOLDFAST_SLOT_2, and so on.
-ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE are removed, unless --keep-login is given.
+ETCDCTL_USER, ETCDCTL_PASSWORD and HOLDFAST_PASSWORD_FILE are removed, unless you pass --keep-login.
 
-Signals are passed on to the command. To stop a process means SIGTERM, and SIGKILL after --grace.
+Signals are passed on to the command. Stopping a process means SIGTERM, then SIGKILL after --grace.
   The command succeeds         The lock is released, and processes that it has left continue.
   The command fails            Its other processes get --grace to finish, and are then stopped.
                                A daemon that has left by setsid continues, except with --once.
@@ -226,14 +226,14 @@ gets the terminal only when it uses it. Ansible then skips its questions, so put
 -- bash -o pipefail -c 'ansible-playbook site.yml | tee log'
 
 Exit codes: the command's own (128 + N if signal N killed it), 74 lost or transferred,
-75 not acquired, 76 cluster out of reach, 124 stopped by --max-time, 126 and 127 the command
+75 not acquired, 76 cluster unreachable, 124 stopped by --max-time, 126 and 127 the command
 cannot be run, 1 refused, 2 wrong usage. With --once: 0 done here or elsewhere, 77 no attempt
 left, 78 the result may not be recorded.";
 
 /// The options that `lock` and `elect` have in common.
 #[derive(Debug, Clone, Args)]
 pub struct HoldOptions {
-    /// Maximum time to wait, also for the first connection, as in 500ms, 30s, 5m [default: unlimited; for
+    /// Maximum time to wait, including the first connection, as in 500ms, 30s, 5m [default: unlimited; for
     /// lock --once, enough for all attempts]
     #[arg(long, value_parser = duration::parse)]
     wait: Option<Duration>,
@@ -255,7 +255,7 @@ pub struct HoldOptions {
     #[arg(long, default_value = "5s", value_parser = duration::parse)]
     grace: Duration,
 
-    /// Keep the lock for this long after the grant, also if the command has ended earlier
+    /// Keep the lock for this long after the grant, even if the command exits earlier
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, requires = "command")]
     pub hold_at_least: Option<Duration>,
 

@@ -33,7 +33,7 @@ pub(super) async fn print(
         return write(history.places.iter().map(line).collect());
     }
     if history.places.is_empty() {
-        notice::print("this lock has no history; `holdfast locks show` has its present holder");
+        notice::print("this lock has no history; `holdfast locks show` shows its current holder");
     }
     write(format(&history))
 }
@@ -108,7 +108,7 @@ fn how(place: &PastPlace) -> String {
     let by = caller(place).map(|caller| format!(" by {caller}")).unwrap_or_default();
     let end = match place.end() {
         End::Released | End::Revoked if !place.granted && by.is_empty() => "gave up",
-        End::Released if !place.granted => &format!("gave up: its place was removed{by}"),
+        End::Released if !place.granted => &format!("gave up: its queue entry was removed{by}"),
         End::Released => &place
             .exit_code
             .map_or(format!("released{by}"), |code| format!("released{by}, exit code {code}")),

@@ -112,7 +112,7 @@ enum Action {
     /// Release your own lock by its handle, or remove any holder or waiter by force. That holder may still be working
     #[command(override_usage = RELEASE_USAGE)]
     Release {
-        /// What `locks acquire` has printed. The exit code is 74 if the lock was lost or released before
+        /// The handle that `locks acquire` printed. The exit code is 74 if the lock was lost or released before
         #[arg(long, conflicts_with_all = ["name", "token", "reason", "by"])]
         handle: Option<String>,
         /// Name of the lock
@@ -337,12 +337,13 @@ async fn release(
         }
         released => released?,
     };
-    let mut places = table::holders(&before).iter().chain(&before.waiters);
-    let place = places.find(|place| place.token == token);
-    let owner = place.map_or_else(|| "a holder that no longer exists".to_owned(), owner_text);
+    let holder = table::holders(&before).iter().find(|place| place.token == token);
+    let place = holder.or_else(|| before.waiters.iter().find(|place| place.token == token));
+    let owner = place.map_or_else(|| format!("the client with token {token}"), owner_text);
     let text = match common.output.is_json() {
         true => json_line(&json!({ "name": name, "token": token, "taken_from": owner })),
-        false => format!("taken from {owner}\n"),
+        false if holder.is_some() => format!("taken from {owner}\n"),
+        false => format!("removed {owner} from the queue\n"),
     };
     write(text)
 }
@@ -459,7 +460,7 @@ async fn next_message<T>(
         Some(Ok(Some(message))) => return Ok(Ok(message)),
         Some(Ok(None)) => "the stream ended".to_owned(),
         Some(Err(status)) => reason(&status),
-        None => return Ok(Err(format!("{address}: it does not answer, or has no leader"))),
+        None => return Ok(Err(format!("{address}: it does not respond, or has no leader"))),
     };
     endpoints.rotate();
     Ok(Err(format!("{address}: {why}")))

@@ -56,7 +56,7 @@ Example:
 Waiting candidates ahead of the chosen one go to the end of the queue. Then the leader stops its work;
 a leading holdfast elect stops its command and exits with 74.
 
-Exit codes: 0 the candidate leads, 1 it does not and standard error says why, 76 cluster out of reach.";
+Exit codes: 0 the candidate leads, 1 it does not and standard error says why, 76 cluster unreachable.";
 
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {

@@ -86,7 +86,7 @@ fn unreadable(folder: &Folder, error: &std::io::Error) -> String {
 /// Warns of wrong settings now, and not only after a crash.
 pub async fn check(cluster: &ClusterOptions) {
     if let Err(error) = async { end(&mut cluster.open()?, LeaseId::NONE).await }.await {
-        notice::print(format_args!("warning: reap could free no locks now: {}", explain(&error)));
+        notice::print(format_args!("warning: reap cannot free locks at the moment: {}", explain(&error)));
     }
 }
 
@@ -119,7 +119,7 @@ pub async fn end_leases(folder: &Folder, cluster: &ClusterOptions) -> Result<(),
         Ok(Ok(0)) => notice::print("the leases of a program that has ended are already gone"),
         Ok(Ok(_)) => notice::print("freed the locks of a program that has ended"),
         Ok(Err(error)) => return Err(failed(explain(&error))),
-        Err(_) => return Err(failed(format!("the cluster has not answered within {limit:?}"))),
+        Err(_) => return Err(failed(format!("the cluster did not respond within {limit:?}"))),
     }
     Ok(())
 }

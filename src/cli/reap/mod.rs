@@ -35,9 +35,9 @@ const HELP: &str = "\
 The program must use a Holdfast library, `holdfast lock` or `holdfast elect`, and stay in the foreground. When it ends,
 its other processes get SIGTERM, and SIGKILL a second later. Then its locks are freed, and recorded as lost in a crash.
 If reap is killed too, the next reap with that folder frees them, provided that the killed one was process 1 of a
-container, or that its cgroup is empty. In any doubt, reap says why and leaves the locks to their TTL.
+container, or that its cgroup is empty. If in doubt, reap logs why and lets the locks expire.
 
-Give reap the same endpoints and credentials as the program. Signals, the terminal and the exit code pass through.
+reap needs the same endpoints and credentials as the program. Signals, the terminal and the exit code pass through.
 Without a program, the exit code is 1 if the folder or the cluster could not be used.
 
 Examples:

@@ -92,7 +92,7 @@ fn summary(
     let alarms = if alarms.is_empty() { "none".to_owned() } else { alarms.join(", ") };
     let mut lines = vec![("quorum", tolerance), ("store", store), ("alarms", alarms)];
     if overview.auth_enabled == Some(false) {
-        lines.push(("logins", "off: every client has all rights".to_owned()));
+        lines.push(("auth", "off: every client has full access".to_owned()));
     }
     // etcd reports neither locks nor backups.
     if let Some((held, waiters)) = newest.locks_held.zip(newest.lock_waiters) {

@@ -209,7 +209,7 @@ impl Trust {
             let problem = if self.revocations.iter().any(|list| list.revokes(info)) {
                 return Err(CertificateError::Revoked);
             } else if below > 0 && !info.is_authority() {
-                "has signed the presented one but is no authority; sign with a certificate that has \
+                "has signed the presented one but is not a CA; sign with a certificate that has \
                  CA:TRUE and keyCertSign, or add the presented one to the trusted ones"
                     .to_owned()
             } else if now.as_secs() < begin.as_secs() {
@@ -219,7 +219,7 @@ impl Trust {
             } else if !info.allows_purpose(purpose) {
                 format!("lacks {purpose_name} in its extendedKeyUsage; sign it again with that")
             } else if below > 0 && !info.allows_intermediates(below - 1) {
-                "has more authorities below it than its pathlen allows; sign with one of fewer levels"
+                "has more CAs below it than its pathlen allows; use a shorter chain"
                     .to_owned()
             } else {
                 continue;
@@ -346,8 +346,8 @@ pub fn with_remedy(error: io::Error) -> io::Error {
     let text = match (cause.downcast_ref(), cause.downcast_ref()) {
         (Some(Refusal(text)), _) => text,
         (_, Some(webpki::Error::CaUsedAsEndEntity)) => {
-            "the presented certificate is a CA certificate (CA:TRUE) that is not in the file of trusted \
-             authorities; add it there, or sign one with basicConstraints=CA:FALSE"
+            "the presented certificate is a CA certificate (CA:TRUE) that is not in the file of trusted CAs; add it \
+             there, or sign one with basicConstraints=CA:FALSE"
         }
         (_, Some(webpki::Error::UnsupportedCertVersion)) => {
             "the presented certificate is of X.509 version 1; sign it again with an extension, for \
@@ -365,15 +365,15 @@ fn limit(error: &webpki::Error) -> Option<&'static str> {
         webpki::Error::UnsupportedCriticalExtension => {
             "a certificate of the chain has a critical extension that Holdfast does not support, such as \
              certificatePolicies; issue it without marking that as critical, or add that certificate to the \
-             trusted ones if it is an authority"
+             trusted ones if it is a CA"
         }
         webpki::Error::NameConstraintViolation => {
-            "an authority's nameConstraints exclude a name of the certificate, or restrict subjects, URIs or e-mail \
-             addresses, which Holdfast cannot check; remove such names from the certificate, or use an authority \
-             that restricts only hosts and IP addresses"
+            "a CA's nameConstraints exclude a name of the certificate, or restrict subjects, URIs or e-mail \
+             addresses, which Holdfast cannot check; remove such names from the certificate, or use a CA that \
+             restricts only hosts and IP addresses"
         }
         webpki::Error::MalformedDnsIdentifier => {
-            "an authority has nameConstraints, and Holdfast cannot check a name of the certificate against them, \
+            "a CA has nameConstraints, and Holdfast cannot check a name of the certificate against them, \
              such as a wildcard before a single label (*.etcd); list the hosts instead"
         }
         _ => return None,

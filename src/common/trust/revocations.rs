@@ -42,7 +42,7 @@ impl RevocationList {
         match RevocationList::parse(der) {
             Ok(list) if !list.is_indirect => Ok(list),
             Ok(_) => {
-                Err("it is an indirect revocation list; give one list of each authority".to_owned())
+                Err("it is an indirect revocation list; provide one list per CA".to_owned())
             }
             Err(error) => Err(format!(
                 "it is not a revocation list ({error}); make one with `openssl ca -gencrl`"

@@ -155,7 +155,8 @@ impl Account {
             user = %self.payer(),
             reason,
             budget_bytes = self.budget.limit_bytes(),
-            "closed a client's connection to make room; see what each user has with `holdfast usage`, or raise this member's limit"
+            "closed a client's connection to free resources; see what each user has with `holdfast usage`, or raise \
+             this member's limit"
         );
     }
 }

@@ -173,7 +173,7 @@ impl Budget {
         candidates.retain(|it| it.user_size > kept_size && it.payer != *payer);
         candidates.retain(|it| it.account.holdings.load(Relaxed) == 0 && !it.has_session);
         for candidate in &candidates {
-            candidate.account.close("a far smaller user needs the room");
+            candidate.account.close("a far smaller user needs the capacity");
         }
         if candidates.is_empty() {
             *lock(&self.searched_in_vain_at) = Some(Instant::now());

@@ -36,7 +36,7 @@ impl fmt::Display for Limit {
             Limit::LockStreams => write!(f, "{MAX_LOCK_STREAMS} streams; close unused ones"),
             Limit::Polls => write!(
                 f,
-                "{MAX_POLLS} waiting requests and kept places; repeat a poll with the same request_id"
+                "{MAX_POLLS} waiting requests and retained queue entries; repeat a poll with the same request_id"
             ),
         }?;
         f.write_str("; `holdfast usage` shows what each user has")

@@ -148,7 +148,7 @@ impl Router {
         {
             Ok(Ok(accepted)) => accepted.into_inner(),
             Ok(Err(status)) => return status,
-            Err(_) => return Status::unavailable("no answer within the deadline"),
+            Err(_) => return Status::unavailable("no response within the deadline"),
         };
         let (proposals, queue) = mpsc::channel(PROPOSALS_QUEUED);
         let stream = ProposalStream { term, number, proposals };

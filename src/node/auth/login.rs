@@ -60,7 +60,7 @@ impl Attempt<'_> {
         tracing::warn!(
             user,
             peer,
-            "a login has used an old password; give this client the new one before the deadline that \
+            "a login has used an old password; update this client's password before the deadline that \
              `holdfast user get` shows"
         );
     }

@@ -101,7 +101,7 @@ pub async fn ping_anew(
     let cause = match tokio::time::timeout(limit, ping).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(status)) => cause(&status),
-        Err(_) => "no answer".to_owned(),
+        Err(_) => "no response".to_owned(),
     };
     let name = if member.name.is_empty() { member.id.to_string() } else { member.name.clone() };
     Err(Drift::Unreachable { name, reason: format!("{}: {cause}", member.peer_urls.join(",")) })

@@ -63,7 +63,7 @@ impl Leadership {
         }
         tracing::warn!(
             target: CHANGE,
-            "no majority has responded for an election timeout, so this member gives up its leadership"
+            "no majority has responded for an election timeout, so this member steps down as leader"
         );
         self.resign(term).await
     }

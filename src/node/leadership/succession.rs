@@ -131,7 +131,10 @@ impl Leadership {
         let Some(target) = target.map(MemberId) else { return Ok(()) };
         if rank == Rank::Behind {
             // `move_leader` and the names of members depend on the applied state, which is old.
-            tracing::warn!(target: CHANGE, to_id = %target, "this member gives up its leadership, because it is behind in applying the log");
+            tracing::warn!(
+                target: CHANGE, to_id = %target,
+                "this member steps down as leader, because it is behind in applying the log"
+            );
             return self.begin_transfer(target.0).await;
         }
         let to = self.replica.member_name(target);
@@ -140,9 +143,9 @@ impl Leadership {
             DiskSpace::Low | DiskSpace::Full => "a disk that is nearly full",
         };
         match self.move_leader(target).await {
-            Ok(()) => tracing::info!(to, "handed the leadership over, because of {cause}"),
+            Ok(()) => tracing::info!(to, "transferred leadership because of {cause}"),
             Err(failure) => {
-                tracing::warn!(to, %failure, "a hand-over because of {cause} has failed, and is repeated later");
+                tracing::warn!(to, %failure, "a leadership transfer because of {cause} failed, and will be retried");
                 *retry_at =
                     Instant::now() + RETRY_AFTER_TIMEOUTS * self.replica.limits.election_timeout;
             }
@@ -153,7 +156,7 @@ impl Leadership {
     /// Does not wait for the result, which an unfit member never receives. Its heartbeats end, so if `target` fails, the
     /// others elect a leader.
     async fn step_down(&self, term: u64, target: Option<u64>) -> Result<(), Failure> {
-        tracing::warn!(target: CHANGE, "this member gives up its leadership, because its disk is full or stalled");
+        tracing::warn!(target: CHANGE, "this member steps down as leader, because its disk is full or stalled");
         match target {
             Some(target) => self.begin_transfer(target).await,
             None => self.resign(term).await,

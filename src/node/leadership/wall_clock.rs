@@ -52,7 +52,7 @@ impl WallClock {
         let offset_ms = wall_ms - now.since(Timestamp(0)).as_millis() as i64;
         let note = Note::Clock { since: leading.resumed_at(), offset_ms };
         if let Err(failure) = self.proposer.propose(None, Command::Note(note)).await {
-            tracing::debug!(%failure, "the time of day is not noted yet");
+            tracing::debug!(%failure, "the wall-clock time is not recorded yet");
         }
     }
 

@@ -88,7 +88,7 @@ impl Leases {
         if renewed.ttl_seconds.len() != batch.ids.len()
             || renewed.key_revisions.len() != batch.keys.len()
         {
-            return Err(Status::internal("the leader's answer does not match the renewals"));
+            return Err(Status::internal("the leader's response does not match the renewals"));
         }
         Ok(renewed)
     }

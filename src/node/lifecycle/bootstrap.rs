@@ -81,8 +81,8 @@ impl Member {
             tokio::select! {
                 biased;
                 Ok(_) = restart.wait_for(|wanted| *wanted) => return
-                    "this member received a snapshot that does not fit into memory beside its current \
-                     state: restarting with the new state",
+                    "this member received a snapshot that does not fit into memory alongside its current state: \
+                     restarting with the new state",
                 Ok(_) = participation.wait_for(|it| *it == Participation::Replaced) => return
                     "this member was removed and added again: restarting as the new member",
                 else => {}

@@ -70,12 +70,12 @@ pub enum DataDirError {
     #[error("data dir {path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "data dir {0} is in use by another process: stop that one, or give this one another --data-dir"
+        "data dir {0} is in use by another process: stop that one, or choose another --data-dir"
     )]
     InUse(PathBuf),
     #[error(
         "data dir {path} belongs to member {found:?}, not {wanted:?}: \
-         start with --name {found}, or give this member another --data-dir"
+         start with --name {found}, or choose another --data-dir"
     )]
     OtherName { path: PathBuf, found: String, wanted: String },
     #[error(
@@ -85,7 +85,7 @@ pub enum DataDirError {
     OtherFormat { path: PathBuf, found: u32 },
     #[error(
         "data dir {path} was written in format {found}, before the first release, but this release only reads format \
-         {FORMAT}: save a snapshot with the program that wrote it, and restore that"
+         {FORMAT}: save a snapshot with the build that wrote it, and restore that"
     )]
     OldFormat { path: PathBuf, found: u32 },
     #[error("{path}: damaged: {reason}; {REPLACE_MEMBER}")]

@@ -24,12 +24,12 @@ pub enum StartError {
     #[error(
         "data dir {data_dir} is empty, but the cluster knows this member: it has lost its data and \
          must not vote as if it were new; {RESTORE_DIRECTORY}, or replace the member with \
-         `holdfast member replace NAME`, and start it as this prints"
+         `holdfast member replace NAME`, and follow its instructions"
     )]
     LostMember { data_dir: PathBuf },
     #[error(
         "the member has been permanently removed from the cluster: add it again with \
-         `holdfast member add`, and start it as this prints"
+         `holdfast member add`, and follow its instructions"
     )]
     Removed,
     #[error(

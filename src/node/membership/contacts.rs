@@ -285,7 +285,7 @@ impl Pinger {
             other_member = self.replica.member_name(member),
             other_urls = node.peer_urls.join(","),
             other_incarnation = %theirs,
-            "two clusters have begun with the same flags, and this member and other_member belong to \
+            "two clusters were bootstrapped with the same flags, and this member and other_member belong to \
              different ones. They refuse each other, and no data is changed. Decide which data to keep, \
              and replace the members that have the other data: see \"Two clusters with the same flags\" \
              in docs/recovery.md"
@@ -314,7 +314,7 @@ impl Pinger {
                 }
                 Ok(metadata)
             }
-            Err(_) => Err(Status::deadline_exceeded("no answer within the deadline")),
+            Err(_) => Err(Status::deadline_exceeded("no response within the deadline")),
         }
     }
 }
@@ -379,7 +379,7 @@ mod tests {
         let contacts = Contacts::default();
         let (one, two) = (MemberId(1), MemberId(2));
         let at = Duration::from_secs;
-        let silent = || Err(Status::deadline_exceeded("no answer"));
+        let silent = || Err(Status::deadline_exceeded("no response"));
         contacts.record(&[one, two], &[(one, Ok(())), (two, Ok(()))], at(1));
         contacts.record(&[one, two], &[(one, Ok(())), (two, silent())], at(2));
         assert_eq!((contacts.since(one), contacts.since(two)), (Some(at(1)), None));

@@ -304,7 +304,7 @@ impl DataLossCheck {
             let initialized = self.raft.initialize(self.founders.clone()).await;
             initialized.map_err(|error| match error.into_fatal() {
                 Some(fatal) => fatal.into(),
-                None => StartError::Raft("this member cannot begin the cluster".to_owned()),
+                None => StartError::Raft("this member cannot bootstrap the cluster".to_owned()),
             })?;
         }
         Ok(Participation::Allowed)
@@ -365,19 +365,19 @@ impl DataLossCheck {
             Blocker::Missing => tracing::warn!(
                 missing,
                 wait_left_s = left.map(|left| left.as_secs()),
-                "a majority of the founders has no data and waits for the missing ones, which may have \
-                 it. If the cluster is new or just restored, start them. To begin without them, restart the running \
-                 founders with --holdfast-wait-for-founders=0s, and remove that once the cluster runs: set it in their \
-                 configuration file if they have one, or else as HOLDFAST_WAIT_FOR_FOUNDERS. {IF_NOT_NEW}"
+                "a majority of the initial members has no data and waits for the missing ones, which may have it. If \
+                 the cluster is new or just restored, start them. To bootstrap without them, restart the running \
+                 members with --holdfast-wait-for-founders=0s, and remove that once the cluster runs: set it in \
+                 their configuration file if they have one, or else as HOLDFAST_WAIT_FOR_FOUNDERS. {IF_NOT_NEW}"
             ),
             Blocker::NoMajority => tracing::warn!(
                 missing,
-                "this member has no data and waits for a majority of the founders. If the cluster is new or just \
-                 restored, start them. {IF_NOT_NEW}"
+                "this member has no data and waits for a majority of the initial members. If the cluster is new or \
+                 just restored, start them. {IF_NOT_NEW}"
             ),
             Blocker::Begun => tracing::warn!(
                 missing,
-                "this member has no data and waits for founders that are starting, or that have data and no \
+                "this member has no data and waits for initial members that are starting, or that have data and no \
                  majority. If the cluster is new or just restored, start the others. {IF_NOT_NEW}"
             ),
             Blocker::Outdated => tracing::warn!(
@@ -389,8 +389,8 @@ impl DataLossCheck {
             ),
             Blocker::OtherCluster => tracing::warn!(
                 missing,
-                "this member has no data and will not bootstrap a cluster while a founder's address is \
-                 used by a member of another cluster"
+                "this member has no data and will not bootstrap a cluster while an initial member's address is used \
+                 by a member of another cluster"
             ),
         }
     }
@@ -415,15 +415,15 @@ impl DataLossCheck {
             match absence {
                 Absence::Down(_) => {}
                 Absence::Failed(error) => {
-                    tracing::warn!(member = name, %urls, error, "cannot connect to this founder; retrying");
+                    tracing::warn!(member = name, %urls, error, "cannot connect to this initial member; retrying");
                 }
                 Absence::OtherCluster => tracing::warn!(
                     member = name, %urls,
-                    "a member of another cluster is at this founder's address: to join that cluster, run \
+                    "a member of another cluster is at this initial member's address: to join that cluster, run \
                      `holdfast member add` or `holdfast member replace`, check that `holdfast member list` has this \
                      member's peer URL, and restart this member. If that cluster is unrelated, correct the URL in \
-                     --initial-cluster; founders need equal lists and tokens. Where a cluster was restored from a \
-                     snapshot, restore all its members from the same one"
+                     --initial-cluster; all initial members need the same list and token. Where a cluster was \
+                     restored from a snapshot, restore all its members from the same one"
                 ),
             }
         }
@@ -451,7 +451,7 @@ impl DataLossCheck {
                 }
                 None => {
                     let (member, error) = (&node.name, status.message());
-                    tracing::warn!(member, error, "this founder answers with an error; retrying");
+                    tracing::warn!(member, error, "this initial member responds with an error; retrying");
                     ProbeResult::Received(PeerVerdict::Begun)
                 }
             },

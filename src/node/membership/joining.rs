@@ -174,7 +174,7 @@ pub(crate) async fn fetch_introduction(
 ) -> Result<Introduction, Status> {
     let mut client = links::join_client(peer_urls, dial)?;
     let response = tokio::time::timeout(DEADLINE, client.introduce(frame::encode(&())?)).await;
-    let response = response.map_err(|_| Status::deadline_exceeded("no answer"))??;
+    let response = response.map_err(|_| Status::deadline_exceeded("no response"))??;
     frame::decode(response.get_ref())
 }
 

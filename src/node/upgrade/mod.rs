@@ -187,7 +187,7 @@ impl Upgrade {
                     let member = self.replica.member_name(*member);
                     tracing::warn!(
                         member,
-                        "no clients are served until a majority reports its release: a member does not answer"
+                        "no clients are served until a majority reports its release: a member does not respond"
                     );
                 }
             }
@@ -273,7 +273,8 @@ impl Upgrade {
         let version = self.replica.cluster_version();
         match obstacle {
             Obstacle::Unreachable(member) => tracing::info!(
-                %version, member = self.replica.member_name(*member), "the cluster version does not rise: a member does not answer"
+                %version, member = self.replica.member_name(*member),
+                "the cluster version does not rise: a member does not respond"
             ),
             Obstacle::OlderRelease(member, release) if *release < Release::PREVIOUS => {
                 tracing::error!(

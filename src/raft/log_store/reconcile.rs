@@ -37,7 +37,7 @@ impl LogStore {
         if purged > applied.map(|applied| applied.index) {
             let applied = applied.map_or("nothing".to_owned(), |id| format!("entry {}", id.index));
             let text = format!(
-                "it begins after entry {}, but the state beside it holds {applied}, so the state is an \
+                "it begins after entry {}, but the stored state is at {applied}, so the state is an \
                  outdated copy; {REPLACE_MEMBER}",
                 purged.unwrap_or(0)
             );

@@ -154,17 +154,19 @@ fn report(state: DiskState) {
     let free_bytes = state.free_bytes;
     match state.room {
         DiskSpace::Enough => {
-            tracing::info!(target: CHANGE, free_bytes, "the disk has room again")
+            tracing::info!(target: CHANGE, free_bytes, "the disk has free space again")
         }
         DiskSpace::Low => tracing::warn!(target: CHANGE,
             free_bytes,
             low_bytes = LOW_BYTES,
-            "the disk is nearly full: make room; without room on the leader and on a majority, writes other than locks are refused"
+            "the disk is nearly full: free up space; unless the leader and a majority have free space, writes other \
+             than locks are refused"
         ),
         DiskSpace::Full => tracing::error!(target: CHANGE,
             free_bytes,
             full_bytes = FULL_BYTES,
-            "the disk is full: make room, and this member continues by itself; it may lack bytes or inodes, which `df -h` and `df -i` show"
+            "the disk is full: free up space, and this member continues by itself; it may lack bytes or inodes, \
+             which `df -h` and `df -i` show"
         ),
     }
 }

@@ -141,7 +141,7 @@ mod tests {
         assert!(refusal("").contains("is not NAME=URL"));
         assert_eq!(
             refusal("a=http://x:1,b=http://x:1"),
-            "--initial-cluster gives http://x:1 to both a and b; correct one of them"
+            "--initial-cluster assigns http://x:1 to both a and b; correct one of them"
         );
         assert_eq!(
             refusal("a=http://x:1,a=http://x:1/"),

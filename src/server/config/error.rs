@@ -16,12 +16,12 @@ pub enum ConfigError {
     )]
     NotAHash,
     #[error(
-        "a setting of protection has no effect, so this member would admit clients that it should keep out ({0}): \
+        "a security setting has no effect, so this member would admit clients that it should keep out ({0}): \
          correct or remove it. A password for root is set by --holdfast-root-password-hash, or by `holdfast init`"
     )]
     OpenToClients(String),
     #[error(
-        "a setting of protection has no effect, so strangers could take part in the cluster ({0}): correct or remove it"
+        "a security setting has no effect, so unauthorized peers could join the cluster ({0}): correct or remove it"
     )]
     OpenToPeers(String),
     #[error("--config-file={path}: {problem}")]
@@ -42,7 +42,7 @@ pub enum ConfigError {
          character, and without a space at either end"
     )]
     Name(String),
-    #[error("--name={0:?} has a slash, so it cannot name the data directory; give --data-dir, too")]
+    #[error("--name={0:?} has a slash, so it cannot name the data directory; set --data-dir too")]
     NameIsPath(String),
     #[error(
         "--election-timeout={election_ms} must be at least 5 times --heartbeat-interval=\
@@ -59,17 +59,17 @@ pub enum ConfigError {
     #[error("--log-rotation-config-json={json:?}: {problem}; write it like {{\"maxsize\": 100}}")]
     Rotation { json: String, problem: String },
 
-    #[error("--{given} needs --{missing}; give both")]
+    #[error("--{given} needs --{missing}; set both")]
     IncompleteKeyPair { given: &'static str, missing: &'static str },
-    #[error("{url} asks for TLS; give --{cert} and --{key}, or write http")]
+    #[error("{url} asks for TLS; set --{cert} and --{key}, or write http")]
     NoCertificate { url: String, cert: &'static str, key: &'static str },
     #[error(
         "--{flag} asks for TLS, but no URL of --{listen} does; write https there, or remove it"
     )]
     NotSecure { flag: &'static str, listen: &'static str },
-    #[error("{wants} needs --{flag}; give it, too")]
+    #[error("{wants} needs --{flag}; set it too")]
     NoAuthority { wants: String, flag: &'static str },
-    #[error("--{one} and --{other} exclude each other; remove one")]
+    #[error("--{one} and --{other} cannot be combined; remove one")]
     ConflictingAllowLists { one: &'static str, other: &'static str },
     #[error("--tls-max-version is older than --tls-min-version; set --tls-max-version=TLS1.3")]
     EmptyTlsVersionRange,
@@ -82,13 +82,13 @@ pub enum ConfigError {
         "--cors: {0:?} is not an origin; write it like https://admin.example:8443, or * for all"
     )]
     NotAnOrigin(String),
-    #[error("--{flag} is empty; give at least one URL, like --{flag}={example}")]
+    #[error("--{flag} is empty; set at least one URL, like --{flag}={example}")]
     NoUrl { flag: &'static str, example: &'static str },
     #[error("--{flag} lists {url} twice; remove one of them")]
     RepeatedUrl { flag: &'static str, url: String },
     #[error("--{flag}: {one} and {other} cannot both be listened on; remove one of them")]
     Overlapping { flag: &'static str, one: String, other: String },
-    #[error("--{one} and --{other} both listen on {address}; give one of them another port")]
+    #[error("--{one} and --{other} both listen on {address}; move one of them to another port")]
     SharedListener { one: &'static str, other: &'static str, address: String },
     #[error(
         "--advertise-client-urls is required when --listen-client-urls is set explicitly; set it \
@@ -97,12 +97,12 @@ pub enum ConfigError {
     AdvertiseClientUrlsMissing,
 
     #[error(
-        "--initial-cluster, --discovery-srv and --discovery-endpoints each list the members; give one of them"
+        "--initial-cluster, --discovery-srv and --discovery-endpoints each list the members; set only one of them"
     )]
     ConflictingMemberSources,
     #[error("--initial-cluster: {0:?} is not NAME=URL; write it like a=http://10.0.0.1:2380")]
     NotAMember(String),
-    #[error("--initial-cluster gives {url} to both {first} and {second}; correct one of them")]
+    #[error("--initial-cluster assigns {url} to both {first} and {second}; correct one of them")]
     SharedPeerUrl { url: String, first: String, second: String },
     #[error(
         "--initial-cluster does not list this member, --name={name}, only {listed}; add \

@@ -42,13 +42,13 @@ flags! {
     /// A separate directory for the log, for example on another disk [default: within --data-dir]
     WAL_DIR: Option<PathBuf> = Flag::new("wal-dir", "PATH", optional);
 
-    /// Do not sync the log to the disk. For tests only: a crash of the machine can lose confirmed writes
+    /// Do not sync the log to the disk. For tests only: a crash of the machine can lose acknowledged writes
     UNSAFE_NO_FSYNC: bool = Flag::switch("unsafe-no-fsync").default("false");
 
-    /// Create a new cluster from this member's data, once. For disaster recovery, when the other members are lost for good
+    /// Create a new cluster from this member's data, once. For disaster recovery, when the other members are permanently lost
     FORCE_NEW_CLUSTER: bool = Flag::switch("force-new-cluster").default("false");
 
-    /// URLs to listen on for clients, comma-separated
+    /// URLs to listen on for clients, comma-separated, with an IP address, localhost, unix://PATH or unixs://PATH
     LISTEN_CLIENT_URLS: Vec<ListenUrl> = Flag::new("listen-client-urls", "URLS", listen_urls).default("http://localhost:2379");
 
     /// URLs to listen on for HTTP clients, comma-separated. --listen-client-urls then serves gRPC only [default: none]
@@ -165,7 +165,7 @@ flags! {
     /// needs its own origin here if it has neither TLS nor an advertised name [default: none]
     CORS: Origins = Flag::new("cors", "ORIGINS", |_, text| urls::origins(text));
 
-    /// The only host names that unencrypted HTTP requests may contain, also those of programs, comma-separated
+    /// The only host names that unencrypted HTTP requests may use, even from clients other than browsers, comma-separated
     HOST_WHITELIST: Option<Vec<String>> = Flag::new("host-whitelist", "HOSTS", allowed_hosts).default("*");
 
     /// Number of threads that serve requests [default: 1, or half the cores on machines with more than 4]
@@ -176,7 +176,7 @@ flags! {
         choose(flag, text, &[("strict", UnlockRule::Strict), ("etcd", UnlockRule::Etcd)])
     }).default("strict");
 
-    /// Prefixes of lock names, comma-separated, at most 32. The metrics of locks have each as a label
+    /// Prefixes of lock names, comma-separated, at most 32. Each becomes a label value in the lock metrics
     METRICS_LOCK_PREFIXES: Vec<String> = Flag::new("holdfast-metrics-lock-prefixes", "PREFIXES", lock_prefixes);
 
     /// Jobs of lock --once that get metrics, each with the age that its last success may reach, as in billing/nightly=26h.
@@ -193,14 +193,14 @@ flags! {
     /// Lead only if no other member can, and then hand over: for a tie-breaker at a distant site
     AVOID_LEADING: bool = Flag::switch("holdfast-avoid-leading").default("false");
 
-    /// Begin a new cluster with authentication on, and this bcrypt hash as the password of the user root
+    /// Bootstrap a new cluster with authentication on, and this bcrypt hash as the root password
     ROOT_PASSWORD_HASH: PasswordHash = Flag::new("holdfast-root-password-hash", "HASH", password_hash);
 
     /// Let a majority of the initial members bootstrap the cluster after this time, without the missing ones. Remove it
     /// afterwards, because a missing member may then have the only copy of the data [default: wait for all]
     WAIT_FOR_FOUNDERS: Duration = Flag::new("holdfast-wait-for-founders", "DURATION", duration);
 
-    /// The TTL of sessions whose application has chosen none. A longer one keeps locks through longer outages, but a crashed
+    /// The TTL of sessions whose client does not set one. A longer one keeps locks through longer outages, but a crashed
     /// holder blocks its lock for as long
     DEFAULT_SESSION_TTL: i64 = Flag::new("holdfast-default-session-ttl", "DURATION", session_ttl_seconds).default("30s");
 
@@ -301,7 +301,7 @@ flags! {
     /// Authenticate clients without credentials as the user in their certificate's common name
     CLIENT_CERT_AUTH: bool = Flag::switch("client-cert-auth").default("false");
 
-    /// File with the revoked certificates of clients
+    /// CRL file for client certificates: one list in DER, or several in PEM
     CLIENT_CRL_FILE: Option<PathBuf> = Flag::new("client-crl-file", "PATH", optional);
 
     /// Host names, comma-separated; a client's certificate must be valid for one of them
@@ -334,7 +334,7 @@ flags! {
     /// Key file of that certificate
     PEER_CLIENT_KEY_FILE: Option<PathBuf> = Flag::new("peer-client-key-file", "PATH", optional);
 
-    /// File with the revoked certificates of members
+    /// CRL file for member certificates: one list in DER, or several in PEM
     PEER_CRL_FILE: Option<PathBuf> = Flag::new("peer-crl-file", "PATH", optional);
 
     /// Common names, comma-separated; a member's certificate must have one of them
@@ -346,7 +346,7 @@ flags! {
         Flag::new("peer-cert-allowed-hostname", "HOSTS", list).key("peer-transport-security", "allowed-hostname");
 
     /// Encrypt connections between members with a generated self-signed certificate. It does not authenticate them: anyone
-    /// who can reach the peer port can take part in the cluster
+    /// who can reach the peer port can join the cluster
     PEER_AUTO_TLS: bool = Flag::switch("peer-auto-tls").default("false");
 
     /// Validity of generated certificates, in years

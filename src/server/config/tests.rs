@@ -328,7 +328,7 @@ fn a_malformed_url_is_refused_with_its_flag() {
     );
     assert_eq!(
         refusal(&["--initial-advertise-peer-urls="]),
-        "--initial-advertise-peer-urls is empty; give at least one URL, like \
+        "--initial-advertise-peer-urls is empty; set at least one URL, like \
          --initial-advertise-peer-urls=http://localhost:2380"
     );
 }
@@ -337,8 +337,7 @@ fn a_malformed_url_is_refused_with_its_flag() {
 fn clients_and_members_need_listeners_of_their_own() {
     assert_eq!(
         refusal(&["--listen-peer-urls=http://0.0.0.0:2379"]),
-        "--listen-client-urls and --listen-peer-urls both listen on 0.0.0.0:2379; give one of \
-         them another port"
+        "--listen-client-urls and --listen-peer-urls both listen on 0.0.0.0:2379; move one of them to another port"
     );
 }
 
@@ -422,7 +421,7 @@ fn a_name_that_is_invalid_in_a_member_list_is_refused() {
     for name in ["", " ", " a", "a ", "a=b", "a\nb"] {
         assert!(refusal(&["--name", name]).contains("cannot name a member"), "{name:?}");
     }
-    assert!(refusal(&["--name=../a"]).contains("give --data-dir"));
+    assert!(refusal(&["--name=../a"]).contains("set --data-dir"));
     assert_eq!(config(&["--name=zone/a", "--data-dir=d"]).name, "zone/a");
 }
 

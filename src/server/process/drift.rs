@@ -127,8 +127,8 @@ pub(super) async fn find(config: &Config) -> Findings {
         }
         None if facts.members.is_empty() && me.member_id != config.member_id() => {
             found.warnings.push(
-                "the data were not founded with these settings, and no member responds at their URLs: compare the \
-                 settings with `holdfast member list`"
+                "the cluster in this data dir was not bootstrapped with these settings, and no member responds at \
+                 their URLs: compare the settings with `holdfast member list`"
                     .to_owned(),
             );
         }

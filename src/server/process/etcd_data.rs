@@ -37,8 +37,8 @@ pub(super) fn check(config: &Config, is_new: bool) -> Result<Vec<String>, Server
             return Err(refusal(&folder, &config.data_dir));
         }
         warnings.push(format!(
-            "{} is mounted, but this member keeps its data in {data_dir}: unless that is a volume too, the data \
-             are lost with the container; mount a volume there, and remove the unused one",
+            "{} is mounted, but this member keeps its data in {data_dir}: unless that is a volume too, the data is \
+             lost with the container; mount a volume there, and remove the unused one",
             folder.display()
         ));
     }
@@ -50,8 +50,8 @@ fn refusal(folder: &Path, data_dir: &Path) -> ServerError {
     let text = format!(
         "{folder} is mounted and may have the data of etcd, but this member would create an empty cluster in \
          {data_dir}: migrate the data with `holdfast snapshot save` while etcd runs, and `holdfast restore` into a \
-         volume at {data_dir} (docs/operate/migrate.md); to begin without them, or if this member replaces one of a \
-         running cluster, only remove that mount"
+         volume at {data_dir} (docs/operate/migrate.md); to start without that data, or if this member replaces one \
+         in a running cluster, just remove that mount"
     );
     StartError::Disk(io::Error::other(text)).into()
 }

@@ -31,8 +31,8 @@ pub(super) async fn write(mark: PathBuf, node: &Node) {
         Err(error) => tracing::warn!(
             file,
             %error,
-            "cannot record that the cluster has begun, so this member could begin a second one if it lost its data: \
-             make the folder writable, or add `initial-cluster-state: existing` to its settings"
+            "cannot record that the cluster has bootstrapped, so this member could bootstrap a second one if it lost \
+             its data: make the folder writable, or add `initial-cluster-state: existing` to its settings"
         ),
     }
 }

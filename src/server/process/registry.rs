@@ -125,7 +125,7 @@ impl RegistryClient {
                     let error = cause.map_or(status.message().to_owned(), ToString::to_string);
                     tracing::warn!(
                         endpoint = %self.urls[0], error,
-                        "the cluster in --discovery-endpoints does not answer; retrying"
+                        "the cluster in --discovery-endpoints does not respond; retrying"
                     );
                 }
             }

@@ -56,7 +56,8 @@ pub(super) async fn set_data_aside(config: &Config) -> Result<(), ServerError> {
     })?;
     tracing::warn!(
         folder = %folder.display(),
-        "this member was replaced, and joins as a new one; delete its old data in this folder when you no longer need them"
+        "this member was replaced, and joins as a new one; delete its old data in this folder when you no longer \
+         need it"
     );
     Ok(())
 }

@@ -32,9 +32,9 @@ pub enum WalDirError {
          and remove the link `log` from the data directory", found.display(), wanted.display()
     )]
     Elsewhere { found: PathBuf, wanted: PathBuf },
-    #[error("--wal-dir={} is not empty: give this member a folder of its own", .0.display())]
+    #[error("--wal-dir={} is not empty: choose a separate folder for this member", .0.display())]
     NotEmpty(PathBuf),
-    #[error("{} is in use by another process: stop that one, or give this member folders of its own", .0.display())]
+    #[error("{} is in use by another process: stop that one, or choose separate folders for this member", .0.display())]
     InUse(PathBuf),
 }
 

@@ -103,7 +103,7 @@ pub enum TlsError {
     #[error("{}: {} does not belong to this certificate", .0.cert.display(), .0.key.display())]
     KeyMismatch(IdentityFiles),
     #[error(
-        "this system has no trusted certificate authorities; pass a file with their certificates"
+        "this system has no trusted CAs; pass a file with their certificates"
     )]
     NoAuthorities,
     #[error(transparent)]

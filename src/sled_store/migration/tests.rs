@@ -269,7 +269,7 @@ impl Engine for FailingEngine {
 fn the_old_state_stays_unless_the_new_one_is_written_read_back_and_loaded() {
     let (former, written) = Former::with_history();
     for (kind, text) in
-        [(None, "cannot be read back"), (Some(io::ErrorKind::StorageFull), "needs room")]
+        [(None, "cannot be read back"), (Some(io::ErrorKind::StorageFull), "needs disk space")]
     {
         let home = StateDir::new(former.root(), Arc::new(OsVfs), Arc::new(Failing(kind)));
         let error = home.open().err().expect("refused").to_string();

@@ -120,14 +120,14 @@ pub enum SessionRejection {
     Ended,
     #[error("the session is attached to a newer stream")]
     Superseded,
-    #[error("the session has no such place")]
+    #[error("the session has no such queue entry")]
     UnknownId,
     #[error("the id is in use, or its key exists")]
     IdInUse,
-    #[error("a session has at most {MAX_SESSION_PLACES} places")]
+    #[error("a session has at most {MAX_SESSION_PLACES} queue entries")]
     TooManyPlaces,
     #[error(
-        "a place can only lower its weight or raise its limit, and a plain key stays exclusive"
+        "a queue entry can only lower its weight or raise its limit, and a plain key stays exclusive"
     )]
     NotRelaxed,
     #[error(

@@ -92,7 +92,7 @@ fn wrong_urls_and_a_stale_list_are_named_while_the_cluster_works() {
     members[0].eventually("one line for the stopped member", || {
         let (_, text) = site.run("holdfast status");
         let is_alone = text.matches("problem: ").count() == 1 && !text.contains("note: ");
-        is_alone && text.contains("problem: m2: it does not answer (")
+        is_alone && text.contains("problem: m2: it does not respond (")
     });
     members[0].eventually("the removal", || site.run("holdfast member remove m2").0);
     // A member from `init` joins with any list, and founds no second cluster.

@@ -178,7 +178,7 @@ async fn a_disk_that_is_full_at_once_loses_nothing() {
             let output = machines.cluster.log(victim);
             let last = output.lines().last().expect("an error message");
             report(last);
-            assert!(last.contains("make room on the disk"), "{last}");
+            assert!(last.contains("free up disk space"), "{last}");
             machines.cluster.spawn(victim);
         }
         machines.cluster.wait_until_serving(victim).await;

@@ -15,8 +15,8 @@ use holdfast_e2e::{Cluster, Exit};
 
 /// Changes of membership do not wait until the members have been connected for five seconds.
 const QUICK_CHANGES: [&str; 1] = ["--strict-reconfig-check=false"];
-const STOPPED: &str = "it has founded a second cluster";
-const NOTE: &str = "could found a second cluster";
+const STOPPED: &str = "it has bootstrapped a second cluster";
+const NOTE: &str = "could bootstrap a second cluster";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Runs the command `line`, followed by `flags`.
@@ -249,7 +249,7 @@ async fn a_mistyped_member_add_stops_no_cluster_with_the_same_flags() {
     ask(&cluster, 0, &format!("member add x --peer-urls={}", cluster.peer_url(namesake))).await;
     for member in 0..3 {
         // This is logged after several seconds of pings.
-        cluster.wait_for_log(member, "another cluster that began with the same flags").await;
+        cluster.wait_for_log(member, "another cluster that was bootstrapped with the same flags").await;
         assert_has_data(&cluster, member).await;
     }
     ask(&cluster, namesake, "put still serving").await;
@@ -277,7 +277,7 @@ async fn a_caller_that_cannot_be_called_back_stops_no_established_cluster() {
     let ping = peer.call_with("/holdfast.peer.v1.Membership/Ping", &metadata, grpc_frame(&[]));
     // The member refuses it, perhaps before it has read the request.
     _ = ping.await;
-    cluster.wait_for_log(0, "does not answer at its own URL").await;
+    cluster.wait_for_log(0, "does not respond at its own URL").await;
     assert_has_data(&cluster, 0).await;
 }
 
@@ -309,7 +309,7 @@ async fn with_tls_a_caller_without_a_certificate_stops_nothing() {
     cluster.set_flag(0, "--listen-peer-urls", &both);
     cluster.restart(0).await;
     cluster.spawn(1);
-    cluster.wait_for_log(1, "another cluster that began with the same flags").await;
+    cluster.wait_for_log(1, "another cluster that was bootstrapped with the same flags").await;
     ask(&cluster, 0, "put still serving").await;
 }
 

@@ -73,7 +73,7 @@ async fn an_unknown_error_of_a_connection_is_logged_and_not_blamed_on_certificat
         line = logged(&cluster, "corrupt message") => line.to_string(),
     };
     assert!(
-        line.contains("cannot connect to this founder") && !line.contains("certificate"),
+        line.contains("cannot connect to this initial member") && !line.contains("certificate"),
         "{line}"
     );
 }

@@ -103,7 +103,7 @@ async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
     cluster.spawn(2);
     for member in [0, 1, 2] {
         eventually(AFTER_ELECTION, "it reports the other cluster, and what to do", || async {
-            cluster.log(member).contains("two clusters have begun").then_some(())
+            cluster.log(member).contains("two clusters were bootstrapped").then_some(())
         })
         .await;
     }
@@ -123,7 +123,7 @@ async fn a_member_with_the_data_of_the_old_cluster_keeps_it() {
     assert_eq!(count(&cluster, 2, "new").await + count(&cluster, 2, "more").await, 0);
     for member in 0..3 {
         assert!(cluster.is_running(member), "none stops");
-        let reports = cluster.log(member).matches("two clusters have begun").count();
+        let reports = cluster.log(member).matches("two clusters were bootstrapped").count();
         assert!(reports <= 2, "{reports} reports of one thing");
     }
 }

@@ -197,7 +197,7 @@ async fn status_names_dead_members_without_a_quorum_and_without_a_login() {
     report(&ask(&cluster, &["status"]).await.stdout);
 
     cluster.kill(2);
-    let one_down = json!(["m3: it does not answer"]);
+    let one_down = json!(["m3: it does not respond"]);
     let degraded = status(&cluster, |status| status["problems"] == one_down).await;
     assert_eq!(degraded["failureTolerance"], 0);
     cluster.pause(1);
@@ -231,6 +231,6 @@ async fn status_works_with_the_latest_release_and_etcd() {
         assert_eq!(well["locksHeld"], json!(counts_locks.then_some(0)));
         assert_eq!(ask(&cluster, &["health"]).await.exit, Exit::Code(0));
         cluster.kill(2);
-        status(&cluster, |status| status["problems"] == json!(["m3: it does not answer"])).await;
+        status(&cluster, |status| status["problems"] == json!(["m3: it does not respond"])).await;
     }
 }

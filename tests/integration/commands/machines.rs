@@ -133,7 +133,7 @@ async fn a_first_start_in_the_image_refuses_an_unused_volume_of_etcd() {
         touch bitnami/etcd/data/file
         refused migrate.md
         # Under Compose, a replacement has the flags of a founder, and must not be restored.
-        grep 'replaces one of a running cluster' log
+        grep 'replaces one in a running cluster' log
         "$holdfast" check --data-dir data 2>&1 | grep migrate.md
 
         # A member that joins a cluster does not begin empty.
@@ -189,7 +189,7 @@ async fn beside_the_password_of_bitnamis_image_a_member_starts_only_with_logins(
         is_faulty
 
         ETCD_ROOT_PASSWORD= start
-        "$holdfast" status | grep '^logins  *off'
+        "$holdfast" status | grep '^auth  *off'
         until grep -qs '"is_open":true' data/cluster.json; do sleep 0.1; done
         stop
         is_faulty

@@ -85,6 +85,20 @@ async fn a_semaphore_counts_weights_and_passes_slots_on() {
 }
 
 #[tokio::test]
+async fn releasing_a_waiter_does_not_say_that_it_had_the_lock() {
+    let (cluster, at) = member().await;
+    let mut holder = job(&at, &["doc"], "$ETCD_LOCK_KEY");
+    let keys = [Bytes::from(holder.line().await.expect("the key"))];
+    let mut waiter = job(&at, &["doc", "--owner=second"], "");
+    queued(&cluster.channel(0), "doc", &keys).await;
+    let token = shown(&at, "doc").await["waiters"][0]["token"].to_string();
+    let removed = run(&at, &["locks", "release", "doc", "--token", &token, "--reason=test"]).await;
+    assert_eq!(String::from_utf8_lossy(&removed.stdout), "removed second from the queue\n");
+    assert_eq!(waiter.code().await, Some(75));
+    finish(holder).await;
+}
+
+#[tokio::test]
 async fn several_names_are_taken_all_or_none_and_the_loss_of_one_stops_the_job() {
     let (_cluster, at) = member().await;
     let mut single = Running::spawn(&at, &["lock", "b", "--owner=one", "--", "sh", "-c", WAITS]);

@@ -102,7 +102,7 @@ async fn revoking_ends_one_users_leases_and_spares_its_finished_jobs() {
     for line in ["usage", "user revoke-leases blue", "user revoke-leases red --dry-run"] {
         assert_has(&red.refusal(line).await, "role root");
     }
-    assert_has(&root.refusal("user revoke-leases rde").await, "is no user");
+    assert_has(&root.refusal("user revoke-leases rde").await, "is not a user");
     let [out, warning] = root.exits(0, "user revoke-leases red --dry-run").await;
     assert_eq!(out, "Leases to revoke: 301\nRecords of jobs to spare: 1\n");
     assert_has(&warning, "(holders: 1, waiters: 0):\nholdfast:   red/job: holder first\n");

@@ -98,7 +98,7 @@ async fn a_failed_search_stops_only_a_dry_run() {
     let red = root.of("red:pw");
     red.out("put red/k v").await;
     assert_has(&red.refusal("del red/ --prefix --dry-run").await, "cannot check");
-    assert_has(&red.refusal("del red/ --prefix --in-pages").await, "needs the right to read");
+    assert_has(&red.refusal("del red/ --prefix --in-pages").await, "requires read permission");
     let lease = root.lease().await;
     root.out(&format!("put red/leased v --lease {lease}")).await;
     assert_has(&red.notes(&format!("lease revoke {lease}")).await, "without a check");

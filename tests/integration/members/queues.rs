@@ -211,7 +211,7 @@ async fn unlock_with_the_name_of_a_held_lock_names_the_mistake() {
     let held = locks.lock(LockRequest { name: "m".into(), lease: 0 }).await.unwrap().into_inner();
     let refused = locks.unlock(UnlockRequest { key: "m".into() }).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("the key that Lock has returned"), "{refused}");
+    assert!(refused.message().contains("the key that Lock returned"), "{refused}");
     // A repetition stays harmless.
     for key in [held.key.clone(), held.key, "m".into()] {
         locks.unlock(UnlockRequest { key }).await.unwrap();

@@ -31,7 +31,7 @@
 {{- end }}
 
 {{- if not (kindIs "bool" (.Values.auth).enabled) }}
-{{- fail "choose auth.enabled: true requires logins, and with false every client that reaches a member has all rights. An installation that never set it has false" }}
+{{- fail "choose auth.enabled: true requires credentials, and with false every client that reaches a member has full access. An installation that never set it has false" }}
 {{- end }}
 {{- if and (.Values.auth).secretName (not (.Values.auth).enabled) }}
 {{- fail "auth.secretName is set, but auth.enabled is false" }}
@@ -55,10 +55,10 @@
 {{- range $installed.spec.template.spec.containers }}
 {{- range .env }}
 {{- if and (eq .name "ETCD_INITIAL_CLUSTER") (gt (int $.Values.members) (mul 2 (len (splitList "," .value)))) }}
-{{- fail "so many new members could begin a cluster of their own: grow from 3 to 5 and then to 7, and from 1 by a restore" }}
+{{- fail "so many new members could bootstrap a cluster of their own: grow from 3 to 5 and then to 7, and from 1 by a restore" }}
 {{- end }}
 {{- if and (eq .name "ETCD_INITIAL_CLUSTER") (not (hasPrefix .value (include "holdfast.initialCluster" $))) }}
-{{- fail (printf "members cannot fall and tls.peers.enabled cannot change, because the cluster was founded as %s. To change them, save a snapshot and restore it with restore.enabled=true" .value) }}
+{{- fail (printf "members cannot decrease and tls.peers.enabled cannot change, because the cluster was bootstrapped as %s. To change them, save a snapshot and restore it with restore.enabled=true" .value) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -21,7 +21,7 @@ use holdfast_messages::pb::etcdserverpb as pb;
 pub struct Add {
     #[command(flatten)]
     login: NewLogin,
-    /// Only a client certificate logs this user in
+    /// The user authenticates only with a client certificate
     #[arg(long, conflicts_with_all = ["new_user_password", "new_password_file"])]
     no_password: bool,
     /// Also create a role of the same name, with access to all keys and locks with this prefix, such as app/. Repeatable
@@ -76,7 +76,7 @@ pub(super) async fn run(command: Connected<Add>) -> Result {
     let given = give_rights(&mut caller, &name, plan, add.backups, &mut report).await;
     let printed = report.iter().try_for_each(line);
     given.map_err(|error| {
-        format!("{error}; the user may lack rights, so repeat this command with --if-missing")
+        format!("{error}; the user may lack permissions, so repeat this command with --if-missing")
     })?;
     printed
 }
@@ -134,7 +134,7 @@ async fn check_password(caller: &mut Caller, name: &str, password: String) -> Re
         Some(_) if password.is_empty() => false,
         _ if password.is_empty() || !calls::is_auth_enabled(caller).await? => {
             notice::print(format_args!(
-                "the password of {name} stays, and was not compared, because that needs to authenticate with it"
+                "the password of {name} stays, and was not compared, because that would require authenticating with it"
             ));
             return Ok(());
         }

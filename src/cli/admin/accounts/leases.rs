@@ -18,7 +18,7 @@ use holdfast_server::api::holdfast::usage::MAX_REVOKED_LEASES;
 pub struct Revocation {
     /// The user, which may have been deleted, or "(no user)" for the leases that were created without credentials
     name: String,
-    /// Only name the holders and waiters of locks that this would end, and change nothing
+    /// Only list the holders and waiters that this would remove, and change nothing
     #[arg(long)]
     dry_run: bool,
 }
@@ -42,7 +42,7 @@ pub(super) async fn revoke(command: Connected<Revocation>) -> Result {
             }
             // A mistyped name must not look like a success.
             Err(_) => {
-                return Err(format!("{} is no user and has no leases", printable(&name)).into());
+                return Err(format!("{} is not a user and has no leases", printable(&name)).into());
             }
         }
     }

@@ -24,7 +24,7 @@ use crate::cli::client::Cause;
 pub enum Auth {
     /// Require authentication from now on. The user root must exist, and gets the role root
     Enable(Connected<Caution>),
-    /// Admit every client
+    /// Stop requiring authentication
     Disable(Connected<Nothing>),
     /// Print whether authentication is enabled
     Status(Connected<Listing>),

@@ -26,7 +26,7 @@ pub enum Role {
     List(Connected<Listing>),
     /// Let a role read or write keys. The lock NAME needs readwrite on the prefix NAME/
     GrantPermission(Connected<Risky<Grant>>),
-    /// Take a permission from a role
+    /// Revoke a permission from a role
     RevokePermission(Connected<Risky<Revoke>>),
 }
 
@@ -127,7 +127,8 @@ pub(super) fn warn_of_prefix(prefix: &[u8]) {
     let shown = escaped(prefix);
     if let Some((start, _)) = shown.split_once('*') {
         notice::print(format_args!(
-            "warning: * is no wildcard, so the prefix '{shown}' does not cover '{start}x'; the prefix '{start}' would"
+            "warning: * is no wildcard, so the prefix '{shown}' does not cover '{start}x'; the prefix '{start}' \
+             would"
         ));
     } else if String::from_utf8_lossy(prefix).ends_with(char::is_alphanumeric) {
         notice::print(format_args!(

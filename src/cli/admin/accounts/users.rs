@@ -31,13 +31,14 @@ pub enum User {
     Get(Connected<Shown>),
     /// List the users
     List(Connected<Listing>),
-    /// Change the password of a user. Without --keep-old, the old one ends at once, also for running jobs
+    /// Change the password of a user. Without --keep-old, the old one stops working immediately, even for
+    /// running jobs
     #[command(after_help = "Examples:\n  holdfast user passwd billing --keep-old 1d\n  \
         holdfast user passwd root --data-dir /var/lib/holdfast    on a member's machine")]
     Passwd(Connected<Risky<Passwd>>),
     /// Grant a role to a user
     GrantRole(Connected<Pairing>),
-    /// Take a role from a user
+    /// Revoke a role from a user
     RevokeRole(Connected<Risky<Pairing>>),
     /// Let a user save and confirm snapshots, which contain all keys and password hashes
     GrantBackups(Connected<Name>),
@@ -75,10 +76,12 @@ pub struct NewLogin {
 pub struct Passwd {
     #[command(flatten)]
     login: NewLogin,
-    /// Keep the old password valid for this long, as in 30m or 7d, so that running jobs can change over
+    /// Keep the old password valid for this long, as in 30m or 7d, so that running jobs can switch to the
+    /// new one
     #[arg(long, value_name = "DURATION", value_parser = keep_old)]
     keep_old: Option<Duration>,
-    /// Use no credentials, but ask the member that runs in this data directory. For a lost password of root
+    /// Instead of authenticating, ask the member that runs in this data directory. Use this if the root
+    /// password is lost
     #[arg(long, value_name = "PATH", conflicts_with = "dry_run")]
     data_dir: Option<PathBuf>,
 }
@@ -236,7 +239,7 @@ async fn rotate(
 
 async fn set_backups(command: Connected<Name>, allowed: bool) -> Result {
     let (Name { name }, mut caller) = command.open().await?;
-    require_accounts(&mut caller, "the right to make backups").await?;
+    require_accounts(&mut caller, "the permission to make backups").await?;
     allow_backups(&mut caller, &name, allowed).await?;
     match allowed {
         true => line(format!("User {name} may make backups")),

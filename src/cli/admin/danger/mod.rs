@@ -40,7 +40,7 @@ impl Danger<'_> {
     fn consequence(&self) -> Option<&'static str> {
         Some(match self {
             Danger::NewPassword(_) => {
-                "each must log in with the new password within its TTL; --keep-old allows more time"
+                "each must authenticate with the new password within its TTL; --keep-old allows more time"
             }
             Danger::Rotation(_) => "each must get the new password before the old one ends",
             Danger::DeletedUser(_) => {
@@ -82,7 +82,7 @@ pub struct Risky<T: Args> {
 
 #[derive(Debug, Args)]
 pub struct Caution {
-    /// Only name the holders, waiters and records of --once that this would endanger, and change nothing
+    /// Only list the holders, waiters and records of --once that this would endanger, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
 }

@@ -41,7 +41,7 @@ Nothing renews the lock between these commands, and nothing stops your work if i
 For a single step, use holdfast lock, which does both.
 
 Exit codes: 0 done, 74 the lock was lost or released before, 75 not acquired,
-76 cluster out of reach, 1 refused, 2 wrong usage.";
+76 cluster unreachable, 1 refused, 2 wrong usage.";
 
 /// The command line of `locks acquire`.
 #[derive(Debug, Clone, Args)]
@@ -54,7 +54,7 @@ pub struct AcquireOptions {
     #[arg(long, value_name = "DURATION", value_parser = whole_ttl)]
     ttl: Duration,
 
-    /// Maximum time to wait, also for the first connection, as in 30s or 5m [default: unlimited]
+    /// Maximum time to wait, including the first connection, as in 30s or 5m [default: unlimited]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
 
@@ -80,7 +80,7 @@ pub struct AcquireOptions {
 #[derive(Debug, Clone, Args)]
 #[command(after_help = HELP)]
 pub struct RenewOptions {
-    /// What `locks acquire` has printed
+    /// The handle that `locks acquire` printed
     #[arg(long)]
     handle: String,
 

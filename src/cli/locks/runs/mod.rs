@@ -45,7 +45,7 @@ pub struct Options {
     #[arg(long, conflicts_with = "name")]
     prefix: Option<String>,
 
-    /// Without NAME: continue the list where an earlier call has ended, which has printed this cursor
+    /// Without NAME: continue the list from this cursor, which an earlier call printed
     #[arg(long, value_name = "CURSOR", value_parser = jobs::parse_cursor, conflicts_with = "name")]
     after: Option<Bytes>,
 
@@ -85,7 +85,7 @@ Examples:
   holdfast runs billing/nightly 2030-01-31 --clear      let this id run again
   holdfast runs billing/nightly 2030-01-31 --mark-done  keep this id from running
 
-Exit codes: 0 done, 1 no recent success, no such run, or refused, 2 wrong usage, 76 cluster out of reach.";
+Exit codes: 0 done, 1 no recent success, no such run, or refused, 2 wrong usage, 76 cluster unreachable.";
 
 fn valid_name(name: &str) -> Result<String, String> {
     check_name(name).map(|()| name.to_owned())

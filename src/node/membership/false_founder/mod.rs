@@ -132,12 +132,12 @@ pub fn refuse_false_founder(vfs: &dyn Vfs, data_dir: &Path) -> Result<(), StartE
 
 fn reason(witness: &str) -> String {
     format!(
-        "it has founded a second cluster: {witness} reports an older one with the same founders, so one lock could \
-         have two holders. Nothing was deleted. Decide which cluster to keep. If the older one is obsolete, stop that \
-         member and all its peers for good, wait for the longest TTL of their clients, delete the file {MARK_FILE} in \
-         this data dir, and start again. If the older one is in use, run \
-         `holdfast member replace NAME` there, and start this member as that prints. See \
-         \"Two clusters with the same flags\" in docs/recovery.md"
+        "it has bootstrapped a second cluster: {witness} reports an older one with the same initial members, so one \
+         lock could have two holders. Nothing was deleted. Decide which cluster to keep. If the older one is \
+         obsolete, stop that member and all its peers for good, wait for the longest TTL of their clients, delete \
+         the file {MARK_FILE} in this data dir, and start again. If the older one is in use, run `holdfast member \
+         replace NAME` there, and follow its instructions. See \"Two clusters with the same flags\" in \
+         docs/recovery.md"
     )
 }
 
@@ -203,7 +203,7 @@ impl Members {
         if is_founder || is_same_cluster {
             return Ok(());
         }
-        Err(Status::unavailable("this founder has no record of the caller or its cluster"))
+        Err(Status::unavailable("this initial member has no record of the caller or its cluster"))
     }
 
     /// Waits until a ping proves this member a false founder, and then stops it through `participation`.
@@ -252,8 +252,8 @@ impl Members {
             }
             tracing::warn!(
                 caller = ping.source(),
-                "a caller reports an older cluster with the same founders, but does not answer at its own URL, so \
-                 this member continues; see \"Two clusters with the same flags\" in docs/recovery.md"
+                "a caller reports an older cluster with the same initial members, but does not respond at its own \
+                 URL, so this member continues; see \"Two clusters with the same flags\" in docs/recovery.md"
             );
         }
     }

@@ -85,7 +85,7 @@ impl Pinger {
         if !matches!(answer, Ok(Ok(()))) {
             tracing::warn!(
                 member = node.name,
-                "cannot notify this founder: if it runs in the second cluster, stop it"
+                "cannot notify this initial member: if it runs in the second cluster, stop it"
             );
         }
     }

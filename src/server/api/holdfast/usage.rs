@@ -60,7 +60,7 @@ impl UsageService {
         for (member, counts) in members.into_iter().zip(answers) {
             let Some(counts) = counts else {
                 let name = if member.name.is_empty() { member.id.to_string() } else { member.name };
-                notes.push(format!("the connections of {name} are missing: it does not answer"));
+                notes.push(format!("the connections of {name} are missing: it does not respond"));
                 continue;
             };
             for (user, count) in counts {

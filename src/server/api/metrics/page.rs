@@ -279,7 +279,7 @@ fn disk(page: &mut Page, node: &Node) {
     let help = "Disk stalls detected. During a stall, this member gives up leadership.";
     page.counter(name, help, meters.disk_stalls.get());
     let name = "holdfast_state_rewrites_total";
-    let help = "How often the storage engine failed, and the state was written anew from memory.";
+    let help = "How often the storage engine failed, and the state was rewritten from memory.";
     page.counter(name, help, meters.engine_defects.get());
 }
 

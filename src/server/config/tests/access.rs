@@ -58,7 +58,7 @@ fn https_urls_enable_tls() {
         ),
         (
             refusal(&["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"]),
-            "exclude each other",
+            "cannot be combined",
         ),
     ] {
         assert!(line.contains(said), "{line}");

@@ -135,7 +135,7 @@ fn only_one_source_of_members_is_allowed() {
     let empty_list = [flags.as_slice(), &["--initial-cluster="]].concat();
     assert_eq!(config(&empty_list).discovery, config(&flags).discovery);
     let both = [flags.as_slice(), &["--initial-cluster=default=http://localhost:2380"]].concat();
-    assert!(refusal(&both).contains("give one of them"));
+    assert!(refusal(&both).contains("set only one of them"));
 
     let flags = ["--discovery-token=t", "--discovery-endpoints=a:1,b:1", "--discovery-user=u:p"];
     let config = config(&flags);

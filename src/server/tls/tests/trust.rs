@@ -91,8 +91,8 @@ async fn a_listed_certificate_that_is_no_authority_admits_only_itself() {
         let app = root(params);
         assert_eq!(verdict(&[&app], &[&app], None).await.as_deref(), Ok("app"));
         let forged = signed(leaf("root"), &app);
-        assert_refused(&[&app], &[&forged], "is no authority").await;
-        assert_refused(&[&app], &[&forged, &app], "is no authority").await;
+        assert_refused(&[&app], &[&forged], "is not a CA").await;
+        assert_refused(&[&app], &[&forged, &app], "is not a CA").await;
     }
 }
 
@@ -131,7 +131,7 @@ async fn the_constraints_of_every_signer_apply() {
         (levels(0), authority("middle"), Some("pathlen")),
         (with(levels(1), for_mail), authority("middle"), Some("lacks clientAuth")),
         (levels(1), with(authority("middle"), for_mail), Some("lacks clientAuth")),
-        (levels(1), with(authority("middle"), no_signer), Some("is no authority")),
+        (levels(1), with(authority("middle"), no_signer), Some("is not a CA")),
     ] {
         let top = root(top);
         let middle = signed(middle, &top);

@@ -126,9 +126,9 @@ fn the_printed_changes_fail_and_change_nothing_while_a_member_is_down() {
     admin.fail(&add, "first repair b");
     admin.fail(&relocate, "first repair b");
     admin.fail(&remove, "unhealthy");
-    admin.fail(&wait.replace("5m", "1s"), "b: it does not answer");
+    admin.fail(&wait.replace("5m", "1s"), "b: it does not respond");
     let machine = operator.hosts.on('c');
-    machine.fail(&restart, "does not answer");
+    machine.fail(&restart, "does not respond");
     machine.run("kill -0 $(< /run/member.pid); systemctl stop holdfast");
 
     operator.hosts.admin.fail(&replace, "10.0.0.");

@@ -192,7 +192,7 @@ fn revisions_continue_from_etcd_to_holdfast_and_back() {
     let member = site.start(&MACHINES[..1], &secure);
     let check_secure = page.take("Into a secure cluster");
     assert_equal(&admin.run(&check_secure));
-    admin.fail("holdfast compare move.db $ETCDCTL_ENDPOINTS", "give --ignore-new-root");
+    admin.fail("holdfast compare move.db $ETCDCTL_ENDPOINTS", "pass --ignore-new-root");
     admin.fail(
         "holdfast compare --ignore-new-root $ETCDCTL_ENDPOINTS move.db",
         "different authentication",

@@ -55,7 +55,7 @@ fn is_store_filling(overview: &OverviewResponse) -> bool {
 fn outdated_settings(member: &MemberOverview) -> Option<String> {
     member.report.as_ref()?.could_found_second_cluster.then(|| {
         format!(
-            "{} could found a second cluster if it lost its data, because its initial-cluster is outdated: set its \
+            "{} could bootstrap a second cluster if it lost its data, because its initial-cluster is outdated: set its \
              initial-cluster-state to existing, or run `holdfast init --update`, and restart it",
             label(member)
         )
@@ -68,7 +68,7 @@ fn overload(member: &MemberOverview) -> Option<String> {
     let connection =
         format!("connection from {client} causes {} % of its work", largest.client_percent);
     let cause = match largest.user.as_str() {
-        _ if largest.is_hidden => "log in as an administrator to see by whom".to_owned(),
+        _ if largest.is_hidden => "authenticate as an administrator to see by whom".to_owned(),
         "" => format!("the {connection}"),
         user => format!(
             "the {connection}, and all of the user {user} together {} %",
@@ -99,7 +99,7 @@ fn differing_ttls(members: &[MemberOverview]) -> Option<String> {
     let groups = names.iter().map(|(seconds, names)| format!("{seconds}s at {}", names.join(", ")));
     (names.len() > 1).then(|| {
         format!(
-            "the default TTL of sessions differs ({}): give all members the same release and \
+            "the default TTL of sessions differs ({}): all members need the same release and \
              holdfast-default-session-ttl",
             Vec::from_iter(groups).join("; ")
         )

@@ -37,9 +37,10 @@ fn problems_of(member: &MemberOverview, has_quorum: bool, now_unix_seconds: u64)
     let Some(report) = &member.report else {
         let problem = match member.name.is_empty() {
             true => {
-                "it does not answer, and has never started: start it at its URL in `holdfast member list`, or remove it"
+                "it does not respond, and has never started: start it at its URL in `holdfast member list`, or \
+                 remove it"
             }
-            false => "it does not answer",
+            false => "it does not respond",
         };
         return Vec::from_iter((!member.answers).then(|| problem.to_owned()));
     };
@@ -182,8 +183,8 @@ mod tests {
     fn only_voters_that_work_add_to_the_tolerance() {
         assert_eq!(judge(|_| {}), (1, vec![]));
         assert_eq!(judge(|all| all[1].report = None), (1, vec![]), "an earlier release");
-        assert_eq!(judge(|all| kill(&mut all[3])), (1, vec!["m4: it does not answer".into()]));
-        assert_eq!(judge(|all| kill(&mut all[2])), (0, vec!["m3: it does not answer".into()]));
+        assert_eq!(judge(|all| kill(&mut all[3])), (1, vec!["m4: it does not respond".into()]));
+        assert_eq!(judge(|all| kill(&mut all[2])), (0, vec!["m3: it does not respond".into()]));
         let (tolerance, problems) = judge(|all| all[1..3].iter_mut().for_each(kill));
         assert_eq!(tolerance, 0);
         assert_eq!(problems[0], "no quorum: 1 of 3 voters respond, and 2 are needed");
@@ -203,7 +204,7 @@ mod tests {
 
     #[test]
     fn a_leader_counts_only_if_it_confirms_that_it_leads() {
-        assert_eq!(judge(|all| kill(&mut all[0])).1, ["no member leads", "m1: it does not answer"]);
+        assert_eq!(judge(|all| kill(&mut all[0])).1, ["no member leads", "m1: it does not respond"]);
         let resigned = judge(|all| all[0].report.as_mut().unwrap().leader_id = 0);
         assert_eq!(resigned.1, ["no member leads"]);
         assert_eq!(judge(|all| all[0].report = None), (1, vec![]), "an earlier release");

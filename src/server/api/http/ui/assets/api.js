@@ -83,7 +83,7 @@ export async function call(path, request, headers, timeoutMs = CALL_TIMEOUT_MS) 
     });
     text = await response.text();
   } catch {
-    throw new CallError(Code.noAnswer, "This member does not answer");
+    throw new CallError(Code.noAnswer, "This member is not responding");
   }
   const answer = parse(text);
   if (response.ok && answer) return answer;

@@ -78,14 +78,14 @@ function form(release, { isSending, error }) {
   const warning = isHolder
     ? "The next waiter gets the lock at once. This holder may still be running: only fencing " +
       "keeps its writes out."
-    : "This waiter loses its place in the queue.";
+    : "This waiter will be removed from the queue.";
   const confirmation = isHolder ? "I accept that two jobs may overlap" : "Remove this waiter";
   return h(
     "form",
     { onsubmit },
     isForce
       ? h("p.notice.bad", {}, warning)
-      : h("p", {}, "The holder receives your request, and decides itself whether to release."),
+      : h("p", {}, "The holder receives your request, and decides whether to release."),
     h("label", {}, "Reason", h("input", { ...text, name: "reason", required: true })),
     !user && h("label", {}, "Your name (optional)", h("input", { ...text, name: "by" })),
     isForce && h("label.check", {}, h("input", { type: "checkbox", required: true }), confirmation),
@@ -109,14 +109,14 @@ function form(release, { isSending, error }) {
  * @param {string} reason
  */
 async function send(release, by, reason) {
-  if (reason === "") return show(release, { error: "Give a reason. The history records it." });
+  if (reason === "") return show(release, { error: "Enter a reason. The history records it." });
   if ([by, reason].some((it) => utf8(it).length > MAX_TEXT_BYTES)) {
     return show(release, { error: `Shorten the reason and the name to ${MAX_TEXT_BYTES} bytes.` });
   }
   show(release, { isSending: true });
   const { name, place, isForce } = release;
   const method = isForce ? "ForceRelease" : "RequestRelease";
-  const request = { name: btoa(name), token: place.token, by: by || "the web page", reason };
+  const request = { name: btoa(name), token: place.token, by: by || "the web UI", reason };
   try {
     const answer = await call(`holdfast.v1.Locks/${method}`, request);
     show(release, { result: outcome(isForce, /** @type {{ told?: boolean }} */ (answer).told) });
@@ -132,7 +132,7 @@ async function send(release, by, reason) {
  * @param {boolean | undefined} wasDelivered
  */
 function outcome(isForce, wasDelivered) {
-  if (isForce) return "The place was released by force.";
+  if (isForce) return "The queue entry was released by force.";
   if (wasDelivered) return "The holder has received your request.";
   return "Your request is recorded, but has not reached the holder. Not every client listens for one.";
 }
@@ -143,7 +143,7 @@ function outcome(isForce, wasDelivered) {
  */
 function failure(error) {
   if (error.code === Code.precondition) {
-    return { result: "This place has already left the lock. Nothing was changed." };
+    return { result: "This entry has already left the queue. Nothing was changed." };
   }
   const doubt = " The call may still have taken effect. It is safe to repeat it.";
   return { error: error.message + (error.isOutage ? doubt : "") };

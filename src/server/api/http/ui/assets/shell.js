@@ -94,7 +94,7 @@ function freshness({ data, isStale }) {
 function account(rights, showsForm) {
   if (login.isNeeded) return !showsForm && h("a.button", { href: address("locks") }, "Log in");
   return [
-    rights && !rights.user && badge("warn", "Logins are off"),
+    rights && !rights.user && badge("warn", "Authentication is off"),
     rights?.user && h("span.user", {}, words(rights.user)),
     login.hasToken && h("button", { type: "button", onclick: logOut }, "Log out"),
   ];
@@ -120,7 +120,7 @@ function outage({ data, error, ageMs }, { overview, pages }) {
   const cause =
     hasNoLeader && error?.code !== Code.noAnswer
       ? "This member has no leader."
-      : (error?.message ?? "This member is slow to answer.");
+      : (error?.message ?? "This member is slow to respond.");
   const links = (pages.data ?? [])
     .filter((it) => !it.isThis)
     .map(({ origin, name }) =>
@@ -133,7 +133,7 @@ function outage({ data, error, ageMs }, { overview, pages }) {
       "p",
       {},
       h("strong", { role: "alert" }, words(cause)),
-      data === undefined ? " " : ` These data are ${duration(ageMs)} old. `,
+      data === undefined ? " " : ` This data is ${duration(ageMs)} old. `,
       "The page keeps trying.",
     ),
     links.length > 0 && h("nav", { "aria-label": "Other members" }, "Open on", links),

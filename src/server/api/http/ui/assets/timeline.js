@@ -87,7 +87,7 @@ export function timeline(route, lock, past, elapsedMs, scale) {
     h("span", {}, h("i.wait"), "Waiting"),
     h("span", {}, h("i.lost"), "Lost"),
     h("span", {}, h("i.failed"), "Job failed"),
-    missing > 0 && faint(`Not drawn: ${counted(missing, "place")}`),
+    missing > 0 && faint(`Not drawn: ${counted(missing, "request")}`),
   );
   const chart = h("div.timeline", { role: "img", "aria-label": description }, rows, axis);
   return card("Timeline", windows, chart, legend);

@@ -126,7 +126,7 @@ function holders(lock, actions, isReadOnly, elapsedMs) {
   const { kind, holding, waiting } = lock;
   const title = kind === "Election" ? "Leader" : lock.limit > 1 ? "Holders" : "Holder";
   if (holding === 0) {
-    const advice = "The first key of its queue has lost its lease. Release that place by force.";
+    const advice = "The first key of its queue has lost its lease. Release that entry by force.";
     const content =
       waiting > 0 ? empty("This lock is blocked", advice) : empty("This lock is free");
     return card(title, undefined, content);

@@ -18,7 +18,7 @@ export function loginForm() {
     h(
       "p.faint",
       {},
-      login.hasEnded ? "Your login has ended. " : "This cluster uses authentication. ",
+      login.hasEnded ? "Your session has expired. " : "This cluster uses authentication. ",
       "You will see what your roles may read.",
     ),
     h("label", {}, "User", h("input", user)),
@@ -40,7 +40,7 @@ async function send(user, password) {
     await logIn(user, password);
   } catch (error) {
     if (!(error instanceof CallError)) throw error;
-    problem = error.code === Code.invalid ? "The user or the password is wrong." : error.message;
+    problem = error.code === Code.invalid ? "Wrong user name or password." : error.message;
     isSending = false;
     redraw();
   }

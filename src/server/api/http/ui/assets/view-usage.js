@@ -40,7 +40,7 @@ function users({ users, omittedUsers }) {
       { title: "User", class: "lead", cell: ({ name }) => (name ? words(name) : faint("No user")) },
       { title: "Connections", class: "small number", cell: (it) => count(it.connections) },
       { title: "Sessions", class: "small number", cell: (it) => count(it.sessions) },
-      { title: "Places", class: "small number", cell: (it) => count(it.places) },
+      { title: "Queue entries", class: "small number", cell: (it) => count(it.places) },
       { title: "Leases", class: "small number", cell: (it) => count(it.leases) },
     ],
     users,
