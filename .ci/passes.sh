@@ -42,9 +42,9 @@ pass_of() { echo "$CARGO_TARGET_DIR/passed/${tier_of[$1]}-$1-$(inputs_hash "${in
 
 # record_pass STAGE LOG: unless it had a fresh seed, or a busy machine has left deadlines unjudged.
 record_pass() {
-    if [ "${tier_of[$1]}" = search ] || grep -q '^left out: .*the machine was busy' "$2"; then return; fi
+    if [ "${tier_of[$1]}" = search ] || grep -q '^ *left out: .*the machine was busy' "$2"; then return; fi
     mkdir -p "$CARGO_TARGET_DIR/passed"
-    sed -n '/^left out: /p' "$2" > "$(pass_of "$1")"
+    sed -n '/^ *left out: /p' "$2" > "$(pass_of "$1")"
 }
 
 # forget_passes TIER: removes those of its stages, whatever their inputs were.

@@ -28,9 +28,11 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use crate::addresses::{Address, Addresses, Link, connect};
-use crate::check::eventually;
+use crate::check::{eventually, report};
+use crate::contention::{Contention, Monitor};
 use crate::data;
 use crate::history::{self, witness};
+use crate::promises::is_deadline;
 use crate::raw::{self, LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use crate::timestamp::{self, since_origin};
 
@@ -180,6 +182,7 @@ pub struct LockClients {
     pub run: Arc<Run>,
     clients: JoinSet<()>,
     witness: Option<tokio::task::JoinHandle<()>>,
+    monitor: Monitor,
 }
 
 impl LockClients {
@@ -234,7 +237,7 @@ impl LockClients {
             tasks.spawn(run.clone().observe_leaders(observer));
         }
         tasks.spawn(run.clone().sweep());
-        LockClients { run, clients: tasks, witness: None }
+        LockClients { run, clients: tasks, witness: None, monitor: Monitor::start() }
     }
 
     /// Waits for a total of `goal` grants.
@@ -312,6 +315,7 @@ impl LockClients {
             calls,
             changes,
             clock: WallClock { end: seen[&last], seen, faults, limits: LIMITS },
+            contention: self.monitor.finish(),
         }
     }
 }
@@ -323,14 +327,23 @@ pub struct Recorded {
     /// All changes under [`PREFIX`].
     pub changes: Vec<Change>,
     pub clock: WallClock,
+    contention: Contention,
 }
 
 impl Recorded {
+    /// Safety is always judged. A deadline that was missed on a busy machine is only reported.
     pub fn check(&self) -> (Summary, Vec<Violation>) {
         // The clients do not record the values with which they enter a queue.
         let history = History::new(&self.calls, &self.changes)
             .with_untracked(|change| !change.key.starts_with(FENCED));
-        holdfast_rules::check(&history, &self.clock)
+        let (summary, mut broken) = holdfast_rules::check(&history, &self.clock);
+        if let Some(busy) = self.contention.excuse() {
+            for missed in broken.extract_if(.., |it| is_deadline(&it.to_string())) {
+                report(&format!("left out: the deadline {:?}, because {busy}", missed.rule));
+                report(&missed.details);
+            }
+        }
+        (summary, broken)
     }
 }
 

@@ -5,6 +5,7 @@
 pub mod calls;
 pub mod check;
 pub mod compose;
+pub mod contention;
 pub mod disks;
 pub mod etcd_server;
 pub mod etcdctl;
@@ -15,6 +16,7 @@ pub mod load;
 pub mod lock_command;
 pub mod memory;
 pub mod process;
+pub mod promises;
 pub mod raw;
 pub mod shell;
 pub mod timestamp;

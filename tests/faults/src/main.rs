@@ -24,7 +24,6 @@
 
 mod cell;
 mod company;
-mod contention;
 mod disks;
 mod explanation;
 mod matrix;
@@ -37,7 +36,6 @@ mod overload;
 mod packet_delay;
 #[cfg(feature = "porcupine")]
 mod porcupine;
-mod promises;
 mod record;
 mod report;
 mod resources;
@@ -51,7 +49,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use holdfast_e2e::{program, timestamp};
+use holdfast_e2e::{program, promises, timestamp};
 
 use cell::{Cell, Fault, Setup, Workload};
 use matrix::Matrix;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup};
 use crate::company::entries::{self, Entry};
-use crate::contention::Contention;
+use holdfast_e2e::contention::Contention;
 use crate::witness::Witnessed;
 use crate::workloads::command::{Disturbance, Job};
 use crate::workloads::once::{Attempt, Caller};

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::cell::{Fault, Setup, Workload};
 use crate::company;
-use crate::contention::Monitor;
+use holdfast_e2e::contention::Monitor;
 use crate::disks::Disk;
 use crate::members::Members;
 use crate::nemesis::{self, Nemesis};

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::cell::{Setup, Workload};
 use crate::company::entries::{Entry, Period};
 use crate::company::rules;
-use crate::promises;
+use holdfast_e2e::promises;
 use crate::record::{
     Event, EventKind, Line, calls, changes, comparable, faults, millis, seen, setup,
 };

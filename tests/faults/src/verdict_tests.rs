@@ -7,7 +7,7 @@ use holdfast_rules::{Change, Pair, Request, Response};
 
 use super::*;
 use crate::cell::Fault;
-use crate::contention::Contention;
+use holdfast_e2e::contention::Contention;
 use crate::witness::Witnessed;
 
 const KEY: &str = "load/k";

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::failover::Failure;
 use self::quota::Quota;
-use crate::contention::Monitor;
+use holdfast_e2e::contention::Monitor;
 use crate::matrix::worst_exit_code;
 use crate::verdict::Verdict;
 

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::{Page, STYLE, escape_html};
 use crate::cell::Setup;
 use crate::explanation::{self, Injection};
-use crate::promises;
+use holdfast_e2e::promises;
 use crate::record::{Event, HISTORY, Line, NEMESIS};
 use crate::verdict::{Judgement, VERDICT, Verdict};
 
