@@ -222,23 +222,22 @@ async fn save_cluster(
         Some(downloaded) => downloaded,
         None => download_beside(reserve, options, &mut endpoints, scratch).await?,
     };
-    let revision =
-        downloaded.map_err(|error| match error {
-            DownloadError::NoRoom { .. } => {
-                // For a pipe, this is the directory for temporary files.
-                let dir = scratch.path().parent().filter(|dir| !dir.as_os_str().is_empty());
-                format!("{}: {error}", dir.unwrap_or(Path::new(".")).display())
-            }
-            DownloadError::Session(ClientError::Unreachable(_)) => {
-                format!("{error}; without a majority, stop a member and save with --data-dir")
-            }
-            DownloadError::Session(ClientError::Refused(ref status))
-                if status.code() == tonic::Code::PermissionDenied =>
-            {
-                format!("{error}; the user needs `holdfast user grant-backups`, or the role root")
-            }
-            error => error.to_string(),
-        })?;
+    let revision = downloaded.map_err(|error| match error {
+        DownloadError::NoRoom { .. } => {
+            // For a pipe, this is the directory for temporary files.
+            let dir = scratch.path().parent().filter(|dir| !dir.as_os_str().is_empty());
+            format!("{}: {error}", dir.unwrap_or(Path::new(".")).display())
+        }
+        DownloadError::Session(ClientError::Unreachable(_)) => {
+            format!("{error}; without a majority, stop a member and save with --data-dir")
+        }
+        DownloadError::Session(ClientError::Refused(ref status))
+            if status.code() == tonic::Code::PermissionDenied =>
+        {
+            format!("{error}; the user needs `holdfast user grant-backups`, or the role root")
+        }
+        error => error.to_string(),
+    })?;
     let totals = verify(&scratch.draft()).map_err(|error| {
         format!("the snapshot from {} is not saved: {error}", endpoints.address())
     })?;

@@ -286,7 +286,8 @@ impl FastFailover {
         let encoded = frame::encode(&wire::VoteRequest::from(request))?;
         // Allow twice the timeout, because the peer probes the leader before it responds.
         let answer = tokio::time::timeout(2 * self.timeout, client.pre_vote(encoded)).await;
-        let answer = answer.map_err(|_| Status::unavailable("no response within the deadline"))??;
+        let answer =
+            answer.map_err(|_| Status::unavailable("no response within the deadline"))??;
         frame::decode::<wire::VoteResponse>(answer.get_ref()).map(VoteResponse::from)
     }
 

@@ -271,7 +271,9 @@ pub fn login_required() -> String {
         "",
         |_| ". A job inherits that variable only with --keep-login, and inherits no flags",
     );
-    format!("the cluster requires authentication ({NO_USER}): pass --user, or set ETCDCTL_USER{in_job}")
+    format!(
+        "the cluster requires authentication ({NO_USER}): pass --user, or set ETCDCTL_USER{in_job}"
+    )
 }
 
 #[cfg(test)]

@@ -137,7 +137,8 @@ impl Cluster {
             let request = MoveLeaderRequest { target_id: other.id };
             within(CALL_TIMEOUT, MaintenanceClient::new(channel.clone()).move_leader(request))
                 .await?;
-            moved = format!("{name} serves your web UI, so {} has taken over from it. ", other.name);
+            moved =
+                format!("{name} serves your web UI, so {} has taken over from it. ", other.name);
             leader = self.index_of(&other.name).ok_or(DemoError::NoLeader)?;
         }
         self.members[leader].process = None;

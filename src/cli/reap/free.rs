@@ -86,7 +86,10 @@ fn unreadable(folder: &Folder, error: &std::io::Error) -> String {
 /// Warns of wrong settings now, and not only after a crash.
 pub async fn check(cluster: &ClusterOptions) {
     if let Err(error) = async { end(&mut cluster.open()?, LeaseId::NONE).await }.await {
-        notice::print(format_args!("warning: reap cannot free locks at the moment: {}", explain(&error)));
+        notice::print(format_args!(
+            "warning: reap cannot free locks at the moment: {}",
+            explain(&error)
+        ));
     }
 }
 

@@ -219,8 +219,7 @@ impl Trust {
             } else if !info.allows_purpose(purpose) {
                 format!("lacks {purpose_name} in its extendedKeyUsage; sign it again with that")
             } else if below > 0 && !info.allows_intermediates(below - 1) {
-                "has more CAs below it than its pathlen allows; use a shorter chain"
-                    .to_owned()
+                "has more CAs below it than its pathlen allows; use a shorter chain".to_owned()
             } else {
                 continue;
             };

@@ -41,9 +41,7 @@ impl RevocationList {
     pub fn from_der(der: &[u8]) -> Result<RevocationList, String> {
         match RevocationList::parse(der) {
             Ok(list) if !list.is_indirect => Ok(list),
-            Ok(_) => {
-                Err("it is an indirect revocation list; provide one list per CA".to_owned())
-            }
+            Ok(_) => Err("it is an indirect revocation list; provide one list per CA".to_owned()),
             Err(error) => Err(format!(
                 "it is not a revocation list ({error}); make one with `openssl ca -gencrl`"
             )),

@@ -451,7 +451,11 @@ impl DataLossCheck {
                 }
                 None => {
                     let (member, error) = (&node.name, status.message());
-                    tracing::warn!(member, error, "this initial member responds with an error; retrying");
+                    tracing::warn!(
+                        member,
+                        error,
+                        "this initial member responds with an error; retrying"
+                    );
                     ProbeResult::Received(PeerVerdict::Begun)
                 }
             },

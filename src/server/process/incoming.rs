@@ -153,7 +153,8 @@ async fn handshake(stream: Plain, tls: &Acceptor, allows_plain: bool) -> io::Res
         if allows_plain {
             return Ok(plain(stream));
         }
-        let text = "the client does not use TLS: connect over https, or add an http URL to listen on";
+        let text =
+            "the client does not use TLS: connect over https, or add an http URL to listen on";
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
     let peer = peer(&stream);

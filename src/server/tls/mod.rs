@@ -102,9 +102,7 @@ pub enum TlsError {
     Certificate { path: PathBuf, source: rustls::Error },
     #[error("{}: {} does not belong to this certificate", .0.cert.display(), .0.key.display())]
     KeyMismatch(IdentityFiles),
-    #[error(
-        "this system has no trusted CAs; pass a file with their certificates"
-    )]
+    #[error("this system has no trusted CAs; pass a file with their certificates")]
     NoAuthorities,
     #[error(transparent)]
     Protocol(rustls::Error),

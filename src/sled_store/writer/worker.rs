@@ -122,7 +122,8 @@ impl Worker {
             Message::Rewrite { index, write } => match catch_panic(|| write(&self.shared.work)) {
                 Ok(engine) => _ = self.replace(engine, index)?,
                 Err(error) => {
-                    let message = format!("rewriting it after an engine failure has failed: {error}");
+                    let message =
+                        format!("rewriting it after an engine failure has failed: {error}");
                     return Err(self.fail(StorageFault { kind: error.kind(), message }));
                 }
             },

@@ -249,7 +249,9 @@ async fn a_mistyped_member_add_stops_no_cluster_with_the_same_flags() {
     ask(&cluster, 0, &format!("member add x --peer-urls={}", cluster.peer_url(namesake))).await;
     for member in 0..3 {
         // This is logged after several seconds of pings.
-        cluster.wait_for_log(member, "another cluster that was bootstrapped with the same flags").await;
+        cluster
+            .wait_for_log(member, "another cluster that was bootstrapped with the same flags")
+            .await;
         assert_has_data(&cluster, member).await;
     }
     ask(&cluster, namesake, "put still serving").await;

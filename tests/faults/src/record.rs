@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cell::{Fault, Setup};
 use crate::company::entries::{self, Entry};
-use holdfast_e2e::contention::Contention;
 use crate::witness::Witnessed;
 use crate::workloads::command::{Disturbance, Job};
 use crate::workloads::once::{Attempt, Caller};
+use holdfast_e2e::contention::Contention;
 
 pub const HISTORY: &str = "history.jsonl";
 pub const NEMESIS: &str = "nemesis.jsonl";

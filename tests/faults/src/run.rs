@@ -13,7 +13,6 @@ use tokio::time::Instant;
 
 use crate::cell::{Fault, Setup, Workload};
 use crate::company;
-use holdfast_e2e::contention::Monitor;
 use crate::disks::Disk;
 use crate::members::Members;
 use crate::nemesis::{self, Nemesis};
@@ -22,6 +21,7 @@ use crate::record::{self, EventKind, EventLog, HISTORY, Line};
 use crate::resources::Sampler;
 use crate::witness::Witnesses;
 use crate::workloads::RunningWorkload;
+use holdfast_e2e::contention::Monitor;
 
 /// All members must serve within this time after their first start, unless they make progress.
 const START_TIMEOUT: Duration = Duration::from_secs(30);

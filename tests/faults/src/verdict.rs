@@ -19,12 +19,12 @@ use serde::{Deserialize, Serialize};
 use crate::cell::{Setup, Workload};
 use crate::company::entries::{Entry, Period};
 use crate::company::rules;
-use holdfast_e2e::promises;
 use crate::record::{
     Event, EventKind, Line, calls, changes, comparable, faults, millis, seen, setup,
 };
 use crate::resources::{Sample, Usage, growth, usages};
 use crate::workloads::{command, lease, libraries, member, once, txn};
+use holdfast_e2e::promises;
 
 /// The file that holds the judgement.
 pub const VERDICT: &str = "verdict.json";

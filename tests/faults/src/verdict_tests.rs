@@ -7,8 +7,8 @@ use holdfast_rules::{Change, Pair, Request, Response};
 
 use super::*;
 use crate::cell::Fault;
-use holdfast_e2e::contention::Contention;
 use crate::witness::Witnessed;
+use holdfast_e2e::contention::Contention;
 
 const KEY: &str = "load/k";
 

@@ -243,5 +243,7 @@ async fn kept_polls() {
     let keep = async |step| red.call("acquire", &poll(step), &[200, 409]).await.map(drop);
     // A member keeps 10,000 places, whatever its memory is.
     let (min_steps, cause) = (8_000, Cause::Column("places"));
-    scenario.run(Leak { callers: 64, refusal: "and retained queue entries", min_steps, cause }, keep).await;
+    scenario
+        .run(Leak { callers: 64, refusal: "and retained queue entries", min_steps, cause }, keep)
+        .await;
 }

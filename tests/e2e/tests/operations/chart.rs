@@ -131,7 +131,10 @@ fn the_default_chart_is_upgraded_and_loses_a_volume(namespace: Namespace) -> Vec
     assert!(secret() == before, "the upgrade has replaced the certificates");
     for values in ["members=1", "tls.peers.enabled=false"] {
         let refusal = helm(namespace, values).expect_err(values);
-        assert!(refusal.contains("cannot change, because the cluster was bootstrapped as"), "{refusal}");
+        assert!(
+            refusal.contains("cannot change, because the cluster was bootstrapped as"),
+            "{refusal}"
+        );
     }
 
     pods.stop(2);

@@ -20,9 +20,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::failover::Failure;
 use self::quota::Quota;
-use holdfast_e2e::contention::Monitor;
 use crate::matrix::worst_exit_code;
 use crate::verdict::Verdict;
+use holdfast_e2e::contention::Monitor;
 
 pub type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 

@@ -5,9 +5,9 @@ use std::fmt::Write;
 use super::{Page, STYLE, escape_html};
 use crate::cell::Setup;
 use crate::explanation::{self, Injection};
-use holdfast_e2e::promises;
 use crate::record::{Event, HISTORY, Line, NEMESIS};
 use crate::verdict::{Judgement, VERDICT, Verdict};
+use holdfast_e2e::promises;
 
 /// A longer list of faults starts folded, because it would push the charts far down.
 const MAX_UNFOLDED_FAULTS: usize = 20;

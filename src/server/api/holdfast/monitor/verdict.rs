@@ -204,7 +204,10 @@ mod tests {
 
     #[test]
     fn a_leader_counts_only_if_it_confirms_that_it_leads() {
-        assert_eq!(judge(|all| kill(&mut all[0])).1, ["no member leads", "m1: it does not respond"]);
+        assert_eq!(
+            judge(|all| kill(&mut all[0])).1,
+            ["no member leads", "m1: it does not respond"]
+        );
         let resigned = judge(|all| all[0].report.as_mut().unwrap().leader_id = 0);
         assert_eq!(resigned.1, ["no member leads"]);
         assert_eq!(judge(|all| all[0].report = None), (1, vec![]), "an earlier release");
