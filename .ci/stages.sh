@@ -309,6 +309,8 @@ stage_packages() {
     e2e 'test(/^(compose|operations)::/)'
     PROGRAM=$HOLDFAST_BIN deploy/package
     dpkg-deb --fsys-tarfile target/packages/holdfast_*.deb | tar --extract --to-stdout ./usr/bin/holdfast | cmp - "$HOLDFAST_BIN"
+    # The trial under Compose has the debug program.
+    cargo test --locked --no-run --test smoke
     for file in refusals run runbooks compose; do
         "tests/e2e/packages/$file"
     done
