@@ -24,8 +24,9 @@ type Client struct {
 
 // Connect opens a session. ctx limits only this call.
 //
-// It fails at once with a wrong Config or login, and otherwise when each endpoint has failed and [Config.Timeout] has
-// passed. Afterwards the client reconnects by itself until [Client.Close], with pauses that grow during an outage.
+// It fails immediately with a wrong Config or credentials, and otherwise when each endpoint has failed and
+// [Config.Timeout] has passed. Afterwards the client reconnects by itself until [Client.Close], with pauses that grow
+// during an outage.
 func Connect(ctx context.Context, config Config) (*Client, error) {
 	c, err := NewClient(config)
 	if err != nil {
@@ -77,8 +78,9 @@ func (c *Client) SetEndpoints(endpoints ...string) error {
 	return nil
 }
 
-// SetLogin replaces the credentials for the next login. Call it before the old ones stop working. A session stays with
-// the user who has opened it, for as long as that user can log in. The password also replaces a password file.
+// SetLogin replaces the credentials for the next authentication. Call it before the old ones stop working. A session
+// stays with the user who opened it, for as long as that user can authenticate. The password also replaces a password
+// file.
 func (c *Client) SetLogin(user, password string) error {
 	if user == "" || password == "" || !utf8.ValidString(user) || !utf8.ValidString(password) {
 		return invalid("the user and the password must be UTF-8, and not empty")

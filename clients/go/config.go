@@ -35,16 +35,16 @@ type Config struct {
 	// clients spread over the members.
 	ListedOrder bool
 
-	// CACert, Cert and Key are the paths of PEM files: the authorities to trust instead of the system's, and this
+	// CACert, Cert and Key are the paths of PEM files: the CAs to trust instead of the system's, and this
 	// client's certificate and key. They are read again for each connection.
 	CACert, Cert, Key string
 	// TLS has further settings, which the files override.
 	TLS *tls.Config `json:"-"`
 
-	// User and Password are used to log in, and again whenever the login expires.
+	// User and Password are used to authenticate, and again whenever the auth token expires.
 	User     string
 	Password string `json:"-"`
-	// PasswordFile is the path of a file whose first line is used in place of Password. It is read again for each login
+	// PasswordFile is the path of a file whose first line is used instead of Password. It is reread for each authentication
 	// and every 2 s, so the password can change while locks are held. A pipe is read only once.
 	PasswordFile string
 
@@ -139,7 +139,8 @@ func variable[T any](name string, unset T, parse func(string) (T, error), failur
 	return value
 }
 
-// Format prints the Config for every verb, without its login, and without what may be a secret in another field.
+// Format prints the Config for every verb, without its credentials, and without what may be a secret in another
+// field.
 func (c Config) Format(state fmt.State, verb rune) {
 	type fields Config
 	const hidden = "(hidden)"
@@ -173,7 +174,7 @@ func (c Config) completed() (Config, error) {
 	case c.User != "" && c.Password == "" && c.PasswordFile == "":
 		return c, errors.New("the user has no password: set ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE, or their fields in the Config")
 	case c.User != "" && c.Password != "" && c.PasswordFile != "":
-		return c, errors.New("PasswordFile or HOLDFAST_PASSWORD_FILE is set beside a password: set only one")
+		return c, errors.New("PasswordFile or HOLDFAST_PASSWORD_FILE conflicts with a password: set only one")
 	case !utf8.ValidString(c.User) || !utf8.ValidString(c.Password):
 		return c, errors.New("the user and the password must be UTF-8")
 	}

@@ -27,7 +27,7 @@
 //	UPDATE doc SET fence = GREATEST(fence, $floor) WHERE id = $id AND fence <= $token
 //
 // with [Held.Floor] and [Held.Token], in the transaction that writes. If it changes no row, stop. A semaphore needs
-// one such row for each [Held.Slot], with the token in place of the floor.
+// one such row for each [Held.Slot], with the token instead of the floor.
 //
 // # No re-entry
 //

@@ -42,7 +42,7 @@ type Contender struct {
 	Weight, Limit uint32
 }
 
-// A Queue has the first 1,000 places of a lock, in order.
+// A Queue has the first 1,000 queue entries of a lock, in order.
 type Queue struct {
 	Holders, Waiters []Contender
 	// Holding and Waiting count all of them.

@@ -104,7 +104,7 @@ func (l Lock) Wait(limit time.Duration) Lock {
 	return l
 }
 
-// Try returns a lock that fails with [ErrBusy] unless it is free. Without an answer from the cluster, it fails with
+// Try returns a lock that fails with [ErrBusy] unless it is free. Without a response from the cluster, it fails with
 // [ErrUnavailable] after [Config.Timeout].
 func (l Lock) Try() Lock {
 	return l.Wait(0)

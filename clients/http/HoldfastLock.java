@@ -38,7 +38,7 @@ public final class HoldfastLock {
   private static final int REPLACED = 16;
 
   /**
-   * All members of a cluster. For TLS, give the client an SSLContext. The login is NAME:PASSWORD, or null. With a
+   * All members of a cluster. For TLS, pass the client an SSLContext. The login is NAME:PASSWORD, or null. With a
    * password file, which is read for each request, it is only NAME.
    */
   public record Cluster(HttpClient http, List<URI> urls, String login, Path passwordFile) {
@@ -57,7 +57,7 @@ public final class HoldfastLock {
     T run(long token) throws Exception;
   }
 
-  /** Its code is "busy", "lost", "unavailable", or another error of the member's answer. */
+  /** Its code is "busy", "lost", "unavailable", or another error from the member's response. */
   public static final class Failure extends Exception {
     private static final long serialVersionUID = 1;
     public final String code;
@@ -165,7 +165,7 @@ public final class HoldfastLock {
     double ttl = Double.parseDouble(grant.field("ttl_seconds"));
     double patience = Math.min(ttl / 6, ANSWER);
     double stopAt = grant.validUntil() - ttl / 5;
-    String trouble = "no answer";
+    String trouble = "no response";
     if (now() < stopAt) {
       worker.start();
     }
@@ -191,7 +191,7 @@ public final class HoldfastLock {
     throw new Failure("lost", "the lock was not renewed in time: " + trouble);
   }
 
-  /** Returns whether the lock was gone before. If no member answers, it ends with its TTL. */
+  /** Returns whether the lock was gone before. If no member responds, it ends with its TTL. */
   private boolean stopAndRelease(Thread worker, String handle) throws InterruptedException {
     worker.interrupt();
     worker.join();
@@ -300,7 +300,7 @@ public final class HoldfastLock {
     var threads = Executors.newCachedThreadPool();
     var answers = new ExecutorCompletionService<HttpResponse<Void>>(threads);
     var names = new ArrayList<String>();
-    String trouble = "no answer";
+    String trouble = "no response";
     try {
       for (URI url : asked) {
         HttpRequest question = request(url, "renew", "").header(CLUSTER, "?").build();

@@ -178,7 +178,7 @@ def test_a_stray_behind_a_balancer_gets_no_command(single: Cluster, tmp_path: Pa
     true.cut()
     balancer.balance(stray, true, true)
     done = single.holdfast("put", "k", "v", "--command-timeout=3s", ETCDCTL_ENDPOINTS=balancer.url)
-    assert "most connections get no answer" in done.stderr
+    assert "most connections get no response" in done.stderr
 
 
 def test_a_stray_behind_a_balancer_stops_no_job(single: Cluster, tmp_path: Path) -> None:

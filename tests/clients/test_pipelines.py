@@ -64,7 +64,7 @@ def test_the_lock_lasts_from_step_to_step(secure: Cluster) -> None:
     for verb in ("renew", "release"):
         assert "no longer held" in says(secure, f"locks {verb} --handle {handle}", 74)
         assert "acquire has returned" in says(secure, f"locks {verb} --handle ''", 1)
-        assert "login" in says(secure, f"locks {verb} --handle {handle}", 1, ETCDCTL_USER="")
+        assert "--user" in says(secure, f"locks {verb} --handle {handle}", 1, ETCDCTL_USER="")
     assert "readwrite" in says(secure, "locks acquire foreign --ttl 1h", 1)
     slots = [json.loads(says(secure, f"{ACQUIRE} --limit 2 --json"))["slot"] for _ in range(2)]
     assert slots == [0, 1]

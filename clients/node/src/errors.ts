@@ -20,7 +20,7 @@ export class StaleToken extends LockLost {
   override readonly code = "stale";
 }
 
-/** No member has answered in time. */
+/** No member responded in time. */
 export class Unavailable extends HoldfastError {
   override readonly code: "unavailable" | "unknown" = "unavailable";
 }
@@ -30,12 +30,12 @@ export class OutcomeUnknown extends Unavailable {
   override readonly code = "unknown";
 }
 
-/** The login is wrong or missing. */
+/** The credentials are missing or wrong. */
 export class Unauthenticated extends HoldfastError {
   override readonly code = "unauthenticated";
 }
 
-/** The user lacks a right. */
+/** The user lacks a permission. */
 export class PermissionDenied extends HoldfastError {
   override readonly code = "denied";
 }

@@ -81,16 +81,16 @@ export function resolveSettings(options: Options, variables: Variables): Setting
   const cacert = fileOf("cacert or ETCDCTL_CACERT", options.cacert ?? variables.ETCDCTL_CACERT);
   const cert = fileOf("cert or ETCDCTL_CERT", options.cert ?? variables.ETCDCTL_CERT);
   const key = fileOf("key or ETCDCTL_KEY", options.key ?? variables.ETCDCTL_KEY);
-  expect(!cert === !key, "give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
+  expect(!cert === !key, "set both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
   const forbidsPlain = /^(0|f|false)$/i.test(variables.ETCDCTL_INSECURE_TRANSPORT ?? "");
   const scheme = cacert || cert || forbidsPlain ? "https" : "http";
 
   const listed = options.endpoints ?? (variables.ETCDCTL_ENDPOINTS || "127.0.0.1");
   const hasSecret = String(listed).includes("@") || hasKnownSecret(String(listed));
-  expect(!hasSecret, "an endpoint must not contain a login, key or token: give user and password");
+  expect(!hasSecret, "an endpoint must not contain credentials or a key: pass user and password");
   const texts = typeof listed === "string" ? listed.split(/[,\s]+/).filter(Boolean) : listed;
   const endpoints = [...new Set(texts.map((text, index) => originOf(text, index + 1, scheme)))];
-  expect(endpoints.length > 0, "give at least one endpoint, such as 127.0.0.1:2379");
+  expect(endpoints.length > 0, "pass at least one endpoint, such as 127.0.0.1:2379");
 
   const ttlMs = duration("ttlMs", options.ttlMs) ?? DEFAULT_TTL_MS;
   expect(ttlMs % 1000 === 0, `ttlMs must be whole seconds in milliseconds, not ${ttlMs}`);
@@ -184,7 +184,7 @@ function loginOf(options: Options, variables: Variables): Settings["login"] {
   const password = (isGiven ? options.password : variables.ETCDCTL_PASSWORD) || attached;
   const path = isGiven ? options.passwordFile : variables.HOLDFAST_PASSWORD_FILE;
   const file = fileOf("passwordFile or HOLDFAST_PASSWORD_FILE", path);
-  const both = "passwordFile or HOLDFAST_PASSWORD_FILE is set beside a password: set only one";
+  const both = "passwordFile or HOLDFAST_PASSWORD_FILE conflicts with a password: set only one";
   expect(!(file && password), both);
   // The user is not shown, because the variable may hold only the password.
   const neither = "the user needs a password, or ETCDCTL_PASSWORD or HOLDFAST_PASSWORD_FILE";

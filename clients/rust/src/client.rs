@@ -112,7 +112,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::Unavailable`] after [`Config::timeout`], with the failure of each endpoint. A refused login at once.
+    /// [`Error::Unavailable`] after [`Config::timeout`], with the failure of each endpoint. Rejected credentials fail at
+    /// once.
     pub async fn ready(&self) -> Result<(), Error> {
         let session = self.session()?;
         let task = session.clone();
@@ -141,8 +142,8 @@ impl Client {
         })
     }
 
-    /// Who holds a lock, a semaphore or an election, and who waits: the first 1,000 places, and the number of all.
-    /// `holders` includes an exclusive holder too.
+    /// Who holds a lock, a semaphore or an election, and who waits: the first 1,000 queue entries, and the number of
+    /// all. `holders` includes an exclusive holder too.
     ///
     /// # Errors
     ///
@@ -169,8 +170,9 @@ impl Client {
         self.session().map(|session| session.set_endpoints(endpoints, urls))
     }
 
-    /// Replaces the credentials for the next login. Call it before the old ones stop working. A session stays with the
-    /// user who has opened it, for as long as that user can log in. The password also replaces a password file.
+    /// Replaces the credentials for the next authentication. Call it before the old ones stop working. A session stays
+    /// with the user who opened it, for as long as that user can authenticate. The password also replaces a password
+    /// file.
     ///
     /// # Errors
     ///
@@ -194,7 +196,7 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::StillHeld`] if a guard outlives its cancellation by [`Config::grace`] and five more seconds.
-    /// [`Error::Unavailable`] if no member answers within 5 s; the locks then end with their lease.
+    /// [`Error::Unavailable`] if no member responds within 5 s; the locks then end with their lease.
     pub async fn close(&self) -> Result<Closed, Error> {
         self.drain_and_close(DEFAULT_DRAIN, |role| role == Role::Once).await
     }

@@ -25,9 +25,9 @@ const MAX_OWNER_BYTES: usize = 256;
 /// etcd's longest lease is far longer. This keeps sums of times from overflowing.
 const MAX_TTL: Duration = Duration::from_secs(u32::MAX as u64);
 /// To prefer either would hide that a client does not use the password which its operator changes.
-pub const TWO_PASSWORDS: &str = "HOLDFAST_PASSWORD_FILE is set beside a password in ETCDCTL_USER or ETCDCTL_PASSWORD: set only one";
+pub const TWO_PASSWORDS: &str = "HOLDFAST_PASSWORD_FILE conflicts with a password in ETCDCTL_USER or ETCDCTL_PASSWORD: set only one";
 
-/// The settings of a [`Client`]. The default is `127.0.0.1:2379`, without TLS or login.
+/// The settings of a [`Client`]. The default is `127.0.0.1:2379`, without TLS or credentials.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -161,7 +161,7 @@ impl Config {
         self
     }
 
-    /// A PEM file with the authorities to trust instead of the system's. It is read for each connection.
+    /// A PEM file with the CAs to trust instead of the system's. It is read for each connection.
     pub fn cacert(mut self, path: impl Into<PathBuf>) -> Config {
         self.tls.cacert = Some(path.into());
         self
@@ -179,15 +179,16 @@ impl Config {
         self
     }
 
-    /// Logs in as this user, and again whenever the login expires.
+    /// Authenticates as this user, and again whenever the auth token expires.
     pub fn login(mut self, user: impl Into<String>, password: impl Into<String>) -> Config {
         self.login = Some(Ok((user.into(), Password::from(password.into()))));
         self.shared_login = None;
         self
     }
 
-    /// Logs in with the first line of a file. It is read now, for each login, and every 2 s, so the password can change
-    /// while locks are held. A pipe is read only now. [`Config::build`] reports a file that cannot be used.
+    /// Authenticates with the first line of a file. It is read now, for each authentication, and every 2 s, so the
+    /// password can change while locks are held. A pipe is read only now. [`Config::build`] reports a file that cannot
+    /// be used.
     pub fn login_from_file(mut self, user: impl Into<String>, path: impl AsRef<Path>) -> Config {
         self.login = Some(match Password::from_file(path.as_ref()) {
             Ok(password) => Ok((user.into(), password)),
@@ -256,7 +257,7 @@ impl Config {
         self
     }
 
-    /// How long a member may take to connect, or to answer a renewal, before the client tries another too. It grows
+    /// How long a member may take to connect, or to respond to a renewal, before the client tries another too. It grows
     /// while all members are slower. The default for a renewal is a sixth of the TTL.
     pub fn answer_timeout(mut self, timeout: Duration) -> Config {
         self.settings.answer_timeout = Some(timeout);
@@ -301,7 +302,7 @@ impl Config {
     /// stay taken for a TTL.
     ///
     /// Calls, listings and watches still run on another thread, which all such clients share. If the application also
-    /// gives a connector, they run on this runtime, where large ones can delay renewals.
+    /// sets a connector, they run on this runtime, where large ones can delay renewals.
     pub fn runtime(mut self, runtime: Handle) -> Config {
         self.runtime = Some(runtime);
         self
@@ -408,11 +409,11 @@ fn check(settings: &Settings) -> Result<(), Error> {
 
 pub(crate) fn urls(endpoints: &[String], default_scheme: &str) -> Result<Vec<Uri>, Error> {
     if endpoints.is_empty() {
-        return Err(invalid("give at least one endpoint"));
+        return Err(invalid("pass at least one endpoint"));
     }
     // A comma in a password splits its URL, so no part is shown before all are checked.
     if endpoints.iter().any(|it| it.contains('@')) {
-        return Err(invalid("an endpoint must not contain a login: set ETCDCTL_USER"));
+        return Err(invalid("an endpoint must not contain credentials: set ETCDCTL_USER"));
     }
     if endpoints.iter().any(|it| has_secret(it)) {
         return Err(invalid("an endpoint is a key or a token: write HOST:PORT"));

@@ -103,7 +103,7 @@ impl Tls {
         match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
             Ok(secure) => Ok(Box::new(secure)),
             Err(error) if error.to_string().ends_with("UnknownIssuer") => {
-                let cure = "give the authority of the members as cacert, or set ETCDCTL_CACERT";
+                let cure = "pass the members' CA as cacert, or set ETCDCTL_CACERT";
                 Err(io::Error::new(error.kind(), format!("{error}: {cure}")))
             }
             Err(error) => Err(with_remedy(error)),
@@ -142,7 +142,7 @@ impl Tls {
 
     fn trust(&self, provider: &CryptoProvider) -> Result<Trust, String> {
         let Some(path) = &self.cacert else {
-            let missing = "the system trusts no authority for TLS: set ETCDCTL_CACERT";
+            let missing = "the system has no trusted CAs: set ETCDCTL_CACERT";
             return Trust::of_system(provider).ok_or_else(|| missing.to_owned());
         };
         let trust = Trust::new(certificates("cacert", path)?, provider);

@@ -30,7 +30,7 @@
 //!
 //! # Losing a lock
 //!
-//! All locks of a [`Client`] share one lease, which a thread of its own renews at whichever member answers. If no
+//! All locks of a [`Client`] share one lease, which a thread of its own renews at whichever member responds. If no
 //! renewal is confirmed, the work is cancelled [`Config::grace`] before the lease can end, so it stops before a
 //! successor starts. A loss is final, and is reported as [`Error::Lost`].
 //!

@@ -211,7 +211,7 @@ impl Login {
         let request =
             AuthenticateRequest { name: self.user.clone(), password: password.to_owned() };
         let call = connection.anonymous("/etcdserverpb.Auth/Authenticate", request);
-        let late = |_| Status::unavailable("the login was not answered");
+        let late = |_| Status::unavailable("authentication got no response");
         match timeout(limit, call).await.map_err(late)? {
             Ok(AuthenticateResponse { token, .. }) => {
                 let token = AsciiMetadataValue::try_from(token);

@@ -46,7 +46,7 @@ pub(crate) fn target(endpoints: &[String]) -> Result<Option<String>, Error> {
         (Some(member), _) | (None, [member]) => Ok(Some(member.url.clone())),
         (None, []) => Ok(None),
         (None, _) => {
-            let text = "several test members are running: give this client the endpoint of one";
+            let text = "several test members are running: pass this client the endpoint of one";
             Err(Error::Invalid(text.to_owned()))
         }
     }

@@ -15,8 +15,8 @@ use crate::work::Role;
 
 /// Describes the locks to take. [`run`](Request::run) or [`acquire`](Request::acquire) takes them.
 ///
-/// Requests are granted in the order of their arrival. A waiter keeps its place through outages, and queues again if
-/// its place or its lease is lost, unless an operator has removed it by force. Dropping the future of a waiter leaves the
+/// Requests are granted in the order of their arrival. A waiter keeps its position through outages, and queues again if
+/// its entry or its lease is lost, unless an operator has removed it by force. Dropping the future of a waiter leaves the
 /// queue.
 ///
 /// After 30 s, a waiter logs the warning `holdfast_client::waiting`. That names the holder, the line that has made the

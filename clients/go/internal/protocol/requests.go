@@ -194,7 +194,7 @@ func (m *Machine) reconcile() {
 			continue
 		}
 		m.forgetID(r)
-		m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "its place was removed during a reconnection"})
+		m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "its queue entry was removed during a reconnection"})
 		if r.state == waiting {
 			m.enter(r)
 		}
@@ -266,7 +266,7 @@ func (m *Machine) receive(response wire.Response) {
 
 func (m *Machine) granted(r *request, granted wire.Granted) {
 	if r.granted != nil && r.granted.Token != granted.Token {
-		m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "its place has another token"})
+		m.lose(r, wire.Lost{Cause: wire.CauseKeyDeleted, Reason: "its queue entry has another token"})
 	}
 	r.granted = &granted
 	for _, place := range granted.Places {

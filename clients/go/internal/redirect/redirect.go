@@ -82,7 +82,7 @@ func Admit(client any, endpoints []string) ([]string, error) {
 	case 1:
 		return targets, nil
 	}
-	return nil, errors.New("several test members are running: give this client the Endpoint of one")
+	return nil, errors.New("several test members are running: pass this client the Endpoint of one")
 }
 
 // Forget notes that a client is closed.

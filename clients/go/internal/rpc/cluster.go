@@ -99,7 +99,7 @@ func New(options Options) (*Cluster, error) {
 // SetEndpoints replaces the members for later connections.
 func (c *Cluster) SetEndpoints(endpoints []string) error {
 	if len(endpoints) == 0 {
-		return errors.New("give at least one endpoint")
+		return errors.New("pass at least one endpoint")
 	}
 	var members []*url.URL
 	for index, endpoint := range endpoints {

@@ -152,7 +152,7 @@ func (c *Cluster) handshake(ctx context.Context, member *url.URL, plain net.Conn
 	secure := tls.Client(plain, config)
 	if err := secure.HandshakeContext(ctx); err != nil {
 		if errors.As(err, &x509.UnknownAuthorityError{}) {
-			err = fmt.Errorf("%w: give the authority of the members as CACert, or set ETCDCTL_CACERT", err)
+			err = fmt.Errorf("%w: pass the members' CA as CACert, or set ETCDCTL_CACERT", err)
 		}
 		return nil, fmt.Errorf("TLS handshake: %w", err)
 	}

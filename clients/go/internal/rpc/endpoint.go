@@ -59,7 +59,7 @@ func (t TLS) config(host string) (*tls.Config, error) {
 	if t.CACert != "" {
 		pem, err := readPEM(t.CACert)
 		if err != nil {
-			return nil, fmt.Errorf("cannot read the trusted authorities (CACert): %w", secret.Scrub(err))
+			return nil, fmt.Errorf("cannot read the trusted CAs (CACert): %w", secret.Scrub(err))
 		}
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM(pem) {
@@ -67,7 +67,7 @@ func (t TLS) config(host string) (*tls.Config, error) {
 		}
 	}
 	if (t.Cert == "") != (t.Key == "") {
-		return nil, errors.New("a client certificate and its key must be given together")
+		return nil, errors.New("a client certificate and its key must be set together")
 	}
 	if t.Cert != "" {
 		identity, err := t.identity()
@@ -80,7 +80,7 @@ func (t TLS) config(host string) (*tls.Config, error) {
 	config.VerifyConnection = func(state tls.ConnectionState) error {
 		// With InsecureSkipVerify there are no chains.
 		if len(state.VerifiedChains) > 0 && !slices.ContainsFunc(state.VerifiedChains, hasLongKeys) {
-			return fmt.Errorf("the certificate of the member or of its authority has an RSA key of less than %d bits: replace it", minRSABits)
+			return fmt.Errorf("the certificate of the member or of its CA has an RSA key of less than %d bits: replace it", minRSABits)
 		}
 		if applicationCheck != nil {
 			return applicationCheck(state)
@@ -107,10 +107,10 @@ func IsMalformed(endpoint string) bool {
 func parseEndpoint(endpoint string, position int, settings TLS) (*url.URL, error) {
 	endpoint = strings.TrimSpace(endpoint)
 	if strings.Contains(endpoint, "@") {
-		return nil, errors.New("an endpoint must not contain a login: set the user and the password instead")
+		return nil, errors.New("an endpoint must not contain credentials: set the user and the password instead")
 	}
 	if secret.IsKnown(endpoint) {
-		return nil, errors.New("an endpoint is a key or a token: give HOST:PORT")
+		return nil, errors.New("an endpoint is a key or a token: pass HOST:PORT")
 	}
 	full := endpoint
 	if !strings.Contains(endpoint, "://") {

@@ -79,7 +79,7 @@ func (l *login) runWith(ctx context.Context, conn *conn, call exchange, used *st
 	case failure == nil || !failure.refusesToken():
 	case l.user == "":
 		failure.Code = Unauthenticated
-		failure.Message = "the cluster requires a login: set ETCDCTL_USER, or User and Password in the Config"
+		failure.Message = "the cluster requires authentication: set ETCDCTL_USER, or User and Password in the Config"
 	default:
 		failure.Code, failure.NoEffect, failure.Relogin = Unavailable, true, true
 		l.mu.Lock()

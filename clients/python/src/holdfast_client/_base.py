@@ -38,7 +38,7 @@ class Status:
     Attributes:
         connected: Whether a member has confirmed the session in time, so locks can be held.
         endpoint: The endpoint that is used or tried.
-        cluster: The id and the incarnation of the client's cluster, once a member has answered.
+        cluster: The id and the incarnation of the client's cluster, once a member has responded.
         trouble: Why the client is not connected, or None.
     """
 
@@ -106,9 +106,9 @@ class BaseClient(KeyJobs, Generic[L]):
         self._engine().reconfigure(self._scope().adapt(self._settings, self._exemption))
 
     def set_login(self, user: str, password: str) -> None:
-        """Replaces the credentials for the next login. Call it before the old ones stop working.
+        """Replaces the credentials. Call it before the old ones stop working.
 
-        A session stays with the user who has opened it, for as long as that user can log in.
+        A session stays with the user who opened it, for as long as that user can authenticate.
         The password also replaces a password file.
         """
         to_name("user", user), to_name("password", password)
@@ -119,9 +119,9 @@ class BaseClient(KeyJobs, Generic[L]):
         """Returns the exclusive lock `name`, to be used in a `with` statement.
 
         Requests are granted in the order of their arrival. `wait` is the limit in seconds, after
-        which acquiring raises `Busy`: 0 only tries, and None waits for ever, through any outage.
-        `value` is what observers see. Locks are not reentrant: a wait without a limit for an
-        enclosing block of the same thread or task raises `RuntimeError`.
+        which acquiring raises `Busy`: 0 only tries, and None waits indefinitely, through any
+        outage. `value` is what observers see. Locks are not reentrant: a wait without a limit for
+        an enclosing block of the same thread or task raises `RuntimeError`.
         """
         return self._lock_type(self, spec(wait, want(name, value=value)))
 
@@ -135,7 +135,7 @@ class BaseClient(KeyJobs, Generic[L]):
     def semaphore(self, name: str, limit: int, *, weight: int = 1, wait: float | None = None) -> L:
         """Returns a claim to `weight` of the `limit` permits of the semaphore `name`.
 
-        A semaphore is not created first. If clients give different limits, each holder's applies.
+        A semaphore is not created first. If clients pass different limits, each holder's applies.
         """
         return self._lock_type(self, spec(wait, want(name, limit, weight)))
 

@@ -41,7 +41,7 @@ class Calls:
         self.generation = 0
         #: The index of the endpoint for the next connection.
         self.endpoint = 0
-        self.trouble = "no answer yet"
+        self.trouble = "no response yet"
         self._connection: Connection | None = None
         self._generation, self._asked_at = 0, 0.0
         #: The tasks whose writes were sent, and are not answered.
@@ -199,7 +199,7 @@ class Calls:
             raise
         own.join_loop(self.loop)
         self._connection, self._generation = own, generation
-        self.trouble = f"{endpoint.address}: no answer yet"
+        self.trouble = f"{endpoint.address}: no response yet"
         return own
 
 

@@ -117,7 +117,7 @@ class Dialer:
             return chosen, opened.pop(chosen)
         except (OSError, ValueError) as error:
             if getattr(error, "verify_code", None) in _UNKNOWN_AUTHORITY:
-                cure = "give the authority of the members as cacert, or set ETCDCTL_CACERT"
+                cure = "pass the members' CA as cacert, or set ETCDCTL_CACERT"
                 raise NotApplied(f"{error}: {cure}") from None
             raise NotApplied(str(error)) from None
         finally:

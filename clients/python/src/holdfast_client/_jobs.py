@@ -36,7 +36,7 @@ class Contender:
 
 @dataclass(frozen=True)
 class Queue:
-    """The first 1,000 places of a lock, in order. `holding` and `waiting` count all of them."""
+    """The first 1,000 queue entries of a lock, in order. `holding` and `waiting` count all."""
 
     holders: tuple[Contender, ...]
     waiters: tuple[Contender, ...]

@@ -130,7 +130,7 @@ class Login:
         if not isinstance(error, errors.TokenRefused):
             return error
         if not self.user:
-            text = "the cluster requires a login: give user and password, or set ETCDCTL_USER"
+            text = "the cluster requires authentication: set user and password, or ETCDCTL_USER"
             return errors.Unauthenticated(text)
         if used is self.token:
             self.forget()

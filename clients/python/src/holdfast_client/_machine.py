@@ -450,7 +450,7 @@ class Machine:
 
     def _attached(self, attempt: Attempt, message: pb.Attached) -> None:
         if not message.lease or message.ttl_seconds <= 0:
-            self._fail(attempt, errors.Unavailable("the answer names no lease"))
+            self._fail(attempt, errors.Unavailable("the response names no lease"))
             return
         self._search.succeed(self._now)
         self._stream.may_be_in_step = bool(self._lease)

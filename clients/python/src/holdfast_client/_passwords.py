@@ -133,7 +133,7 @@ class Passwords:
                 self._backoff = _Backoff()
             if time.monotonic() < lockout[0] + ttl:
                 return errors.NotApplied(PASSING_REFUSAL)
-        return errors.Unauthenticated(f"cannot log in: {refusal}")
+        return errors.Unauthenticated(f"cannot authenticate: {refusal}")
 
     def trouble(self) -> str | None:
         """Returns why the client does not use what is in the file."""

@@ -49,7 +49,7 @@ class Session:
         self.lease = 0
         self.endpoint = self._route.endpoints()[0]
         #: Why no session is attached, or None.
-        self.trouble: str | None = f"{self.endpoint.address}: no answer yet"
+        self.trouble: str | None = f"{self.endpoint.address}: no response yet"
         self.changes = Changes()
         self._lines = Lines(calls, self.machine, self.step)
         self.losses = LossReports(self._loop, self._lines)

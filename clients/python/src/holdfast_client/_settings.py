@@ -37,9 +37,9 @@ class Options(TypedDict, total=False):
         user: `NAME` or `NAME:PASSWORD`. Default `ETCDCTL_USER`.
         password: Default `ETCDCTL_PASSWORD`.
         password_file: A file whose first line is the password. Default `HOLDFAST_PASSWORD_FILE`.
-            It is read again for each login and every 2 s, so the password can change while locks
-            are held. A pipe is read only once.
-        cacert: A PEM file with the authorities to trust. Default `ETCDCTL_CACERT`, or else the
+            It is reread for each authentication and every 2 s, so the password can change while
+            locks are held. A pipe is read only once.
+        cacert: A PEM file with the CAs to trust. Default `ETCDCTL_CACERT`, or else the
             system's. The three files are read again for each connection.
         cert: A PEM file with this client's certificate. Default `ETCDCTL_CERT`.
         key: A PEM file with its key. Default `ETCDCTL_KEY`.
@@ -119,7 +119,7 @@ class Settings:
         listed = enumerate((it.strip() for it in texts if it.strip()), start=1)
         parsed = tuple(to_endpoint(it, position, self.prefers_tls) for position, it in listed)
         if not parsed:
-            raise InvalidArgument("give at least one endpoint, such as 127.0.0.1:2379")
+            raise InvalidArgument("pass at least one endpoint, such as 127.0.0.1:2379")
         if any(endpoint.tls for endpoint in parsed):
             self.tls_context()
         return replace(self, endpoints=parsed)
@@ -185,7 +185,7 @@ def resolve(
     cacert = path("cacert", options.get("cacert"))
     cert, key = path("cert", options.get("cert")), path("key", options.get("key"))
     if bool(cert) != bool(key):
-        raise InvalidArgument("give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither")
+        raise InvalidArgument("set both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither")
     verifies = variable("insecure_skip_tls_verify").lower() not in ("1", "t", "true")
     tls = bool(cacert or cert) or variable("insecure_transport").lower() in ("0", "f", "false")
     if endpoints is None:
@@ -225,7 +225,7 @@ def _login(options: Options, environ: Mapping[str, str]) -> tuple[str, str, Pass
         file = environ.get("HOLDFAST_PASSWORD_FILE")
     if file and (password or ":" in user):
         raise InvalidArgument(
-            "password_file or HOLDFAST_PASSWORD_FILE is set beside a password: set only one"
+            "password_file or HOLDFAST_PASSWORD_FILE conflicts with a password: set only one"
         )
     if file:
         return user, *load(file)
@@ -301,9 +301,9 @@ def to_text(name: bytes) -> str:
 
 def to_endpoint(text: str, position: int, tls: bool) -> Endpoint:
     if "@" in text:
-        raise InvalidArgument("an endpoint must not contain a login: give user and password")
+        raise InvalidArgument("an endpoint must not contain credentials: pass user and password")
     if _secrets.has_known_secret(text):
-        raise InvalidArgument("an endpoint is a key or a token: give HOST:PORT")
+        raise InvalidArgument("an endpoint is a key or a token: pass HOST:PORT")
     try:
         url = urlsplit(text if "://" in text else f"{'https' if tls else 'http'}://{text}")
         if url.scheme in ("http", "https") and url.hostname and url.path in ("", "/"):

@@ -94,7 +94,7 @@ class Held(Guard, _Keys):
             self._ticket.raise_error()
 
     def sleep(self, duration: float | None = None) -> bool:
-        """Sleeps, by default for ever, but returns False at once when the hold ends."""
+        """Sleeps, by default indefinitely, but returns False as soon as the hold ends."""
         block(self._ticket.changes, self._ticket.has_ended, seconds("duration", duration))
         return self.valid
 
@@ -236,7 +236,7 @@ class _Cancellable:
 
 
 class Lock(BaseLock, _Cancellable):
-    """A request for locks. Each `with` statement acquires it anew, and gives a `Held`.
+    """A request for locks. Each `with` statement acquires it again, and yields a `Held`.
 
     Threads may share the object, and then exclude each other as processes do.
     """
@@ -524,7 +524,7 @@ class Client(BaseClient[Lock], _Keys):
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """Returns a decorator that runs each call of a function under an exclusive lock.
 
-        `name` may refer to its arguments, as in "invoice/{number}". `current()` gives the guard.
+        `name` may refer to its arguments, as in "invoice/{number}". `current()` returns the guard.
         """
 
         def decorate(function: Callable[P, T]) -> Callable[P, T]:
@@ -638,8 +638,8 @@ class Client(BaseClient[Lock], _Keys):
 
             hf.shards("indexers", count=16).run(index)
 
-        A shard has one owner at a time, and few move when a member comes or goes. All members
-        must give the same `count`. With a stable `member`, a restarted process gets its shards.
+        A shard has one owner at a time, and few move when a member comes or goes. All members must
+        pass the same `count`. With a stable `member`, a restarted process gets its shards.
         """
         return Shards(self, group, whole("count", count, MOST_SHARDS), member)
 

@@ -16,9 +16,7 @@ def check_member(connection: ssl.SSLSocket, host: str) -> None:
         raise OSError(f"the certificate is not valid for {host!r}: add that to its subjectAltName")
     signers = _verified_chain(connection)[1:]
     if signers and _lacks_constraints(signers[-1]):
-        raise OSError(
-            "the signer of the certificate is no authority: sign with one that has CA:TRUE"
-        )
+        raise OSError("the certificate's issuer is not a CA: sign with one that has CA:TRUE")
 
 
 def names_host(certificate: Any, host: str) -> bool:

@@ -85,8 +85,8 @@ class _Waiter:
         ticket, trouble = self._ticket, self._engine.session.trouble
         names = describe(ticket.spec.wants)
         if trouble or not ticket.queued_token:
-            why = trouble or "the member has not answered"
-            return errors.Unavailable(f"no answer for {names} in time: {why}")
+            why = trouble or "the member has not responded"
+            return errors.Unavailable(f"no response for {names} in time: {why}")
         obstacle = self._obstacle()
         text = f"{names} was not granted within {ticket.spec.wait} s: {obstacle}"
         return errors.Busy(text, obstacle.owner, obstacle.token)

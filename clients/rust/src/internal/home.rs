@@ -68,7 +68,7 @@ impl Members {
         let Some((_, name)) = found.named.first() else { return Ok(()) };
         if !found.has_enough {
             return Err(Status::unavailable(
-                "most connections get no answer; if it is a proxy, give the members' own addresses",
+                "most connections get no response; if it is a proxy, pass the members' own addresses",
             ));
         }
         self.stay_with(name);

@@ -69,7 +69,7 @@ final class Census {
       questions.forEach(it -> it.cancel(true));
     }
     if (votes.size() <= (endpoints.size() > 1 ? 0 : QUESTIONS / 2)) {
-      HoldfastException failure = trouble.toException("no answer from " + endpoints);
+      HoldfastException failure = trouble.toException("no response from " + endpoints);
       throw votes.isEmpty() && failure instanceof Unavailable
           ? new Unavailable(failure.getMessage() + "; check the endpoints or ETCDCTL_ENDPOINTS")
           : failure;

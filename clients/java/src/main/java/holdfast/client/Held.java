@@ -41,7 +41,7 @@ public sealed class Held implements AutoCloseable permits Attempt {
     return hold.grant.integer("floor");
   }
 
-  /** Whether the work may continue. It reads the clock, so it is also right after a pause. */
+  /** Whether the work may continue. It reads the clock, so it is accurate even after a pause. */
   public boolean isValid() {
     return hold.isWorking() && hold.reasonToStop() == null;
   }
@@ -99,7 +99,7 @@ public sealed class Held implements AutoCloseable permits Attempt {
    * save its state during the grace, once it has cleared its interrupt.
    *
    * @throws LockLost if the hold has ended. Nothing was written.
-   * @throws HoldfastException.OutcomeUnknown if the write was sent, but not answered
+   * @throws HoldfastException.OutcomeUnknown if the write was sent, but got no response
    * @throws InterruptedException which also leaves the outcome unknown
    */
   public void put(String key, String value) throws InterruptedException {

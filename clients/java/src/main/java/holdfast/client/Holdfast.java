@@ -36,7 +36,7 @@ public final class Holdfast implements AutoCloseable {
   }
 
   /**
-   * Finds the cluster, and checks the login.
+   * Finds the cluster, and checks the credentials.
    *
    * @throws HoldfastException.Unsupported if the endpoints are not members of Holdfast
    */
@@ -83,8 +83,8 @@ public final class Holdfast implements AutoCloseable {
    * exception is discarded and the campaign begins again. That can clear an interrupt of your own,
    * as {@link Held} explains, so {@link #close} is the sure way to end the loop from outside.
    *
-   * <p>The loop also ends when a task that was not stopped returns or throws, and at a wrong login,
-   * right or argument. It outlasts outages and alarms.
+   * <p>The loop also ends when a task that was not stopped returns or throws, and on bad
+   * credentials, permissions or arguments. It outlasts outages and alarms.
    */
   public <E extends Exception> void lead(String name, String value, Task<Held, E> task)
       throws E, InterruptedException {

@@ -34,7 +34,7 @@ public abstract sealed class HoldfastException extends RuntimeException {
     }
   }
 
-  /** No member has answered in time. */
+  /** No member responded in time. */
   public static sealed class Unavailable extends HoldfastException {
     public Unavailable(String message) {
       super(message);
@@ -48,14 +48,14 @@ public abstract sealed class HoldfastException extends RuntimeException {
     }
   }
 
-  /** The login is missing or wrong. */
+  /** The credentials are missing or wrong. */
   public static final class Unauthenticated extends HoldfastException {
     public Unauthenticated(String message) {
       super(message);
     }
   }
 
-  /** The user lacks a right. The lock NAME needs readwrite on the prefix NAME/. */
+  /** The user lacks a permission. The lock NAME needs readwrite on the prefix NAME/. */
   public static final class PermissionDenied extends HoldfastException {
     public PermissionDenied(String message) {
       super(message);

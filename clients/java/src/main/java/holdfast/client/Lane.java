@@ -41,7 +41,7 @@ final class Lane {
   /** Links whose members have only refused, by address. The search uses them again. */
   private final Map<Integer, Link> refusing = new HashMap<>();
 
-  private String trouble = "no answer";
+  private String trouble = "no response";
   private boolean isDisconnected;
   private boolean isClosed;
 

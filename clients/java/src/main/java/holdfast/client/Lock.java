@@ -23,8 +23,8 @@ public final class Lock {
 
   /**
    * Returns this lock with a limited wait, after which it throws {@link HoldfastException.Busy}, or
-   * {@link HoldfastException.Unavailable} in an outage. Zero only tries. By default it waits for
-   * ever.
+   * {@link HoldfastException.Unavailable} in an outage. Zero only tries. By default it waits
+   * indefinitely.
    */
   public Lock waitAtMost(Duration wait) {
     Settings.require(!wait.isNegative(), "the wait must be 0 seconds or more");

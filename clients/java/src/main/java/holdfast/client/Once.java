@@ -73,7 +73,7 @@ public final class Once {
    * Its exception is passed on, and the next caller makes the next attempt. The call waits for a
    * Process or Thread that the work returns, and an exit code other than 0 is a failure.
    *
-   * <p>It waits for room in a full store: for the whole wait if that or a retry pause is set, and
+   * <p>It waits for space in a full store: for the whole wait if that or a retry pause is set, and
    * otherwise for a minute. The result is offered through outages and interrupts, for as long again
    * as the wait.
    *

@@ -99,10 +99,7 @@ public final class Options {
     return this;
   }
 
-  /**
-   * The PEM file of the trusted authorities. The default is ETCDCTL_CACERT, or the JVM's trust
-   * store.
-   */
+  /** The PEM file of the trusted CAs. The default is ETCDCTL_CACERT, or the JVM's trust store. */
   public Options caCert(Path caCert) {
     this.caCert = caCert;
     return this;

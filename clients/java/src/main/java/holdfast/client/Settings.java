@@ -91,7 +91,7 @@ final class Settings {
             : file(options.passwordFile, "passwordFile", "HOLDFAST_PASSWORD_FILE");
     require(
         passwordFile == null || password.isEmpty(),
-        "passwordFile or HOLDFAST_PASSWORD_FILE is set beside a password: set only one");
+        "passwordFile or HOLDFAST_PASSWORD_FILE conflicts with a password: set only one");
     // The user is not shown, because the variable may hold only the password.
     require(
         user.isEmpty() || passwordFile != null || !password.isEmpty(),
@@ -102,7 +102,7 @@ final class Settings {
     key = file(options.key, "key", "ETCDCTL_KEY");
     require(
         (cert == null) == (key == null),
-        "give both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
+        "set both cert and key (ETCDCTL_CERT, ETCDCTL_KEY), or neither");
     isListed = options.listedOrder == null ? asksForListed() : options.listedOrder;
     endpoints = endpoints(options);
   }
@@ -126,7 +126,7 @@ final class Settings {
             : String.join(",", options.endpoints);
     require(
         !listed.contains("@") && !Secrets.hasKnown(listed),
-        "an endpoint must not contain a login, key or token: give user and password");
+        "an endpoint must not contain credentials or a key: pass user and password");
     String transport = variable("ETCDCTL_INSECURE_TRANSPORT").toLowerCase(Locale.ROOT);
     boolean prefersTls =
         caCert != null || cert != null || List.of("0", "f", "false").contains(transport);
@@ -137,7 +137,7 @@ final class Settings {
         found.add(endpoint(text.strip(), found.size() + 1, prefersTls ? "https://" : "http://"));
       }
     }
-    require(!found.isEmpty(), "give at least one endpoint, such as " + DEFAULT_ENDPOINT);
+    require(!found.isEmpty(), "pass at least one endpoint, such as " + DEFAULT_ENDPOINT);
     if (!isListed) {
       Collections.shuffle(found);
     }
