@@ -7,7 +7,8 @@ use futures::stream::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use crate::leader::{self as election, ElectionState, Observer};
+use crate::leader::ElectionState;
+use crate::observer::{Observed, Observer};
 use holdfast_base::types::LeaseId;
 use holdfast_lock::QueueServices;
 use holdfast_lock::call::{self, EnterFailure};
@@ -32,12 +33,13 @@ use holdfast_grpc::{callers, deadline};
 pub struct ElectionService {
     queues: QueueServices,
     node: Arc<Node>,
+    observed: Arc<Observed>,
 }
 
 impl ElectionService {
-    pub fn new(queues: QueueServices) -> ElectionService {
+    pub fn new(queues: QueueServices, observed: Arc<Observed>) -> ElectionService {
         let node = queues.node.clone();
-        ElectionService { queues, node }
+        ElectionService { queues, node, observed }
     }
 
     async fn caller(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
@@ -126,7 +128,8 @@ impl Election for ElectionService {
     ) -> Result<Response<LeaderResponse>, Status> {
         let caller = self.authorize_read(request.metadata(), &request.get_ref().name).await?;
         let name = request.into_inner().name;
-        let (leader, revision) = election::leader(&self.node, &name).await.map_err(as_unknown)?;
+        self.node.reader.read_barrier().await.map_err(as_unknown)?;
+        let ElectionState { leader, revision, .. } = ElectionState::present(&self.node, &name);
         self.node.logins.check_auth_unchanged(&caller).map_err(as_unknown)?;
         let record = leader.ok_or(Refusal::NoElectionLeader)?;
         let header = Some(header::at(&self.node, revision));
@@ -146,11 +149,12 @@ impl Election for ElectionService {
         };
         let charge = call_memory(request.extensions()).charge();
         let range = queue_range(&request.get_ref().name);
-        let observer = Observer::begin(&self.node, request.into_inner().name).await;
-        let observer = observer.and_then(|it| it.within(charge)).map_err(as_unknown)?;
+        let observer =
+            Observer::begin(&self.observed, &self.node, request.into_inner().name, 0, charge);
+        let observer = observer.await.map_err(as_unknown)?;
         self.node.logins.check_auth_unchanged(&caller).map_err(as_unknown)?;
         let node = self.node.clone();
-        let responses = observer.follow(node.clone()).filter_map(move |state| {
+        let responses = observer.follow().filter_map(move |state| {
             let response = match state {
                 // etcd's Observe sends nothing while there is no leader.
                 Ok(ElectionState { leader, revision, .. }) => leader.map(|leader| {

@@ -1,13 +1,11 @@
-//! Reads the leader of an election and observes leader changes.
+//! Reads the leader of an election and tracks its changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
 
-use holdfast_base::sync::until_true;
 use holdfast_fairness::budget::Charge;
 use holdfast_lock::locks::is_attached;
 use holdfast_mvcc::{Range, RangeReply, Record};
@@ -16,14 +14,45 @@ use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{Candidacy, names_request, queue_name, queue_range};
 use holdfast_watch::{Delivery, WatchSpec, WatchStream};
 
-/// The leader of election `name`, which is the first key of its queue unless that is shared, and the revision of the store.
-pub async fn leader(node: &Node, name: &[u8]) -> Result<(Option<Record>, i64), Failure> {
-    node.reader.read_barrier().await?;
-    let queue = node.queue_position(name, None);
-    Ok((
-        queue.first.filter(|first| first.is_exclusive()).map(|first| first.record),
-        queue.view.revision(),
-    ))
+/// The state of an election at a revision.
+#[derive(Debug, Clone)]
+pub struct ElectionState {
+    /// `None` if there is no leader.
+    pub leader: Option<Record>,
+    /// That of the leader. Empty if its key had left the queue when the state was made.
+    pub owner: Arc<str>,
+    /// Whether the leader has changed. Also true if the previous leader is unknown.
+    pub is_new: bool,
+    pub revision: i64,
+    /// Whether the previous leader has left the queue without a write, some time after `revision`.
+    follows_revision: bool,
+}
+
+impl ElectionState {
+    /// The state on this member. The leader is the first key of the queue, unless that is shared.
+    pub fn present(node: &Node, name: &[u8]) -> ElectionState {
+        let queue = node.queue_position(name, None);
+        let leader = queue.first.filter(|first| first.is_exclusive()).map(|first| first.record);
+        ElectionState::new(node, name, leader, queue.view.revision())
+    }
+
+    fn new(node: &Node, name: &[u8], leader: Option<Record>, revision: i64) -> ElectionState {
+        let place = leader
+            .as_ref()
+            .and_then(|it| node.queue_position(name, Some(it.create_revision())).own);
+        let owner = place.and_then(|it| it.info).map(|it| it.owner.into()).unwrap_or_default();
+        ElectionState { leader, owner, is_new: true, revision, follows_revision: false }
+    }
+
+    /// Whether an observer that has all states up to `revision` may lack this one.
+    pub fn is_after(&self, revision: i64) -> bool {
+        self.revision > revision || self.revision == revision && self.follows_revision
+    }
+
+    pub fn size_bytes(&self) -> usize {
+        let record_bytes = self.leader.as_ref().map_or(0, |it| it.key().len() + it.value().len());
+        size_of::<ElectionState>() + self.owner.len() + record_bytes
+    }
 }
 
 /// A candidate in both maps, apart from the name in its key.
@@ -77,6 +106,10 @@ impl Candidates {
         self.first().filter(|(_, it)| *it == Candidacy::Exclusive).map(|(record, _)| record)
     }
 
+    fn state(&self, node: &Node, revision: i64) -> ElectionState {
+        ElectionState::new(node, &self.name, self.leader().cloned(), revision)
+    }
+
     /// Fails if this member no longer has the role of the record.
     fn apply(&mut self, node: &Node, record: &Record) -> Option<()> {
         if queue_name(record.key()) != Some(&self.name[..]) {
@@ -117,111 +150,79 @@ impl Candidates {
     }
 }
 
-/// Follows an election: returns the current state first, then each proclamation, each new leader and each
-/// vacancy.
-pub struct Observer {
+/// Derives the states of an election from the changes of its keys: each proclamation, each new leader and each vacancy.
+pub struct Tracker {
     candidates: Candidates,
     watch: WatchStream,
     /// States that have not been returned yet.
     pending: VecDeque<ElectionState>,
+    wants_progress: bool,
     /// For the candidates.
     charge: Charge,
 }
 
-/// The state of an election at a revision.
-#[derive(Debug, Clone)]
-pub struct ElectionState {
-    /// `None` if there is no leader.
-    pub leader: Option<Record>,
-    /// Whether the leader has changed. Also true if the previous leader is unknown.
-    pub is_new: bool,
-    pub revision: i64,
+pub enum Step {
+    State(ElectionState),
+    /// All states up to this revision were returned.
+    Progress(i64),
 }
 
-impl Observer {
-    /// Starts with the current state.
-    pub async fn begin(node: &Node, name: Bytes) -> Result<Observer, Failure> {
-        Observer::begin_after(node, name, 0).await
-    }
-
-    /// Continues after `revision`, on any member. Starts with the current state if `revision` is unreadable
-    /// or zero.
-    pub async fn begin_after(node: &Node, name: Bytes, revision: i64) -> Result<Observer, Failure> {
-        node.reader.read_barrier().await?;
-        let known = match revision {
-            1.. => Candidates::at(node, &name, revision).await?,
-            _ => None,
+impl Tracker {
+    /// Continues after `revision`. Starts with the current state if that is unreadable or zero.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::TooManyRequests`] if the account of `charge` may have no more.
+    pub async fn after(
+        node: &Node,
+        name: &Bytes,
+        mut revision: i64,
+        mut charge: Charge,
+    ) -> Result<Tracker, Failure> {
+        let (candidates, present) = loop {
+            match Candidates::at(node, name, revision).await? {
+                Some(found) => break found,
+                // The present is unreadable only if a compaction has just overtaken the read.
+                None => revision = 0,
+            }
         };
         let mut pending = VecDeque::new();
-        let (candidates, revision) = match known {
-            Some((candidates, _)) => (candidates, revision),
-            None => {
-                let (candidates, revision) = loop {
-                    // This fails only if a compaction has just overtaken the read.
-                    if let Some(present) = Candidates::at(node, &name, 0).await? {
-                        break present;
-                    }
-                };
-                let leader = candidates.leader().cloned();
-                pending.push_back(ElectionState { leader, is_new: true, revision });
-                (candidates, revision)
-            }
-        };
+        if revision == 0 {
+            revision = present;
+            pending.push_back(candidates.state(node, revision));
+        }
         let mut watch = node.hub().stream(Duration::from_secs(600));
-        let spec = WatchSpec::new(queue_range(&name), revision + 1);
-        watch.create(spec).map_err(|_| Failure::TooManyRequests)?;
-        Ok(Observer { candidates, watch, pending, charge: Charge::default() })
-    }
-
-    /// Charges the observer's memory to the account of `charge`, unless that may have no more.
-    pub fn within(mut self, mut charge: Charge) -> Result<Observer, Failure> {
-        if !charge.grow_lasting(self.candidates.memory_bytes()) {
+        watch.charge_to(charge.sibling());
+        let spec = WatchSpec::new(queue_range(name), revision + 1);
+        if !charge.grow_lasting(candidates.memory_bytes()) || watch.create(spec).is_err() {
             return Err(Failure::TooManyRequests);
         }
-        self.watch.charge_to(charge.sibling());
-        Ok(Observer { charge, ..self })
+        Ok(Tracker { candidates, watch, pending, wants_progress: false, charge })
     }
 
-    /// All states from now on. The stream ends after a failure.
-    pub fn follow(
-        self,
-        node: Arc<Node>,
-    ) -> impl Stream<Item = Result<ElectionState, Failure>> + Send {
-        let mut stopping = node.replica.stopping();
-        // Reuse one shutdown future: creating one per response would double the cost of a response.
-        let stopped = Box::pin(async move { until_true(&mut stopping).await });
-        futures::stream::unfold(Some(Box::new((self, node, stopped))), |state| async move {
-            let mut state = state?;
-            let (observer, node, stopped) = &mut *state;
-            let election = tokio::select! {
-                biased;
-                () = stopped => Err(Failure::Stopping),
-                election = observer.next_or_restart(node) => election,
-            };
-            let more = election.is_ok();
-            Some((election, more.then_some(state)))
-        })
+    /// Asks for a [`Step::Progress`] when the tracker has reached the present revision.
+    pub fn with_progress(mut self) -> Tracker {
+        self.watch.request_progress();
+        Tracker { wants_progress: true, ..self }
     }
 
-    async fn next_or_restart(&mut self, node: &Node) -> Result<ElectionState, Failure> {
+    pub async fn next(&mut self, node: &Node) -> Result<Step, Failure> {
         loop {
-            match self.next(node).await {
-                Some(election) => return Ok(election),
-                // The history that it needed is compacted. Continue with the current state.
-                None => {
-                    let restarted = Observer::begin(node, self.candidates.name.clone()).await?;
-                    self.charge.resize(0);
-                    *self = restarted.within(self.charge.sibling())?;
-                }
+            if let Some(step) = self.next_in_history(node).await {
+                return Ok(step);
             }
+            self.charge.resize(0);
+            let restarted = Tracker::after(node, &self.candidates.name, 0, self.charge.sibling());
+            let restarted = restarted.await?;
+            *self = if self.wants_progress { restarted.with_progress() } else { restarted };
         }
     }
 
-    /// The next state; `None` if the history that it needs is compacted or forgotten.
-    async fn next(&mut self, node: &Node) -> Option<ElectionState> {
+    /// `None` if the history that it needs is compacted or forgotten.
+    async fn next_in_history(&mut self, node: &Node) -> Option<Step> {
         loop {
-            if let Some(election) = self.pending.pop_front() {
-                return Some(election);
+            if let Some(state) = self.pending.pop_front() {
+                return Some(Step::State(state));
             }
             // If the key at the head of the queue is detached from its lease, it can leave the queue without being
             // deleted, so no watch event reports it.
@@ -236,8 +237,8 @@ impl Observer {
                 delivery = self.watch.next() => delivery,
                 () = wait_until_dequeued(node, detached.as_ref()) => {
                     self.candidates.remove(detached.as_ref().map_or(&[], Record::key));
-                    let leader = self.candidates.leader().cloned();
-                    return Some(ElectionState { leader, is_new: true, revision: node.store().revision() });
+                    let state = self.candidates.state(node, node.store().revision());
+                    return Some(Step::State(ElectionState { follows_revision: true, ..state }));
                 }
             };
             match delivery {
@@ -254,16 +255,13 @@ impl Observer {
                             continue;
                         }
                         let is_new = term(&leader) != term(&before);
-                        self.pending.push_back(ElectionState {
-                            leader,
-                            is_new,
-                            revision: main(&events[0]),
-                        });
+                        let state = self.candidates.state(node, main(&events[0]));
+                        self.pending.push_back(ElectionState { is_new, ..state });
                     }
                     self.charge.resize(self.candidates.memory_bytes());
                 }
                 Delivery::Compacted { .. } => return None,
-                Delivery::Progress { .. } => {}
+                Delivery::Progress { revision, .. } => return Some(Step::Progress(revision)),
             }
         }
     }

@@ -8,10 +8,13 @@
 //! | Campaign | joins the queue, and returns when its key is the first |
 //! | Proclaim | changes the value, if the key is still the first |
 //! | Resign | leaves the queue |
-//! | Leader, Observe | read the first key, and follow its changes: [`leader`] |
+//! | Leader, Observe | read the first key, and follow its changes: [`leader`], [`observer`] |
 //!
 //! [`etcd_service`] has etcd's form of these calls, and [`service`] that of `holdfast.v1`, which adds owners and limited waits.
 
 pub mod etcd_service;
 mod leader;
+mod observer;
 pub mod service;
+
+pub use observer::Observed;

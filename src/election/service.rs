@@ -1,12 +1,15 @@
 //! The Elections service of `holdfast.v1`: elections for Holdfast's own clients.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use crate::leader::{ElectionState, Observer};
+use crate::leader::ElectionState;
+use crate::observer::{Observed, Observer};
 use holdfast_base::types::{LeaseId, Timestamp};
 use holdfast_lock::request::Kind;
 use holdfast_lock::{QueueServices, call, locks};
@@ -31,11 +34,12 @@ use holdfast_lock::services::locks::{
 
 pub struct ElectionsService {
     queues: QueueServices,
+    observed: Arc<Observed>,
 }
 
 impl ElectionsService {
-    pub fn new(queues: QueueServices) -> ElectionsService {
-        ElectionsService { queues }
+    pub fn new(queues: QueueServices, observed: Arc<Observed>) -> ElectionsService {
+        ElectionsService { queues, observed }
     }
 
     fn responses(&self) -> ResponseBuilder<'_> {
@@ -143,14 +147,14 @@ impl Elections for ElectionsService {
         let name = checked_name(request.name)?;
         let node = self.queues.node.clone();
         let caller = authorize_read(&node, &metadata, &name).await?;
-        let observer = Observer::begin_after(&node, name.clone(), request.after_revision).await;
         let observer =
-            observer.and_then(|it| it.within(charge)).map_err(status::holdfast_status)?;
+            Observer::begin(&self.observed, &node, name.clone(), request.after_revision, charge);
+        let observer = observer.await.map_err(status::holdfast_status)?;
         check_auth_unchanged(&node, &caller)?;
         let rights = StreamRights::new(node.clone(), &caller);
         let range = queue_range(&name);
-        let stream = observer.follow(node.clone()).map(move |state| match state {
-            Ok(state) => Ok(response(&node, &name, state)),
+        let stream = observer.follow().map(move |state| match state {
+            Ok(state) => Ok(response(&node, state)),
             Err(failure) => Err(status::holdfast_status(failure)),
         });
         let stream = rights.guard(range, status::holdfast_status, stream);
@@ -169,21 +173,19 @@ fn candidate(
     pb::Candidate { place, value: Bytes::copy_from_slice(key.record.value()) }
 }
 
-fn response(node: &Node, name: &Bytes, state: ElectionState) -> pb::ObserveResponse {
+fn response(node: &Node, state: ElectionState) -> pb::ObserveResponse {
     use observe_response::Response;
     // The first key is the leader only if it is attached to its lease.
     let response = match state.leader.filter(is_attached) {
         None => Response::Vacant(observe_response::Vacant {}),
         Some(record) => {
             let (key, value) = record.shared();
-            let same = |now: &QueueKey| now.record.create_revision() == record.create_revision();
-            let label = node.first_in_queue(name).filter(same).and_then(|now| now.info);
             let leader = observe_response::Leader {
                 key,
                 value,
                 term: record.create_revision(),
                 lease: record.lease().0,
-                owner: label.map(|label| label.owner).unwrap_or_default(),
+                owner: state.owner.as_ref().to_owned(),
             };
             if state.is_new { Response::Leader(leader) } else { Response::Updated(leader) }
         }

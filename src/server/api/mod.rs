@@ -92,6 +92,7 @@ pub struct Api {
     timings: Arc<Timings>,
     send_times: Arc<SendTimes>,
     queues: QueueServices,
+    observed: Arc<holdfast_election::Observed>,
     http_locks: Arc<holdfast_lock::http::Locks>,
     pub(crate) movable: Arc<MovableStreams>,
     options: Options,
@@ -113,6 +114,7 @@ impl Api {
             timings,
             send_times: Arc::default(),
             queues,
+            observed: Arc::default(),
             http_locks,
             movable,
             options,
@@ -268,11 +270,11 @@ client_services! {
         |api| holdfast_etcd_api::watch::GuardedWatchService { service: watch_service(api), node: api.node.clone() };
     lock: LockServer<holdfast_lock::etcd_service::LockService> = |api| holdfast_lock::etcd_service::LockService::new(api.queues.clone());
     election: ElectionServer<holdfast_election::etcd_service::ElectionService> =
-        |api| holdfast_election::etcd_service::ElectionService::new(api.queues.clone());
+        |api| holdfast_election::etcd_service::ElectionService::new(api.queues.clone(), api.observed.clone());
     locks: LocksServer<holdfast_lock::services::locks::LocksService> =
         |api| holdfast_lock::services::locks::LocksService::new(api.queues.clone()).with_movable(api.movable.clone());
     elections: ElectionsServer<holdfast_election::service::ElectionsService> =
-        |api| holdfast_election::service::ElectionsService::new(api.queues.clone());
+        |api| holdfast_election::service::ElectionsService::new(api.queues.clone(), api.observed.clone());
     journal: JournalServer<holdfast_lock::services::journal::JournalService> =
         |api| holdfast_lock::services::journal::JournalService { node: api.node.clone(), searching: Default::default() };
     inspector: InspectorServer<holdfast_lock::services::inspector::InspectorService> =

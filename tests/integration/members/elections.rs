@@ -122,3 +122,56 @@ async fn an_observer_resumes_on_another_member() {
     let term = bob.term;
     assert_eq!(next(&mut seen).await, (term, format!("leader bob@{term} of bob")));
 }
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn observers_share_one_watch_and_one_that_resumes_far_back_misses_nothing() {
+    let cluster = cluster(1, &[]).await;
+    let node = cluster[0].node();
+    let mut elections = ElectionsClient::new(cluster[0].connect().await);
+    let watches = async |count| {
+        eventually(node, "the watches", || (node.hub().stats().watchers == count).then_some(()))
+            .await
+    };
+    let term = elections.campaign(campaign("alice", None)).await.unwrap().into_inner().term;
+    let (mut proclaimer, mut observers) = (elections.clone(), Vec::new());
+    let mut observe = async |after_revision| {
+        let request = ObserveRequest { name: "job".into(), after_revision };
+        elections.observe(request).await.unwrap().into_inner()
+    };
+    let mut proclaim = async |value: usize| {
+        let request = ProclaimRequest { name: "job".into(), term, value: value.to_string().into() };
+        let revision =
+            proclaimer.proclaim(request).await.unwrap().into_inner().header.unwrap().revision;
+        (revision, format!("updated {value}@{term} of alice"))
+    };
+    for _ in 0..5 {
+        let mut observer = observe(0).await;
+        assert_eq!(next(&mut observer).await.1, format!("leader alice@{term} of alice"));
+        observers.push(observer);
+    }
+    watches(1).await;
+
+    // More than the member keeps for its observers.
+    let mut states = Vec::new();
+    for value in 0..100 {
+        states.push(proclaim(value).await);
+    }
+    let mut observers = Vec::from_iter(observers.into_iter().map(|it| (it, 0)));
+    for seen in [1, 90, 100] {
+        observers.push((observe(states[seen - 1].0).await, seen));
+    }
+    states.push(proclaim(100).await);
+    for (observer, seen) in &mut observers {
+        for state in &states[*seen..] {
+            assert_eq!(next(observer).await, *state);
+        }
+    }
+    watches(1).await;
+    let last = proclaim(101).await;
+    for (observer, _) in &mut observers {
+        assert_eq!(next(observer).await, last);
+    }
+    drop(observers);
+    watches(0).await;
+}
