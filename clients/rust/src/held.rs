@@ -386,6 +386,10 @@ impl View {
         self.session.note_finished(self.ticket);
     }
 
+    pub fn note_exit(&self, code: u8) {
+        self.session.handle(Event::Exited(self.ticket, code));
+    }
+
     pub async fn wait_for<T>(&self, read: impl Fn(&State) -> Option<T>) -> T {
         if self.session.is_inherited() {
             return pending().await;

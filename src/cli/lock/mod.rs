@@ -328,8 +328,10 @@ async fn hold(
         _ => End::Exit(code),
     };
     let (End::Exit(code) | End::Retry(code)) = end;
+    let exit_code = (code != EXIT_LOST && !options.command.is_empty()).then_some(code);
     // The check prints its result itself.
-    let (released, _) = tokio::join!(place.release(is_lost), timeout(EXIT_DELAY, fence_check));
+    let (released, _) =
+        tokio::join!(place.release(is_lost, exit_code), timeout(EXIT_DELAY, fence_check));
     match released {
         ReleaseResult::Unknown(reason) => {
             notice::print(format_args!("{name} stays locked until its lease expires: {reason}"));
@@ -340,7 +342,8 @@ async fn hold(
             notice::print(format_args!("{name} was lost before it was released: {reason}"));
             return End::Exit(code_if_lost);
         }
-        _ if options.command.is_empty() => {}
+        ReleaseResult::Released { has_noted_exit: true } => {}
+        _ if exit_code.is_none() => {}
         _ => note_exits(&endpoints, wanted, token, code).await,
     }
     end

@@ -3,13 +3,13 @@
 use std::mem::ManuallyDrop;
 use std::time::Duration;
 
-use holdfast_client::internal::{give_up, patient, with_grace};
+use holdfast_client::internal::{give_up, has_noted_exit, patient, release_and_close, with_grace};
 use holdfast_client::{
     Asked, Cause, Client, Closed, Error, Grant, Held, Loss, QueueEntry, Request,
 };
 use holdfast_common::once::LOCK_VALUE;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::options::{Mode, Wanted};
@@ -19,8 +19,6 @@ use crate::cli::locks::{owner_text, transfer};
 use crate::cli::notice;
 use holdfast_messages::pb::holdfastpb::Place;
 
-/// How long a release may take before the session is closed instead, which tries the other members too.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit of a try at a member that answers renewals.
 const TRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest TTL that a session takes, over a hundred years.
@@ -124,7 +122,9 @@ pub struct HeldPlace {
 
 /// The result of a release.
 pub enum ReleaseResult {
-    Released,
+    Released {
+        has_noted_exit: bool,
+    },
     /// The place was lost before the release.
     Gone(String),
     /// No member answered, so the lease expires by itself.
@@ -152,23 +152,25 @@ impl HeldPlace {
         self.sender.send_modify(|state| state.yields = true);
     }
 
-    /// Releases the place and ends the session. Takes at most 7 s. `is_lost`: the job was stopped because of a loss.
-    pub async fn release(self, is_lost: bool) -> ReleaseResult {
+    /// Releases the place and ends the session. Takes at most 6 s. `is_lost`: the job was stopped because of a loss.
+    pub async fn release(self, is_lost: bool, exit_code: Option<u8>) -> ReleaseResult {
         drop(self.keeper);
         let known = self.grant.check().err();
         // The library's hold outlasts the job's deadline, so the cluster would record an ordinary release.
         if is_lost {
             give_up(&self.grant);
         }
-        let released =
-            timeout(RELEASE_TIMEOUT, ManuallyDrop::into_inner(self.held).release()).await;
-        match (known, released, self.client.close().await) {
-            (Some(loss), ..) | (None, Ok(Err(Error::Lost(loss))), _) => {
+        let (held, exit_code) =
+            (ManuallyDrop::into_inner(self.held), exit_code.filter(|_| known.is_none()));
+        match (known, release_and_close(&self.client, held, exit_code).await) {
+            (Some(loss), _) | (None, (Err(Error::Lost(loss)), _)) => {
                 ReleaseResult::Gone(reason(loss))
             }
-            (None, Ok(Ok(())), _) | (None, _, Ok(Closed::Revoked)) => ReleaseResult::Released,
-            (None, _, Ok(Closed::NoSession)) => ReleaseResult::Gone(LEASE_ENDED.to_owned()),
-            (None, _, Err(error)) => ReleaseResult::Unknown(error.to_string()),
+            (None, (_, Ok(Closed::Revoked))) => {
+                ReleaseResult::Released { has_noted_exit: has_noted_exit(&self.grant) }
+            }
+            (None, (_, Ok(Closed::NoSession))) => ReleaseResult::Gone(LEASE_ENDED.to_owned()),
+            (None, (_, Err(error))) => ReleaseResult::Unknown(error.to_string()),
         }
     }
 }

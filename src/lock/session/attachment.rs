@@ -5,11 +5,11 @@ use super::messages::Begin;
 use crate::polled;
 use holdfast_base::mutant;
 use holdfast_base::types::LeaseId;
-use holdfast_node::{Caller, Node, SessionLogin};
+use holdfast_node::{Applied, Caller, Node, SessionLogin};
 use holdfast_raft::replica::Failure;
 use holdfast_state_machine::{
-    AuthRejection, Command, Rejection, Reply, Right, SessionAction, SessionCommand,
-    SessionRejection,
+    AuthRejection, Command, FORWARDED_SERIES_SINCE, Rejection, Reply, Right, SessionAction,
+    SessionCommand, SessionRejection,
 };
 
 /// A session, as one stream uses it.
@@ -74,12 +74,11 @@ impl<'a> Attachment<'a> {
                 };
             }
         };
-        let ttl_seconds =
-            match node.logins.propose_for(caller.clone(), self.command(action)).await?.reply {
-                Reply::LeaseGranted { ttl_seconds, .. } => ttl_seconds,
-                Reply::LeaseRenewed(ttls) => ttls[0].expect("a session has a lease"),
-                other => unreachable!("a session began with {other:?}"),
-            };
+        let ttl_seconds = match self.propose_first(&caller, action).await?.reply {
+            Reply::LeaseGranted { ttl_seconds, .. } => ttl_seconds,
+            Reply::LeaseRenewed(ttls) => ttls[0].expect("a session has a lease"),
+            other => unreachable!("a session began with {other:?}"),
+        };
         if let Some(action) = self.new_login() {
             node.logins.propose_for(caller, self.command(action)).await?;
         }
@@ -87,6 +86,32 @@ impl<'a> Attachment<'a> {
             return Ok(2 * ttl_seconds);
         }
         Ok(ttl_seconds)
+    }
+
+    /// Proposes Open or Attach. An Open takes the login with it, which saves a commit. An Attach must not: if it loses a race
+    /// for its epoch, the login would still replace that of the winner.
+    async fn propose_first(
+        &self,
+        caller: &Caller,
+        action: SessionAction,
+    ) -> Result<Applied, Failure> {
+        let Node { replica, proposer, logins, .. } = self.node;
+        let is_open = matches!(action, SessionAction::Open { .. });
+        let first = self.command(action);
+        if is_open
+            && let Some(login) = self.new_login()
+            && let series = [first.clone(), self.command(login)]
+            && replica.supports(FORWARDED_SERIES_SINCE)
+            && proposer.accepts_series(&series)
+        {
+            let proposal = proposer.propose_series_untimed(caller.principal().cloned(), &series);
+            match replica.with_timeout(proposal).await?.remove(0) {
+                // Unlike a single command, a series is not repeated after a change of users or roles.
+                Err(Failure::Rejected(Rejection::Auth(_))) => {}
+                opened => return opened,
+            }
+        }
+        logins.propose_for(caller.clone(), first).await
     }
 
     /// Set unless the session remembers the token of this stream, or cannot.

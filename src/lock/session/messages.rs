@@ -31,6 +31,11 @@ pub enum Begin {
 pub enum FromClient {
     Ping(u64),
     Order(Order),
+    /// The Leave of a hold whose job has ended with `code`. Close is to follow.
+    Exit {
+        id: u64,
+        code: u8,
+    },
     /// An order that the API has refused.
     Invalid {
         id: u64,
@@ -99,7 +104,7 @@ pub enum ToClient {
     Asked { id: u64, by: String, reason: String },
     Lost { id: u64, loss: Loss },
     Left { id: u64 },
-    Closed,
+    Closed { has_noted_exit: bool },
 }
 
 impl ToClient {

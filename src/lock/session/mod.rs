@@ -7,12 +7,14 @@
 //!
 //! - [`messages`]: what is sent and received;
 //! - [`attachment`]: how a stream begins, and who may use it;
+//! - [`closing`]: the last release and the end of the session, in one commit;
 //! - [`orders`]: when a command may be proposed;
 //! - [`reports`]: which message follows from the state of a request;
 //! - [`loss`]: why a request has lost its place;
 //! - [`unsent`]: the messages that wait for the client.
 
 mod attachment;
+mod closing;
 pub mod loss;
 pub mod messages;
 mod orders;
@@ -145,6 +147,8 @@ struct SessionStream<'a> {
     cadence: Cadence,
     /// The latest Ping that waits for the renewal before it.
     ping: Option<u64>,
+    /// The request and the code of the latest [`FromClient::Exit`].
+    exit: Option<(u64, u8)>,
     unsent: Unsent,
     /// For `orders` and `unsent`.
     memory: Charge,
@@ -190,6 +194,7 @@ impl<'a> SessionStream<'a> {
             is_renewing: false,
             cadence,
             ping: None,
+            exit: None,
             unsent: Unsent::default(),
             memory: client.memory.sibling(),
         })
@@ -201,7 +206,7 @@ impl<'a> SessionStream<'a> {
         mut from_client: impl Stream<Item = FromClient> + Unpin,
         to_client: mpsc::Sender<Messages<ToClient>>,
     ) -> Result<End, Failure> {
-        let mut end = None;
+        let (mut end, mut is_closed) = (None, false);
         while end.is_none() || !self.orders.is_empty() {
             if self.work >= WORK_PER_STEP {
                 self.work = 0;
@@ -237,22 +242,32 @@ impl<'a> SessionStream<'a> {
                     let mut next = Some(message);
                     while let Some(message) = next {
                         let Some(message) = message else { return Ok(End::Interrupted) };
+                        let precedes_close =
+                            self.exit.is_none() && matches!(message, FromClient::Exit { .. });
                         end = self.receive(message);
                         self.work += 1;
                         let reads = end.is_none() && self.work < WORK_PER_STEP && self.has_room();
-                        next = reads.then(|| from_client.next().now_or_never()).flatten();
+                        next = match precedes_close {
+                            true => Some(from_client.next().await),
+                            false => reads.then(|| from_client.next().now_or_never()).flatten(),
+                        };
+                    }
+                    if end == Some(End::Closed) {
+                        is_closed = Box::pin(self.leave_and_close()).await?;
                     }
                 }
                 Some(_) = OptionFuture::from(self.last_enter.as_mut()) => self.last_enter = None,
                 () = std::future::ready(()), if has_more => {}
             }
         }
-        self.report()?;
+        if !is_closed {
+            self.report()?;
+        }
         // Acknowledgements that no longer matter must not hold up other writes.
         self.in_flight.clear();
-        if end == Some(End::Closed) {
+        if end == Some(End::Closed) && !is_closed {
             Box::pin(propose(self.session, SessionAction::Close, None)).await?;
-            self.unsent.push(ToClient::Closed);
+            self.unsent.push(ToClient::Closed { has_noted_exit: false });
         }
         let flush = async {
             while !self.unsent.is_empty() {
@@ -279,6 +294,10 @@ impl<'a> SessionStream<'a> {
             FromClient::Ping(ping) => self.ping = Some(ping),
             FromClient::Order(order) => {
                 self.orders.push(order, |id| self.node.request_names(self.session.lease, id))
+            }
+            FromClient::Exit { id, code } => {
+                self.exit = Some((id, code));
+                return self.receive(FromClient::Order(Order::Leave { id }));
             }
             FromClient::Invalid { id, kind, text } => {
                 self.unsent.push(ToClient::Invalid { id, kind, text });

@@ -142,6 +142,12 @@ impl Orders {
         Some(number)
     }
 
+    /// The number and the id of a Leave that is the only open order, and has not started.
+    pub fn lone_leave(&self) -> Option<(u64, u64)> {
+        let number = *self.releases.front().filter(|_| self.open.len() == 1)?;
+        matches!(self.get(number), Order::Leave { .. }).then(|| (number, self.get(number).id()))
+    }
+
     pub fn get(&self, number: u64) -> &Order {
         &self.open[&number].order
     }

@@ -40,7 +40,7 @@ fn session_requests() -> Lines {
         ("ping", Ping(request::Ping { id: 7 })),
         ("enter", Enter(enter(false))),
         ("enter_try", Enter(enter(true))),
-        ("leave", Leave(request::Leave { id: ID })),
+        ("leave", Leave(request::Leave { id: ID, exit_code: None })),
         ("relax", Relax(request::Relax { id: ID, name: bytes("a"), weight: 1, limit: u32::MAX })),
         ("close", Close(request::Close {})),
     ]
@@ -115,7 +115,7 @@ fn session_responses() -> Lines {
         ("asked", Asked(response::Asked { id: ID, by: "ops".into(), reason: "deploy".into() })),
         ("lost", Lost(lost)),
         ("left", Left(response::Left { id: ID })),
-        ("closed", Closed(response::Closed {})),
+        ("closed", Closed(response::Closed::default())),
         ("move", Move(response::Move { stopping: true })),
         ("keep_spare", KeepSpare(response::KeepSpare { spread_ms: 4_000 })),
         ("stay", Stay(response::Stay { needed: true })),

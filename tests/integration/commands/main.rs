@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod accounts;
+mod commits;
 mod conventions;
 mod demo;
 mod drains;

@@ -37,7 +37,10 @@ impl Shell {
     }
 
     fn words<'a>(&self, line: &'a str) -> Vec<&'a str> {
-        line.split(' ').chain(self.login.into_iter().flat_map(|it| ["--user", it])).collect()
+        let mut words = Vec::from_iter(line.split(' '));
+        let end = words.iter().position(|it| *it == "--").unwrap_or(words.len());
+        words.splice(end..end, self.login.into_iter().flat_map(|it| ["--user", it]));
+        words
     }
 
     /// Standard output and standard error of a command that exits with `code`.

@@ -207,7 +207,7 @@ async fn attaches_that_lose_a_race_disturb_neither_the_winner_nor_its_waiter() {
     // A closed stream that counted would have made the session absent after 3 s, and no event shows that it has not.
     tokio::time::sleep(Duration::from_secs(4)).await;
     winner.renew().await;
-    holder.send(Request::Leave(Leave { id: 1 }));
+    holder.send(Request::Leave(Leave { id: 1, exit_code: None }));
     assert!(matches!(winner.next().await, Ok(Response::Granted(_))));
 }
 

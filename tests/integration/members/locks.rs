@@ -408,6 +408,7 @@ async fn a_watch_that_accepts_changes_gets_whole_states_only_around_waiters() {
     assert_eq!(next().await.lock.unwrap().waiting, 1);
     let third = session.queue(5, &[("group", READ)]).await;
     assert_eq!(next().await.lock.unwrap().waiting, 2);
-    session.send(session_request::Request::Leave(session_request::Leave { id: 4 }));
+    session
+        .send(session_request::Request::Leave(session_request::Leave { id: 4, exit_code: None }));
     assert_eq!(tokens(&next().await.lock.unwrap().holders), [first.token, third]);
 }

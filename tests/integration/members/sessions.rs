@@ -12,7 +12,9 @@ use holdfast_fairness::fair::{Resource, WRITE_UNITS};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use holdfast_messages::pb::etcdserverpb::{LeaseRevokeRequest, MoveLeaderRequest, PutRequest};
+use holdfast_messages::pb::etcdserverpb::{
+    DeleteRangeRequest, LeaseRevokeRequest, MoveLeaderRequest, PutRequest,
+};
 use holdfast_messages::pb::holdfastpb::check_response::Standing;
 use holdfast_messages::pb::holdfastpb::elections_client::ElectionsClient;
 use holdfast_messages::pb::holdfastpb::locks_client::LocksClient;
@@ -138,7 +140,10 @@ impl Stream {
     }
 
     pub(super) async fn leave(&mut self, id: u64) {
-        assert!(matches!(self.ask(Request::Leave(Leave { id })).await, Response::Left(_)));
+        assert!(matches!(
+            self.ask(Request::Leave(Leave { id, exit_code: None })).await,
+            Response::Left(_)
+        ));
     }
 
     async fn refusal(&mut self, request: Request) -> Reason {
@@ -514,7 +519,7 @@ async fn the_backlog_of_forwarded_sessions_does_not_hold_up_another() {
         .unwrap();
     let name = "n".repeat(100_000);
     for stream in &busy {
-        stream.send(Request::Leave(Leave { id: 1 }));
+        stream.send(Request::Leave(Leave { id: 1, exit_code: None }));
         (0..60).for_each(|_| stream.send(Request::Enter(enter(1, &[(&name, READ)]))));
     }
     for id in 1..=100 {
@@ -618,14 +623,17 @@ async fn commands_take_effect_in_order_and_bad_ones_are_refused() {
     ] {
         assert_eq!(stream.refusal(Request::Enter(bad)).await, Reason::BadRequest);
     }
-    assert_eq!(stream.refusal(Request::Leave(Leave { id: 1 })).await, Reason::UnknownId);
+    assert_eq!(
+        stream.refusal(Request::Leave(Leave { id: 1, exit_code: None })).await,
+        Reason::UnknownId
+    );
     assert_eq!(members[0].node().store().revision(), 1);
 
     // More than a stream works on at a time. Each try finds the lock free only after the Leave before it.
     let try_lock = |id| Request::Enter(Enter { only_if_free: true, ..enter(id, &[("n", WRITE)]) });
     for id in 1..=50 {
         stream.send(try_lock(id));
-        stream.send(Request::Leave(Leave { id }));
+        stream.send(Request::Leave(Leave { id, exit_code: None }));
     }
     (100..1_600).for_each(|id| stream.send(Request::Enter(enter(id, &[("many", READ)]))));
     let (mut left, mut granted) = (0, 0);
@@ -697,6 +705,29 @@ async fn observers_see_exclusive_places_lead_and_waiters_can_be_asked() {
 
 #[tokio::test]
 #[ignore = "real clock"]
+async fn an_exit_code_is_noted_with_the_close_unless_the_hold_was_lost() {
+    let members = cluster(1, &[]).await;
+    let member = &members[0];
+    for is_lost in [false, true] {
+        let mut stream = Stream::open(member).await;
+        let key = stream.take(1, &[("job", WRITE)]).await.places[0].key.clone();
+        if is_lost {
+            let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+            KvClient::new(member.connect().await).delete_range(delete).await.unwrap();
+            assert!(matches!(stream.next().await, Response::Lost(_)));
+        }
+        stream.send(Request::Leave(Leave { id: 1, exit_code: Some(7) }));
+        let left = stream.ask(Request::Close(Close {})).await;
+        assert_eq!(matches!(left, Response::Left(_)), !is_lost, "{left:?}");
+        let Response::Closed(closed) = stream.next().await else { panic!("not closed") };
+        let (_, code) = member.node().inspect().past_jobs(b"job").remove(0);
+        assert_eq!((closed.has_noted_exit, code), (!is_lost, (!is_lost).then_some(7)));
+        assert_eq!(member.node().session_epoch(LeaseId(stream.lease)), None);
+    }
+}
+
+#[tokio::test]
+#[ignore = "real clock"]
 async fn a_session_belongs_to_its_user() {
     let members = cluster(1, &FLAGS).await;
     let member = &members[0];
@@ -704,7 +735,7 @@ async fn a_session_belongs_to_its_user() {
     own.take(1, &[("rw", WRITE)]).await;
     foreign.take(1, &[("other", WRITE)]).await;
     let (root, user) = guard(&member.connect().await).await;
-    own.send(Request::Leave(Leave { id: 1 }));
+    own.send(Request::Leave(Leave { id: 1, exit_code: None }));
     assert_eq!(own.end().await, (Code::Unauthenticated, Reason::Unauthenticated));
 
     let denied = (Code::PermissionDenied, Reason::PermissionDenied);

@@ -28,6 +28,23 @@ pub fn note_finished(grant: &crate::Grant) {
     grant.view.note_finished();
 }
 
+/// Releases the only hold of `client` and closes it, without waiting in between, so that the cluster needs one commit.
+pub async fn release_and_close(
+    client: &crate::Client,
+    held: crate::Held,
+    exit_code: Option<u8>,
+) -> (Result<(), crate::Error>, Result<crate::Closed, crate::Error>) {
+    if let Some(code) = exit_code {
+        held.view.note_exit(code);
+    }
+    tokio::join!(biased; held.release(), client.close())
+}
+
+/// Whether the history of the locks has the exit code of [`release_and_close`].
+pub fn has_noted_exit(grant: &crate::Grant) -> bool {
+    grant.view.session.has_noted_exit()
+}
+
 /// Makes a request whose long wait is not logged, because the command reports that itself.
 pub fn patient(request: crate::Request) -> crate::Request {
     request.patient()

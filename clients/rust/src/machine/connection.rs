@@ -185,7 +185,10 @@ impl Machine {
         match response {
             Response::Attached(attached) => self.attached(&attached),
             Response::Renewed(renewed) => self.renewed(renewed.ping_id),
-            Response::Closed(_) if self.is_closing() => self.finish(Ok(Closed::Revoked)),
+            Response::Closed(closed) if self.is_closing() => {
+                self.has_noted_exit = closed.has_noted_exit;
+                self.finish(Ok(Closed::Revoked));
+            }
             Response::Closed(_) => {}
             about_request => self.receive_for_request(about_request),
         }

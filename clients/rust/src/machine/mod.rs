@@ -110,6 +110,8 @@ pub enum Event {
     Dismiss(Ticket),
     /// The work of this holder has ended by itself, but it keeps its places for now.
     Finished(Ticket),
+    /// The job of this holder has ended with this exit code. Its Leave must come together with Close.
+    Exited(Ticket, u8),
     /// The attempt of an [`Order::Dial`] is ready for its first request.
     Connected(u64),
     /// A message on the stream of this attempt.
@@ -248,6 +250,8 @@ pub struct Machine {
     preference: Preference,
     requests: Requests,
     pub(crate) unreported: Unreported,
+    /// Whether the cluster has confirmed the code of [`Event::Exited`].
+    pub(crate) has_noted_exit: bool,
     /// The time of the current step.
     now: Duration,
     orders: Vec<Order>,
@@ -271,6 +275,7 @@ impl Machine {
             preference: Preference::default(),
             requests: Requests::default(),
             unreported: Unreported::default(),
+            has_noted_exit: false,
             now: Duration::ZERO,
             orders: Vec::new(),
         }
@@ -291,6 +296,7 @@ impl Machine {
             Event::Close => self.close(),
             Event::Dismiss(ticket) => self.dismiss(ticket),
             Event::Finished(ticket) => self.note_finished(ticket),
+            Event::Exited(ticket, code) => self.note_exit(ticket, code),
             Event::Connected(attempt) => self.connected(attempt),
             Event::Received(attempt, response) => {
                 self.win(attempt);

@@ -60,6 +60,7 @@ struct Leaving {
     caller: Option<(Ticket, Option<Loss>)>,
     /// To be reported when it has left.
     given_up: Vec<LostHold>,
+    exit_code: Option<u8>,
 }
 
 #[derive(Debug, Default)]
@@ -77,6 +78,7 @@ struct Entry {
     queued_as: Option<i64>,
     /// Its work has ended by itself, so a loss has cost nothing.
     has_finished: bool,
+    exit_code: Option<u8>,
     /// The latest request to leave, and the attempt on which it came.
     asked: Option<(Asked, Option<u64>)>,
     /// Only the first has been sent.
@@ -144,14 +146,14 @@ impl Requests {
 
     /// Separates a request from its places, which the caller must leave unless they are gone.
     fn take_id(&mut self, ticket: Ticket) -> Option<Leaving> {
-        let Entry { id, wish, grant, loss, has_finished, .. } = self.entry(ticket);
-        let id = id.take()?;
+        let Entry { id, wish, grant, loss, has_finished, exit_code, .. } = self.entry(ticket);
+        let (id, exit_code) = (id.take()?, *exit_code);
         let plain = wish.wants.iter().filter(|_| wish.plain_keys);
         let plain_names = plain.map(|want| want.name.clone()).collect();
         let ended = grant.as_ref().zip(loss.as_ref()).filter(|_| !*has_finished);
         let given_up = ended.map(|(grant, loss)| given_up(grant, loss)).unwrap_or_default();
         self.tickets.remove(&id);
-        Some(Leaving { id, plain_names, caller: None, given_up })
+        Some(Leaving { id, plain_names, caller: None, given_up, exit_code })
     }
 
     fn remove(&mut self, ticket: Ticket) -> (Option<Leaving>, Option<Loss>) {
@@ -213,10 +215,10 @@ impl Machine {
 
     /// Sends Leave now, or after the next Attach.
     fn send_leave(&mut self, places: Leaving) {
-        let id = places.id;
+        let (id, exit_code) = (places.id, places.exit_code.map(u32::from));
         self.requests.leaving.insert(id, places);
         if self.is_attached() {
-            self.send(Request::Leave(Leave { id }));
+            self.send(Request::Leave(Leave { id, exit_code }));
         }
     }
 
@@ -520,6 +522,12 @@ impl Machine {
     pub(super) fn note_finished(&mut self, ticket: Ticket) {
         if let Some(entry) = self.requests.entries.get_mut(&ticket) {
             entry.has_finished = true;
+        }
+    }
+
+    pub(super) fn note_exit(&mut self, ticket: Ticket, code: u8) {
+        if let Some(entry) = self.requests.entries.get_mut(&ticket) {
+            entry.exit_code = Some(code);
         }
     }
 

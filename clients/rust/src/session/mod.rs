@@ -306,6 +306,10 @@ impl Session {
         (ticket, state)
     }
 
+    pub fn has_noted_exit(&self) -> bool {
+        self.core().machine.has_noted_exit
+    }
+
     pub fn note_finished(&self, ticket: Ticket) {
         self.handle(Event::Finished(ticket));
     }

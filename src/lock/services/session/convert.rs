@@ -71,6 +71,9 @@ pub(super) fn from_client(
         Some(Request::Ping(ping)) => return Ok(Some(FromClient::Ping(ping.id))),
         Some(Request::Close(_)) => return Ok(Some(FromClient::Close)),
         Some(Request::Enter(message)) => (message.id, OrderKind::Enter, enter(message)),
+        Some(Request::Leave(session_request::Leave { id, exit_code: Some(code) })) => {
+            return Ok(Some(FromClient::Exit { id, code: code.try_into().unwrap_or(u8::MAX) }));
+        }
         Some(Request::Leave(message)) => {
             (message.id, OrderKind::Leave, Ok(Order::Leave { id: message.id }))
         }
@@ -150,7 +153,7 @@ pub(super) fn to_client(node: &Node, message: ToClient) -> pb::SessionResponse {
             Response::Lost(wire::Lost { id, cause, reason: loss.reason, user: loss.user })
         }
         ToClient::Left { id } => Response::Left(wire::Left { id }),
-        ToClient::Closed => Response::Closed(wire::Closed {}),
+        ToClient::Closed { has_noted_exit } => Response::Closed(wire::Closed { has_noted_exit }),
     };
     pb::SessionResponse { response: Some(response) }
 }

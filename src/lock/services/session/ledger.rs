@@ -235,7 +235,9 @@ impl Ledger {
         }
         let enters = BTreeMap::from_iter(self.enters.values().cloned());
         self.repeated.extend(self.ping.map(|id| Request::Ping(Ping { id })));
-        self.repeated.extend(self.leaves.iter().map(|id| Request::Leave(Leave { id: *id })));
+        self.repeated.extend(
+            self.leaves.iter().map(|id| Request::Leave(Leave { id: *id, exit_code: None })),
+        );
         self.repeated.extend(enters.into_values().map(Request::Enter));
     }
 }
@@ -255,7 +257,7 @@ mod tests {
     }
 
     fn leave(id: u64) -> Request {
-        Request::Leave(Leave { id })
+        Request::Leave(Leave { id, exit_code: None })
     }
 
     fn queued(id: u64) -> Response {

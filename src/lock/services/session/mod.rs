@@ -351,7 +351,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_has_hung_up_still_releases_but_takes_no_further_lock() {
         let enter = |id| Request::Enter(Enter { id, ..Enter::default() });
-        let leave = Request::Leave(Leave { id: 1 });
+        let leave = Request::Leave(Leave { id: 1, exit_code: None });
         let (failed, failure) = mpsc::channel(1);
         let incoming =
             from_connection(received(&[enter(1), enter(2), leave.clone()]), None, failed);

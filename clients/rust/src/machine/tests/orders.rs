@@ -220,7 +220,7 @@ fn close_waits_for_the_work_and_renews_meanwhile() {
     assert_eq!(scene.step(Event::Close), "1 lost Closed");
     assert_eq!(scene.step(Event::Enter(2, lock("y"))), "2 closed");
     assert_eq!(scene.step(Event::Leave(1)), "leave 1, close");
-    scene.receive(Response::Closed(answer::Closed {}));
+    scene.receive(Response::Closed(answer::Closed::default()));
     assert_eq!(scene.machine.status().closed, Some(Ok(Closed::Revoked)));
     assert_eq!(scene.machine.deadline(), None);
 
@@ -261,7 +261,7 @@ fn close_ends_a_session_that_is_being_opened_and_opens_no_other() {
     };
     let mut scene = closing();
     assert_eq!(scene.receive(attached(8, 1)), "close");
-    scene.receive(Response::Closed(answer::Closed {}));
+    scene.receive(Response::Closed(answer::Closed::default()));
     assert_eq!(scene.machine.status().closed, Some(Ok(Closed::Revoked)));
 
     let mut scene = closing();
