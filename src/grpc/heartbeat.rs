@@ -3,12 +3,14 @@
 //! The pings of HTTP/2 cannot do that, because a proxy answers them itself. So a client that sends the metadata
 //! `holdfast-heartbeat` gets empty messages on the streams that follow keys, locks and elections.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use http::HeaderName;
+use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Request, Status};
 
 use holdfast_node::Node;
@@ -17,6 +19,8 @@ static HEARTBEAT: HeaderName = HeaderName::from_static("holdfast-heartbeat");
 const INTERVAL: Duration = Duration::from_secs(2);
 
 type Responses<T> = BoxStream<'static, Result<T, Status>>;
+/// A stream keeps one, because postponing it is much cheaper than a new one for each message.
+type Timer = Pin<Box<Sleep>>;
 
 /// Whether a call wants heartbeats, and from which member.
 #[derive(Clone, Default)]
@@ -37,23 +41,25 @@ impl Heartbeat {
     /// Adds an empty message after each quiet [`INTERVAL`], once this member has applied all that is committed.
     pub fn add_to<T: Default + Send + 'static>(self, responses: Responses<T>) -> Responses<T> {
         let Some(node) = self.0 else { return responses };
-        let next = |(mut responses, node): (Responses<T>, Arc<Node>)| async move {
+        let next = |(mut responses, node, mut timer): (Responses<T>, Arc<Node>, Timer)| async move {
             let response = tokio::select! {
                 biased;
                 response = responses.next() => response?,
-                () = next_beat(&node) => Ok(T::default()),
+                () = next_beat(&node, &mut timer) => Ok(T::default()),
             };
-            Some((response, (responses, node)))
+            timer.as_mut().reset(Instant::now() + INTERVAL);
+            Some((response, (responses, node, timer)))
         };
-        stream::unfold((responses, node), next).boxed()
+        stream::unfold((responses, node, Box::pin(sleep(INTERVAL))), next).boxed()
     }
 }
 
-async fn next_beat(node: &Node) {
+async fn next_beat(node: &Node, timer: &mut Timer) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        timer.as_mut().await;
         if Box::pin(node.reader.read_barrier()).await.is_ok() {
             return;
         }
+        timer.as_mut().reset(Instant::now() + INTERVAL);
     }
 }
