@@ -227,7 +227,8 @@ impl Polled {
         opened: Opened,
         deadline: Instant,
     ) -> Result<Acquired, Failure> {
-        let Opened { epoch, mut renewed_at, mut entered } = opened;
+        let Opened { epoch, renewed_at, mut entered } = opened;
+        let mut renewed_at = Some(renewed_at);
         let (node, changes) = (&self.node, self.node.changed_requests(self.lease));
         let busy = |token, asked| {
             let queue = NotGranted::read_local(node, &wish.want.name, token);

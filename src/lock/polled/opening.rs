@@ -21,8 +21,8 @@ const EPOCH_RANDOM_BITS: u32 = 18;
 pub(super) struct Opened {
     /// The attempt owns it.
     pub epoch: u64,
-    /// If the attempt has granted the lease, that lasts for its TTL from this time at least.
-    pub renewed_at: Option<Instant>,
+    /// The lease lasts for its TTL from this time at least.
+    pub renewed_at: Instant,
     /// The result of its Enter, if that came with the Open.
     pub entered: Option<Result<Reply, Failure>>,
 }
@@ -45,13 +45,7 @@ impl Polled {
             match self.node.session_epoch(self.lease) {
                 Some(stored) => match self.attach(wish, stored, answer).await {
                     Err(failure) if failure == ended && answer.is_awaited() => {}
-                    attached => {
-                        return attached.map(|epoch| Opened {
-                            epoch,
-                            renewed_at: None,
-                            entered: None,
-                        });
-                    }
+                    attached => return attached,
                 },
                 None if matches!(refusal, Rejection::LeaseExists(_)) => {}
                 // Unlike a single command, a series is not repeated after a change of users or roles.
@@ -70,7 +64,7 @@ impl Polled {
         may_enter: bool,
         answer: &mut Answer,
     ) -> Result<Opened, Failure> {
-        let (epoch, renewed_at, enter) = (self.new_epoch(), Some(Instant::now()), self.enter(wish));
+        let (epoch, renewed_at, enter) = (self.new_epoch(), Instant::now(), self.enter(wish));
         let may_enter = may_enter
             && self.node.replica.supports(FORWARDED_SERIES_SINCE)
             && !*self.node.replica.stopping().borrow()
@@ -91,20 +85,21 @@ impl Polled {
         Ok(Opened { epoch, renewed_at, entered })
     }
 
-    /// Takes over the session, whose epoch is `stored`. Returns the new one.
-    async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<u64, Failure> {
+    /// Takes over the session, whose epoch is `stored`, and renews its lease.
+    async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<Opened, Failure> {
         self.node.logins.check_lease(&self.caller, Right::Write, self.lease)?;
         let mut epoch = self.new_epoch().max(stored.saturating_add(1));
         if mutant::is("lost-attach-owns-epoch") {
             epoch = stored + 1;
         }
         let attach = self.command(epoch, SessionAction::Attach { client: wish.client.clone() });
+        let opened = Opened { epoch, renewed_at: Instant::now(), entered: None };
         let attaching = self.node.logins.propose_untimed_for(&self.caller, attach);
         let attached = outlasting(self, answer, attaching).await;
         if mutant::is("lost-attach-owns-epoch") && !answer.is_awaited() {
-            return Ok(epoch);
+            return Ok(opened);
         }
-        attached.map(|_| epoch)
+        attached.map(|_| opened)
     }
 
     /// Epochs grow with the log, also from one session of a secret to the next. So the state machine refuses a delayed

@@ -223,3 +223,31 @@ async fn a_free_lock_over_http_and_its_release_take_two_entries_at_any_member() 
         assert_eq!(denied, Err("denied".to_owned()));
     }
 }
+
+#[tokio::test]
+#[ignore = "real clock"]
+async fn a_hand_over_over_http_takes_one_entry_and_a_repeated_request_one_more() {
+    let cluster = cluster(1, &FLAGS).await;
+    let (member, node) = (&cluster[0], cluster[0].node());
+    guard(&member.connect().await).await;
+    latest(member).await;
+    let login = format!("Bearer {}", token(&member.connect().await, "u", PASSWORD).await.unwrap());
+    let call = async |verb, body: &Value| post(member, verb, &login, body).await.unwrap();
+    let mut held = call("acquire", &json!({"name": "rw"})).await;
+    let mut entries = Vec::new();
+    // The leader's own entries may fall into some rounds.
+    for round in 0..10 {
+        let before = node.replica.applied_index();
+        let wish = json!({"name": "rw", "ttl_seconds": 600, "wait_seconds": 30, "request_id": format!("{round:032}")});
+        let release = async {
+            let has_waiter = || (node.inspect().queue(b"rw", 0).1 == 2).then_some(());
+            eventually(node, "a waiter", has_waiter).await;
+            call("release", &held).await
+        };
+        held = tokio::join!(call("acquire", &wish), release).0;
+        let handed_over = node.replica.applied_index();
+        assert_eq!(call("acquire", &wish).await, held);
+        entries.push((handed_over - before, node.replica.applied_index() - handed_over));
+    }
+    assert!(entries.contains(&(2, 1)), "{entries:?}");
+}
