@@ -183,7 +183,8 @@ fn build(
     let digits = plan.digits.unwrap_or(fitting);
     let noted_ttl = Duration::from_secs(header.longest_ttl_seconds.unwrap_or(0));
     let pause = plan.pause.beside(noted_ttl.max(saved.longest_lock_ttl()));
-    builder.write(Restoration::new(&saved, digits, pause, plan.is_move()).pairs(&saved))?;
+    let restoration = Restoration::new(&saved.machine, digits, pause, plan.is_move());
+    builder.write(restoration.pairs(&saved.machine, &saved.lock_leases))?;
     drop(saved);
 
     Ok(Restored {

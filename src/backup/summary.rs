@@ -1,16 +1,21 @@
 //! Summarizes a state while it is copied, and checks that a member can start with it.
 //!
-//! The values and the history may be larger than memory. So keys are counted by their hashes, and only the data of
-//! leases, locks and users is kept and loaded as a member would load it.
+//! The values and the history may be larger than memory, and a member builds its indexes at each start anyway. So only the
+//! tables without keys, such as leases and users, are loaded as a member would load them. Keys are counted by their hashes.
+//! Of those with a lease or a place, only the names are kept, to check that what they refer to exists.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::hash::{BuildHasher, RandomState};
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
 use std::io;
 use std::ops::Bound;
+use std::time::Duration;
 
-use holdfast_mvcc::{Record, RecordParts};
+use foldhash::quality::RandomState;
+use foldhash::{HashMap, HashSet};
+
+use holdfast_base::types::LeaseId;
 use holdfast_sled_store::{Batch, Change, Engine};
-use holdfast_state_machine::{ClusterVersion, Fault, Machine, Pair, StatePart, schema};
+use holdfast_state_machine::{ClusterVersion, Fault, Machine, Pair, StatePart, names_lease, queue_key, queue_name, rw_mutex_of, schema};
 
 /// The revisions and totals of a saved or restored state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,60 +43,83 @@ impl StateSummary {
     }
 }
 
+/// What a restore needs to know about the saved state.
+pub struct Outline {
+    /// The state without its keys, places and history.
+    pub machine: Machine,
+    /// The leases that hold a lock or wait for one, in order.
+    pub lock_leases: Vec<LeaseId>,
+}
+
+impl Outline {
+    /// Zero without any lock.
+    pub fn longest_lock_ttl(&self) -> Duration {
+        let leases = self.lock_leases.iter().filter_map(|id| self.machine.leases().get(*id));
+        Duration::from_secs(leases.map(|it| it.ttl_seconds.unsigned_abs()).max().unwrap_or(0))
+    }
+}
+
 /// Builds a summary from the pairs of a state. The tables must come first.
 #[derive(Default)]
 pub struct Summarizer {
     tables: Pairs,
-    /// The keys of the holders and waiters in lock and election queues.
-    queue_keys: HashSet<Vec<u8>>,
-    /// The newest record so far, without its value, of each key that is on a lease or in a queue.
-    attached: HashMap<Vec<u8>, Record>,
+    /// Each key that is on a lease or in a queue, after the records so far.
+    attached: HashMap<Box<[u8]>, Attached>,
     /// The hash of each key that exists after the records so far.
     live: HashSet<u64>,
     hasher: RandomState,
     last_revision: i64,
 }
 
+#[derive(Default)]
+struct Attached {
+    exists: bool,
+    is_place: bool,
+    lease: LeaseId,
+    /// That of its registration as a place.
+    named_lease: LeaseId,
+}
+
 impl Summarizer {
     /// # Errors
     ///
-    /// A record that cannot be read.
+    /// A record or a place that cannot be read.
     pub fn add(&mut self, pair: &Pair) -> Result<(), Fault> {
         let (key, value) = pair;
+        if schema::subject(key) == Some(schema::Subject::Place) {
+            let (key, named_lease) = StatePart::decode_place(pair)?;
+            let attached = self.attached.entry(key.into()).or_default();
+            attached.is_place = true;
+            attached.named_lease = named_lease.unwrap_or(attached.named_lease);
+            return Ok(());
+        }
         if key.first() != Some(&schema::RECORD_PREFIX) {
-            if schema::subject(key) == Some(schema::Subject::Place) {
-                self.queue_keys.insert(key[1..].to_vec());
-            }
             self.tables.0.insert(key.clone(), value.clone());
             return Ok(());
         }
         let StatePart::Record(record) = StatePart::decode(pair)? else { return Ok(()) };
         self.last_revision = record.mod_revision().main;
-        let hash = self.hasher.hash_one(record.key());
-        match record.is_tombstone() {
-            true => self.live.remove(&hash),
-            false => self.live.insert(hash),
+        let (key, lease, exists) = (record.key(), record.lease(), !record.is_tombstone());
+        let hash = self.hasher.hash_one(key);
+        match exists {
+            true => self.live.insert(hash),
+            false => self.live.remove(&hash),
         };
-        if !record.lease().is_none()
-            || !record.is_tombstone() && self.queue_keys.contains(record.key())
-        {
-            let without_value = Record::new(RecordParts { value: &[], ..record.parts() });
-            self.attached.insert(record.key().to_vec(), without_value);
-        } else {
-            self.attached.remove(record.key());
+        match self.attached.get_mut(key) {
+            Some(it) if it.is_place || !lease.is_none() => (it.exists, it.lease) = (exists, lease),
+            Some(_) => _ = self.attached.remove(key),
+            None if lease.is_none() => {}
+            None => _ = self.attached.insert(key.into(), Attached { exists, lease, ..Attached::default() }),
         }
         Ok(())
     }
 
-    /// Also returns the state without its history, its values and its keys that have no lease.
-    ///
     /// # Errors
     ///
     /// If a member could not start with the state.
-    pub fn finish(mut self) -> Result<(StateSummary, Machine), Fault> {
-        let records = self.attached.into_values().map(StatePart::Record);
-        self.tables.0.extend(records.filter_map(|record| record.encode()));
+    pub fn finish(self) -> Result<(StateSummary, Outline), Fault> {
         let machine = Machine::load(&self.tables)?;
+        drop(self.tables);
         let summary = StateSummary::from_machine(&machine);
         if self.last_revision > summary.revision {
             return Err(Fault::Corrupt {
@@ -99,7 +127,32 @@ impl Summarizer {
                 reason: format!("the state is at revision {}", summary.revision),
             });
         }
-        Ok((StateSummary { keys: self.live.len(), ..summary }, machine))
+        let (mut locks, mut lock_leases) = (HashSet::default(), HashSet::default());
+        for (key, &Attached { exists, is_place, lease, named_lease }) in &self.attached {
+            let corrupt = |kind: &str, reason| Fault::Corrupt {
+                what: format!("{kind} {}", key.escape_ascii()),
+                reason,
+            };
+            if !exists {
+                return Err(corrupt("place", "the key is missing".to_owned()));
+            } else if lease.is_none() {
+                continue;
+            } else if !machine.leases().contains(lease) {
+                return Err(corrupt("key", format!("its lease {lease} is missing")));
+            }
+            // In cluster version 0, a key that names its lease in decimal is no place yet.
+            if is_place || names_lease(key, lease) || rw_mutex_of(key, lease).is_some() {
+                lock_leases.insert(lease);
+            }
+            locks.extend(queue_name(key).filter(|name| match summary.version.number {
+                0 => queue_key(name, lease) == key[..],
+                _ => named_lease == lease,
+            }));
+        }
+        let mut lock_leases = Vec::from_iter(lock_leases);
+        lock_leases.sort_unstable();
+        let summary = StateSummary { keys: self.live.len(), locks: locks.len(), ..summary };
+        Ok((summary, Outline { machine, lock_leases }))
     }
 }
 
@@ -163,5 +216,35 @@ mod tests {
         member.machine.image().flatten().for_each(|pair| summarizer.add(&pair).unwrap());
         assert_eq!(summarizer.attached.len(), 1);
         assert_eq!(summarizer.finish().unwrap().0, StateSummary::from_machine(&member.machine));
+    }
+
+    /// The summarizer must find what [`Machine::load`] finds.
+    #[test]
+    fn a_state_that_lacks_any_one_pair_is_judged_as_a_member_judges_it() {
+        for version in [ClusterVersion::FIRST, ClusterVersion::SUPPORTED] {
+            let mut member = Member::new();
+            member.apply(Command::RaiseVersion(version));
+            for lease in [7, 26] {
+                member.apply(grant(lease, 60));
+            }
+            for (key, lease) in [("a/7", 7), ("a/1a", 26), ("b/26", 26), ("c/7", 7), ("c/7", 0), ("data", 7)] {
+                member.apply(Command::Put(put_on(key, "", lease)));
+            }
+            let (all, mut refused) = (Vec::from_iter(member.machine.image().flatten()), 0);
+            for missing in 0..=all.len() {
+                let pairs = all.iter().enumerate().filter(|(at, _)| *at != missing).map(|(_, it)| it);
+                let mut summarizer = Summarizer::default();
+                pairs.clone().for_each(|pair| summarizer.add(pair).unwrap());
+                let loaded = Machine::load(&Pairs(pairs.cloned().collect()));
+                refused += usize::from(loaded.is_err());
+                assert_eq!(
+                    summarizer.finish().ok().map(|(summary, _)| summary),
+                    loaded.ok().as_ref().map(StateSummary::from_machine),
+                    "version {version}, without {:?}",
+                    all.get(missing)
+                );
+            }
+            assert!((3..all.len()).contains(&refused));
+        }
     }
 }

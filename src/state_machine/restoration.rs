@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::incarnation::{RESERVED_MEMBER, SHORT_TOKENS};
 use super::lease::LeaseTerms;
 use super::state::PublishedMember;
-use super::{Lease, Machine, Pair, codec, rw_mutex_of, schema};
+use super::{Machine, Pair, codec, schema};
 use holdfast_base::types::{LeaseId, MemberId, Timestamp};
 
 const RESTORATION: MemberId = MemberId(u64::MAX - 2);
@@ -85,18 +85,17 @@ impl Restoration {
 
     /// The pairs that it adds to the state of `saved`, or replaces there.
     ///
-    /// The leases of locks last for the whole pause. Otherwise a waiter of a client-side recipe, which watches the keys
+    /// The `lock_leases` last for the whole pause. Otherwise a waiter of a client-side recipe, which watches the keys
     /// itself, would get the lock of a holder that has renewed since the backup.
-    pub fn pairs(self, saved: &Machine) -> impl Iterator<Item = Pair> {
+    pub fn pairs(self, saved: &Machine, lock_leases: &[LeaseId]) -> impl Iterator<Item = Pair> {
         let Restoration { digits, resumes_at, first_index } = self;
         let digits = if digits == TokenDigits::Fourteen { 14 } else { 16 };
         let name = format!("{digits} {} {first_index}", resumes_at.0);
         let record = codec::encode_member(&PublishedMember { name, client_urls: Vec::new() });
-        let too_short = saved
-            .lock_leases()
-            .filter(move |(_, lease)| lease.deadline < resumes_at && saved.now < resumes_at);
-        let extended = too_short.map(move |(id, _)| {
-            let terms = saved.leases.terms().get(&id).expect("each lease has terms");
+        let all = lock_leases.iter().filter_map(|id| Some((*id, saved.leases.terms().get(id)?)));
+        let too_short =
+            all.filter(move |(_, terms)| terms.deadline < resumes_at && saved.now < resumes_at);
+        let extended = too_short.map(move |(id, terms)| {
             let terms = LeaseTerms { deadline: resumes_at, ..terms.clone() };
             (schema::lease_key(id).into(), codec::encode_lease(&terms))
         });
@@ -145,22 +144,5 @@ impl Machine {
                 })
             })
         }
-    }
-
-    /// The longest TTL of a lease that holds a lock or waits for one; zero without any.
-    pub fn longest_lock_ttl(&self) -> Duration {
-        let seconds = self.lock_leases().map(|(_, lease)| lease.ttl_seconds).max();
-        Duration::from_secs(seconds.unwrap_or(0).unsigned_abs())
-    }
-
-    fn lock_leases(&self) -> impl Iterator<Item = (LeaseId, &Lease)> {
-        // In cluster version 0, a key that names its lease in decimal is no place yet.
-        self.leases.iter().filter(|(id, lease)| {
-            lease.keys.iter().any(|key| {
-                super::names_lease(key, *id)
-                    || self.places.by_key.get(key).is_some()
-                    || rw_mutex_of(key, *id).is_some()
-            })
-        })
     }
 }

@@ -64,6 +64,21 @@ impl StatePart {
         (schema::place_key(key), codec::encode_place(&info))
     }
 
+    /// Checks a pair about a place in an image. Returns the key of the place, and its lease if the pair registers it.
+    ///
+    /// # Errors
+    ///
+    /// A pair that this release cannot read.
+    pub fn decode_place((key, value): &Pair) -> Result<(&[u8], Option<LeaseId>), Fault> {
+        match key.split_first() {
+            Some((&schema::PLACE_PREFIX, place)) => {
+                Ok((place, codec::decode_place(value)?.registration.map(|it| it.lease)))
+            }
+            Some((&schema::CLAIMS_PREFIX, place)) => codec::decode_claims(value).map(|_| (place, None)),
+            _ => Err(codec::bad_key("place", key)),
+        }
+    }
+
     /// # Errors
     ///
     /// A pair that this release cannot read.

@@ -44,7 +44,7 @@ pub enum EtcdError {
     Name { kind: &'static str, name: String },
 }
 
-/// An open file. Everything except the records is in memory.
+/// An open file. Its records, and the tables that Holdfast has written, are not kept in memory.
 pub struct EtcdFile<R> {
     file: R,
     bytes: u64,
@@ -52,8 +52,10 @@ pub struct EtcdFile<R> {
     /// Whether Holdfast has written it, and etcd has not changed it since.
     is_from_holdfast: bool,
     is_member_db: bool,
-    /// All pairs except the records.
+    /// All pairs except the records, if etcd has written the file.
     tables: Vec<Pair>,
+    /// The pairs of [`Layer::Newer`].
+    newer: BTreeMap<Vec<u8>, Vec<u8>>,
     leases: BTreeSet<LeaseId>,
     /// Keys that refer to a lease that does not exist. They are read as keys without a lease.
     orphans: BTreeSet<Bytes>,
@@ -69,13 +71,14 @@ impl<R: Read + Seek> EtcdFile<R> {
         let mut bolt = Bolt::open(&mut file, bytes)?;
         let is_from_holdfast = is_from_holdfast(&bolt);
         let is_member_db = !is_from_holdfast && bolt.is_whole_database();
-        let mut found = ImportedTables::default();
-        let header;
-        if is_from_holdfast {
-            (header, found.tables) = read_holdfast_tables(&mut bolt)?;
-        } else {
-            header = found.read(&mut bolt)?;
-        }
+        let (mut found, mut newer) = (ImportedTables::default(), BTreeMap::new());
+        let header = match is_from_holdfast {
+            true => read_holdfast_buckets(&mut bolt, |layer, key, value| {
+                newer.extend((layer == Layer::Newer).then(|| (key.to_vec(), value.to_vec())));
+                Ok::<(), EtcdError>(())
+            })?,
+            false => found.read(&mut bolt)?,
+        };
         let ImportedTables { tables, leases, orphans } = found;
         Ok(EtcdFile {
             file,
@@ -84,6 +87,7 @@ impl<R: Read + Seek> EtcdFile<R> {
             is_from_holdfast,
             is_member_db,
             tables,
+            newer,
             leases,
             orphans,
         })
@@ -119,6 +123,16 @@ impl<R: Read + Seek> EtcdFile<R> {
     ) -> Result<(), E> {
         self.tables.iter().cloned().try_for_each(&mut visit)?;
         let mut bolt = Bolt::open(&mut self.file, self.bytes).map_err(EtcdError::from)?;
+        if self.is_from_holdfast {
+            let read = read_holdfast_buckets(&mut bolt, |layer, key, value| {
+                let value = self.newer.get(key).map_or(value, Vec::as_slice);
+                match layer {
+                    Layer::Base => visit((key.to_vec(), value.to_vec())).map_err(EarlyExit::Visit),
+                    Layer::Newer => Ok(()),
+                }
+            });
+            read.map_err(EarlyExit::into_error)?;
+        }
         read_records(&mut bolt, |_, record| {
             let Some(mut record) = record else { return Ok(()) };
             let lease = record.lease();
@@ -131,10 +145,7 @@ impl<R: Read + Seek> EtcdFile<R> {
             visit(StatePart::Record(record).encode().expect("records are stored"))
                 .map_err(EarlyExit::Visit)
         })
-        .map_err(|stop| match stop {
-            EarlyExit::Visit(error) => error,
-            EarlyExit::Read(error) => error.into(),
-        })
+        .map_err(EarlyExit::into_error)
     }
 }
 
@@ -142,6 +153,15 @@ impl<R: Read + Seek> EtcdFile<R> {
 enum EarlyExit<E> {
     Visit(E),
     Read(EtcdError),
+}
+
+impl<E: From<EtcdError>> EarlyExit<E> {
+    fn into_error(self) -> E {
+        match self {
+            EarlyExit::Visit(error) => error,
+            EarlyExit::Read(error) => error.into(),
+        }
+    }
 }
 
 impl<E> From<BoltError> for EarlyExit<E> {
@@ -159,25 +179,6 @@ impl<E> From<EtcdError> for EarlyExit<E> {
 /// Whether Holdfast has written the file, and etcd has not changed it since.
 pub(crate) fn is_from_holdfast<R: Read + Seek>(bolt: &Bolt<R>) -> bool {
     bolt.transaction() == INITIAL_TRANSACTION_ID && bolt.has_bucket(HOLDFAST.as_bytes())
-}
-
-fn read_holdfast_tables<R: Read + Seek>(
-    bolt: &mut Bolt<R>,
-) -> Result<(Header, Vec<Pair>), EtcdError> {
-    let (mut tables, mut newer) = (Vec::new(), BTreeMap::new());
-    let header = read_holdfast_buckets(bolt, |layer, key, value| {
-        match layer {
-            Layer::Base => tables.push((key.to_vec(), value.to_vec())),
-            Layer::Newer => _ = newer.insert(key.to_vec(), value.to_vec()),
-        }
-        Ok::<(), EtcdError>(())
-    })?;
-    for (key, value) in &mut tables {
-        if let Some(replacement) = newer.remove(key) {
-            *value = replacement;
-        }
-    }
-    Ok((header, tables))
 }
 
 /// Where a pair of the tables is in a file.
