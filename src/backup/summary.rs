@@ -15,7 +15,10 @@ use foldhash::{HashMap, HashSet};
 
 use holdfast_base::types::LeaseId;
 use holdfast_sled_store::{Batch, Change, Engine};
-use holdfast_state_machine::{ClusterVersion, Fault, Machine, Pair, StatePart, names_lease, queue_key, queue_name, rw_mutex_of, schema};
+use holdfast_state_machine::{
+    ClusterVersion, Fault, Machine, Pair, StatePart, names_lease, queue_key, queue_name,
+    rw_mutex_of, schema,
+};
 
 /// The revisions and totals of a saved or restored state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,7 +112,11 @@ impl Summarizer {
             Some(it) if it.is_place || !lease.is_none() => (it.exists, it.lease) = (exists, lease),
             Some(_) => _ = self.attached.remove(key),
             None if lease.is_none() => {}
-            None => _ = self.attached.insert(key.into(), Attached { exists, lease, ..Attached::default() }),
+            None => {
+                _ = self
+                    .attached
+                    .insert(key.into(), Attached { exists, lease, ..Attached::default() })
+            }
         }
         Ok(())
     }
@@ -227,12 +234,15 @@ mod tests {
             for lease in [7, 26] {
                 member.apply(grant(lease, 60));
             }
-            for (key, lease) in [("a/7", 7), ("a/1a", 26), ("b/26", 26), ("c/7", 7), ("c/7", 0), ("data", 7)] {
+            for (key, lease) in
+                [("a/7", 7), ("a/1a", 26), ("b/26", 26), ("c/7", 7), ("c/7", 0), ("data", 7)]
+            {
                 member.apply(Command::Put(put_on(key, "", lease)));
             }
             let (all, mut refused) = (Vec::from_iter(member.machine.image().flatten()), 0);
             for missing in 0..=all.len() {
-                let pairs = all.iter().enumerate().filter(|(at, _)| *at != missing).map(|(_, it)| it);
+                let pairs =
+                    all.iter().enumerate().filter(|(at, _)| *at != missing).map(|(_, it)| it);
                 let mut summarizer = Summarizer::default();
                 pairs.clone().for_each(|pair| summarizer.add(pair).unwrap());
                 let loaded = Machine::load(&Pairs(pairs.cloned().collect()));

@@ -74,7 +74,9 @@ impl StatePart {
             Some((&schema::PLACE_PREFIX, place)) => {
                 Ok((place, codec::decode_place(value)?.registration.map(|it| it.lease)))
             }
-            Some((&schema::CLAIMS_PREFIX, place)) => codec::decode_claims(value).map(|_| (place, None)),
+            Some((&schema::CLAIMS_PREFIX, place)) => {
+                codec::decode_claims(value).map(|_| (place, None))
+            }
             _ => Err(codec::bad_key("place", key)),
         }
     }

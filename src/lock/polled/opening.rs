@@ -34,6 +34,7 @@ impl Polled {
         let open = SessionAction::Open { ttl_seconds, owner, client };
         let ended = Failure::Rejected(SessionRejection::Ended.into());
         for tries in 0..MAX_OPENS {
+            // Also if the session is known to exist: the entry makes this attempt's epoch higher than that of a delayed one.
             let refusal = match self.open_new(wish, open.clone(), tries == 0, answer).await {
                 Err(Failure::Rejected(refusal)) => refusal,
                 opened => return opened,
@@ -86,7 +87,12 @@ impl Polled {
     }
 
     /// Takes over the session, whose epoch is `stored`, and renews its lease.
-    async fn attach(&self, wish: &Wish, stored: u64, answer: &mut Answer) -> Result<Opened, Failure> {
+    async fn attach(
+        &self,
+        wish: &Wish,
+        stored: u64,
+        answer: &mut Answer,
+    ) -> Result<Opened, Failure> {
         self.node.logins.check_lease(&self.caller, Right::Write, self.lease)?;
         let mut epoch = self.new_epoch().max(stored.saturating_add(1));
         if mutant::is("lost-attach-owns-epoch") {

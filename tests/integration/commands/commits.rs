@@ -7,7 +7,13 @@ use crate::cluster_of;
 use crate::users::Shell;
 
 /// Runs `line`, whose job fails, at `member` until it has taken `expected` entries. The leader's own may fall into a round.
-async fn assert_entries(cluster: &Cluster, member: usize, shell: &Shell, line: &str, expected: u32) {
+async fn assert_entries(
+    cluster: &Cluster,
+    member: usize,
+    shell: &Shell,
+    line: &str,
+    expected: u32,
+) {
     let applied = async || {
         // This read waits until the member has applied all that is committed.
         shell.out("get jobs").await;

@@ -226,7 +226,7 @@ async fn a_free_lock_over_http_and_its_release_take_two_entries_at_any_member() 
 
 #[tokio::test]
 #[ignore = "real clock"]
-async fn a_hand_over_over_http_takes_one_entry_and_a_repeated_request_one_more() {
+async fn a_wait_over_http_and_its_hand_over_take_two_entries_and_so_does_a_repeated_request() {
     let cluster = cluster(1, &FLAGS).await;
     let (member, node) = (&cluster[0], cluster[0].node());
     guard(&member.connect().await).await;
@@ -249,5 +249,5 @@ async fn a_hand_over_over_http_takes_one_entry_and_a_repeated_request_one_more()
         assert_eq!(call("acquire", &wish).await, held);
         entries.push((handed_over - before, node.replica.applied_index() - handed_over));
     }
-    assert!(entries.contains(&(2, 1)), "{entries:?}");
+    assert!(entries.contains(&(2, 2)), "{entries:?}");
 }
