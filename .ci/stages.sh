@@ -109,13 +109,9 @@ faults() {
 stage_lint() {
     needs cc rustfmt clippy
     cargo fmt --all --check
-    # benches/report builds these files without cargo.
-    rustfmt --edition 2024 --check benches/report/{floor,stepped_clock}.rs
-    clippy-driver --edition 2024 --emit metadata --out-dir "$run" -D warnings benches/report/floor.rs
-    clippy-driver --edition 2024 --crate-type cdylib --emit metadata --out-dir "$run" -D warnings benches/report/stepped_clock.rs
     .ci/test-run
     if has "the lints of scripts" shellcheck; then
-        local -a scripts=(.ci/{run,test-run,*.sh,as-stranger,etcd,java,node,platforms,released,unpack-debian} deploy/kubernetes/generate clients/http/with-lock.sh)
+        local -a scripts=(.ci/{run,test-run,*.sh,as-stranger,etcd,java,node,platforms,released,unpack-debian} benches/install deploy/kubernetes/generate clients/http/with-lock.sh)
         scripts+=(tests/e2e/packages/{runbooks,compose,manual.sh} tests/e2e/tests/manual/systemctl tests/sanitize)
         scripts+=(deploy/{build-profiled,train,image-context,package,package-all,package-rust,packaging.sh} tests/emulate tests/e2e/packages/refusals)
         scripts+=(tests/e2e/kubelet/{run,scenario,*.sh,node/{run,init},billing/{report,worker}})

@@ -19,17 +19,15 @@ import math
 import os
 import random
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import cache
 
-import go
-from members import PATIENCE_SECONDS, ROOT, Cluster, built
+import tools
+from members import PATIENCE_SECONDS, Cluster
 
 KINDS = ("go", "python", "rust", "command")
 PREFIX = "app/"
@@ -59,15 +57,11 @@ class Tally:
     held_at: dict[str, float] = field(default_factory=dict)
 
 
-@cache
 def generator(kind: str, cluster: Cluster) -> list[str]:
-    """Builds the generator for one of KINDS, or for `etcd`, and returns its command."""
-    if kind == "rust":
-        return [os.environ.get("RUST_FLEET_BIN") or built("--release --workspace --example fleet")]
-    if kind in ("python", "command"):
-        script = [sys.executable, str(ROOT / "clients/python/benches/fleet.py")]
-        return script if kind == "python" else [*script, f"--program={cluster.generator}"]
-    return [go.build("fleet/main.go", "etcd" if kind == "etcd" else "holdfast", cluster.folder)]
+    """The command of the generator for one of KINDS."""
+    if kind == "command":
+        return [*tools.command("fleet:python"), f"--program={cluster.holdfast}"]
+    return tools.command(f"fleet:{kind}")
 
 
 class Crowd(ExitStack):
@@ -96,7 +90,6 @@ class Crowd(ExitStack):
         self.kinds = kinds
         variables = self.cluster.client_variables() | {
             "HOLDFAST_ENDPOINT_ORDER": order,
-            "PYTHONPATH": str(go.CLIENTS / "python/src"),
             # The processes use all cores together. Idle threads of Go would only spin.
             "GOMAXPROCS": str(math.ceil(len(os.sched_getaffinity(0)) / LEAST_PROCESSES)),
         }
@@ -131,7 +124,7 @@ class Crowd(ExitStack):
             return self.ttl_seconds
         found = {}
         for client, kind in enumerate(self.kinds):
-            show = [str(self.cluster.generator), "locks", "show", "--json", self.lock_name(client)]
+            show = [str(self.cluster.holdfast), "locks", "show", "--json", self.lock_name(client)]
             lock = json.loads(subprocess.check_output(show, env=self.cluster.client_variables()))
             found[kind] = int(lock["holder"]["ttl_seconds"])
         if len(set(found.values())) > 1:
@@ -176,6 +169,12 @@ class Crowd(ExitStack):
         with self._counting:
             tally, self._tally = self._tally, Tally()
         return tally
+
+    def forget_all_but_losses(self) -> int:
+        """Returns their number."""
+        with self._counting:
+            self._tally = Tally(self._tally.lost_by_kind, examples=self._tally.examples)
+            return self._tally.lost_by_kind.total()
 
     def _require(self, condition: Callable[[], bool]) -> None:
         if not self.wait(PATIENCE_SECONDS, condition):

@@ -4,8 +4,7 @@ Each client holds one lock, and takes a further one once a minute. The exit code
 missed, as when a client has lost its lock or never got it, and otherwise 3 if a result is in doubt.
 Several commands can run side by side. `ulimit -Hn` and the range of ephemeral ports must each
 exceed the sessions by 1,000, and in the case `no-quorum` nine times the sessions. The case
-`proxies` needs nginx and HAProxy, and Python's clients need `h2`. For Go and Python, CLIENTS_FOLDER
-can name the clients/ of another release.
+`proxies` needs nginx and HAProxy.
 
 One crowd serves all faults, which follow each other without time to settle. The limit of processor
 time is lifted while it starts, and while clients take lost locks again. The faults:
@@ -34,34 +33,30 @@ The columns:
 A result is in doubt if that delay exceeded a tenth of the TTL, a follower had less than half of
 its share, or no further lock was granted.
 
-With --etcd, the cluster has TLS only for its clients, and no logins. etcd's client also reports
-a loss later than ours, a whole TTL after the last answer.
-
 A case is one or several sets of options, which the command line overrides:
 """
 
 import argparse
-import itertools
 import resource
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
-import go
+import pages
 import proxies
 from crowd import KINDS, PREFIX, Crowd
-from members import ROOT, Cluster, touch_memory
+from members import Cluster, touch_memory
+from options import add_shared, parser_of, positive
 from relay import FILES_PER_CLIENT, Relay
-from trial import COLUMNS, FAULTS, MEMBER_FAULTS, USAGE_COLUMNS, Line, Trial
+from trial import COLUMNS, FAULTS, MEMBER_FAULTS, Line, Trial
 from usage import CpuLimit, allow_connections
 from waiters import LoneWaiters
 
 ALL_KINDS = f"--clients {' '.join(KINDS)}"
 CASES = {
-    "defaults": ["--sessions 5000 --runs 2"],
+    "defaults": ["--sessions 5000 7500"],
     "proxies": [
         f"--sessions 100 {ALL_KINDS} --proxies nginx-tls haproxy-tls "
         "--faults freeze-follower freeze-leader"
@@ -78,27 +73,20 @@ CASES = {
         "--sessions 1800 --interval 0 --cores 0.05 --unlimited restart "
         "--faults restart settle freeze-follower",
     ],
-    "costs": ["--interval 0 --faults none freeze-follower settle freeze-leader"],
-    "start": ["--together --seconds 30"],
     "idle": ["--faults none --interval 0"],
 }
 RELAYED_FAULTS = {"slow-answers", "no-quorum"}
+PAGE_COLUMNS = ("case", "cores of a member", "faults", "locks lost")
 FAILED, IN_DOUBT = 1, 3
 
 
 def parse(arguments: Sequence[str]) -> list[argparse.Namespace]:
     """Returns the options of each part of the case."""
     cases = "".join(f"\n  {name:11}{it}" for name, parts in CASES.items() for it in parts)
-    parser = argparse.ArgumentParser(
-        "benches/report fleet",
-        usage="%(prog)s CASE [OPTION...]",
-        description=f"{__doc__}{cases}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    parser = parser_of("fleet", f"{__doc__}{cases}")
     option = parser.add_argument
     option("case", choices=CASES)
-    option("--holdfast", type=Path, default=ROOT / "target/release/holdfast", help="the program")
-    option("--etcd", type=Path, help="measure this etcd instead, with its own client")
+    add_shared(parser)
     option("--flag", action="append", default=[], help="for the members, as in --flag=--NAME=VALUE")
     option("--cores", type=float, default=0, help="of each member; a limit needs root")
     option("--unlimited", nargs="+", choices=FAULTS, default=[], help="faults without that limit")
@@ -114,18 +102,15 @@ def parse(arguments: Sequence[str]) -> list[argparse.Namespace]:
     option("--ttl", type=positive, default=0, help="in seconds; by default the clients choose none")
     option("--interval", type=int, default=60, help="seconds between further locks (60), or 0")
     option("--proxies", nargs="+", choices=proxies.KINDS, default=[""], help="a cluster for each")
-    option("--together", action="store_true", help="measure a start of all clients at once")
     option("--faults", nargs="+", choices=FAULTS, default=list(MEMBER_FAULTS), help="in this order")
-    option("--runs", type=positive, default=1, help="of each fault, or of the start")
+    option("--runs", type=positive, default=1, help="of each fault")
     option("--seconds", type=positive, help="of each fault (the TTL, which no holder outlasts)")
     option("--lone-waiters", action="store_true", help="time a grant after each member's fault")
-    presets = CASES[parser.parse_args(arguments[:1]).case]
+    presets = CASES[parser.parse_args(arguments).case]
     parts = [parser.parse_args([arguments[0], *it.split(), *arguments[1:]]) for it in presets]
     for options in parts:
         if problem := contradiction(options):
             parser.error(problem)
-        if options.etcd:
-            options.clients = ["etcd"]
     return parts
 
 
@@ -135,19 +120,9 @@ def contradiction(options: argparse.Namespace) -> str | None:
         return "lone waiters, slow-answers and no-quorum do not work behind a proxy"
     if "outage" in (options.faults * options.runs * len(options.sessions))[:-1]:
         return "no fault may follow an outage"
-    if options.together and not options.seconds:
-        return "--together needs --seconds"
-    if options.etcd and (not options.ttl or any(options.proxies) or options.lone_waiters):
-        return "etcd needs --ttl, and works without proxies and lone waiters only"
-    if options.etcd and not go.has_etcd_client():
-        return "no Go client of etcd: install golang-etcd-server-dev, or set ETCD_GOPATH"
+    if options.write and options.flag:
+        return "the manual has only default flags: omit --write"
     return None
-
-
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise ValueError(text)
-    return int(text)
 
 
 def start_members(cluster: Cluster, options: argparse.Namespace, proxy: str) -> None:
@@ -155,12 +130,8 @@ def start_members(cluster: Cluster, options: argparse.Namespace, proxy: str) -> 
         # The members inherit it.
         limit = options.memory_gib << 30
         resource.prlimit(cluster.harness.pid, resource.RLIMIT_DATA, (limit, limit))
-    settings = {"members": 3, "program": str(options.etcd or options.holdfast)}
+    settings = {"members": 3, "program": str(options.holdfast)}
     settings["flags"] = options.flag
-    if options.etcd:
-        # Its client logs in for each stream, so with passwords this would measure only bcrypt.
-        cluster.do("start", **settings, tls=True)
-        return
     if proxy in proxies.PLAIN:
         cluster.do("start", **settings, auth=True)
         login = f"app:{cluster.state['password']}"
@@ -198,76 +169,80 @@ def prepared(options: argparse.Namespace, proxy: str) -> Iterator[Trial]:
             raise
 
 
-def starts(options: argparse.Namespace, proxy: str, sizes: list[int]) -> Iterator[Line]:
-    print_head("sessions", "hold", "after, s", "failed", *USAGE_COLUMNS)
-    for size, _ in itertools.product(sizes, range(options.runs)):
-        with prepared(options, proxy) as trial:
-            line = trial.start_together(size, options.seconds)
-        line.cells.insert(0, f"{size:,}")
-        yield line
+def grow(trial: Trial, size: int) -> int:
+    """Returns the TTL of the clients. Their losses count for the next fault."""
+    began = time.monotonic()
+    trial.limit.lift()
+    trial.crowd.grow_gradually(size)
+    took, ttl = time.monotonic() - began, trial.crowd.granted_ttl_seconds()
+    losses = trial.crowd.forget_all_but_losses()
+    print(
+        f"\n{size:,} clients hold with a TTL of {ttl} s, after {took:.0f} s without a limit of "
+        f"CPU. They have lost {losses:,} locks meanwhile, which the first line includes."
+    )
+    print_head("fault", *COLUMNS)
+    return ttl
 
 
 def faults(options: argparse.Namespace, proxy: str, sizes: list[int]) -> Iterator[Line]:
     repeated = [it for it in options.faults if it != "none"] or options.faults
+    names = [*options.faults, *repeated * (options.runs - 1)]
     with prepared(options, proxy) as trial:
         for size in sizes:
-            began = time.monotonic()
-            trial.limit.lift()
-            trial.crowd.grow_gradually(size)
-            set_up = trial.crowd.take_tally()
-            has_failed = bool(set_up.lost_by_kind)
-            took, ttl = time.monotonic() - began, trial.crowd.granted_ttl_seconds()
-            print(
-                f"\n{size:,} clients hold with a TTL of {ttl} s, after {took:.0f} s without a "
-                f"limit of CPU. They have lost {set_up.lost_by_kind.total():,} locks meanwhile."
-            )
-            yield Line(tally=set_up, has_failed=has_failed)
-            print_head("fault", *COLUMNS)
-            for fault in [*options.faults, *repeated * (options.runs - 1)]:
+            ttl, lines = grow(trial, size), []
+            for fault in names:
                 if fault in options.unlimited:
                     trial.limit.lift()
                 trial.limit.cores = 0 if fault in options.unlimited else options.cores
-                line = trial.run(fault, options.seconds or ttl, ttl)
-                line.cells.insert(0, fault)
-                has_failed |= line.has_failed
-                yield line
-            if has_failed:
+                lines.append(shown(fault, trial.run(fault, options.seconds or ttl, ttl)))
+            if options.write:
+                title = f"`{options.case}`: {size:,} sessions, TTL {ttl} s"
+                write(title + f", behind {proxy}" * bool(proxy), options.cores, names, lines)
+            yield from lines
+            if any(it.has_failed for it in lines):
                 return
 
 
+def write(title: str, cores: float, names: Sequence[str], lines: Sequence[Line]) -> None:
+    """Adds a row to the manual's table, or replaces the one with this title."""
+    faults = ", ".join(names).replace(", ".join(MEMBER_FAULTS), "the five")
+    lost = f"{sum(it.tally.lost_by_kind.total() for it in lines):,}"
+    notes = {doubt for it in lines for doubt in it.doubts}
+    notes |= {it.course.evidence for it in lines if it.course.has_missed}
+    cells = [title, f"{cores:.2f}" if cores else "all", faults, "; ".join([lost, *sorted(notes)])]
+    rows = pages.rows("fleets") | {title: cells}
+    pages.write("fleets", pages.table(PAGE_COLUMNS, sorted(rows.values()), numbers=False))
+
+
 def print_head(*titles: str) -> None:
-    print(f"\n| {' | '.join(titles)} | doubts |\n|{' --: |' * len(titles)} --- |", flush=True)
+    print(f"\n{pages.table([*titles, 'doubts'], [])}", flush=True)
 
 
-def main(arguments: Sequence[str]) -> int:
-    parts = parse(arguments)
-    touch_memory()
-    try:
-        codes = [report(options) for options in parts]
-    except TimeoutError as error:
-        print(f"the fleet has failed: {error}", file=sys.stderr)
-        return FAILED
-    return FAILED if FAILED in codes else max(codes)
+def shown(title: str, line: Line) -> Line:
+    print(pages.row([title, *line.cells, "; ".join(line.doubts)]), flush=True)
+    for what, text in line.tally.examples.items():
+        print(f"{what}: {text}", file=sys.stderr)
+    return line
 
 
-def report(options: argparse.Namespace) -> int:
-    """Prints all tables, and returns the exit code."""
-    sizes = sorted(it * len(options.clients) for it in options.sessions)
-    # One member can have all sessions.
-    allow_connections(sizes[-1])
-    lines = []
-    for proxy in options.proxies:
-        print(
-            f"\n{options.etcd or options.holdfast} with {' '.join(options.flag) or 'default flags'}"
-            f" and {options.cores or 'all'} cores; clients: {', '.join(options.clients)}; "
-            f"proxy: {proxy or 'none'}"
-        )
-        for line in (starts if options.together else faults)(options, proxy, sizes):
-            lines.append(line)
-            if line.cells:
-                print(f"| {' | '.join(line.cells)} | {'; '.join(line.doubts)} |", flush=True)
-            for what, text in line.tally.examples.items():
-                print(f"{what}: {text}", file=sys.stderr)
+def exit_code(lines: Sequence[Line]) -> int:
     if any(it.has_failed for it in lines):
         return FAILED
     return IN_DOUBT if any(it.doubts for it in lines) else 0
+
+
+def main(arguments: Sequence[str]) -> int:
+    parts, lines = parse(arguments), list[Line]()
+    touch_memory()
+    for options in parts:
+        sizes = sorted(it * len(options.clients) for it in options.sessions)
+        # One member can have all sessions.
+        allow_connections(sizes[-1])
+        for proxy in options.proxies:
+            print(
+                f"\n{options.holdfast} with "
+                f"{' '.join(options.flag) or 'default flags'} and {options.cores or 'all'} cores; "
+                f"clients: {', '.join(options.clients)}; proxy: {proxy or 'none'}"
+            )
+            lines += faults(options, proxy, sizes)
+    return exit_code(lines)

@@ -1,44 +1,43 @@
-"""Writes tables into the pages that have a place for them.
-
-A place begins with a comment that names the table, and ends with `<!-- end -->`:
-
-    <!-- failover -->             gets the whole table
-    <!-- failover results -->     omits the columns that show whether the measurement was sound
-    <!-- failover evidence -->    gets only those columns, and the first
-"""
+"""Writes results into the pages. A place lies between `<!-- NAME -->` and `<!-- end -->`."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from members import ROOT
-from paired import EVIDENCE_TITLES
+from tools import ROOT
 
-PAGES = (ROOT / "docs/reference/performance.md", ROOT / "benches/README.md")
-PLACE = re.compile(r"(<!-- (?!end )(\S+)(?: (results|evidence))? -->\n).*?(?=<!-- end -->)", re.S)
-
-
-def tables_on(page: Path) -> list[str]:
-    return [place[2] for place in PLACE.finditer(page.read_text())]
-
-
-def columns(lines: Sequence[str], part: str) -> list[str]:
-    """The `results` or the `evidence` of a table whose first line has the titles."""
-    rows = [line.split("|")[1:-1] for line in lines]
-    wants_evidence = part == "evidence"
-    is_evidence = [title.strip() in EVIDENCE_TITLES for title in rows[0]]
-    kept = [at for at in range(len(rows[0])) if at == 0 or is_evidence[at] == wants_evidence]
-    return [f"|{'|'.join(cells[at] for at in kept)}|" for cells in rows]
+NAMES = (
+    "README.md",
+    "benches/README.md",
+    "docs/reference/performance.md",
+    "docs/operate/sizing.md",
+)
+PAGES = [ROOT / it for it in NAMES]
 
 
-def rewrite(page: Path, name: str, text: str) -> None:
-    """Puts `text` into each place of the table `name`."""
+def find(name: str) -> tuple[Path, re.Match[str]]:
+    for page in PAGES:
+        if place := re.search(rf"<!-- {name} -->\n(.*?)<!-- end -->", page.read_text(), re.S):
+            return page, place
+    raise LookupError(f"no page has a place for {name}")
 
-    def filled(place: re.Match[str]) -> str:
-        mark, table, part = place.groups()
-        if table != name:
-            return place[0]
-        lines = columns(text.splitlines(), part) if part else [text]
-        return mark + "\n".join(lines) + "\n"
 
-    page.write_text(PLACE.sub(filled, page.read_text()))
+def write(name: str, text: str) -> None:
+    page, place = find(name)
+    page.write_text(f"{place.string[: place.start(1)]}{text}\n{place.string[place.end(1) :]}")
+
+
+def rows(name: str) -> dict[str, list[str]]:
+    """The cells of the table that is in this place, by the first of each row."""
+    lines = [it for it in find(name)[1][1].splitlines() if it.startswith("|")]
+    found = ([cell.strip() for cell in it.split("|")[1:-1]] for it in lines[2:])
+    return {cells[0]: cells for cells in found}
+
+
+def row(cells: Iterable[str]) -> str:
+    return f"| {' | '.join(cells)} |"
+
+
+def table(titles: Sequence[str], body: Iterable[Iterable[str]], *, numbers: bool = True) -> str:
+    rule = ["---", *["--:" if numbers else "---"] * (len(titles) - 1)]
+    return "\n".join(map(row, [titles, rule, *body]))

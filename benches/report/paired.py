@@ -5,23 +5,17 @@ formed within a round, and the order is reversed for the next one.
 """
 
 import math
-import os
 import statistics
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from members import Result
-
 T = TypeVar("T")
-Rounds = Sequence[Result]
+# What one round has measured for one operation. A side omits what it cannot measure.
+Figures = dict[str, float]
+Rounds = Sequence[Figures]
 
-RATE, CPU = "ops_per_second", "cpu_seconds_per_1000"
-CORES = len(os.sched_getaffinity(0))
-# A thread or a machine that is this busy has no time to spare.
-SATURATED = 0.8
-# A server that completes less of a fixed rate has not sustained it.
-SUSTAINED = 0.97
-EVIDENCE_TITLES = ("generator, cores", "longest sync, ms")
+TIME, MEMBERS, CLIENT = "time, ms", "members' CPU, ms", "client's CPU, ms"
+COMMITS, MEMORY = "commits", "MiB"
 
 
 def in_turn(rounds: int, sides: Sequence[Callable[[], T]]) -> list[list[T]]:
@@ -33,22 +27,21 @@ def in_turn(rounds: int, sides: Sequence[Callable[[], T]]) -> list[list[T]]:
     return results
 
 
-def median(rounds: Rounds, field: str) -> float:
-    return float(statistics.median(it[field] for it in rounds))
+def median(rounds: Rounds, field: str) -> float | None:
+    values = [it[field] for it in rounds if field in it]
+    return statistics.median(values) if values else None
 
 
 def ratios(ours: Rounds, theirs: Rounds, field: str) -> list[float]:
-    return [our[field] / their[field] for our, their in zip(ours, theirs, strict=True)]
+    """Of the rounds in which both sides have this figure."""
+    pairs = zip(ours, theirs, strict=False)
+    return [our[field] / their[field] for our, their in pairs if field in our and their.get(field)]
 
 
-def with_range(values: Sequence[float]) -> str:
-    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
-
-
-def median_interval(values: Sequence[float]) -> tuple[float, float] | None:
-    """The sign test's 95 % confidence interval of the median. It needs at least six values."""
+def median_interval(values: Sequence[float]) -> tuple[float, float]:
+    """The sign test's 95 % confidence interval of the median. Up to eight values span it all."""
     ordered, count = sorted(values), len(values)
-    interval, chance = None, 0.0
+    interval, chance = (ordered[0], ordered[-1]), 0.0
     for outside in range(count // 2):
         chance += 2 * math.comb(count, outside) / 2**count
         if chance <= 0.05:
@@ -56,35 +49,15 @@ def median_interval(values: Sequence[float]) -> tuple[float, float] | None:
     return interval
 
 
-def generator_is_limit(generator_cores: float, server_cores: float, cores: int) -> bool:
-    """Whether it fills its thread, or causes over a third of the load on a saturated machine."""
-    busy = generator_cores + server_cores
-    return generator_cores >= SATURATED or (
-        busy >= SATURATED * cores and generator_cores > busy / 3
-    )
+def with_spread(values: Sequence[float]) -> str:
+    if not values:
+        return ""
+    low, high = median_interval(values)
+    return f"{statistics.median(values):.2f} ({low:.2f} to {high:.2f})"
 
 
-def evidence(*sides: Rounds) -> list[str]:
-    """The cells for EVIDENCE_TITLES, each with a figure for every side."""
-    generators = []
-    for side in sides:
-        cores = median(side, "generator_cores")
-        is_limit = generator_is_limit(cores, median(side, "server_cores"), CORES)
-        generators.append(f"{cores:.2f}{' †' if is_limit else ''}")
-    syncs = (f"{max(it['longest_sync_ms'] for it in side):,.0f}" for side in sides)
-    return [" / ".join(generators), " / ".join(syncs)]
-
-
-def reached(rounds: Rounds, fixed_rate: int | None = None) -> str:
-    """The median rate, with a mark if any round has fallen short of the fixed one."""
-    missed = sum(it[RATE] < SUSTAINED * (fixed_rate or 0) for it in rounds)
-    mark = f" (not sustained in {missed} of {len(rounds)})" if missed else ""
-    return f"{median(rounds, RATE):,.0f}{mark}"
-
-
-def row(*cells: str) -> str:
-    return f"| {' | '.join(cells)} |"
-
-
-def head(*titles: str) -> str:
-    return f"{row(*titles)}\n| --- |{' --: |' * (len(titles) - 1)}"
+def figure(value: float | None) -> str:
+    """Three digits, or all before the point."""
+    if value is None:
+        return "-"
+    return f"{value:,.0f}" if value >= 100 else f"{round(value, 4):.3g}"

@@ -4,7 +4,8 @@ import socket
 import subprocess
 import sys
 
-from members import ROOT, Cluster, free_ports, running, until
+from members import Cluster, free_ports, running, until
+from tools import ROOT
 
 # The tests read the same settings from the manual.
 sys.path.append(str(ROOT / "tests/clients"))

@@ -1,143 +1,182 @@
-"""Redis and ZooKeeper, each in turn with Holdfast. They have load generators of their own."""
+"""Measures locks on Holdfast, etcd, ZooKeeper, NATS, PostgreSQL and Consul, three members each.
 
-import os
+Each client has its own connection to the leader. A measurement that fails is reported, and the exit
+code is then 1. As root, PostgreSQL runs as the user nobody, who must be able to read BENCH_TOOLS.
+"""
+
+import argparse
 import re
-import socket
-import subprocess
-import time
-from collections.abc import Callable, Iterator, Sequence
+import statistics
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
+from typing import Any
 
-from members import PATIENCE_SECONDS, Cluster, Result, free_ports, running, until
-from paired import EVIDENCE_TITLES, RATE, evidence, head, in_turn, ratios, reached, row, with_range
-from rates import Setup, started
-from usage import cpu_seconds
+import pages
+import servers
+import tools
+from members import started
+from options import add_shared, binary, parser_of, positive
+from paired import MEMBERS, TIME, Figures, Rounds, in_turn, median, ratios, with_spread
+from sides import bench, loop
 
-# Deletes a lock only if its value is still that of the caller.
-RELEASE = "return redis.call('get', KEYS[1]) == ARGV[1] and redis.call('del', KEYS[1]) or 0"
-
-
-def paired_row(
-    setup: Setup, title: str, rival: Callable[[], Result], cluster: Cluster, case: str
-) -> str:
-    """Omits Holdfast's own rate, because the tables against etcd have such cases too."""
-    theirs, ours = in_turn(setup.rounds, [rival, lambda: cluster.bench(f"{case} {setup.timing}")])
-    ratio = with_range(ratios(ours, theirs, RATE))
-    return row(title, reached(theirs), ratio, *evidence(theirs, ours))
-
-
-def metered(generate: Callable[[], float], server_pids: Sequence[int]) -> Result:
-    """Runs a generator that returns its rate. It is this process, or a child that ends."""
-
-    def clocks() -> tuple[float, float, float]:
-        return time.monotonic(), cpu_seconds(os.getpid()), sum(map(cpu_seconds, server_pids))
-
-    before, rate = clocks(), generate()
-    took, generator, servers = (now - then for now, then in zip(clocks(), before, strict=True))
-    return {RATE: rate, "generator_cores": generator / took, "server_cores": servers / took}
+# The clients of each case, and whether they wait for one name.
+CASES = {"one client": (1, False), "64 clients": (64, False), "ten waiters": (10, True)}
+STARTS = {
+    "ZooKeeper": servers.zookeeper,
+    "NATS": servers.nats,
+    "PostgreSQL": servers.postgresql,
+    "Consul": servers.consul,
+}
+OTHER_BUILD = "--against"
+# A JVM is slow until it has compiled its code. This is its warm-up for each case, in rounds.
+ZOOKEEPER_ROUNDS = {"64 clients": 20, "ten waiters": 5, "one client": 5}
 
 
-def ask(port: int, request: bytes) -> bytes:
-    """Returns all that a server sends before it closes the connection."""
-    with socket.create_connection(("127.0.0.1", port), PATIENCE_SECONDS) as connection:
-        connection.sendall(request)
-        return connection.makefile("rb").read()
+@dataclass(frozen=True)
+class Way:
+    """One way to lock on one system."""
+
+    title: str
+    system: str
+    work: str
+    awaits_release: bool = True
+    # Whether a grant is synced on a majority.
+    is_durable: bool = True
 
 
-def redis_rate(port: int, tasks: int, seconds: float) -> float:
-    """As on a session, all tasks share a connection, and a release goes with the next request."""
+SESSIONS = Way("Holdfast, sessions", "Holdfast", "session-lock", awaits_release=False)
+SERVICE = Way("Holdfast, etcd's Lock service", "Holdfast", "lock")
+RIVALS = [
+    Way("ZooKeeper, release not awaited", "ZooKeeper", "zookeeper-ahead", awaits_release=False),
+    Way("ZooKeeper", "ZooKeeper", "zookeeper"),
+    Way("NATS, a sync for each write", "NATS", "nats"),
+    Way("PostgreSQL, a lease in a row", "PostgreSQL", "row"),
+    Way("etcd, Lock service", "etcd", "lock"),
+    Way("Consul", "Consul", "consul"),
+    Way("PostgreSQL, advisory lock (not durable)", "PostgreSQL", "advisory", is_durable=False),
+]
+# The rounds of each way in one case. A round that has failed is empty.
+Results = dict[Way, Rounds]
 
-    def command(text: str) -> bytes:
-        words = text.split()
-        return (f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words)).encode()
 
-    script = ask(port, f'SCRIPT LOAD "{RELEASE}"\r\nQUIT\r\n'.encode()).split()[1].decode()
-    requests = b"".join(
-        command(f"SET bench/lock/{task} owner NX PX 10000")
-        + command(f"EVALSHA {script} 1 bench/lock/{task} owner")
-        for task in range(tasks)
+def measure(way: Way, case: str, cluster: Any, seconds: float) -> Figures:
+    clients, is_shared = CASES[case]
+    if way.system in STARTS:
+        side: Any = loop("go:rivals", way.work, clients, 0 if is_shared else clients)
+    else:
+        names = 1 if is_shared else clients
+        side = bench(way.work, clients, f"--connections {clients} --names {names}")
+    try:
+        with side(cluster, seconds) as measure_round:
+            figures: Figures = measure_round()
+    except Exception as error:
+        print(f"{way.title} has failed with {case}: {error}", file=sys.stderr)
+        return {}
+    print(f"{case}, {way.title}: {cell(case, [figures])}", file=sys.stderr)
+    return figures
+
+
+def cell(case: str, rounds: Rounds) -> str:
+    took, cpu = median(rounds, TIME), median(rounds, MEMBERS)
+    if took is None or cpu is None:
+        return "failed"
+    return f"{1000 * CASES[case][0] / took:,.0f} ({1000 * cpu:,.0f} µs)"
+
+
+def best_rival(ours: Way, results: Results) -> tuple[Way, list[float]]:
+    """The fastest durable way that our way may be compared with, and our rate divided by its."""
+    leads = {
+        way: lead
+        for way in RIVALS
+        if way.is_durable and (way.awaits_release or not ours.awaits_release)
+        if (lead := ratios(results.get(way, []), results[ours], TIME))
+    }
+    return min(leads.items(), key=lambda it: statistics.median(it[1]))
+
+
+def leads(results: dict[str, Results]) -> str:
+    def lead(ours: Way, case: str) -> str:
+        way, values = best_rival(ours, results[case])
+        return f"{with_spread(values)} × {way.system}"  # noqa: RUF001
+
+    body = [[it.title, *(lead(it, case) for case in CASES)] for it in (SESSIONS, SERVICE)]
+    return pages.table(("rate against the best rival", *CASES), body)
+
+
+def headline(results: Results) -> str:
+    (first, sessions), (second, service) = (best_rival(it, results) for it in (SESSIONS, SERVICE))
+    return (
+        f"With 64 clients, the Rust library reaches {statistics.median(sessions):.1f} times the "
+        f"lock rate of {first.system}, the fastest durable rival.\nThrough etcd's Lock service, "
+        f"Holdfast reaches {statistics.median(service):.1f} times that of {second.system}."
     )
-    expected = b"+OK\r\n:1\r\n" * tasks
-    with socket.create_connection(("127.0.0.1", port), PATIENCE_SECONDS) as connection:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        answers, cycles, began = connection.makefile("rb"), 0, time.monotonic()
-        while (took := time.monotonic() - began) < seconds:
-            connection.sendall(requests)
-            if (answer := answers.read(len(expected))) != expected:
-                raise RuntimeError(f"Redis has answered {answer[:200]!r}")
-            cycles += tasks
-    return cycles / took
 
 
-def redis(setup: Setup) -> Iterator[str]:
-    def theirs() -> Result:
-        ask(port, b"LATENCY RESET\r\nQUIT\r\n")
-        result = metered(partial(redis_rate, port, 1024, setup.seconds), [pid])
-        # Pairs of a time and a duration, for syncs of at least 1 ms.
-        history = ask(port, b"LATENCY HISTORY aof-fsync-always\r\nQUIT\r\n")
-        syncs = map(int, re.findall(rb":(\d+)", history)[1::2])
-        return result | {"longest_sync_ms": max(syncs, default=1)}
-
-    yield head("case", "op/s of one Redis", "ratio of three members", *EVIDENCE_TITLES)
-    with started(setup.holdfast, setup) as ours:
-        [port] = free_ports(1)
-        flags = f"--bind 127.0.0.1 --port {port} --appendonly yes --appendfsync always".split()
-        flags += ["--latency-monitor-threshold", "1"]
-        server = ["redis-server", *flags, "--save", "", "--dir", ours.folder]
-        pid = ours.enter_context(running(server, subprocess.DEVNULL)).pid
-        until("Redis answers", lambda: b"PONG" in ask(port, b"PING\r\nQUIT\r\n"))
-        case = "session-lock --clients 1024 --leader"
-        yield paired_row(setup, "1,024 tasks, a name each", theirs, ours, case)
+def start(system: str, stack: ExitStack, options: argparse.Namespace) -> tuple[object, str]:
+    """Returns the cluster and its version."""
+    if system in STARTS:
+        rival = stack.enter_context(servers.Rival())
+        STARTS[system](rival)
+        if system == "ZooKeeper":
+            for case, rounds in ZOOKEEPER_ROUNDS.items():
+                measure(RIVALS[0], case, rival, rounds * options.seconds)
+        return rival, rival.version
+    holdfast = options.against if system == OTHER_BUILD else options.holdfast
+    server = tools.etcd() if system == "etcd" else holdfast
+    return stack.enter_context(started(server, holdfast)), tools.version(server)
 
 
-def start_zookeeper(beside: Cluster) -> dict[int, int]:
-    """Returns the pids of three servers by port. The leader is first, and a lone client uses it."""
-    ports, pids = free_ports(9), {}
-    common = ["tickTime=2000", "initLimit=10", "syncLimit=5", "maxClientCnxns=0"]
-    common += ["admin.enableServer=false", "clientPortAddress=127.0.0.1"]
-    common += ["4lw.commands.whitelist=srvr,srst,mntr"]
-    common += [f"server.{it + 1}=127.0.0.1:{ports[3 + it]}:{ports[6 + it]}" for it in range(3)]
-    classes = os.environ.get("CLASSPATH", "/usr/share/java/zookeeper.jar")
-    java = ["java", "-cp", classes, "org.apache.zookeeper.server.quorum.QuorumPeerMain"]
-    for server, port in enumerate(ports[:3], 1):
-        folder = beside.folder / f"zookeeper{server}"
-        folder.mkdir()
-        (folder / "myid").write_text(str(server))
-        settings = folder / "zoo.cfg"
-        settings.write_text("\n".join([*common, f"dataDir={folder}", f"clientPort={port}"]))
-        pids[port] = beside.enter_context(running([*java, settings], subprocess.DEVNULL)).pid
-    until("ZooKeeper serves", lambda: all(b"Mode" in ask(it, b"srvr") for it in ports[:3]))
-    ordered = sorted(ports[:3], key=lambda it: b"Mode: leader" not in ask(it, b"srvr"))
-    return {port: pids[port] for port in ordered}
-
-
-def zookeeper(setup: Setup) -> Iterator[str]:
-    def rate(case: str, clients: int, seconds: float) -> float:
-        arguments = [case.removeprefix("session-"), str(clients), str(max(1, round(seconds)))]
-        addresses = [f"127.0.0.1:{port}" for port in servers]
-        return float(subprocess.check_output([generator, *arguments, *addresses]))
-
-    def theirs(case: str, clients: int) -> Result:
-        for port in servers:
-            ask(port, b"srst")
-        result = metered(partial(rate, case, clients, setup.seconds), list(servers.values()))
-        metrics = b"".join(ask(port, b"mntr") for port in servers)
-        syncs = map(float, re.findall(rb"zk_max_fsynctime\s+(\S+)", metrics))
-        return result | {"longest_sync_ms": max(syncs)}
-
-    yield head("case", "op/s of ZooKeeper", "ratio", *EVIDENCE_TITLES)
-    with started(setup.holdfast, setup) as ours:
-        generator, source = ours.folder / "generator", Path(__file__).with_name("zookeeper.rs")
-        subprocess.run(["rustc", "--edition=2024", "-O", "-o", generator, source], check=True)
-        servers = start_zookeeper(ours)
-        # For Java's compiler.
-        rate("put", 64, 15 * setup.seconds)
-        rate("lock", 10, 7 * setup.seconds)
-        for title, case, clients, flags in [
-            ("put, one client", "put", 1, "--leader"),
-            ("put, 64 clients", "put", 64, ""),
-            ("one lock, 10 waiters, a session each", "session-lock", 10, "--names 1"),
-        ]:
-            arguments = f"{case} --clients {clients} --connections {clients} {flags}"
-            yield paired_row(setup, title, partial(theirs, case, clients), ours, arguments)
+def main(arguments: Sequence[str]) -> int:
+    parser = parser_of("rivals", __doc__)
+    option = parser.add_argument
+    option("systems", nargs="?", default="", help="a regular expression for the rivals")
+    add_shared(parser)
+    option("--against", type=binary, help="also measure this build of Holdfast")
+    option("--rounds", type=positive, default=5, help="(5)")
+    option("--seconds", type=float, default=1, help="of a round (1)")
+    options = parser.parse_args(arguments)
+    if options.write and (options.systems or options.against):
+        parser.error("the manual has all rivals, and one build: omit --write")
+    ways = [
+        SESSIONS,
+        SERVICE,
+        *(it for it in RIVALS if re.search(options.systems, it.system, re.I)),
+    ]
+    if options.against:
+        ways[2:2] = [Way(f"{it.title}, {OTHER_BUILD}", OTHER_BUILD, it.work) for it in ways[:2]]
+    clusters, versions, results = {}, [], dict[str, Results]()
+    with ExitStack() as stack:
+        for system in dict.fromkeys(it.system for it in ways):
+            try:
+                clusters[system], version = start(system, stack, options)
+                versions.append(f"{system} {version}")
+            except Exception as error:
+                print(f"{system} has not started: {error}", file=sys.stderr)
+        for case in CASES:
+            sides: list[Callable[[], Figures]] = [
+                partial(measure, it, case, clusters[it.system], options.seconds)
+                if it.system in clusters
+                else dict
+                for it in ways
+            ]
+            results[case] = dict(zip(ways, in_turn(options.rounds, sides), strict=True))
+    body = [[way.title, *(cell(case, results[case][way]) for case in CASES)] for way in ways]
+    rates = (
+        f"{pages.table(('locks a second (CPU of the members)', *CASES), body)}\n\n"
+        f"{', '.join(versions)} ran on {tools.machine()},\n"
+        f"in {options.rounds} rounds of {options.seconds:g} s."
+    )
+    print(rates)
+    if any("failed" in cells for cells in body):
+        print("\nThe best rival is unknown, so nothing is written.", file=sys.stderr)
+        return 1
+    if any(it in RIVALS for it in ways):
+        print(f"\n{leads(results)}")
+    if options.write:
+        pages.write("rivals", rates)
+        pages.write("leads", leads(results))
+        pages.write("headline", headline(results["64 clients"]))
+    return int(not all(all(rounds) for it in results.values() for rounds in it.values()))

@@ -1,23 +1,58 @@
-"""What the pages get of a table."""
+"""What the commands write, on copies of the real pages."""
 
+import shutil
 from pathlib import Path
 
-from pages import rewrite, tables_on
-from paired import EVIDENCE_TITLES, head, row
+import pytest
+
+import pages
+import sizing
+import table
+from paired import MEMBERS, TIME
+from rows import RESTORE, sections
 
 
-def test_each_place_gets_its_columns_and_other_text_stays(tmp_path: Path) -> None:
-    def text(whole: str, results: str, evidence: str) -> str:
-        places = {"a": whole, "a results": results, "b": "other\n", "a evidence": evidence}
-        return "".join(f"Text\n<!-- {it} -->\n{places[it]}<!-- end -->\n" for it in places)
+@pytest.fixture(autouse=True)
+def copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    copied = [shutil.copy(it, tmp_path / str(at)) for at, it in enumerate(pages.PAGES)]
+    monkeypatch.setattr(pages, "PAGES", copied)
 
-    page = tmp_path / "page.md"
-    page.write_text(text("old\n", "", "old\n"))
-    table = f"{head('case', 'ratio', *EVIDENCE_TITLES)}\n{row('put', '', '0.9 †', '16')}"
 
-    rewrite(page, "a", table)
+def measured(name: str, time_ratio: float, cpu_ratio: float) -> list[str]:
+    ours = {TIME: time_ratio, MEMBERS: cpu_ratio}
+    return table.cells_of(name, "etcd", [ours], [{TIME: 1, MEMBERS: 1}])
 
-    results = f"{head('case', 'ratio')}\n{row('put', '')}\n"
-    evidence = f"{head('case', *EVIDENCE_TITLES)}\n{row('put', '0.9 †', '16')}\n"
-    assert page.read_text() == text(f"{table}\n", results, evidence)
-    assert tables_on(page) == ["a", "a", "b", "a"]
+
+def test_each_result_has_a_place_and_other_text_stays() -> None:
+    for name in ("headline", "leads", "rivals", "table-method", "failover", "fleets", "costs"):
+        page, place = pages.find(name)
+        pages.write(name, "\\1 new")
+        old, new = place[0], f"<!-- {name} -->\n\\1 new\n<!-- end -->"
+        assert page.read_text() == place.string.replace(old, new)
+
+
+def test_a_later_run_replaces_only_its_rows_and_the_summaries_follow() -> None:
+    pages.write("table", table.worst_first([measured("go/deleted", 9, 9)]))
+    first = [measured("go/get", 3, 1), measured("go/put", 0.5, 0.4), measured("go/once", 0.5, 1.2)]
+    table.write(sections(1), first)
+    failed = table.failure("cli/get", RuntimeError())
+    table.write(sections(1), [measured("go/get", 1.05, 1), measured("large/restore", 4, 1), failed])
+
+    assert list(pages.rows("table")) == ["cli/get", "large/restore", "go/once", "go/get", "go/put"]
+    go = pages.rows("interfaces")["Go (`go`)"]
+    assert go[1:] == ["3", "0.50 (0.50 to 1.05)", "1.00 (0.40 to 1.20)"]
+    behind = pages.rows("behind")
+    assert list(behind) == ["`cli/get`", "`large/restore` 4.0", "`go/once` 1.2"]
+    assert behind["`large/restore` 4.0"][1] == RESTORE
+
+
+def test_no_two_rows_have_one_name() -> None:
+    names = [(it.name, row.name) for it in sections(1) for row in it.rows]
+    assert len(names) == len(set(names))
+
+
+def test_a_new_rule_changes_only_the_cores_of_the_manual() -> None:
+    before = pages.rows("rule")["1,000"]
+    sizing.write_rule(sizing.Costs(0.1, 0.003, 0.006))
+    assert "0.100 + sessions" in pages.find("rule")[1][1]
+    assert pages.rows("rule")["1,000"] == [*before[:2], "0.40", "2", *before[4:]]

@@ -20,14 +20,6 @@ MEMBER_FAULTS = ("kill-leader", "kill-follower", "freeze-leader", "freeze-follow
 OTHER_FAULTS = ("crashes", "settle", "standstill", "slow-answers", "no-quorum", "outage")
 FAULTS = ("none", *MEMBER_FAULTS, *OTHER_FAULTS)
 MEMBERS = range(3)
-USAGE_COLUMNS = (
-    "members, % of a core",
-    "syncs a second",
-    "largest member, MiB",
-    "generators, % of a core",
-    "their delay, s",
-    "machine idle, %",
-)
 COLUMNS = (
     "lost",
     "sessions before",
@@ -35,7 +27,12 @@ COLUMNS = (
     "further locks",
     "slowest, s",
     "failed",
-    *USAGE_COLUMNS,
+    "members, % of a core",
+    "syncs a second",
+    "largest member, MiB",
+    "generators, % of a core",
+    "their delay, s",
+    "machine idle, %",
     "evidence",
 )
 CRASHES = 3
@@ -59,15 +56,6 @@ HEALTH_SECONDS = 10
 
 
 @dataclass
-class Line:
-    cells: list[str] = field(default_factory=list)
-    tally: Tally = field(default_factory=Tally)
-    has_failed: bool = False
-    # Why this is no measurement.
-    doubts: list[str] = field(default_factory=list)
-
-
-@dataclass
 class Course:
     """How a fault went."""
 
@@ -80,6 +68,16 @@ class Course:
 
 
 @dataclass
+class Line:
+    cells: list[str]
+    tally: Tally
+    has_failed: bool
+    # Why this is no measurement.
+    doubts: list[str]
+    course: Course
+
+
+@dataclass
 class Trial:
     cluster: Cluster
     crowd: Crowd
@@ -89,21 +87,6 @@ class Trial:
     waiters: LoneWaiters | None = None
     # When a member has last come back, by the monotonic clock.
     whole_since: float = field(default_factory=time.monotonic)
-
-    def start_together(self, size: int, seconds: float) -> Line:
-        """The cells are the holders, their time, the failed attempts and USAGE_COLUMNS."""
-        self.limit.impose()
-        before = self._sample(MEMBERS)
-        self.crowd.take_tally()
-        for _ in range(size):
-            self.crowd.add_client()
-        all_hold = self.crowd.wait(seconds, self.crowd.all_hold)
-        holding, took = self.crowd.holding, before.age()
-        tally = self.crowd.take_tally()
-        usage = usage_cells(before, self._sample(MEMBERS), tally)
-        cells = [f"{holding:,}", f"{took:.1f}", f"{tally.failures:,}", *usage]
-        has_failed = not all_hold or bool(tally.lost_by_kind)
-        return Line(cells, tally, has_failed, doubts_of_generators(tally, seconds))
 
     def run(self, fault: str, seconds: float, ttl_seconds: int) -> Line:
         """The cells are COLUMNS."""
@@ -118,7 +101,9 @@ class Trial:
         if self.waiters and fault in MEMBER_FAULTS:
             course.evidence += f"; {self.waiters.report(tally)}"
         further = tally.further_seconds
-        doubts = course.doubts + doubts_of_generators(tally, ttl_seconds)
+        doubts = list(course.doubts)
+        if tally.late_seconds > LATE_PART_OF_TTL * ttl_seconds:
+            doubts.append("a generator was too slow")
         if self.crowd.interval_seconds and not further:
             doubts.append("no further lock was granted")
         cells = [
@@ -132,7 +117,7 @@ class Trial:
             course.evidence,
         ]
         has_lost = bool(tally.lost_by_kind) and fault != "outage"
-        return Line(cells, tally, has_lost or course.has_missed, doubts)
+        return Line(cells, tally, has_lost or course.has_missed, doubts, course)
 
     def _strike(self, fault: str, before: dict[int, Metrics], seconds: float) -> Course:
         match fault:
@@ -331,11 +316,6 @@ class Trial:
 
     def _sample(self, members: Iterable[int]) -> Sample:
         return Sample(self.cluster, list(members), [it.pid for it in self.crowd.processes])
-
-
-def doubts_of_generators(tally: Tally, seconds: float) -> list[str]:
-    """`seconds` is the TTL, or the time for a start."""
-    return ["a generator was too slow"] if tally.late_seconds > LATE_PART_OF_TTL * seconds else []
 
 
 def is_stopped(pid: int) -> bool:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
 
-from members import Cluster
+from members import Cluster, peak_mib, process_seconds
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 # An overloaded member that needs longer for its metrics is shown with a question mark.
@@ -77,10 +77,6 @@ def cpu_seconds(pid: int) -> float:
     return sum(map(int, process_fields(pid)[11:15])) / TICKS_PER_SECOND
 
 
-def peak_mib(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) >> 10
-
-
 @dataclass
 class Metrics:
     at: float
@@ -105,14 +101,10 @@ def parse_metrics(page: str) -> Metrics:
     def total(pattern: str) -> int:
         return round(sum(map(float, re.findall(rf"^{pattern} (\S+)$", page, re.MULTILINE))))
 
-    # A client of etcd has one such stream.
-    renewing = 'grpc_server_{}_total.*"LeaseKeepAlive".*'
-    streams = total(renewing.format("started")) - total(renewing.format("handled"))
-    is_etcd = "holdfast_sessions" not in page
     return Metrics(
         at=time.monotonic(),
-        sessions=streams if is_etcd else total("holdfast_sessions"),
-        locks=total("etcd_debugging_mvcc_keys_total" if is_etcd else "holdfast_locks_held.*"),
+        sessions=total("holdfast_sessions"),
+        locks=total("holdfast_locks_held.*"),
         waiters=total(r"holdfast_lock_waiters(?:\{.*\})?"),
         syncs=total("etcd_disk_wal_fsync_duration_seconds_count"),
         is_leader=bool(total("etcd_server_is_leader")),
@@ -125,8 +117,8 @@ class Sample:
     def __init__(self, cluster: Cluster, members: Sequence[int], generators: Iterable[int]) -> None:
         self.metrics = metrics(cluster, members)
         self.at = time.monotonic()
-        self.member_seconds = {it: cpu_seconds(cluster.pids[it]) for it in members}
-        self.peak_mib = max(peak_mib(cluster.pids[it]) for it in members)
+        self.member_seconds = {it: process_seconds(cluster.pids[it]) for it in members}
+        self.peak_mib = round(max(peak_mib(cluster.pids[it]) for it in members))
         self.generator_seconds = sum(map(cpu_seconds, generators))
         idle_and_iowait = Path("/proc/stat").read_text().split()[4:6]
         self.idle_seconds = sum(map(int, idle_and_iowait)) / TICKS_PER_SECOND

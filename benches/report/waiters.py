@@ -56,7 +56,7 @@ class LoneWaiters(ExitStack):
 
     def _hold(self, name: str, endpoints: list[str]) -> subprocess.Popen[bytes]:
         """Its job ends with its input."""
-        lock = [str(self._cluster.generator), "lock", f"--endpoints={','.join(endpoints)}", name]
+        lock = [str(self._cluster.holdfast), "lock", f"--endpoints={','.join(endpoints)}", name]
         holder = subprocess.Popen(
             [*lock, "--", "sh", "-c", "echo; exec cat"],
             env=self._cluster.client_variables(),

@@ -1,15 +1,17 @@
 // A generator of the fleet benchmark, whose protocol is in benches/report/crowd.py.
-//
-// Build this file together with either holdfast.go or etcd.go.
 package main
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"log"
+	"log/slog"
 	"os"
 	"strings"
 	"time"
+
+	"holdfast.invalid/holdfast"
 )
 
 const (
@@ -17,14 +19,6 @@ const (
 	retryPause = time.Second
 	tick       = 100 * time.Millisecond
 )
-
-// A client has a session and connections of its own.
-type client interface {
-	// hold waits for a lock. The result waits for its loss, and returns the cause.
-	hold(name string) (awaitLoss func() error, err error)
-	// cycle takes a lock and releases it.
-	cycle(name string, wait time.Duration) error
-}
 
 func main() {
 	if len(os.Args) != 3 {
@@ -40,21 +34,24 @@ func main() {
 }
 
 func run(name string, endpoints []string, ttl, delay, interval time.Duration) {
-	c := retry(func() (client, error) { return connect(endpoints, ttl) })
+	ctx, config := context.Background(), holdfast.FromEnv()
+	config.Endpoints, config.TTL, config.Logger = endpoints, ttl, slog.New(slog.DiscardHandler)
+	hf := retry(func() (*holdfast.Client, error) { return holdfast.Connect(ctx, config) })
 	if interval > 0 {
-		time.AfterFunc(delay, func() { takeFurtherLocks(c, name+"-further", interval) })
+		time.AfterFunc(delay, func() { takeFurtherLocks(hf.Lock(name+"-further").Wait(interval), interval) })
 	}
 	for {
-		awaitLoss := retry(func() (func() error, error) { return c.hold(name) })
+		held := retry(func() (*holdfast.Held, error) { return hf.Lock(name).Acquire(ctx) })
 		fmt.Println("held")
-		fmt.Printf("lost %q\n", awaitLoss())
+		<-held.Context().Done()
+		fmt.Printf("lost %q\n", held.Release())
 	}
 }
 
-func takeFurtherLocks(c client, name string, interval time.Duration) {
+func takeFurtherLocks(lock holdfast.Lock, interval time.Duration) {
 	for due := time.Tick(interval); ; <-due {
 		began := time.Now()
-		if err := c.cycle(name, interval); err != nil {
+		if err := lock.Do(context.Background(), func(context.Context, *holdfast.Held) error { return nil }); err != nil {
 			fmt.Printf("failed %q\n", err)
 		} else {
 			fmt.Println("further", time.Since(began).Seconds())
