@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"holdfast.invalid/holdfast/internal/rpc"
+	"holdfast.invalid/holdfast/internal/sorted"
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
@@ -108,7 +109,7 @@ func (c *Client) Transact(ctx context.Context, txn Txn) (applied bool, err error
 func (c *Client) List(ctx context.Context, prefix string) (map[string]string, error) {
 	for range maxListings {
 		if found, _, err := c.list(ctx, prefix); err != errCompacted {
-			return found, err
+			return toMap(found), err
 		}
 	}
 	return nil, errCompacted
@@ -175,9 +176,21 @@ func (c *Client) transact(ctx context.Context, via caller, txn Txn) (bool, error
 	})
 }
 
-// list reads all pages at one revision, or fails with errCompacted.
-func (c *Client) list(ctx context.Context, prefix string) (found map[string]string, revision int64, err error) {
-	found = map[string]string{}
+// toMap returns nil only for nil.
+func toMap(pairs []sorted.Pair) map[string]string {
+	if pairs == nil {
+		return nil
+	}
+	values := make(map[string]string, len(pairs))
+	for _, pair := range pairs {
+		values[pair.Key] = pair.Value
+	}
+	return values
+}
+
+// list reads all pages at one revision, in the order of the keys, or fails with errCompacted.
+func (c *Client) list(ctx context.Context, prefix string) (found []sorted.Pair, revision int64, err error) {
+	found = []sorted.Pair{}
 	start, end := wire.Span(prefix)
 	_, generation := c.cluster.Home()
 	for limit, growth := 1, firstGrowth; ; {
@@ -196,8 +209,9 @@ func (c *Client) list(ctx context.Context, prefix string) (found map[string]stri
 		}
 		size := 0
 		for _, pair := range page.Pairs {
-			found[pair.Key], start, size = pair.Value, pair.Key, size+len(pair.Key)+len(pair.Value)
+			start, size = pair.Key, size+len(pair.Key)+len(pair.Value)
 		}
+		found = append(found, page.Pairs...)
 		if revision = cmp.Or(revision, page.Revision); !page.More || size == 0 {
 			return found, revision, nil
 		}

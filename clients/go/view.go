@@ -154,14 +154,11 @@ func (v *View) update(f *follower) {
 }
 
 func (v *View) apply(next news) {
-	changes := make(map[string]*string, len(next.listing)+len(next.events))
 	switch {
 	case next.listing != nil:
-		for key, value := range next.listing {
-			changes[key] = &value
-		}
-		v.replace(Snapshot{values: sorted.Map{}.Changed(changes), revision: next.revision})
+		v.replace(Snapshot{values: sorted.Of(next.listing), revision: next.revision})
 	case len(next.events) > 0:
+		changes := make(map[string]*string, len(next.events))
 		for _, pair := range next.events {
 			changes[pair.Key] = &pair.Value
 			if pair.Deleted {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"holdfast.invalid/holdfast/internal/rpc"
+	"holdfast.invalid/holdfast/internal/sorted"
 	"holdfast.invalid/holdfast/internal/wire"
 )
 
@@ -40,7 +41,7 @@ type Change struct {
 
 // news is a listing at a revision, some events, or only a sign of life.
 type news struct {
-	listing  map[string]string
+	listing  []sorted.Pair
 	revision int64
 	events   []wire.Pair
 }
@@ -82,7 +83,8 @@ func (u *Update) apply(next news, yield func(Update, error) bool) bool {
 	wasStale := u.Stale
 	u.Changes, u.Stale = nil, false
 	if next.listing != nil {
-		*u = Update{Values: next.listing, Changes: differences(u.Values, next.listing), Revision: next.revision}
+		values := toMap(next.listing)
+		*u = Update{Values: values, Changes: differences(u.Values, values), Revision: next.revision}
 		return yield(*u, nil)
 	}
 	for i, pair := range next.events {

@@ -1,8 +1,8 @@
 package rpc
 
 import (
-	"bytes"
 	"errors"
+	"net"
 	"regexp"
 	"sync"
 )
@@ -15,12 +15,12 @@ type singleBody struct {
 	message []byte
 
 	mu                    sync.Mutex
-	unread                *bytes.Reader
+	unread                net.Buffers
 	wasRead, wasWithdrawn bool
 }
 
 func framed(message []byte) *singleBody {
-	return &singleBody{message: message, unread: bytes.NewReader(appendFrame(nil, message))}
+	return &singleBody{message: message, unread: net.Buffers{appendHead(nil, message), message}}
 }
 
 func (b *singleBody) Read(into []byte) (int, error) {

@@ -220,7 +220,7 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	}
 	single, isSingle := call.body.(*singleBody)
 	if isSingle {
-		request.ContentLength = single.unread.Size()
+		request.ContentLength = int64(headBytes + len(single.message))
 	}
 	response, err := c.transport.RoundTrip(request)
 	if err != nil {
@@ -265,13 +265,16 @@ func (c *conn) roundTrip(ctx context.Context, call exchange, token string) (http
 	}
 }
 
-func appendFrame(frames, message []byte) []byte {
-	return append(binary.BigEndian.AppendUint32(append(frames, 0), uint32(len(message))), message...)
+// headBytes precede each message: a flag for compression, and its size.
+const headBytes = 5
+
+func appendHead(frames, message []byte) []byte {
+	return binary.BigEndian.AppendUint32(append(frames, 0), uint32(len(message)))
 }
 
 // readFrame returns the next message, or io.EOF if the stream ends between two messages.
 func readFrame(stream io.Reader) ([]byte, error) {
-	var head [5]byte
+	var head [headBytes]byte
 	if _, err := io.ReadFull(stream, head[:]); err != nil {
 		return nil, err
 	}

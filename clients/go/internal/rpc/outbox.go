@@ -35,7 +35,7 @@ func (o *Outbox) Send(message []byte) {
 		o.err = errBacklog
 	}
 	if o.err == nil {
-		o.unsent.Write(appendFrame(o.unsent.AvailableBuffer(), message))
+		o.unsent.Write(append(appendHead(o.unsent.AvailableBuffer(), message), message...))
 	}
 	o.changed.Signal()
 }

@@ -12,13 +12,17 @@ import (
 
 const minChunkKeys, maxChunkKeys = 64, 256
 
-type pair struct{ key, value string }
+// A Pair is a key with its value.
+type Pair struct{ Key, Value string }
 
 // A Map is empty as its zero value.
 type Map struct {
-	chunks [][]pair
+	chunks [][]Pair
 	count  int
 }
+
+// Of returns the map of these pairs, whose keys must ascend.
+func Of(pairs []Pair) Map { return Map{split(pairs), len(pairs)} }
 
 // Len returns the number of keys.
 func (m Map) Len() int { return m.count }
@@ -30,7 +34,7 @@ func (m Map) Get(key string) (value string, found bool) {
 	}
 	chunk := m.chunks[m.index(key)]
 	if at, found := search(chunk, key); found {
-		return chunk[at].value, true
+		return chunk[at].Value, true
 	}
 	return "", false
 }
@@ -39,7 +43,7 @@ func (m Map) Get(key string) (value string, found bool) {
 func (m Map) All(yield func(key, value string) bool) {
 	for _, chunk := range m.chunks {
 		for _, pair := range chunk {
-			if !yield(pair.key, pair.value) {
+			if !yield(pair.Key, pair.Value) {
 				return
 			}
 		}
@@ -52,7 +56,7 @@ func (m Map) Changed(changes map[string]*string) Map {
 	for keys := slices.Sorted(maps.Keys(changes)); len(keys) > 0; {
 		index, count := m.index(keys[0]), len(keys)
 		if index+1 < len(m.chunks) {
-			count, _ = slices.BinarySearch(keys, m.chunks[index+1][0].key)
+			count, _ = slices.BinarySearch(keys, m.chunks[index+1][0].Key)
 		}
 		m.rewrite(index, keys[:count], changes)
 		keys = keys[count:]
@@ -61,12 +65,12 @@ func (m Map) Changed(changes map[string]*string) Map {
 }
 
 func (m Map) index(key string) int {
-	after := sort.Search(len(m.chunks), func(i int) bool { return m.chunks[i][0].key > key })
+	after := sort.Search(len(m.chunks), func(i int) bool { return m.chunks[i][0].Key > key })
 	return max(after-1, 0)
 }
 
 func (m *Map) rewrite(index int, keys []string, changes map[string]*string) {
-	var old []pair
+	var old []Pair
 	end := index
 	if len(m.chunks) > 0 {
 		old, end = m.chunks[index], index+1
@@ -80,8 +84,8 @@ func (m *Map) rewrite(index int, keys []string, changes map[string]*string) {
 	m.chunks = slices.Replace(m.chunks, index, end, split(chunk)...)
 }
 
-func merge(old []pair, keys []string, changes map[string]*string) []pair {
-	merged := make([]pair, 0, len(old)+len(keys))
+func merge(old []Pair, keys []string, changes map[string]*string) []Pair {
+	merged := make([]Pair, 0, len(old)+len(keys))
 	for _, key := range keys {
 		at, found := search(old, key)
 		merged = append(merged, old[:at]...)
@@ -90,15 +94,15 @@ func merge(old []pair, keys []string, changes map[string]*string) []pair {
 		}
 		old = old[at:]
 		if value := changes[key]; value != nil {
-			merged = append(merged, pair{key, *value})
+			merged = append(merged, Pair{key, *value})
 		}
 	}
 	return append(merged, old...)
 }
 
 // split divides pairs evenly. The parts are copies, so that none keeps the values of another alive.
-func split(pairs []pair) [][]pair {
-	parts := make([][]pair, (len(pairs)+maxChunkKeys-1)/maxChunkKeys)
+func split(pairs []Pair) [][]Pair {
+	parts := make([][]Pair, (len(pairs)+maxChunkKeys-1)/maxChunkKeys)
 	for i := range parts {
 		count := len(pairs) / (len(parts) - i)
 		parts[i], pairs = slices.Clone(pairs[:count]), pairs[count:]
@@ -106,7 +110,7 @@ func split(pairs []pair) [][]pair {
 	return parts
 }
 
-func search(chunk []pair, key string) (at int, found bool) {
-	at = sort.Search(len(chunk), func(i int) bool { return chunk[i].key >= key })
-	return at, at < len(chunk) && chunk[at].key == key
+func search(chunk []Pair, key string) (at int, found bool) {
+	at = sort.Search(len(chunk), func(i int) bool { return chunk[i].Key >= key })
+	return at, at < len(chunk) && chunk[at].Key == key
 }

@@ -1,5 +1,7 @@
 package wire
 
+import "holdfast.invalid/holdfast/internal/sorted"
+
 // EncodeGet returns a TxnRequest that reads one key. A plain Range cannot be fenced.
 func EncodeGet(key string) []byte {
 	return encoder{}.message(2, encoder{}.message(1, encoder{}.string(1, key)))
@@ -169,7 +171,7 @@ type Pair struct {
 // A Page is a RangeResponse.
 type Page struct {
 	Revision int64
-	Pairs    []Pair
+	Pairs    []sorted.Pair
 	More     bool
 }
 
@@ -177,8 +179,10 @@ type Page struct {
 func DecodeRange(data []byte) (Page, error) {
 	response := decode(data)
 	page := Page{Revision: response.message(1).int(3), More: response.uint(3) != 0}
-	for _, pair := range response.repeated(2) {
-		page.Pairs = append(page.Pairs, Pair{Key: pair.string(1), Value: pair.string(5)})
+	pairs := response.repeated(2)
+	page.Pairs = make([]sorted.Pair, len(pairs))
+	for i, pair := range pairs {
+		page.Pairs[i] = sorted.Pair{Key: pair.string(1), Value: pair.string(5)}
 	}
 	return page, *response.err
 }

@@ -39,11 +39,15 @@ func (e encoder) string(number int, value string) encoder {
 	if value == "" {
 		return e
 	}
-	return e.message(number, encoder(value))
+	return append(e.head(number, len(value)), value...)
 }
 
 func (e encoder) message(number int, inner encoder) encoder {
-	return append(binary.AppendUvarint(e.tag(number, bytesType), uint64(len(inner))), inner...)
+	return append(e.head(number, len(inner)), inner...)
+}
+
+func (e encoder) head(number, size int) encoder {
+	return binary.AppendUvarint(e.tag(number, bytesType), uint64(size))
 }
 
 func (e encoder) tag(number, wireType int) encoder {
@@ -51,10 +55,11 @@ func (e encoder) tag(number, wireType int) encoder {
 }
 
 // A decoder has the fields of one message. An absent field reads as its zero value. A message and the messages in
-// it share one error, so a caller reads all fields and checks once.
+// it share one error, so a caller reads all fields and checks once. Each read scans the bytes, which costs less than
+// allocating an index.
 type decoder struct {
-	fields []field
-	err    *error
+	data []byte
+	err  *error
 }
 
 type field struct {
@@ -68,16 +73,25 @@ func decode(data []byte) decoder {
 }
 
 func (d decoder) parse(data []byte) decoder {
-	parsed := decoder{err: d.err}
-	for len(data) > 0 {
-		next, size := readField(data)
+	for rest := data; len(rest) > 0; {
+		_, size := readField(rest)
 		if size == 0 {
 			*d.err = ErrMalformed
-			break
+			return decoder{err: d.err}
 		}
-		parsed.fields, data = append(parsed.fields, next), data[size:]
+		rest = rest[size:]
 	}
-	return parsed
+	return decoder{data, d.err}
+}
+
+func (d decoder) fields(yield func(field) bool) {
+	for data := d.data; len(data) > 0; {
+		next, size := readField(data)
+		if !yield(next) {
+			return
+		}
+		data = data[size:]
+	}
 }
 
 // readField returns the first field of data and its size, which is 0 if the field is malformed.
@@ -106,7 +120,7 @@ func readField(data []byte) (field, int) {
 
 // last returns the last field with this number, which is the one that counts.
 func (d decoder) last(number uint64) (found field) {
-	for _, field := range d.fields {
+	for field := range d.fields {
 		if field.number == number {
 			found = field
 		}
@@ -122,7 +136,7 @@ func (d decoder) string(number uint64) string   { return string(d.last(number).b
 func (d decoder) message(number uint64) decoder { return d.parse(d.last(number).bytes) }
 
 func (d decoder) repeated(number uint64) (messages []decoder) {
-	for _, field := range d.fields {
+	for field := range d.fields {
 		if field.number == number {
 			messages = append(messages, d.parse(field.bytes))
 		}

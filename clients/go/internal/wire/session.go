@@ -169,7 +169,7 @@ const (
 func DecodeResponse(data []byte) (Response, error) {
 	outer := decode(data)
 	var response Response
-	for _, field := range outer.fields {
+	for field := range outer.fields {
 		if decodeVariant := responseVariants[field.number]; decodeVariant != nil {
 			response = decodeVariant(outer.parse(field.bytes))
 		}
