@@ -20,7 +20,7 @@ final class Clock {
   /**
    * Timers stand still during a suspension, so no wait lasts longer without a look at the clock.
    */
-  private static final double SLICE = 0.5;
+  static final double SLICE = 0.5;
 
   private final DoubleSupplier uptime;
   private double offset = LONG_AGO;
@@ -73,20 +73,43 @@ final class Clock {
   /** The file stays open, so the clock also works when the process has run out of descriptors. */
   private static DoubleSupplier uptime() {
     try {
-      var file = new RandomAccessFile("/proc/uptime", "r");
-      return () -> firstNumber(file);
+      return new Uptime(new RandomAccessFile("/proc/uptime", "r"));
     } catch (IOException notLinux) {
       return () -> 0;
     }
   }
 
-  private static double firstNumber(RandomAccessFile file) {
-    byte[] line = new byte[32];
-    try {
-      file.seek(0);
-      return Double.parseDouble(new String(line, 0, file.read(line), US_ASCII).split(" ")[0]);
-    } catch (IOException | IndexOutOfBoundsException | NumberFormatException unknown) {
-      return 0;
+  /** Reads the file only when a cheap clock has ticked. A suspension moves the time of day. */
+  private static final class Uptime implements DoubleSupplier {
+    private static final long TICK_MILLIS = 10;
+
+    private final RandomAccessFile file;
+    private long readAtTick;
+    private double seconds;
+
+    Uptime(RandomAccessFile file) {
+      this.file = file;
+    }
+
+    @Override
+    public double getAsDouble() {
+      long tick =
+          (System.currentTimeMillis() + NANOSECONDS.toMillis(System.nanoTime())) / TICK_MILLIS;
+      if (tick != readAtTick) {
+        readAtTick = tick;
+        seconds = read();
+      }
+      return seconds;
+    }
+
+    private double read() {
+      byte[] line = new byte[32];
+      try {
+        file.seek(0);
+        return Double.parseDouble(new String(line, 0, file.read(line), US_ASCII).split(" ")[0]);
+      } catch (IOException | IndexOutOfBoundsException | NumberFormatException unknown) {
+        return 0;
+      }
     }
   }
 }

@@ -182,10 +182,9 @@ final class Core {
   }
 
   private void watchDeadlines() throws InterruptedException {
-    CountDownLatch change = holds.changed.next();
     double now = clock.now();
     holds.all().forEach(it -> it.inspect(now));
-    clock.awaitBriefly(change, holds.firstStopAt());
+    holds.deadlines.sleepBriefly(clock, holds.firstStopAt());
   }
 
   private void end() {

@@ -16,7 +16,11 @@ import java.util.concurrent.CountDownLatch;
  * work runs and is no leader's. A wait belongs to a job if it has the same thread.
  */
 final class Holds {
+  /** A drain waits for this. */
   final Signal changed = new Signal();
+
+  final Alarm renewals = new Alarm();
+  final Alarm deadlines = new Alarm();
   final CountDownLatch ended = new CountDownLatch(1);
   private final Set<Hold> holds = ConcurrentHashMap.newKeySet();
   private final Runnable end;
@@ -97,7 +101,8 @@ final class Holds {
   synchronized void add(Hold hold) {
     requireAdmitted(hold.isLeader);
     holds.add(hold);
-    announce();
+    renewals.ringBy(hold.lease.renewAt(Clock.LONG_AGO));
+    deadlines.ringBy(hold.lease.stopAt());
   }
 
   void remove(Hold hold) {
@@ -116,9 +121,16 @@ final class Holds {
     announce();
   }
 
+  /** Makes the client's own threads scan the holds now. */
+  void wake() {
+    renewals.ringBy(Clock.LONG_AGO);
+    deadlines.ringBy(Clock.LONG_AGO);
+  }
+
   private void announce() {
     if (isClosing && places == 0) {
       ended.countDown();
+      wake();
       end.run();
     }
     changed.fire();

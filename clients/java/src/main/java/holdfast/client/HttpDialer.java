@@ -118,7 +118,8 @@ final class HttpDialer implements Connection.Dialer {
 
   private HttpClient build(URI endpoint, URI target) throws NoSuchAlgorithmException {
     boolean isSecure = "https".equals(endpoint.getScheme());
-    var builder = HttpClient.newBuilder().executor(threads).connectTimeout(CONNECT_TIMEOUT);
+    // No step of an exchange blocks, and passing each to a pool would cost a third of a lock's CPU.
+    var builder = HttpClient.newBuilder().executor(Runnable::run).connectTimeout(CONNECT_TIMEOUT);
     builder.proxy(HttpClient.Builder.NO_PROXY);
     builder.version(isSecure ? HttpClient.Version.HTTP_2 : HttpClient.Version.HTTP_1_1);
     SSLContext own = tls.get();

@@ -9,7 +9,6 @@ import java.util.ArrayList;
 import java.util.Deque;
 import java.util.List;
 import java.util.Map;
-import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
@@ -45,7 +44,6 @@ final class Renewer {
   }
 
   void step() throws InterruptedException {
-    CountDownLatch change = holds.changed.next();
     double now = clock.now();
     double dueAt =
         holds.all().stream().mapToDouble(it -> it.lease.renewAt(now)).min().orElse(Clock.NEVER);
@@ -53,7 +51,7 @@ final class Renewer {
     if (now < dueAt) {
       isRepeating = false;
       abortLateRounds(0);
-      clock.awaitBriefly(change, dueAt);
+      holds.renewals.sleepBriefly(clock, dueAt);
     } else if (open.isEmpty()) {
       renew();
     } else if (now < lateAt) {
@@ -134,7 +132,7 @@ final class Renewer {
         double share = Math.random();
         part.forEach(it -> it.lease.renewEarly(now, share));
       }
-      holds.changed.fire();
+      holds.renewals.ringBy(Clock.LONG_AGO);
     }
   }
 

@@ -78,11 +78,16 @@ abstract class Scene {
           logged(event.getLoggerName().substring(LOG.getName().length() + 1));
         });
     var settings = new Settings(options, Map.of());
-    var clock = new Clock(() -> System.nanoTime() / 1e9 + jumped);
+    var clock = new Clock(this::uptime);
     core =
         Core.connect(
             new Context(settings, new Credentials(settings), clock, new Threads(), new Members()));
     return new Holdfast(core);
+  }
+
+  /** Each reading of the client's clock calls this. */
+  double uptime() {
+    return System.nanoTime() / 1e9 + jumped;
   }
 
   private static void onEvent(Consumer<LogRecord> handler) {
@@ -138,6 +143,7 @@ abstract class Scene {
   void jump(double seconds) {
     suspend(seconds);
     core.holds.changed.fire();
+    core.holds.wake();
   }
 
   /** Waits for the condition, without the pauses of the renewer's backoff. */

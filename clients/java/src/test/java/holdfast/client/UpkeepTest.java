@@ -20,11 +20,21 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.Test;
 
 /** Renewals, releases and the choice of a member. */
 class UpkeepTest extends Scene {
   private final Semaphore logging = new Semaphore(Integer.MAX_VALUE);
+  private final AtomicInteger readingsOfLoops = new AtomicInteger();
+
+  @Override
+  double uptime() {
+    if (Thread.currentThread().getName().startsWith("holdfast-")) {
+      readingsOfLoops.incrementAndGet();
+    }
+    return super.uptime();
+  }
 
   @Override
   void logged(String event) {
@@ -48,6 +58,19 @@ class UpkeepTest extends Scene {
     assertEquals(List.of(44, 256), sizes.toList());
     renewAfter(STOP - 2 * RENEWAL_DUE);
     holds.forEach(Held::check);
+  }
+
+  @Test
+  void furtherLocksCauseNoScanOfTheHolds() throws Exception {
+    double began = uptime();
+    Holdfast client = connect();
+    client.lock("kept").acquire();
+    for (int number = 0; number < 1000; number++) {
+      client.lock("job").run(held -> {});
+    }
+    // Each of the two loops reads the clock about three times for a scan.
+    int readings = readingsOfLoops.get();
+    assertTrue(readings < 20 * ((uptime() - began) / Clock.SLICE + 2), readings + " readings");
   }
 
   @Test
