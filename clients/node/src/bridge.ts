@@ -20,8 +20,15 @@ export class Bridge {
     onNotice: (notice: Notice) => void,
     onDeath: (error: HoldfastError) => void,
   ) {
-    // The application's flags could load its instrumentation, or make the source a module.
-    this.#worker = new Worker(source, { eval: true, workerData: settings, execArgv: [], env: {} });
+    this.#worker = new Worker(source, {
+      eval: true,
+      workerData: settings,
+      // The application's flags could load its instrumentation, or make the source a module.
+      execArgv: [],
+      env: {},
+      // V8 would let the garbage of a busy worker take 48 MB.
+      resourceLimits: { maxYoungGenerationSizeMb: 12 },
+    });
     this.#worker.on("message", (report: Report) => {
       if (report.kind === "result") this.#take(report.id)?.resolve(report.value);
       else if (report.kind !== "error") onNotice(report);

@@ -1,14 +1,7 @@
 // The client, on the application's thread: it runs the work, and leaves all requests to the worker.
 
 import { Bridge } from "./bridge.js";
-import {
-  anyOf,
-  systemClock as clock,
-  isDoneBy,
-  newController,
-  onAbort,
-  pauseUntil,
-} from "./clock.js";
+import { systemClock as clock, isDoneBy, pauseUntil } from "./clock.js";
 import { callSite, enclosingHolds, runUnder } from "./context.js";
 import {
   Closed,
@@ -35,6 +28,7 @@ import {
   resolveSettings,
   type Settings,
 } from "./settings.js";
+import { anyOf, onAbort, Stop } from "./stop.js";
 
 export interface CallOptions {
   /** Ends the wait, or tells the work to stop. The call then rejects with its reason. */
@@ -119,9 +113,9 @@ export class Client implements AsyncDisposable {
   readonly #offers = new Map<Hold, Outcome>();
   readonly #longWaits = new Map<number, LongWait>();
   /** Aborts at the start of a close: waits fail, and leaders stop. */
-  readonly #draining = newController();
+  readonly #draining = new Stop();
   /** Aborts when the drain is over: all work stops. */
-  readonly #closing = newController();
+  readonly #closing = new Stop();
   #closed?: Promise<void>;
   #lastHold = 0;
   #trouble?: string;
@@ -261,13 +255,13 @@ export class Client implements AsyncDisposable {
 
   /** The present leader of the election `name`. */
   async leader(name: string): Promise<Leader | undefined> {
-    this.#closing.signal.throwIfAborted();
+    this.#closing.throwIfAborted();
     return this.#bridge.call("leader", name);
   }
 
   /** Reads a key, linearizably. */
   async get(key: string): Promise<Buffer | undefined> {
-    this.#closing.signal.throwIfAborted();
+    this.#closing.throwIfAborted();
     return bufferOf(await this.#bridge.call("get", key));
   }
 
@@ -315,8 +309,8 @@ export class Client implements AsyncDisposable {
   /** Returns when no awaited work is left, at `endAt`, or when another call has closed the client. */
   async #drain(endAt: number, isAwaited: (hold: Hold) => boolean): Promise<void> {
     this.#draining.abort(new Closed("the client is closed"));
-    const idle = newController();
-    const [over, forget] = anyOf(idle.signal, this.#closing.signal);
+    const idle = new Stop();
+    const [over, forget] = anyOf(idle, this.#closing);
     void this.#released(isAwaited).then(() => idle.abort());
     await pauseUntil(clock, endAt, over);
     forget();
@@ -333,7 +327,7 @@ export class Client implements AsyncDisposable {
   }
 
   async #shutDown(patienceMs: number): Promise<void> {
-    const isAlive = !this.#closing.signal.aborted;
+    const isAlive = !this.#closing.aborted;
     // First, or a member would grant the locks that become free to this client's own waiters.
     const begun = this.#bridge.finish("beginClose", patienceMs);
     this.#stopAll(new Closed("the client is closed"));
@@ -359,17 +353,17 @@ export class Client implements AsyncDisposable {
   #admits({ outer }: Origin): boolean {
     const isOwn = (hold: Hold) => this.#holds.get(hold.number) === hold;
     const isInJob = outer.some((it) => it.isJob && it.isWorking && isOwn(it));
-    return !(isInJob ? this.#closing : this.#draining).signal.aborted;
+    return !(isInJob ? this.#closing : this.#draining).aborted;
   }
 
   /** Returns the signal that ends a wait or pause, and a function that frees it. */
-  #endOfWait(origin: Origin): [AbortSignal, () => void] {
-    const refusal = newController();
-    const draining = this.#draining.signal;
+  #endOfWait(origin: Origin): [Stop, () => void] {
+    const refusal = new Stop();
+    const draining = this.#draining;
     const forgetDrain = onAbort(draining, () => {
       if (!this.#admits(origin)) refusal.abort(draining.reason);
     });
-    const [stop, forgetStop] = anyOf(origin.signal, this.#closing.signal, refusal.signal);
+    const [stop, forgetStop] = anyOf(origin.signal, this.#closing, refusal);
     function forget(): void {
       forgetDrain();
       forgetStop();
@@ -392,7 +386,7 @@ export class Client implements AsyncDisposable {
     return entered;
   }
 
-  async #wait(wanted: Wanted, origin: Origin, stop: AbortSignal): Promise<Hold | { done: number }> {
+  async #wait(wanted: Wanted, origin: Origin, stop: Stop): Promise<Hold | { done: number }> {
     stop.throwIfAborted();
     const number = ++this.#lastHold;
     const lease = new Lease();
@@ -404,10 +398,7 @@ export class Client implements AsyncDisposable {
     const parts = { bridge: this.#bridge, clock, number, terms, grant: answer, lease, onLoss };
     const hold = new Hold(parts);
     this.#holds.set(number, hold);
-    const [end, forget] = anyOf(
-      origin.signal,
-      (hold.isJob ? this.#closing : this.#draining).signal,
-    );
+    const [end, forget] = anyOf(origin.signal, hold.isJob ? this.#closing : this.#draining);
     hold.left.then(() => {
       forget();
       this.#holds.delete(number);
@@ -419,7 +410,7 @@ export class Client implements AsyncDisposable {
     throw hold.signal.reason;
   }
 
-  async #ask(wish: Wish, origin: Origin, stop: AbortSignal): Promise<Grant | { done: number }> {
+  async #ask(wish: Wish, origin: Origin, stop: Stop): Promise<Grant | { done: number }> {
     const asking = this.#bridge.call("acquire", wish);
     const forget = onAbort(stop, () => this.#bridge.finish("cancel", wish.hold));
     const { outer, site } = origin;

@@ -1,8 +1,8 @@
 // Time, in milliseconds, and waits that can be cancelled.
 
-import { setMaxListeners } from "node:events";
 import { uptime } from "node:os";
 import timers from "node:timers";
+import { onAbort, type Stop } from "./stop.js";
 
 export interface Clock {
   /** It is the same in all threads. */
@@ -13,6 +13,7 @@ export interface Clock {
 
 /** Timers stand still while the machine is suspended, so each looks at the clock this often. */
 const LOOK_MS = 500;
+const SOON_MS = 2 * LOOK_MS;
 
 // Leases follow real time, so the fake timers of an application's tests must not replace these.
 const { setTimeout, clearTimeout } = timers;
@@ -23,60 +24,66 @@ function now(): number {
   return process.platform === "linux" ? uptime() * 1000 : Number(nanoseconds()) / 1e6;
 }
 
-function at(time: number, action: () => void): () => void {
-  const arm = () => setTimeout(look, Math.min(Math.max(time - now(), 0), LOOK_MS));
-  let timer = arm();
-  function look(): void {
-    if (now() >= time) action();
-    else timer = arm();
+let recent = { stamp: Number.NaN, time: 0 };
+
+/** The uptime is a file, so read it only when a cheap clock has ticked. A suspension moves `Date`. */
+function recentNow(): number {
+  const stamp = Date.now() + Math.floor(process.uptime() * 1000);
+  if (stamp !== recent.stamp) recent = { stamp, time: now() };
+  return recent.time;
+}
+
+/** Timers that are not due soon share one of Node's, which keeps the process alive. */
+export function clockOf(now: () => number): Clock {
+  const distant = new Map<() => void, number>();
+  let sweeper: NodeJS.Timeout | undefined;
+
+  function sweep(): void {
+    const soon = now() + SOON_MS;
+    for (const [arm, time] of distant) {
+      if (time >= soon) continue;
+      distant.delete(arm);
+      arm();
+    }
+    sweeper = distant.size > 0 ? setTimeout(sweep, LOOK_MS) : undefined;
   }
-  return () => clearTimeout(timer);
-}
 
-export const systemClock: Clock = { now, at };
-
-/** A controller whose signal may have any number of listeners. */
-export function newController(): AbortController {
-  const controller = new AbortController();
-  setMaxListeners(0, controller.signal);
-  return controller;
-}
-
-/** Calls `action` when `signal` aborts, or at once if it has. Returns a function that cancels. */
-export function onAbort(signal: AbortSignal | undefined, action: () => void): () => void {
-  if (signal?.aborted) action();
-  else signal?.addEventListener("abort", action, { once: true });
-  return () => signal?.removeEventListener("abort", action);
-}
-
-/** As `AbortSignal.any`, with a function that frees it, because Node 20 keeps each one. */
-export function anyOf(...signals: (AbortSignal | undefined)[]): [AbortSignal, () => void] {
-  const any = newController();
-  const listeners = signals.map((it) => onAbort(it, () => any.abort(it?.reason)));
-  function forget(): void {
-    for (const forgetOne of listeners) forgetOne();
+  function at(time: number, action: () => void): () => void {
+    let timer: NodeJS.Timeout | undefined;
+    function arm(): void {
+      const leftMs = time - now();
+      if (leftMs > SOON_MS) {
+        distant.set(arm, time);
+        sweeper = sweeper?.ref() ?? setTimeout(sweep, LOOK_MS);
+      } else {
+        const look = () => (now() >= time ? action() : arm());
+        timer = setTimeout(look, Math.min(Math.max(leftMs, 0), LOOK_MS));
+      }
+    }
+    arm();
+    return () => {
+      clearTimeout(timer);
+      if (distant.delete(arm) && distant.size === 0) sweeper?.unref();
+    };
   }
-  return [any.signal, forget];
+
+  return { now, at };
 }
 
-/** Settles as `promise` does, or rejects with the reason of `signal`. */
-export function unlessAborted<T>(promise: Promise<T>, signal?: AbortSignal): Promise<T> {
-  return new Promise((resolve, reject) => {
-    const forget = onAbort(signal, () => reject(signal?.reason));
-    promise.then(resolve, reject).finally(forget);
-  });
-}
+export const systemClock = clockOf(now);
+/** Not for the application's thread, whose tests may freeze `Date`. */
+export const workerClock = clockOf(recentNow);
 
 /** Returns whether `promise` has been fulfilled by `time`. Rejects if it does so before. */
 export function isDoneBy(clock: Clock, time: number, promise: Promise<unknown>): Promise<boolean> {
   return new Promise((resolve, reject) => {
     const cancel = clock.at(time, () => resolve(false));
-    promise.then(() => resolve(true), reject).finally(cancel);
+    promise.then(() => resolve(true), reject).then(cancel);
   });
 }
 
 /** Returns at `time`, or as soon as `signal` aborts. */
-export async function pauseUntil(clock: Clock, time: number, signal?: AbortSignal): Promise<void> {
+export async function pauseUntil(clock: Clock, time: number, signal?: Stop): Promise<void> {
   const { promise, resolve } = deferred<void>();
   const cancel = clock.at(time, resolve);
   const forget = onAbort(signal, resolve);

@@ -1,7 +1,8 @@
 // One hold, as the application's thread sees it.
 
+import { setMaxListeners } from "node:events";
 import type { Bridge } from "./bridge.js";
-import { type Clock, deferred, newController } from "./clock.js";
+import { type Clock, deferred } from "./clock.js";
 import { LockLost } from "./errors.js";
 import type { Lease } from "./lease.js";
 import type { Ask, Grant, Parting, Terms } from "./messages.js";
@@ -80,10 +81,10 @@ export class Hold implements Held, Term, Attempt {
   readonly floor: number;
   readonly attempt: number;
   detail = "";
-  readonly #stop = newController();
+  readonly #stop = new AbortController();
   readonly signal = checking(this.#stop.signal, () => {
     this.check();
-    return this.#afterSuccess;
+    return this.#hasSucceeded ? this.#releasedError() : undefined;
   });
   readonly #ask = deferred<Ask>();
   readonly asked = this.#ask.promise;
@@ -92,8 +93,9 @@ export class Hold implements Held, Term, Attempt {
   readonly left = this.#left.promise;
   readonly #parts: Parts;
   #loss?: LockLost;
-  /** Why checks fail after work that has succeeded. The signal then never fires. */
-  #afterSuccess?: LockLost;
+  /** After work that has succeeded, checks fail, but the signal never fires. */
+  #hasSucceeded = false;
+  #released?: LockLost;
   #parting?: Parting;
   #hasEnded = false;
   #cancelTimer = () => {};
@@ -127,7 +129,7 @@ export class Hold implements Held, Term, Attempt {
   /** Reads the clock, and stops the work if its time is over. */
   check(): void {
     const { clock, lease } = this.#parts;
-    if (clock.now() >= lease.stopAt) this.lose(lease.cause);
+    if (!this.#hasEnded && clock.now() >= lease.stopAt) this.lose(lease.cause);
   }
 
   lose(cause: string): void {
@@ -140,7 +142,7 @@ export class Hold implements Held, Term, Attempt {
 
   /** Tells the work to stop, while the lock is kept. */
   stop(reason: unknown): void {
-    if (!this.#afterSuccess) this.#stop.abort(reason);
+    if (!this.#hasSucceeded) this.#stop.abort(reason);
   }
 
   noteAsk(ask: Ask): void {
@@ -152,10 +154,9 @@ export class Hold implements Held, Term, Attempt {
     this.check();
     this.#hasEnded = true;
     this.#cancelTimer();
-    const released = new LockLost(`the lock ${this.name} is released`);
     // Listeners undo the work, or end the process.
-    if (hasReturned && !this.signal.aborted) this.#afterSuccess = released;
-    else this.stop(released);
+    if (hasReturned && !this.signal.aborted) this.#hasSucceeded = true;
+    else this.stop(this.#releasedError());
     return this.#loss;
   }
 
@@ -197,6 +198,11 @@ export class Hold implements Held, Term, Attempt {
   proclaim = (value: string): Promise<void> =>
     this.#parts.bridge.call("proclaim", value, this.number);
 
+  #releasedError(): LockLost {
+    this.#released ??= new LockLost(`the lock ${this.name} is released`);
+    return this.#released;
+  }
+
   /** The timer needs nothing from the worker. It keeps the process alive until the work ends. */
   #watch(): void {
     const { clock, lease } = this.#parts;
@@ -212,6 +218,7 @@ export function bufferOf(bytes: Uint8Array | undefined): Buffer | undefined {
 
 /** Makes `signal` call `check` before it reports its state. An error from that reads as an abort. */
 function checking(signal: AbortSignal, check: () => Error | undefined): AbortSignal {
+  setMaxListeners(0, signal);
   const own = (name: string) => Reflect.get(AbortSignal.prototype, name, signal);
   return Object.defineProperties(signal, {
     aborted: { get: () => check() !== undefined || own("aborted") },

@@ -1,7 +1,7 @@
 // The driver for tests/clients, whose README describes its commands and events.
 
 import { createInterface } from "node:readline";
-import { deferred, onAbort } from "../src/clock.js";
+import { deferred } from "../src/clock.js";
 import {
   type Attempt,
   type Client,
@@ -10,6 +10,7 @@ import {
   HoldfastError,
   type Term,
 } from "../src/index.js";
+import { onAbort } from "../src/stop.js";
 
 interface Command {
   do: string;

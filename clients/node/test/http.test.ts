@@ -3,7 +3,8 @@ import { once } from "node:events";
 import { constants, createServer, type ServerHttp2Stream } from "node:http2";
 import type { AddressInfo } from "node:net";
 import { type TestContext, test } from "node:test";
-import { deferred, newController } from "../src/clock.js";
+import { deferred } from "../src/clock.js";
+import { Stop } from "../src/stop.js";
 import { dialer } from "../src/worker/http.js";
 import { NotSent } from "../src/worker/wire.js";
 
@@ -19,13 +20,13 @@ async function connected(context: TestContext, serve: (stream: ServerHttp2Stream
   await once(server.listen(0, "127.0.0.1"), "listening");
   const endpoint = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
   const connection = dialer([endpoint], () => assert.fail("it needs no TLS")).dial(endpoint);
-  const stop = newController();
+  const stop = new Stop();
   context.after(() => {
     stop.abort();
     connection.retire();
     server.close();
   });
-  return { connection, send: () => connection.send({ path: "/", body: {} }, stop.signal) };
+  return { connection, send: () => connection.send({ path: "/", body: {} }, stop) };
 }
 
 test("more requests can be open than a proxy allows streams", PATIENCE, async (context) => {

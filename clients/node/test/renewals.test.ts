@@ -15,6 +15,15 @@ test("all holds are renewed together after a quarter of the TTL, within the memb
   assert.deepEqual(sent.flat(), [7_500, 256, 7_500, 44, 15_000, 256, 15_000, 44]);
 });
 
+test("a leader's earlier renewal ends the pause before that of a lock", async () => {
+  const world = await World.connected();
+  const began = world.clock.now();
+  await world.hold();
+  await world.hold({ name: "leader", value: "" });
+  await world.clock.advance(2_000);
+  assert.equal(world.received("renew")[0]?.at, began + 2_000);
+});
+
 test("a late renewal is hedged, and its answer counts from its own sending", async () => {
   const world = await World.connected();
   const { lease } = await world.hold();

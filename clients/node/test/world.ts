@@ -1,10 +1,11 @@
 // The worker's logic before scripted members, on a clock that only the test moves.
 
 import { setImmediate as settle } from "node:timers/promises";
-import { type Clock, pauseUntil, unlessAborted } from "../src/clock.js";
+import { type Clock, pauseUntil } from "../src/clock.js";
 import { Lease } from "../src/lease.js";
 import type { Notice, Service, Terms } from "../src/messages.js";
 import { type Options, resolveSettings } from "../src/settings.js";
+import { type Stop, unlessAborted } from "../src/stop.js";
 import { Passwords } from "../src/worker/passwords.js";
 import { createService } from "../src/worker/service.js";
 import {
@@ -169,8 +170,7 @@ export class World {
       retire: () => {
         connection.isOpen = false;
       },
-      send: (request: Request, signal: AbortSignal) =>
-        unlessAborted(this.#serve(member, request), signal),
+      send: (request: Request, signal: Stop) => unlessAborted(this.#serve(member, request), signal),
     };
     return connection;
   }

@@ -1,7 +1,8 @@
 // Sends requests with the cluster's name and the login, and repeats them through outages.
 
-import { type Clock, newController, onAbort, pauseUntil } from "../clock.js";
+import { type Clock, pauseUntil } from "../clock.js";
 import { LockLost, messageOf, OutcomeUnknown, Unauthenticated, Unavailable } from "../errors.js";
+import { onAbort, Stop } from "../stop.js";
 import type { Home } from "./home.js";
 import { Lane, type Link, type Network } from "./lane.js";
 import type { Passwords } from "./passwords.js";
@@ -19,7 +20,7 @@ export interface Call {
   request(): Request & { waitMs?: number };
   endAt: number;
   /** The call rejects with its reason. */
-  signal?: AbortSignal;
+  signal?: Stop;
   /** The cluster of the hold that it concerns. Another one could have given out the same token. */
   cluster?: string;
   /** A write is repeated only if it was certainly not processed. */
@@ -48,7 +49,7 @@ export class Caller {
 
   /** Returns the first answer of a member, or throws its refusal. */
   async call(call: Call): Promise<Answer> {
-    const over = newController();
+    const over = new Stop();
     const forget = onAbort(call.signal, () => over.abort(call.signal?.reason));
     const cancelTimer = this.#clock.at(call.endAt, () => over.abort(this.#timeoutError()));
     const { endpoints, timeoutMs } = this.#settings;
@@ -57,12 +58,12 @@ export class Caller {
     this.lane.endPauseBy(began + timeoutMs / 2);
     try {
       for (let attempts = 1; ; attempts++) {
-        const link = await this.lane.link(over.signal);
+        const link = await this.lane.link(over);
         const sent = { sentAt: this.#clock.now(), cluster: this.#home.name };
         if (call.cluster && call.cluster !== sent.cluster) {
           throw new LockLost("the lock is lost, because the cluster has been replaced");
         }
-        const verdict = await this.#attempt(link, call, over.signal);
+        const verdict = await this.#attempt(link, call, over);
         if (verdict.kind === "answer") return { ...verdict, ...sent };
         if (verdict.kind === "refusal") throw verdict.error;
         if (call.isWrite && verdict.mayBeProcessed) {
@@ -71,7 +72,7 @@ export class Caller {
         // The lane backs off only while all its calls fail, and members may refuse just this one.
         const retryAt = sent.sentAt + callPause(sent.sentAt - began);
         if (attempts >= endpoints.length && retryAt > this.#clock.now()) {
-          await pauseUntil(this.#clock, retryAt, over.signal);
+          await pauseUntil(this.#clock, retryAt, over);
         }
       }
     } finally {
@@ -81,7 +82,7 @@ export class Caller {
   }
 
   /** Makes one attempt, and never rejects. */
-  async send(link: Link, request: Request, signal: AbortSignal): Promise<Verdict> {
+  async send(link: Link, request: Request, signal: Stop): Promise<Verdict> {
     const named = { ...request, headers: { [CLUSTER]: this.#home.name, ...request.headers } };
     try {
       if (!this.login) return await this.#exchange(link, named, signal);
@@ -92,11 +93,11 @@ export class Caller {
     }
   }
 
-  async #attempt(link: Link, call: Call, over: AbortSignal): Promise<Verdict> {
+  async #attempt(link: Link, call: Call, over: Stop): Promise<Verdict> {
     const clock = this.#clock;
     const request = call.request();
     const dueAt = clock.now() + (request.waitMs ?? 0);
-    const stop = newController();
+    const stop = new Stop();
     const forget = onAbort(over, () => stop.abort(over.reason));
     let cancelTimer = () => {};
     // Other answers on the link can raise the patience meanwhile.
@@ -110,11 +111,11 @@ export class Caller {
       if (!call.isWrite) stop.abort();
     };
     watch();
-    const verdict = await this.send(link, request, stop.signal);
+    const verdict = await this.send(link, request, stop);
     cancelTimer();
     forget();
     if (verdict.kind !== "failure") this.lane.noteService(link, Math.max(clock.now() - dueAt, 0));
-    else if (!stop.signal.aborted) this.lane.noteFailure(link, verdict);
+    else if (!stop.aborted) this.lane.noteFailure(link, verdict);
     return verdict;
   }
 
@@ -122,7 +123,7 @@ export class Caller {
     { user, passwords }: Login,
     link: Link,
     request: Request,
-    signal: AbortSignal,
+    signal: Stop,
   ): Promise<Verdict> {
     let error = new Unauthenticated();
     for (const password of passwords.candidates(this.#clock.now())) {
@@ -145,7 +146,7 @@ export class Caller {
     return mayRecover ? { kind: "failure", text: error.message } : { kind: "refusal", error };
   }
 
-  async #exchange(link: Link, request: Request, signal: AbortSignal): Promise<Verdict> {
+  async #exchange(link: Link, request: Request, signal: Stop): Promise<Verdict> {
     let response = await link.connection.send(request, signal);
     // A proxy may choose a member for each request, and a foreign one for every second.
     if (clusterOf(response)) response = await link.connection.send(request, signal);

@@ -1,8 +1,9 @@
 // Finds the cluster of a new client, before a password is sent.
 
-import { type Clock, deferred, newController, pauseUntil } from "../clock.js";
+import { type Clock, deferred, pauseUntil } from "../clock.js";
 import { InvalidArgument, messageOf, Unavailable, Unsupported } from "../errors.js";
 import type { Settings } from "../settings.js";
+import { Stop } from "../stop.js";
 import { backoff } from "./timing.js";
 import { clusterOf, type Dial, NotSent, QUESTION } from "./wire.js";
 
@@ -54,13 +55,13 @@ async function askAll(
   clock: Clock,
 ): Promise<Tally> {
   const tally: Tally = { answers: [] };
-  const over = newController();
+  const over = new Stop();
   const enough = deferred<void>();
   const timers = [clock.at(endAt, enough.resolve)];
   async function ask(endpoint: string): Promise<void> {
     const connection = dial(endpoint);
     try {
-      const response = await connection.send(QUESTION, over.signal);
+      const response = await connection.send(QUESTION, over);
       const name = clusterOf(response);
       if (name) tally.answers.push({ endpoint, name });
       else tally.error = namelessError(endpoint, response.status);
@@ -68,7 +69,7 @@ async function askAll(
       tally.error = connectionError(endpoint, error);
     }
     connection.retire();
-    if (over.signal.aborted || tally.answers.length < needed) return;
+    if (over.aborted || tally.answers.length < needed) return;
     const waitMs = tally.answers.length > asked.length / 2 ? stragglingMs : STRAGGLER_MS;
     timers.push(clock.at(clock.now() + waitMs, enough.resolve));
   }

@@ -7,7 +7,7 @@
 
 import { createHash } from "node:crypto";
 import { isIP } from "node:net";
-import { newController } from "../clock.js";
+import { Stop } from "../stop.js";
 import { Addresses } from "./addresses.js";
 import type { Caller } from "./caller.js";
 import type { Link, Network } from "./lane.js";
@@ -83,17 +83,16 @@ export class Failback {
 
   async #serves(link: Link): Promise<boolean> {
     const { clock, home, settings } = this.network;
-    const over = newController();
+    const over = new Stop();
     const endAt = clock.now() + Math.min(timed(settings.ttlMs) / 4, MAX_ATTEMPT_MS);
     const cancelTimer = clock.at(endAt, () => over.abort());
     // A member that is away needs no report, because the present one serves.
-    const name = await link.connection.send(QUESTION, over.signal).then(clusterOf, () => undefined);
+    const name = await link.connection.send(QUESTION, over).then(clusterOf, () => undefined);
     const sentAt = clock.now();
-    const verdict =
-      name === home.name ? await this.caller.send(link, GREETING, over.signal) : undefined;
+    const verdict = name === home.name ? await this.caller.send(link, GREETING, over) : undefined;
     cancelTimer();
     const isServed = verdict?.kind === "answer";
-    if (isServed || over.signal.aborted) this.#pauseMs = Math.min(2 * this.#pauseMs, PAUSE_MS.most);
+    if (isServed || over.aborted) this.#pauseMs = Math.min(2 * this.#pauseMs, PAUSE_MS.most);
     return isServed && clock.now() - sentAt <= promptAnswer(settings.ttlMs);
   }
 

@@ -9,7 +9,7 @@ import { readFile, stat } from "node:fs/promises";
 import { buffer } from "node:stream/consumers";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { getSystemErrorMap } from "node:util";
-import { systemClock as clock, isDoneBy, pauseUntil } from "../clock.js";
+import { workerClock as clock, isDoneBy, pauseUntil } from "../clock.js";
 import { InvalidArgument, messageOf } from "../errors.js";
 import type { Log } from "../messages.js";
 import type { File, Settings } from "../settings.js";

@@ -5,8 +5,9 @@ import { once } from "node:events";
 import { type ClientHttp2Session, type ClientHttp2Stream, connect, constants } from "node:http2";
 import { connect as connectPlain, isIP, type LookupFunction, type Socket } from "node:net";
 import { connect as connectTls, type SecureContext } from "node:tls";
-import { deferred, newController, unlessAborted } from "../clock.js";
+import { deferred } from "../clock.js";
 import { messageOf } from "../errors.js";
+import { type Stop, unlessAborted } from "../stop.js";
 import { Name } from "./name.js";
 import {
   type Body,
@@ -115,7 +116,7 @@ class Pool implements Connection {
     return !this.#isRetired && this.#sessions.every((it) => it.isOpen);
   }
 
-  async send(request: Request, signal: AbortSignal): Promise<Response> {
+  async send(request: Request, signal: Stop): Promise<Response> {
     if (!this.isOpen) throw new NotSent("the connection is closed");
     let session = this.#sessions.find((it) => it.streams < MAX_STREAMS);
     if (!session) {
@@ -141,7 +142,7 @@ class Session {
   streams = 0;
   isOpen = true;
   address?: string;
-  readonly #destroyed = newController();
+  readonly #destroyed = new AbortController();
   readonly #session: Promise<ClientHttp2Session>;
   #socket?: Socket;
 
@@ -159,7 +160,7 @@ class Session {
     this.#session.catch(close);
   }
 
-  async send({ path, body, headers }: Request, signal: AbortSignal): Promise<Response> {
+  async send({ path, body, headers }: Request, signal: Stop): Promise<Response> {
     const text = body && JSON.stringify(body);
     const head = { ":method": "POST", ":path": path, "content-type": "application/json" };
     let stream: ClientHttp2Stream;
@@ -191,7 +192,8 @@ function read(stream: ClientHttp2Stream): Promise<Response> {
     reject(isRefused ? new NotSent(error.message) : error);
   };
   stream.on("error", fail);
-  stream.on("close", () => fail(new Error("the connection has broken")));
+  const onClose = () => fail(new Error("the connection has broken"));
+  stream.on("close", onClose);
   stream.on("data", (chunk: Buffer) => {
     bytes += chunk.length;
     if (bytes <= MAX_RESPONSE_BYTES) chunks.push(chunk);
@@ -199,6 +201,7 @@ function read(stream: ClientHttp2Stream): Promise<Response> {
   });
   stream.on("response", (headers) => {
     stream.on("end", () => {
+      stream.off("close", onClose);
       try {
         const body = parse(Buffer.concat(chunks).toString(), headers["content-type"]);
         resolve({ status: headers[":status"] ?? 0, headers, body });

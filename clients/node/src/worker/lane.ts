@@ -4,10 +4,11 @@
 // however many locks a process has. An attempt asks an address for its cluster. Attempts are hedged,
 // the first that names the client's cluster wins, and a round of failures is followed by a backoff.
 
-import { type Clock, type Deferred, deferred, unlessAborted } from "../clock.js";
+import { type Clock, type Deferred, deferred } from "../clock.js";
 import { messageOf } from "../errors.js";
 import type { Log } from "../messages.js";
 import type { Settings } from "../settings.js";
+import { Stop, unlessAborted } from "../stop.js";
 import type { Failback } from "./failback.js";
 import type { Home } from "./home.js";
 import {
@@ -51,7 +52,7 @@ export interface Network {
 interface Attempt {
   endpoint: string;
   beganAt: number;
-  stop: AbortController;
+  stop: Stop;
 }
 
 export class Lane {
@@ -90,7 +91,7 @@ export class Lane {
   }
 
   /** Returns the present member, after a search if there is none. */
-  async link(signal?: AbortSignal): Promise<Link> {
+  async link(signal?: Stop): Promise<Link> {
     signal?.throwIfAborted();
     if (this.#present?.connection.isOpen) return this.#present;
     this.#present?.connection.retire();
@@ -205,7 +206,7 @@ export class Lane {
 
   async #attempt(endpoint: string): Promise<void> {
     const { clock, dial } = this.#network;
-    const attempt = { endpoint, beganAt: clock.now(), stop: new AbortController() };
+    const attempt = { endpoint, beganAt: clock.now(), stop: new Stop() };
     this.#attempts.add(attempt);
     const kept = this.#kept.get(endpoint);
     this.#kept.delete(endpoint);
@@ -227,7 +228,7 @@ export class Lane {
     let name: string | undefined;
     let failure: Failure;
     try {
-      const response = await connection.send(QUESTION, attempt.stop.signal);
+      const response = await connection.send(QUESTION, attempt.stop);
       name = clusterOf(response);
       failure = { kind: "failure", text: `it names no cluster: HTTP ${response.status}` };
     } catch (error) {

@@ -1,7 +1,7 @@
 // Waits for locks, records the results of `once`, and gives places up.
 
 import { randomUUID } from "node:crypto";
-import { type Clock, isDoneBy, newController, onAbort, pauseUntil } from "../clock.js";
+import { type Clock, isDoneBy, pauseUntil } from "../clock.js";
 import {
   Busy,
   Closed,
@@ -17,6 +17,7 @@ import {
 import { Cause, Lease } from "../lease.js";
 import type { Grant, Log, Notice, Outcome, Parting, Terms, Wish } from "../messages.js";
 import type { Settings } from "../settings.js";
+import { onAbort, Stop } from "../stop.js";
 import type { Answer, Call, Caller } from "./caller.js";
 import type { Home } from "./home.js";
 import { forgetForReap, noteForReap } from "./reap.js";
@@ -50,16 +51,16 @@ export interface Tools {
 interface Limits {
   waitUntil: number;
   fullStoreMs: number;
-  signal: AbortSignal;
+  signal: Stop;
 }
 
 export class Locks {
   readonly #tools: Tools;
-  readonly #waits = new Map<number, AbortController>();
+  readonly #waits = new Map<number, Stop>();
   readonly #places = new Map<number, Place>();
   /** The releases and cancellations that are not over. Each has a time limit. */
   readonly #background = new Set<Promise<void>>();
-  readonly #closing = newController();
+  readonly #closing = new Stop();
   #closePatienceMs = 0;
 
   constructor(tools: Tools) {
@@ -71,10 +72,10 @@ export class Locks {
 
   async acquire(wish: Wish): Promise<Grant | { done: number }> {
     const { clock, log, settings } = this.#tools;
-    const stop = newController();
+    const stop = new Stop();
     this.#waits.set(wish.hold, stop);
     const waitUntil = clock.now() + wish.waitMs;
-    const limits = { waitUntil, fullStoreMs: wish.fullStoreMs ?? 0, signal: stop.signal };
+    const limits = { waitUntil, fullStoreMs: wish.fullStoreMs ?? 0, signal: stop };
     const terms = { ...wish.terms, ttl_seconds: settings.ttlMs / 1000, owner: settings.owner };
     try {
       for (;;) {
@@ -110,14 +111,14 @@ export class Locks {
     const { clock, renewer } = this.#tools;
     const place = this.place(hold);
     renewer.stopWatchdog(place);
-    const stop = newController();
+    const stop = new Stop();
     let cancelTimer = () => {};
-    const forget = onAbort(this.#closing.signal, () => {
+    const forget = onAbort(this.#closing, () => {
       const giveUp = () => stop.abort(new Closed("the client is closed"));
       cancelTimer = clock.at(clock.now() + this.#closePatienceMs, giveUp);
     });
     try {
-      const { status } = await this.#offer(place, outcome, clock.now() + offerMs, stop.signal);
+      const { status } = await this.#offer(place, outcome, clock.now() + offerMs, stop);
       if (status !== 200 || !outcome.keep_lock) this.#forget(place);
       if (status !== 200) throw new LockLost("the lock was lost before the record");
     } finally {
@@ -151,12 +152,7 @@ export class Locks {
   }
 
   /** Also repeats after refusals such as a full store, which an operator can cure. */
-  async #offer(
-    place: Place,
-    outcome: Outcome,
-    endAt: number,
-    signal: AbortSignal,
-  ): Promise<Answer> {
+  async #offer(place: Place, outcome: Outcome, endAt: number, signal: Stop): Promise<Answer> {
     const { clock, caller } = this.#tools;
     const request = () => releaseOf(place, outcome);
     const began = clock.now();

@@ -2,7 +2,7 @@
 
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
 import { adoptAuthorities } from "../authorities.js";
-import { systemClock as clock } from "../clock.js";
+import { workerClock as clock } from "../clock.js";
 import { HoldfastError, messageOf } from "../errors.js";
 import type { Call, Log, Report, Service } from "../messages.js";
 import type { Settings } from "../settings.js";

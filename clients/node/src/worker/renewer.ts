@@ -3,10 +3,11 @@
 // A hold is renewed until it is removed, also after its work was told to stop. Only a member's word
 // `lost` for its handle ends it early: every other refusal is a failure of that member.
 
-import { type Clock, isDoneBy, newController, pauseUntil } from "../clock.js";
+import { type Clock, isDoneBy, pauseUntil } from "../clock.js";
 import { Cause, type Lease } from "../lease.js";
 import type { Notice, Terms } from "../messages.js";
 import type { Settings } from "../settings.js";
+import { Stop } from "../stop.js";
 import type { Caller } from "./caller.js";
 import { Failback } from "./failback.js";
 import { Lane, type Link, type Network } from "./lane.js";
@@ -50,8 +51,10 @@ export class Renewer {
   readonly #lane: Lane;
   readonly #clock: Clock;
   /** The renewals without an answer, the oldest first. */
-  readonly #running = new Set<AbortController>();
-  #changed = newController();
+  readonly #running = new Set<Stop>();
+  #changed = new Stop();
+  /** The end of the loop's pause. A hold that is due later does not make it look at all holds. */
+  #wakesAt = Infinity;
   #isLooping = false;
   /** The link of the latest answer. */
   #served?: Link;
@@ -75,7 +78,7 @@ export class Renewer {
     const upkeep: Upkeep = { renewAt, wasAsked: false, cancelWatchdog: () => {} };
     this.#places.set(place, upkeep);
     this.#watch(place, upkeep);
-    this.#changed.abort();
+    if (renewAt < this.#wakesAt) this.#changed.abort();
     if (!this.#isLooping) void this.#loop();
   }
 
@@ -109,15 +112,17 @@ export class Renewer {
     this.#isLooping = true;
     let isRepetition = false;
     while (this.#places.size > 0) {
-      this.#changed = newController();
+      this.#changed = new Stop();
       const dueAt = least([...this.#places.values()].map((it) => it.renewAt));
       if (this.#clock.now() < dueAt) {
         isRepetition = false;
-        await pauseUntil(this.#clock, dueAt, this.#changed.signal);
+        this.#wakesAt = dueAt;
+        await pauseUntil(this.#clock, dueAt, this.#changed);
+        this.#wakesAt = Infinity;
         continue;
       }
       // It rejects only at a change, after which the loop looks again.
-      const link = await this.#lane.link(this.#changed.signal).catch(() => undefined);
+      const link = await this.#lane.link(this.#changed).catch(() => undefined);
       if (!link) continue;
       await this.#round(link, isRepetition);
       isRepetition = true;
@@ -139,17 +144,17 @@ export class Renewer {
   }
 
   async #renew(link: Link, places: Place[]): Promise<void> {
-    const stop = newController();
+    const stop = new Stop();
     const [oldest] = this.#running;
     if (this.#running.size >= MAX_HEDGED) oldest?.abort();
     this.#running.add(stop);
     const cancelTimer = this.#clock.at(this.#clock.now() + ATTEMPT_MS, () => stop.abort());
-    await Promise.all(batchesOf(places).map((it) => this.#renewBatch(link, it, stop.signal)));
+    await Promise.all(batchesOf(places).map((it) => this.#renewBatch(link, it, stop)));
     cancelTimer();
     this.#running.delete(stop);
   }
 
-  async #renewBatch(link: Link, places: Place[], signal: AbortSignal): Promise<void> {
+  async #renewBatch(link: Link, places: Place[], signal: Stop): Promise<void> {
     const sentAt = this.#clock.now();
     const request = { path: "/v1/locks/renew", body: { handles: places.map((it) => it.handle) } };
     const verdict = await this.caller.send(link, request, signal);

@@ -10,6 +10,7 @@ import {
   Unsupported,
 } from "../errors.js";
 import type { Ask, Holder } from "../messages.js";
+import type { Stop } from "../stop.js";
 
 export interface Request {
   path: string;
@@ -58,7 +59,7 @@ export interface Connection {
   /** The IP address that it has reached. */
   readonly address?: string;
   /** Rejects with `NotSent` if the member has certainly not processed the request. */
-  send(request: Request, signal: AbortSignal): Promise<Response>;
+  send(request: Request, signal: Stop): Promise<Response>;
   /** Closes it when its present requests have ended. */
   retire(): void;
 }
