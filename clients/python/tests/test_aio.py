@@ -209,6 +209,28 @@ async def test_shards_follow_the_members_until_one_fails(member: Member, hf: aio
 
 
 @connected
+async def test_many_shards_move_in_small_steps(member: Member, hf: aio.Client) -> None:
+    count, working = 1000, set[int]()
+
+    async def work(shard: aio.Shard) -> None:
+        working.add(shard.number)
+        try:
+            await for_ever()
+        finally:
+            working.remove(shard.number)
+
+    sharing = asyncio.create_task(hf.shards("g", work, count=count, member="me"))
+    for members in (["me"], ["me", "you"], ["me"]):
+        member.members = [it.encode() for it in members]
+        own = {n for n in range(count) if holdfast.shard_owner(members, n) == "me"}
+        while (before := working.copy()) != own:
+            await asyncio.sleep(0)
+            assert len(before ^ working) <= count / 4
+    sharing.cancel()
+    await asyncio.wait([sharing])
+
+
+@connected
 async def test_a_swallowed_cancellation_is_repeated(member: Member, _: aio.Client) -> None:
     async with aio.Client(member.endpoint, ttl=600, grace=0) as hf:
         with pytest.raises(holdfast.LockLost):

@@ -3,6 +3,7 @@
 import pickle
 import traceback
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -171,4 +172,5 @@ def test_a_new_member_only_takes_shards() -> None:
     assert holdfast.shard_owner([], 0) is None
     for member in "abcd":
         owned = {shard for shard, owner in enumerate(before) if owner == member}
-        assert holdfast._groups.shards_of(member, tuple("abc"), 400) == owned
+        owns = partial(holdfast._groups.owns, member.encode(), {b"a", b"b", b"c"})
+        assert set(filter(owns, range(400))) == owned

@@ -11,7 +11,8 @@ import logging
 import os
 import secrets
 import socket
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from functools import partial
 
 from . import _clock, _jobs
 from ._engine import Engine
@@ -26,6 +27,8 @@ _LONGEST_MEMBER_BYTES = 1024
 MOST_SHARDS = 9_999
 #: The pause before a shard whose work has returned by itself is taken again.
 RESTART_SECONDS = 1.0
+#: A step runs on the application's event loop, and takes a few milliseconds with so many shards.
+_SHARDS_PER_STEP = 128
 
 
 def shard_owner(members: Iterable[str], shard: int) -> str | None:
@@ -37,17 +40,10 @@ def _score(member: bytes, shard: int) -> bytes:
     return hashlib.sha256(b"%s\0%d" % (member, shard)).digest()
 
 
-def shards_of(member: str, members: tuple[str, ...], count: int) -> set[int]:
-    """Each search ends at the first greater score, which takes about ln(members) hashes."""
-    if member not in members:
-        return set()
-    own, ids = to_bytes("member", member), [to_bytes("member", each) for each in members]
-
-    def is_own(shard: int) -> bool:
-        score = _score(own, shard)
-        return all(_score(other, shard) <= score for other in ids)
-
-    return set(filter(is_own, range(count)))
+def owns(member: bytes, members: Collection[bytes], shard: int) -> bool:
+    """The search ends at the first greater score, which takes about ln(members) hashes."""
+    score = _score(member, shard)
+    return member in members and all(_score(other, shard) <= score for other in members)
 
 
 class Membership:
@@ -106,23 +102,22 @@ class Sharing:
         self.membership, self._count = membership, membership.count
         self._hung: set[Ticket] = set()
         self._members: tuple[str, ...] = ()
+        self._ids: set[bytes] = set()
         self._owned: set[int] = set()
+        #: The shards whose owner or ticket may have changed. Any thread adds to it.
+        self._due: set[int] = set()
         self._waiting: dict[int, Ticket] = {}
         self.working: dict[int, Ticket] = {}
         # Hung work can block the event loop that calls `take`.
         membership.view.on_sweep = self._leave_if_hung
 
     def has_news(self) -> bool:
-        return (
-            self.membership.has_news(self._members)
-            or any(ticket.is_answered() for ticket in self._waiting.values())
-            or any(ticket.has_left() for ticket in self.working.values())
-        )
+        return bool(self._due) or self.membership.has_news(self._members)
 
     def take(self) -> dict[int, Ticket]:
         """Follows the view, and returns the newly granted shards. Raises what ends the member.
 
-        Call this after news, and at least every `RESTART_SECONDS`.
+        Call this after news, and at least every `RESTART_SECONDS`. News may remain afterwards.
         """
         membership = self.membership
         membership.check()
@@ -133,34 +128,46 @@ class Sharing:
                 f"{senior.weight - 1} shards, not {self._count}: stop all members to change that"
             )
         if members != self._members:
-            self._members = members
-            self._owned = shards_of(membership.member, members, self._count)
-        for number, ticket in list(self.working.items()):
-            if ticket.has_left():
-                del self.working[number]
-            elif number not in self._owned:
-                ticket.end(Cause.MOVED)
-        self._leave_if_hung()
-        if not any(ticket in self._hung for ticket in self.working.values()):
+            self._members, self._ids = members, {to_bytes("member", each) for each in members}
+            self._due.update(range(self._count))
+        if all(ticket.has_left() for ticket in self._hung.copy()):
             self._hung.clear()
             membership.rejoin()
-        granted = {}
-        for number, ticket in list(self._waiting.items()):
-            if number not in self._owned or isinstance(ticket.error, LockLost):
+        numbers = [self._due.pop() for _ in range(min(len(self._due), _SHARDS_PER_STEP))]
+        return {number: ticket for number in numbers if (ticket := self._advance(number))}
+
+    def _advance(self, number: int) -> Ticket | None:
+        """Takes or gives up one shard, and returns its ticket if that is newly granted."""
+        membership = self.membership
+        is_own = owns(to_bytes("member", membership.member), self._ids, number)
+        (self._owned.add if is_own else self._owned.discard)(number)
+        if ticket := self.working.get(number):
+            if not ticket.has_left():
+                if not is_own and not ticket.error:
+                    ticket.end(Cause.MOVED)
+                return None
+            del self.working[number]
+        if ticket := self._waiting.get(number):
+            if not is_own or isinstance(ticket.error, LockLost):
                 ticket.release()
                 del self._waiting[number]
             elif ticket.token:
-                granted[number] = self.working[number] = ticket
-                del self._waiting[number]
+                self.working[number] = ticket
+                return self._waiting.pop(number)
             else:
                 ticket.raise_error()
-        for number in sorted(self._owned - self._waiting.keys() - self.working.keys()):
+                return None
+        if is_own:
             spec = Spec((want(f"{membership.group}/shard-{number}"),), role=Role.SHARD)
             # With shared changes, the news of each shard would wake the work of all others.
             ticket = self._waiting[number] = Ticket(membership.view.engine, spec)
-            ticket.changes.listeners.add(membership.changes.notify)
+            ticket.changes.listeners.add(partial(self._note_news, number))
             ticket.enter()
-        return granted
+        return None
+
+    def _note_news(self, number: int) -> None:
+        self._due.add(number)
+        self.membership.changes.notify()
 
     def _leave_if_hung(self) -> None:
         """Work that outlasts its lock keeps this member from its shard, so others must take it."""

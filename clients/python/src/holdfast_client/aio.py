@@ -579,6 +579,7 @@ class Client(BaseClient[Lock], _Keys):
             async with asyncio.TaskGroup() as workers:
                 membership.join()
                 while True:
+                    await asyncio.sleep(0)
                     await _wait(membership.changes, sharing.has_news, RESTART_SECONDS)
                     for number, ticket in sharing.take().items():
                         shard = Shard(ticket, self)
