@@ -204,10 +204,13 @@ class Engine:
 
     def withdraw(self, pending: Pending) -> None:
         """Gives up a request, a job or a receipt."""
-        if isinstance(pending, Job):
-            self.post_call(partial(self._withdraw_job, pending))
-        else:
+        if not isinstance(pending, Job):
             self.post(partial(self._withdraw, pending))
+        elif pending.is_done and not pending.is_endless:
+            # Its task has ended, so the thread of the calls need not wake again.
+            self.pending.pop(pending.handle, None)
+        else:
+            self.post_call(partial(self._withdraw_job, pending))
         if self._is_ending:
             self.pending.pop(pending.handle, None)
 

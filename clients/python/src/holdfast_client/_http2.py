@@ -35,6 +35,8 @@ _LARGEST_ANSWER_BYTES = 64 << 20
 _STREAM_WINDOW_BYTES = 1 << 20
 #: This window is given back without regard to readers, so no stream can stall another.
 _CONNECTION_WINDOW_BYTES = 1 << 30
+#: h2 spends more time on each frame than on its bytes, and the default is 16 KiB.
+_LARGEST_FRAME_BYTES = 1 << 18
 _READ_BYTES = 1 << 16
 _FRAME_HEAD_BYTES, _MESSAGE_HEAD_BYTES = 9, 5
 _GOAWAY = 7
@@ -70,7 +72,12 @@ class Connection:
         self._socket = connected
         self._unsent, self._received = bytearray(), bytearray()
         self.h2.initiate_connection()
-        self.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW_BYTES})
+        self.h2.update_settings(
+            {
+                SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW_BYTES,
+                SettingCodes.MAX_FRAME_SIZE: _LARGEST_FRAME_BYTES,
+            }
+        )
         self.h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES)
         loop.sockets[connected] = self._on_ready
 
@@ -159,7 +166,9 @@ class Connection:
 
     def _read(self) -> None:
         try:
-            if not (data := self._socket.recv(_READ_BYTES)):
+            # A large buffer is dear, so only the rest of a frame gets one.
+            size = _READ_BYTES + (_LARGEST_FRAME_BYTES if self._received else 0)
+            if not (data := self._socket.recv(size)):
                 raise OSError("the connection was closed")
             self.heard_at = self.loop.time()
             self._received += data
@@ -184,8 +193,11 @@ class Connection:
             if length > self.h2.max_inbound_frame_size:
                 raise OSError("the answer is not HTTP/2: check the port, and http:// or https://")
             if len(self._received) < (size := _FRAME_HEAD_BYTES + length):
+                # On a slow link, a whole frame can take longer than a call's patience.
+                if stream := self.streams.get(int.from_bytes(self._received[5:_FRAME_HEAD_BYTES])):
+                    stream.note_news()
                 return
-            yield bytes(self._received[:size])
+            yield bytes(memoryview(self._received)[:size])
             del self._received[:size]
 
     def _go_away(self, last_served: int) -> None:
@@ -235,7 +247,8 @@ class Stream:
         connection.flush_soon()
 
     def send(self, message: bytes, is_last: bool = False) -> None:
-        self._unsent += len(message).to_bytes(_MESSAGE_HEAD_BYTES) + message
+        self._unsent += len(message).to_bytes(_MESSAGE_HEAD_BYTES)
+        self._unsent += message
         self._is_last = is_last
         self._connection.sending[self] = None
         self._connection.flush_soon()
@@ -290,7 +303,7 @@ class Stream:
             room = min(h2.local_flow_control_window(self.id), h2.max_outbound_frame_size)
             if room <= 0:
                 return False
-            part = bytes(self._unsent[:room])
+            part = bytes(memoryview(self._unsent)[:room])
             del self._unsent[:room]
             h2.send_data(self.id, part, end_stream=self._is_last and not self._unsent)
         return True
@@ -325,7 +338,10 @@ class Stream:
                 self.end(errors.TooLarge(f"an answer has more than {_LARGEST_ANSWER_BYTES} bytes"))
             if len(received) < size:
                 break
-            self._messages.append(bytes(received[_MESSAGE_HEAD_BYTES:size]))
+            self._messages.append(bytes(memoryview(received)[_MESSAGE_HEAD_BYTES:size]))
             del received[:size]
+        self.note_news()
+
+    def note_news(self) -> None:
         self._has_news = True
         self.changes.notify()
