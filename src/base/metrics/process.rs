@@ -34,26 +34,29 @@ impl Process {
         process
     }
 
+    /// The user and system time in the content of `/proc/PID/stat`, without that of child processes.
+    pub fn cpu_seconds(stat: &str) -> Option<f64> {
+        Some((ticks(stat, 14)? + ticks(stat, 15)?) / TICKS_PER_SECOND)
+    }
+
     fn parse(stat: &str, status: &str, limits: &str, system: &str) -> Process {
-        // The name in parentheses can contain any characters, so the fields are counted from its end. The first
-        // one after it is the third field in proc(5).
-        let fields: Vec<&str> = stat
-            .rsplit_once(") ")
-            .map(|(_, fields)| fields.split_whitespace().collect())
-            .unwrap_or_default();
-        let ticks = |field: usize| fields.get(field - 3)?.parse::<f64>().ok();
-        let seconds = |ticks: f64| ticks / TICKS_PER_SECOND;
         let boot = word_after(system, "btime ").and_then(|seconds| seconds.parse::<f64>().ok());
         let bytes = |name| Some(word_after(status, name)?.parse::<u64>().ok()? * 1024);
         Process {
-            cpu_seconds: ticks(14).zip(ticks(15)).map(|(user, system)| seconds(user + system)),
-            start_seconds: boot.zip(ticks(22)).map(|(boot, start)| boot + seconds(start)),
+            cpu_seconds: Process::cpu_seconds(stat),
+            start_seconds: boot.zip(ticks(stat, 22)).map(|(boot, at)| boot + at / TICKS_PER_SECOND),
             resident_bytes: bytes("VmRSS:"),
             virtual_bytes: bytes("VmSize:"),
             open_files: None,
             max_files: word_after(limits, "Max open files").and_then(|limit| limit.parse().ok()),
         }
     }
+}
+
+fn ticks(stat: &str, field: usize) -> Option<f64> {
+    // The name in parentheses can contain any characters, so the fields are counted from its end. The first
+    // one after it is the third field in proc(5).
+    stat.rsplit_once(") ")?.1.split_whitespace().nth(field - 3)?.parse().ok()
 }
 
 /// Returns the first word after `start` on the line that begins with `start`.

@@ -2,20 +2,20 @@
 //!
 //! The history has one put per key of the key space, each with its own revision. A later run reuses it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tonic::Status;
 
+use super::cases::Bench;
 use super::channels::Channels;
 use super::connection::Connection;
-use super::cpu::CpuMeter;
 use super::keys::{KeySpace, value};
 use super::load::Measurement;
 use super::tally::{Tally, Window};
-use super::watch::{WatchedRange, open};
-use super::{BenchError, Options};
+use super::watch::Watch;
+use super::{BenchError, preparing};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast_messages::pb::etcdserverpb::{PutRequest, RangeRequest};
@@ -26,24 +26,19 @@ const PUTS_IN_FLIGHT: usize = 64;
 /// The watch is given up after this time without an event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub async fn run(
-    options: &Options,
-    channels: &Channels,
-    meter: &CpuMeter,
-) -> Result<Measurement, BenchError> {
+pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
     let keys = KeySpace::named(options, "history");
-    let failed = |source| BenchError::Prepare { what: "writing the history", source };
+    let failed = preparing("writing the history");
     if keys.count_existing(channels).await.map_err(failed)? != keys.count {
         write(&keys, channels, &value(options)).await.map_err(failed)?;
     }
     let start_revision = first_revision(channels.for_client(0), &keys).await.map_err(failed)?;
 
-    let range = WatchedRange { key: keys.key(0), range_end: keys.end(), start_revision };
     let mut tally = Tally::new();
     let before = meter.read()?;
     let window = Window::new(Duration::ZERO, Duration::ZERO, Some(0));
     if let Err(status) =
-        read(channels.for_client(0), range, keys.count.into(), &window, &mut tally).await
+        read(channels.for_client(0), &keys, start_revision, &window, &mut tally).await
     {
         tally.errors.add(&status);
     }
@@ -77,26 +72,21 @@ async fn first_revision(channel: Connection, keys: &KeySpace) -> Result<i64, Sta
     first.ok_or_else(|| Status::not_found("the history is gone"))
 }
 
-/// Reads `count` events. Each must have a later revision than the previous one.
+/// Reads an event for each key. Each must have a later revision than the previous one.
 async fn read(
     channel: Connection,
-    range: WatchedRange,
-    count: u64,
+    keys: &KeySpace,
+    start_revision: i64,
     window: &Window,
     tally: &mut Tally,
 ) -> Result<(), Status> {
-    let mut responses = open(channel, range).await?;
+    let mut watch = Watch::open(channel, (keys.key(0), keys.end()), start_revision).await?;
     let mut last_revision = 0;
-    while tally.operations < count {
-        let response = tokio::time::timeout(EVENT_TIMEOUT, responses.message())
+    while tally.operations < keys.count.into() {
+        let (events, now) = tokio::time::timeout(EVENT_TIMEOUT, watch.next())
             .await
             .map_err(|_| Status::deadline_exceeded("timed out waiting for an event"))??;
-        let response = response.ok_or_else(|| Status::unavailable("the server ended the watch"))?;
-        if response.canceled {
-            return Err(Status::cancelled(response.cancel_reason));
-        }
-        let now = Instant::now();
-        for event in response.events {
+        for event in events {
             let revision = event.kv.map_or(0, |kv| kv.mod_revision);
             if revision <= last_revision {
                 return Err(Status::data_loss("an event arrived out of order"));

@@ -3,7 +3,7 @@
 use http::HeaderValue;
 
 use super::connection::Connection;
-use super::{BenchError, Case, Options};
+use super::{BenchError, Case, Options, preparing};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::CALL_TIMEOUT;
 use holdfast_messages::pb::etcdserverpb::StatusRequest;
@@ -91,9 +91,7 @@ async fn with_role(
     for (number, endpoint) in endpoints.iter().enumerate() {
         let mut member = MaintenanceClient::new(channels.for_client(number));
         let status = member.status(StatusRequest::default()).await;
-        let status = status
-            .map_err(|source| BenchError::Prepare { what: "finding the leader", source })?
-            .into_inner();
+        let status = status.map_err(preparing("finding the leader"))?.into_inner();
         let id = status.header.map_or(0, |header| header.member_id);
         if (id == status.leader) == is_leader {
             found.push(endpoint.clone());

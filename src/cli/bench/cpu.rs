@@ -4,10 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 
 use super::BenchError;
-
-/// The unit of times in `/proc`. It is the same on all common architectures, whatever the kernel's own tick
-/// rate is.
-const TICKS_PER_SECOND: f64 = 100.0;
+use holdfast_base::metrics::Process;
 
 /// Measures the CPU time of some processes and of this one.
 pub struct CpuMeter {
@@ -63,17 +60,7 @@ fn read_cpu_seconds(path: &str) -> io::Result<f64> {
         return Err(io::Error::new(ErrorKind::Unsupported, "measuring CPU time needs Linux"));
     }
     let stat = fs::read_to_string(path)?;
-    let ticks = ticks(&stat).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, stat.clone()))?;
-    Ok(ticks as f64 / TICKS_PER_SECOND)
-}
-
-/// The user and system time of the process, without its child processes.
-fn ticks(stat: &str) -> Option<u64> {
-    // The second field is the program's name in parentheses, which may contain spaces and parentheses. So count
-    // the fields after the last parenthesis.
-    let (_, fields) = stat.rsplit_once(')')?;
-    let mut times = fields.split_ascii_whitespace().skip(11).map(str::parse::<u64>);
-    Some(times.next()?.ok()? + times.next()?.ok()?)
+    Process::cpu_seconds(&stat).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, stat))
 }
 
 #[cfg(test)]
@@ -83,7 +70,7 @@ mod tests {
     #[test]
     fn a_program_name_with_parentheses_does_not_shift_the_fields() {
         let stat = "42 (a) b (c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 7 20 0 9 0 100";
-        assert_eq!(ticks(stat), Some(300));
+        assert_eq!(Process::cpu_seconds(stat), Some(3.0));
     }
 
     #[test]

@@ -14,13 +14,13 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use super::cases::Bench;
 use super::channels::Channels;
 use super::connection::Connection;
-use super::cpu::CpuMeter;
 use super::load::Measurement;
-use super::queues::locked;
 use super::tally::{Tally, Window};
-use super::{BenchError, Options, sessions};
+use super::{BenchError, preparing, sessions};
+use holdfast_base::sync::locked;
 use holdfast_messages::pb::etcdserverpb::LeaseKeepAliveRequest;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 
@@ -77,11 +77,7 @@ async fn renew_once(channel: Connection, sessions: &[Session]) -> Result<Instant
     Ok(sent)
 }
 
-pub async fn run(
-    options: &Options,
-    channels: &Channels,
-    meter: &CpuMeter,
-) -> Result<Measurement, BenchError> {
+pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
     let (count, locks) = (options.clients as usize, options.key_space as usize);
     let doomed = (options.others as usize).min(count - 1);
     let (runtime, vanish) = doomed_runtime().map_err(BenchError::Runtime)?;
@@ -130,7 +126,7 @@ pub async fn run(
     let channel = Channels::open(options).await?.for_client(0);
     drop(vanish);
     let ends_at = renew_once(channel, &all[..doomed]).await.map(|sent| sent + options.ttl);
-    let ends_at = ends_at.map_err(|source| BenchError::Prepare { what: "renewing", source })?;
+    let ends_at = ends_at.map_err(preparing("renewing"))?;
     let (window, mut granted) = (Window::new(Duration::ZERO, Duration::ZERO, Some(0)), Vec::new());
     while let Some((result, at)) = waiters.next().await {
         match result.map(|held| granted.push(held)) {

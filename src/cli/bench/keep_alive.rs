@@ -9,12 +9,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::cases::Bench;
 use super::channels::Channels;
 use super::connection::Connection;
-use super::cpu::CpuMeter;
 use super::leases::{grant_many, revoke_many};
 use super::load::{Client, Measurement, closed_loop};
-use super::{BenchError, Options};
+use super::{BenchError, preparing};
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
@@ -69,14 +69,10 @@ pub async fn open_all(channels: &Channels, ids: &[i64]) -> Result<Vec<KeepAlive>
         .buffered(OPENS_IN_FLIGHT)
         .try_collect()
         .await
-        .map_err(|source| BenchError::Prepare { what: "keeping a lease alive", source })
+        .map_err(preparing("keeping a lease alive"))
 }
 
-pub async fn run(
-    options: &Options,
-    channels: &Channels,
-    meter: &CpuMeter,
-) -> Result<Measurement, BenchError> {
+pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
     let ids = grant_many(channels, options.clients as usize, TTL_SECONDS).await?;
     let clients = open_all(channels, &ids).await?;
     let plan = options.plan();

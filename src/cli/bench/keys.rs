@@ -7,7 +7,7 @@ use rand::{Rng, RngExt, SeedableRng};
 use tonic::Status;
 
 use super::channels::Channels;
-use super::{BenchError, Options};
+use super::{BenchError, Options, preparing};
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::{
     PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
@@ -31,11 +31,7 @@ pub struct KeySpace {
 }
 
 impl KeySpace {
-    pub fn new(options: &Options) -> KeySpace {
-        KeySpace::named(options, "key")
-    }
-
-    /// Separate keys for a benchmark whose keys must not be written by others.
+    /// Benchmarks of one `kind` share their keys.
     pub fn named(options: &Options, kind: &str) -> KeySpace {
         let keys: String =
             (0..options.key_space).map(|n| format!("{}/{kind}/{n:010}", options.prefix)).collect();
@@ -69,7 +65,7 @@ impl KeySpace {
 
     /// Writes every key once, unless all exist.
     pub async fn fill(&self, channels: &Channels, value: &Bytes) -> Result<(), BenchError> {
-        let failed = |source| BenchError::Prepare { what: "writing the keys", source };
+        let failed = preparing("writing the keys");
         if self.count_existing(channels).await.map_err(failed)? == self.count {
             return Ok(());
         }

@@ -9,19 +9,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
-use super::channels::Channels;
-use super::cpu::CpuMeter;
+use super::cases::Bench;
 use super::keep_alive::{KeepAlive, open_all};
 use super::keys::value;
 use super::leases::{grant_many, revoke_many};
 use super::load::{Client, Measurement};
 use super::tally::{Tally, Window};
-use super::watch::{WatchedRange, open};
-use super::{BenchError, Options};
+use super::watch::Watch;
+use super::{BenchError, preparing};
+use holdfast_messages::pb::etcdserverpb::PutRequest;
 use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
-use holdfast_messages::pb::etcdserverpb::{PutRequest, WatchResponse};
 use holdfast_messages::pb::mvccpb::event::EventType;
 
 /// Long enough to put the keys and to open the streams before the final renewal.
@@ -37,19 +36,16 @@ const CALLS_IN_FLIGHT: usize = 64;
 /// How late a lease may end before the benchmark gives up.
 const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(20);
 
-pub async fn run(
-    options: &Options,
-    channels: &Channels,
-    meter: &CpuMeter,
-) -> Result<Measurement, BenchError> {
+pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
     let others = grant_many(channels, options.others as usize, OTHERS_TTL_SECONDS).await?;
     let ids = grant_many(channels, options.clients as usize, TTL_SECONDS).await?;
     let streams = open_all(channels, &ids).await?;
-    let prepare_error = |what| move |source| BenchError::Prepare { what, source };
     let key = |number: usize| Bytes::from(format!("{}/ending/{number:06}", options.prefix));
-    let range = WatchedRange::prefix(format!("{}/ending/", options.prefix));
-    let mut deletes =
-        open(channels.for_client(0), range).await.map_err(prepare_error("opening the watch"))?;
+    // `0` is the character after the slash.
+    let range = ['/', '0'].map(|last| Bytes::from(format!("{}/ending{last}", options.prefix)));
+    let mut deletes = Watch::open(channels.for_client(0), range.into(), 0)
+        .await
+        .map_err(preparing("opening the watch"))?;
     let value = value(options);
     let puts = ids.iter().enumerate().map(|(number, &lease)| {
         let (mut kv, key, value) =
@@ -60,14 +56,14 @@ pub async fn run(
         .buffer_unordered(CALLS_IN_FLIGHT)
         .try_for_each(|_| async { Ok(()) })
         .await
-        .map_err(prepare_error("putting a key"))?;
+        .map_err(preparing("putting a key"))?;
 
     let renewed: Vec<Instant> = stream::iter(streams)
         .map(renew)
         .buffered(CALLS_IN_FLIGHT)
         .try_collect()
         .await
-        .map_err(prepare_error("renewing a lease"))?;
+        .map_err(preparing("renewing a lease"))?;
     let deadlines: HashMap<Bytes, Instant> =
         renewed.iter().enumerate().map(|(number, sent)| (key(number), *sent + TTL)).collect();
 
@@ -101,20 +97,15 @@ async fn renew(mut stream: KeepAlive) -> Result<Instant, Status> {
 
 /// Receives events until each key of `deadlines` was deleted.
 async fn await_deletes(
-    deletes: &mut Streaming<WatchResponse>,
+    deletes: &mut Watch,
     deadlines: &HashMap<Bytes, Instant>,
     tally: &mut Tally,
 ) -> Result<(), Status> {
     let window = Window::new(Duration::ZERO, Duration::ZERO, Some(0));
     let mut waiting = deadlines.clone();
     while !waiting.is_empty() {
-        let response = deletes.message().await?;
-        let response = response.ok_or_else(|| Status::unavailable("the server ended the watch"))?;
-        if response.canceled {
-            return Err(Status::cancelled(response.cancel_reason));
-        }
-        let now = Instant::now();
-        for event in response.events {
+        let (events, now) = deletes.next().await?;
+        for event in events {
             if event.r#type() != EventType::Delete {
                 continue;
             }

@@ -1,20 +1,26 @@
-//! Grants and revokes many leases, and keeps one per client alive.
+//! The benchmarks `lease-grant` and `lease-cycle`, and the leases of other benchmarks, which it grants, keeps alive and revokes.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::IntervalStream;
 use tonic::Status;
 
-use super::BenchError;
+use super::cases::{Bench, drive};
 use super::channels::Channels;
 use super::connection::Connection;
+use super::keys::value;
+use super::load::{Client, Measurement};
 use super::tally::Errors;
+use super::{BenchError, Case, preparing};
+use holdfast_base::sync::locked;
+use holdfast_messages::pb::etcdserverpb::kv_client::KvClient;
 use holdfast_messages::pb::etcdserverpb::lease_client::LeaseClient;
 use holdfast_messages::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
 };
 
 const TTL_SECONDS: i64 = 60;
@@ -22,6 +28,41 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Concurrent grants or revocations.
 const CALLS_IN_FLIGHT: usize = 64;
+/// Longer than a benchmark, so that no lease expires during it.
+const UNRENEWED_TTL_SECONDS: i64 = 600;
+/// Keys attached to each lease in `lease-cycle`.
+const KEYS_PER_LEASE: u32 = 10;
+
+struct Grant {
+    channel: Connection,
+    /// The keys that it attaches before it revokes the lease. `None`: the lease stays.
+    keys: Option<Vec<Bytes>>,
+    value: Bytes,
+}
+
+impl Client for Grant {
+    async fn run_operation(&mut self) -> Result<(), Status> {
+        let lease = grant(self.channel.clone(), UNRENEWED_TTL_SECONDS).await?;
+        let Some(keys) = &self.keys else { return Ok(()) };
+        let mut kv = KvClient::new(self.channel.clone());
+        for key in keys {
+            let (key, value) = (key.clone(), self.value.clone());
+            kv.put(PutRequest { key, value, lease, ..PutRequest::default() }).await?;
+        }
+        revoke(self.channel.clone(), lease).await
+    }
+}
+
+pub async fn run(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
+    let value = value(options);
+    let client = |number| {
+        let key = |n| format!("{}/cycle/{number:06}/{n:02}", options.prefix).into();
+        let keys =
+            (options.case == Case::LeaseCycle).then(|| (0..KEYS_PER_LEASE).map(key).collect());
+        Grant { channel: channels.for_client(number), keys, value: value.clone() }
+    };
+    drive(options, meter, client).await
+}
 
 /// The leases of a run. Dropping them stops the renewals, and the leases expire.
 pub struct Leases {
@@ -43,8 +84,7 @@ impl Leases {
             let (channel, errors) = (channels.for_client(connection), Arc::clone(&errors));
             keep_alives.spawn(async move {
                 if let Err(status) = keep_alive(channel, ids).await {
-                    let mut errors = errors.lock().unwrap_or_else(PoisonError::into_inner);
-                    errors.add_kind(format!("keep-alive: {}", status.message()), 1);
+                    locked(&errors).add_kind(format!("keep-alive: {}", status.message()), 1);
                 }
             });
         }
@@ -60,7 +100,7 @@ impl Leases {
     ///
     /// Returns the errors of the revocations and the renewals.
     pub async fn revoke(self, channels: &Channels) -> Errors {
-        let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut errors = locked(&self.errors).clone();
         errors.merge(&revoke_many(channels, &self.ids).await);
         errors
     }
@@ -77,7 +117,7 @@ pub async fn grant_many(
         .buffered(CALLS_IN_FLIGHT)
         .try_collect()
         .await
-        .map_err(|source| BenchError::Prepare { what: "granting a lease", source })
+        .map_err(preparing("granting a lease"))
 }
 
 /// Revokes leases, a few at a time, until the first error. Returns the errors.
@@ -94,12 +134,12 @@ pub async fn revoke_many(channels: &Channels, ids: &[i64]) -> Errors {
     errors
 }
 
-pub async fn grant(channel: Connection, ttl: i64) -> Result<i64, Status> {
+async fn grant(channel: Connection, ttl: i64) -> Result<i64, Status> {
     let request = LeaseGrantRequest { ttl, id: 0 };
     Ok(LeaseClient::new(channel).lease_grant(request).await?.into_inner().id)
 }
 
-pub async fn revoke(channel: Connection, id: i64) -> Result<(), Status> {
+async fn revoke(channel: Connection, id: i64) -> Result<(), Status> {
     LeaseClient::new(channel).lease_revoke(LeaseRevokeRequest { id }).await.map(drop)
 }
 

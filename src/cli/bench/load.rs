@@ -2,8 +2,7 @@
 //! only when one is due.
 
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
@@ -14,6 +13,7 @@ use super::BenchError;
 use super::cpu::{CpuMeter, CpuTime};
 use super::schedule::Schedule;
 use super::tally::{Tally, Window};
+use holdfast_base::sync::locked;
 
 /// The pause of a client after an error, so that a server that rejects at once is not flooded.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
@@ -36,6 +36,10 @@ pub struct Plan {
 impl Plan {
     pub fn window(&self) -> Window {
         Window::new(self.warmup, self.duration, self.total)
+    }
+
+    pub fn tallies(&self) -> Vec<Arc<Mutex<Tally>>> {
+        (0..self.shards).map(|_| Arc::new(Mutex::new(Tally::new()))).collect()
     }
 }
 
@@ -73,7 +77,7 @@ pub async fn closed_loop<C: Client>(
     window: Arc<Window>,
     meter: &CpuMeter,
 ) -> Result<Measurement, BenchError> {
-    let tallies: Vec<_> = (0..plan.shards).map(|_| Arc::new(Mutex::new(Tally::new()))).collect();
+    let tallies = plan.tallies();
     let schedule = plan.rate.map(Schedule::start).transpose().map_err(BenchError::Runtime)?;
     let mut running = JoinSet::new();
     for (number, client) in clients.into_iter().enumerate() {
@@ -90,28 +94,19 @@ pub async fn closed_loop<C: Client>(
                 Ok(()) = tokio::signal::ctrl_c(), if plan.rate.is_some() => window.close_now(),
             }
             let after = meter.read()?;
-            join(&mut running).await;
+            running.join_all().await;
             after
         }
         None => {
-            join(&mut running).await;
+            running.join_all().await;
             meter.read()?
         }
     };
 
-    let mut tally = Tally::new();
-    for shard in &tallies {
-        tally.merge(&shard.lock().unwrap_or_else(PoisonError::into_inner));
-    }
+    let tally = Tally::sum(&tallies);
     let closed = window.closes_at().or(tally.last).unwrap_or(window.opens_at);
     let elapsed = closed.saturating_duration_since(window.opens_at);
     Ok(Measurement { tally, elapsed, cpu: after.since(before), extra_metrics: BTreeMap::new() })
-}
-
-async fn join(running: &mut JoinSet<()>) {
-    while let Some(ended) = running.join_next().await {
-        ended.expect("a client neither panics nor is aborted");
-    }
 }
 
 async fn drive<C: Client>(
@@ -135,12 +130,7 @@ async fn drive<C: Client>(
             .unwrap_or_else(|_| Err(Status::deadline_exceeded("given up by the generator")));
         let granted_at = client.granted_at().filter(|_| schedule.is_some() && result.is_ok());
         let ended = granted_at.unwrap_or_else(Instant::now);
-        tally.lock().unwrap_or_else(PoisonError::into_inner).record(
-            &window,
-            started_at,
-            ended,
-            result.as_ref().copied(),
-        );
+        locked(&tally).record(&window, started_at, ended, result.as_ref().copied());
         started_at = ended;
         if result.is_err() {
             tokio::time::sleep(PAUSE_AFTER_ERROR).await;

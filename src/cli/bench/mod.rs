@@ -15,22 +15,20 @@ mod channels;
 mod connection;
 mod cpu;
 mod elections;
+mod fan_out;
 mod hold;
 mod keep_alive;
 mod keys;
-mod lease_calls;
+mod kv;
 mod lease_end;
 mod leases;
 mod load;
 mod queues;
-mod reads;
 mod report;
 mod schedule;
 mod sessions;
 mod tally;
-mod txns;
 mod watch;
-mod watch_prefix;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -44,6 +42,7 @@ use super::duration;
 use super::output::{OutputOptions, json_line};
 use crate::cli::client::ClientError;
 use crate::cli::client::endpoints::{reason, root_cause};
+use cases::Bench;
 use channels::Channels;
 use cpu::CpuMeter;
 use load::Plan;
@@ -244,6 +243,11 @@ enum BenchError {
     Runtime(std::io::Error),
 }
 
+/// Makes the error of a call before the measurement.
+fn preparing(what: &'static str) -> impl Fn(tonic::Status) -> BenchError + Copy {
+    move |source| BenchError::Prepare { what, source }
+}
+
 /// Runs one benchmark and prints the result.
 ///
 /// Succeeds if at least one operation has succeeded, even if others have failed.
@@ -291,8 +295,8 @@ async fn measure(options: &Options) -> Result<Report, BenchError> {
     let meter = CpuMeter::new(&options.pids)?;
     let measurement = async {
         let channels = Channels::open(options).await?;
-        let measurement = cases::run(options, &channels, &meter).await?;
-        Ok(Report::new(options, channels.wanted, measurement))
+        let bench = Bench { options: options.clone(), channels, meter };
+        Ok(Report::new(options, bench.channels.wanted, cases::run(&bench).await?))
     };
     match measurement.await {
         Err(error @ (BenchError::Connect { .. } | BenchError::Prepare { .. })) => {

@@ -38,7 +38,6 @@ impl Report {
         let Measurement { tally, elapsed, cpu, extra_metrics } = measurement;
         let seconds = elapsed.as_secs_f64();
         let operations = tally.operations;
-        let milliseconds = |quantile| tally.latencies.value_at_quantile(quantile) as f64 / 1_000.0;
         let per_1000 = |seconds: Option<f64>| {
             seconds.filter(|_| operations > 0).map(|seconds| seconds * 1_000.0 / operations as f64)
         };
@@ -53,10 +52,10 @@ impl Report {
             seconds,
             operations,
             ops_per_second: if seconds > 0.0 { operations as f64 / seconds } else { 0.0 },
-            p50_ms: milliseconds(0.5),
-            p99_ms: milliseconds(0.99),
-            p999_ms: milliseconds(0.999),
-            max_ms: milliseconds(1.0),
+            p50_ms: tally.latency_ms(0.5),
+            p99_ms: tally.latency_ms(0.99),
+            p999_ms: tally.latency_ms(0.999),
+            max_ms: tally.latency_ms(1.0),
             errors: tally.errors.total(),
             error_kinds: tally.errors.kinds,
             cpu_seconds_per_1000: per_1000(cpu.servers),

@@ -10,9 +10,8 @@ use holdfast_client::Client as Session;
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use super::cases::drive;
+use super::cases::{Bench, drive};
 use super::channels::Channels;
-use super::cpu::CpuMeter;
 use super::load::{Client, Measurement};
 use super::queues::{HandOvers, name};
 use super::{BenchError, Options};
@@ -64,11 +63,7 @@ impl Client for Lock {
     }
 }
 
-pub async fn lock(
-    options: &Options,
-    channels: &Channels,
-    meter: &CpuMeter,
-) -> Result<Measurement, BenchError> {
+pub async fn lock(Bench { options, channels, meter }: &Bench) -> Result<Measurement, BenchError> {
     // One session is set up as in an application. More share the generator's threads.
     let runtime = (channels.wanted > 1).then(Handle::current);
     let sessions = open(options, channels, channels.wanted, runtime.as_ref()).await?;

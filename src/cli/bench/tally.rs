@@ -6,12 +6,14 @@
 //! number, exactly the operations that started after the warm-up count.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use tonic::Status;
+
+use holdfast_base::sync::locked;
 
 /// Further kinds of errors are counted together.
 const ERROR_KINDS_MAX: usize = 20;
@@ -112,13 +114,19 @@ impl Tally {
         }
     }
 
-    pub fn merge(&mut self, other: &Tally) {
-        self.operations += other.operations;
-        self.latencies
-            .add(&other.latencies)
-            .expect("histograms with the same bounds can always be added");
-        self.errors.merge(&other.errors);
-        self.last = self.last.max(other.last);
+    pub fn sum(shards: &[Arc<Mutex<Tally>>]) -> Tally {
+        let mut sum = Tally::new();
+        for shard in shards.iter().map(|shard| locked(shard)) {
+            sum.operations += shard.operations;
+            sum.latencies.add(&shard.latencies).expect("the histograms have the same bounds");
+            sum.errors.merge(&shard.errors);
+            sum.last = sum.last.max(shard.last);
+        }
+        sum
+    }
+
+    pub fn latency_ms(&self, quantile: f64) -> f64 {
+        self.latencies.value_at_quantile(quantile) as f64 / 1_000.0
     }
 }
 
