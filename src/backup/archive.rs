@@ -69,18 +69,17 @@ impl HashedFile {
         let bytes = file.metadata()?.len();
         let mut magic = Vec::new();
         (&mut file).take(MAGIC.len() as u64).read_to_end(&mut magic)?;
-        let mut header = None;
-        if magic == MAGIC {
-            // With `check_hash`, this refuses a file that has no hash.
-            header = Some(Reader::new(&mut file, check_hash)?.header().clone());
-        }
+        let header = if magic == MAGIC { Some(Reader::new(&mut file)?.header) } else { None };
         let has_hash = may_have_hash(bytes);
+        if header.is_some() && check_hash && !has_hash {
+            return Err(ReadError::NoHash { bytes }.into());
+        }
         let content_bytes = if has_hash { bytes - HASH_BYTES as u64 } else { bytes };
         let (content_hash, stored_hash) = hash(&mut file, content_bytes)?;
         if has_hash && check_hash && stored_hash != content_hash {
             if header.is_some() {
                 // The block checksums may locate the damage, which gives a better error.
-                read_snapshot(&mut file, check_hash, |_, _| Ok::<(), ArchiveError>(()))?;
+                read_snapshot(&mut file, |_, _| Ok::<(), ArchiveError>(()))?;
             }
             return Err(ArchiveError::WrongHash);
         }
@@ -118,15 +117,6 @@ impl Archive {
         }
     }
 
-    /// What all snapshots of one cluster have in common: its id and its incarnation. etcd's files have neither.
-    ///
-    /// # Errors
-    ///
-    /// If the hash of the file is wrong or missing, or its tables are damaged.
-    pub fn origin(path: &Path) -> Result<(String, Option<Vec<u8>>), ArchiveError> {
-        super::verify::origin(path)
-    }
-
     pub fn content_hash(&self) -> &[u8; HASH_BYTES] {
         &self.content_hash
     }
@@ -160,7 +150,7 @@ impl Archive {
     ) -> Result<(), E> {
         match &mut self.format {
             Format::Snapshot { file, .. } => {
-                read_snapshot(file, false, |key, value| visit((key.to_vec(), value.to_vec())))
+                read_snapshot(file, |key, value| visit((key.to_vec(), value.to_vec())))
             }
             Format::Etcd(file) => {
                 let read = file.read(|pair| visit(pair).map_err(EarlyExit::Visit));
@@ -175,7 +165,7 @@ impl Archive {
 
 /// The cluster that has saved the file `path`, as `ID-INCARNATION`. `None` if the file is damaged or has no incarnation.
 pub fn cluster_name(path: &Path) -> Option<String> {
-    let (id, member) = Archive::origin(path).ok()?;
+    let (id, member) = super::verify::origin(path).ok()?;
     Some(format!("{id}-{}", stored_incarnation(&member?)?))
 }
 
@@ -193,17 +183,9 @@ impl<E> From<EtcdError> for EarlyExit<E> {
 
 pub(super) fn read_snapshot<E: From<ArchiveError>>(
     file: &mut File,
-    check_hash: bool,
-    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+    visit: impl FnMut(&[u8], &[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut reader = Reader::new(file, check_hash).map_err(ArchiveError::from)?;
-    let mut visit_all =
-        |pairs: &[(&[u8], &[u8])]| pairs.iter().try_for_each(|(key, value)| visit(key, value));
-    while let Some(visited) = reader.with_next_block(&mut visit_all).map_err(ArchiveError::from)? {
-        visited?;
-    }
-    reader.finish().map_err(ArchiveError::from)?;
-    Ok(())
+    Reader::new(file).and_then(|reader| reader.read(visit)).map_err(ArchiveError::from)?
 }
 
 /// Returns the SHA-256 of the first `bytes`, and the hash stored after them, padded with zeros.

@@ -64,14 +64,11 @@ pub struct Difference {
 ///
 /// If a file cannot be read.
 pub fn compare(mut files: [Archive; 2], with_revisions: bool) -> Result<Comparison, CompareError> {
-    let tables = files.each_mut().map(Tables::read);
-    let [one, other] = tables;
+    let [one, other] = files.each_mut().map(Tables::read);
     let tables = [one?, other?];
-    let floor = tables.each_ref().map(|it| it.numbers.compacted);
-    let floor = floor[0].max(floor[1]);
+    let floor = tables[0].numbers.compacted.max(tables[1].numbers.compacted);
     let hasher = RandomState::new();
-    let keys = files.each_mut().map(|file| Keys::read(file, &hasher, floor));
-    let [one, other] = keys;
+    let [one, other] = files.each_mut().map(|file| Keys::read(file, &hasher, floor));
     let keys = [one?, other?];
 
     let mut differences = Vec::new();

@@ -116,12 +116,6 @@ pub fn encode_pairs(pairs: &[Pair], to: &mut Vec<u8>) {
 }
 
 /// The inverse of [`encode_pairs`]; `None` for other bytes.
-pub fn decode_pairs(payload: &[u8]) -> Option<Vec<Pair>> {
-    let pairs = split_pairs(payload)?.into_iter();
-    Some(pairs.map(|(key, value)| (key.to_vec(), value.to_vec())).collect())
-}
-
-/// As [`decode_pairs`], without copies.
 pub(super) fn split_pairs(payload: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let mut pairs = Vec::new();
     let mut rest = payload;

@@ -10,7 +10,6 @@ use super::etcd;
 use super::format::{Header, SavedMember};
 use super::save::History;
 use super::scratch::ScratchDir;
-pub use super::scratch::remove_abandoned;
 use super::summary::StateSummary;
 use holdfast_node::stopped_member::{StoppedMember, StoppedMemberError};
 use holdfast_state_machine::{Fault, Image};

@@ -47,8 +47,12 @@ pub fn verify(path: &Path) -> Result<Totals, ArchiveError> {
     Ok(Totals { revision: tables.revision(newest)?, keys, leases: tables.totals.leases })
 }
 
-/// See [`super::archive::Archive::origin`].
-pub(super) fn origin(path: &Path) -> Result<(String, Option<Vec<u8>>), ArchiveError> {
+/// What all snapshots of one cluster have in common: its id and its incarnation. etcd's files have neither.
+///
+/// # Errors
+///
+/// If the hash of the file is wrong or missing, or its tables are damaged.
+pub fn origin(path: &Path) -> Result<(String, Option<Vec<u8>>), ArchiveError> {
     let Tables { writer, totals } = Tables::read(&mut open(path)?)?;
     let (Writer::Holdfast(header) | Writer::Etcd(Metadata { header, .. })) = writer;
     Ok((header.cluster_id, totals.incarnation))
@@ -86,7 +90,7 @@ impl Tables {
     fn read(file: &mut HashedFile) -> Result<Tables, Failure> {
         let mut totals = TableTotals::default();
         if let Some(header) = file.header.clone() {
-            read_snapshot(&mut file.file, false, |key, value| match is_record(key) {
+            read_snapshot(&mut file.file, |key, value| match is_record(key) {
                 true => Ok(()),
                 false => totals.add(Layer::Base, key, value),
             })?;
@@ -155,7 +159,7 @@ impl TableTotals {
 fn read_records(file: &mut HashedFile, count: &mut KeyCount<'_>) -> Result<i64, Failure> {
     let mut newest = 0;
     if file.header.is_some() {
-        read_snapshot(&mut file.file, false, |key, value| {
+        read_snapshot(&mut file.file, |key, value| {
             if let Some(revision) = stored::record_revision(key)
                 && let Some((key, is_tombstone)) = record_head(value)
             {

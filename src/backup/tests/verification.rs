@@ -69,7 +69,10 @@ fn a_changed_or_truncated_file_is_refused_and_belongs_to_no_cluster() {
             let aligned = &file[..(at + HASH_BYTES).min(file.len() - 1)];
             for damaged in [&changed, &file[..at], aligned] {
                 let path = scene.file(damaged);
-                assert!(verify(&path).is_err() && Archive::origin(&path).is_err(), "byte {at}");
+                assert!(
+                    verify(&path).is_err() && crate::verify::origin(&path).is_err(),
+                    "byte {at}"
+                );
             }
         }
     }
@@ -165,7 +168,7 @@ fn the_heap_grows_only_by_the_bounded_hashes_of_the_keys() {
             peak_bytes(|| {
                 let Totals { keys, leases, .. } = verify(&path).expect("whole");
                 assert_eq!((keys, leases), (2 * count + 1, count));
-                Archive::origin(&path).expect("whole");
+                crate::verify::origin(&path).expect("whole");
             })
         })
     });
